@@ -268,3 +268,39 @@ async fn a_node_that_was_away_brings_nothing_back() {
     cluster.all_show(look, &["glob_both2"]).await;
     eprintln!("a change of a role was everywhere after {:.1?}", changed.elapsed());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_arrives_while_the_one_before_is_done_is_done_too() {
+    let cluster = crate::cluster(2).await;
+    let (first, second) = (cluster.node(1).agent_server(), cluster.node(2).agent_server());
+    let limit = "select rolconnlimit from pg_roles where rolname = 'twice'";
+    first.sql("create role twice").await;
+    cluster.all_show(limit, &["-1"]).await;
+    let arrives = async |sql: &str| {
+        let told = "select definition from synapsedb.global_object where name = 'twice'";
+        let before = second.rows(told).await;
+        first.sql(sql).await;
+        eventually("it has arrived", NOTICED, async || {
+            if second.rows(told).await == before { Err("not yet".to_owned()) } else { Ok(()) }
+        })
+        .await;
+    };
+    for (one, other, expected) in [
+        ("alter role twice connection limit 5", "alter role twice connection limit 7", "7"),
+        ("drop role twice", "create role twice connection limit 9", "9"),
+    ] {
+        // This session looks in the place of the agent, and is held up when it changes the role.
+        let (looking, holder) = (second.session().await, second.session().await);
+        looking.rows("select pg_advisory_lock(7305802114)").await.unwrap();
+        holder.rows("begin; lock table pg_authid in share mode").await.unwrap();
+        arrives(one).await;
+        let looks = "/* looks */ select synapsedb.settle_globals(true, true)";
+        let looking = tokio::spawn(async move { looking.rows(looks).await.map(drop) });
+        let waits = "select count(*) from pg_stat_activity where query ~ '^/. looks' and wait_event_type = 'Lock'";
+        eventually("the look waits", NOTICED, async || second.shows(waits, &["1"]).await).await;
+        arrives(other).await;
+        holder.rows("commit").await.unwrap();
+        looking.await.unwrap().unwrap();
+        cluster.all_show(limit, &[expected]).await;
+    }
+}

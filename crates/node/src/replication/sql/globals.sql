@@ -74,8 +74,10 @@ language sql stable set search_path = pg_catalog set datestyle = iso set timezon
 $now$;
 
 -- Changes whenever any of it does.
-create or replace function synapsedb.globals_mark() returns text language sql volatile set search_path = pg_catalog as $mark$
-    select concat_ws(' ',
+-- In PL/pgSQL, which keeps its plan: it is asked four times a second.
+create or replace function synapsedb.globals_mark() returns text language plpgsql volatile set search_path = pg_catalog as $mark$
+begin
+    return (select concat_ws(' ',
         (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_authid),
         (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_auth_members),
         (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_db_role_setting),
@@ -84,7 +86,8 @@ create or replace function synapsedb.globals_mark() returns text language sql vo
         (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_parameter_acl),
         (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_event_trigger),
         (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_shdescription),
-        (select concat(count(*), ':', sum(xmin::text::bigint)) from synapsedb.global_object))
+        (select concat(count(*), ':', sum(xmin::text::bigint)) from synapsedb.global_object)));
+end
 $mark$;
 
 -- Gives and takes rights until they are the wanted ones.
@@ -221,7 +224,7 @@ language plpgsql security definer set search_path = pg_catalog as $settle$
 #variable_conflict use_column
 declare
     it record;
-    done text[] := '{}';
+    done jsonb[] := '{}';
     todo text;
 begin
     if does then
@@ -282,7 +285,7 @@ begin
                 for todo in select synapsedb.global_statements(it.kind, it.name, it.now, it.wanted) loop
                     execute todo;
                 end loop;
-                done := done || (it.kind || ' ' || it.name);
+                done := done || jsonb_build_object('kind', it.kind, 'name', it.name, 'wanted', it.wanted);
             exception when others then
                 kind := it.kind;
                 name := it.name;
@@ -308,19 +311,19 @@ language sql set search_path = pg_catalog as $agree$
         set here = excluded.here, cluster = excluded.cluster, object = excluded.object;
 $agree$;
 
--- The same for what has just been made so here, named by kind and name: this transaction holds it until its end.
-create or replace function synapsedb.agree_globals(settled text[]) returns void
+-- The same for what has just been made so here: this transaction holds it until its end. It comes with what was wanted then,
+-- since the cluster may want something else by now.
+drop function if exists synapsedb.agree_globals(text[]);
+create or replace function synapsedb.agree_globals(settled jsonb[]) returns void
 language plpgsql security definer set search_path = pg_catalog as $agree$
 begin
     if cardinality(settled) = 0 then
         return;
     end if;
-    delete from synapsedb.global_agreed a
-        where a.kind || ' ' || a.name = any (settled)
-            and not exists (select from synapsedb.global_object g where (g.kind, g.name) = (a.kind, a.name));
-    perform synapsedb.agree_global(n.kind, n.name, n.definition, g.definition, n.object)
-        from synapsedb.globals_now() n join synapsedb.global_object g on (g.kind, g.name) = (n.kind, n.name)
-        where n.kind || ' ' || n.name = any (settled);
+    perform synapsedb.agree_global(kind, name, case when s.wanted is not null then n.definition end, s.wanted, n.object)
+        from jsonb_to_recordset(to_jsonb(settled)) s (kind text, name text, wanted jsonb)
+        left join synapsedb.globals_now() n using (kind, name)
+        where s.wanted is null or n.definition is not null;
 end
 $agree$;
 
@@ -369,7 +372,7 @@ as 'select synapsedb.settle_globals_if_changed(true, false, true)';
 
 revoke all on function synapsedb.globals_now(), synapsedb.globals_mark(), synapsedb.grants(text, jsonb, jsonb),
     synapsedb.put_setting(text, boolean, jsonb), synapsedb.global_statements(text, text, jsonb, jsonb),
-    synapsedb.settle_globals(boolean, boolean), synapsedb.agree_globals(text[]), synapsedb.agree_global(text, text, jsonb, jsonb, oid),
+    synapsedb.settle_globals(boolean, boolean), synapsedb.agree_globals(jsonb[]), synapsedb.agree_global(text, text, jsonb, jsonb, oid),
     synapsedb.note_tablespace(text), synapsedb.settle_globals_if_changed(boolean, boolean, boolean), synapsedb.rename_role(text, text, boolean),
     synapsedb.roles_mark(boolean)
     from public;
@@ -388,9 +391,12 @@ insert into synapsedb.owned select d.classid, d.objid, d.refobjid from pg_catalo
     where d.deptype = 'o' and d.dbid = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
         and not exists (select from synapsedb.owned);
 
-create or replace function synapsedb.owners_mark() returns text language sql volatile set search_path = pg_catalog as $mark$
-    select concat(count(*), ':', sum(xmin::text::bigint)) from pg_shdepend
-        where deptype = 'o' and dbid = (select oid from pg_database where datname = current_database())
+-- In PL/pgSQL, which keeps its plan: it is asked four times a second.
+create or replace function synapsedb.owners_mark() returns text language plpgsql volatile set search_path = pg_catalog as $mark$
+begin
+    return (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_shdepend
+        where deptype = 'o' and dbid = (select oid from pg_database where datname = current_database()));
+end
 $mark$;
 
 create or replace function synapsedb.note_owner(class oid, object oid) returns void
