@@ -18,6 +18,34 @@ async fn keys_can_change() {
     cluster.all_show("select a from keyed order by a", &["3", "12"]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_without_any_value_arrive() {
+    let cluster = shared().await;
+    for (table, columns) in
+        [("no_columns", ""), ("only_generated", "one int generated always as (1) stored")]
+    {
+        let count = format!("select count(*) from {table}");
+        let session = cluster.node(1).session().await;
+        session.rows(&format!("create table {table} ({columns})")).await.unwrap();
+        session
+            .rows(&format!("insert into {table} select from generate_series(1, 500)"))
+            .await
+            .unwrap();
+        session
+            .rows(&format!("begin; insert into {table} default values; commit;").repeat(100))
+            .await
+            .unwrap();
+        cluster.all_show(&count, &["600"]).await;
+        cluster
+            .node(2)
+            .sql(&format!("delete from {table} where ctid in (select ctid from {table} limit 50)"))
+            .await;
+        cluster.all_show(&count, &["550"]).await;
+        cluster.node(3).sql(&format!("truncate {table}")).await;
+        cluster.all_show(&count, &["0"]).await;
+    }
+}
+
 /// Many updates and deletes of one transaction go in few statements; what they do is what they did one by one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_transaction_updates_and_deletes_what_it_did_at_its_origin() {

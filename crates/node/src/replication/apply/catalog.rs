@@ -148,15 +148,15 @@ impl Lane<'_> {
             return Err(self.refuse("a spooled message of kind R is no relation".to_owned()));
         };
         let mut local = self.local_table(&described).await?;
-        if local.columns.is_empty() && self.create_ahead(&described).await? {
+        if local.is_none() && self.create_ahead(&described).await? {
             local = self.local_table(&described).await?;
         }
-        if local.columns.is_empty() {
+        let Some(mut local) = local else {
             return Err(self.refuse(format!(
                 "there is no table {}.{} here: create it as at the origin, and the stream goes on",
                 described.schema, described.name
             )));
-        }
+        };
         let number = self.plans.len();
         let keys = self.local_keys(&described).await?;
         if keys.policy.is_some() && !self.recent.node.board.has_lost_slot() {
@@ -203,10 +203,10 @@ impl Lane<'_> {
         }
     }
 
-    /// The local table; without columns if there is none.
-    async fn local_table(&mut self, relation: &Relation) -> Step<Local> {
+    /// The local table, if there is one.
+    async fn local_table(&mut self, relation: &Relation) -> Step<Option<Local>> {
         let rows = self.look_up("table", relation).await?;
-        let columns = rows.iter().map(|row| {
+        let columns = rows.iter().filter(|row| row[1].is_some()).map(|row| {
             Ok(LocalColumn {
                 name: text(row, 1)?.to_owned(),
                 type_name: text(row, 2)?.to_owned(),
@@ -218,10 +218,10 @@ impl Lane<'_> {
             })
         });
         let columns = columns.collect::<Result<_>>()?;
-        let Some(row) = rows.first() else { return Ok(Local::default()) };
+        let Some(row) = rows.first() else { return Ok(None) };
         let ever = text(row, 7)?.parse().context("read how many columns a table has had")?;
         let is = |at: usize| text(row, at).map(|told| told == "t");
-        Ok(Local {
+        Ok(Some(Local {
             columns,
             ever,
             gone: Vec::new(),
@@ -229,7 +229,7 @@ impl Lane<'_> {
             fires: is(9)?,
             key_is_deferrable: is(10)?,
             is_partitioned: is(11)?,
-        })
+        }))
     }
 
     /// The columns that were dropped here lately, and whether the open transaction had seen that.

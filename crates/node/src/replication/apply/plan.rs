@@ -176,7 +176,8 @@ impl Plan {
         let values =
             (1..).zip(written).map(|(number, column)| place.value(number, &column.local.type_name));
         let values = list(values.chain(self.added.iter().map(|(_, value)| value.clone())));
-        let into = format!("insert into {} as t ({names}) overriding system value", self.table);
+        let names = if names.is_empty() { names } else { format!("({names})") };
+        let into = format!("insert into {} as t {names} overriding system value", self.table);
         let shaped = self.shaped();
         match self.rows(&Shape::InsertMany, place) {
             Some(rows) => format!("{into} select {values} from {rows} where {shaped}"),
@@ -221,7 +222,9 @@ impl Plan {
                 false => same,
             }
         });
-        let matches = matches.collect::<Vec<_>>().join(" and ");
+        let matches = matches
+            .reduce(|all, next| format!("{all} and {next}"))
+            .unwrap_or_else(|| "true".to_owned());
         format!("t.ctid = (select k.ctid from only {} as k where {matches} limit 1)", self.table)
     }
 
@@ -394,7 +397,8 @@ impl Plan {
     pub(super) fn takes_many(&self, change: &RowChange<'_, '_>) -> bool {
         let keys = self.keys.as_ref();
         match change {
-            RowChange::Insert(_) => true,
+            // Rows are counted by their values.
+            RowChange::Insert(_) => self.columns.iter().any(PlanColumn::insertable),
             RowChange::Update(old, new) => {
                 !self.holds_more
                     && keys.is_some_and(|keys| {

@@ -76,9 +76,10 @@ pub(crate) async fn ask(
 async fn read(this: &ThisNode, asked: &RowKey) -> Result<Answered> {
     let client = this.sql("row of a peer").await?;
     client.batch_execute(include_str!("../sql/row_session.sql")).await?;
-    let columns = client
+    let mut columns = client
         .query(include_str!("../sql/replica_table.sql"), &[&asked.schema, &asked.table])
         .await?;
+    columns.retain(|column| column.get::<_, Option<&str>>(1).is_some());
     let mut selected = Vec::with_capacity(columns.len());
     let mut found = Vec::with_capacity(asked.key.len());
     let mut values: Vec<&(dyn ToSql + Sync)> = Vec::with_capacity(asked.key.len());

@@ -409,7 +409,8 @@ impl LookedAt<'_> {
             for name in &index.columns {
                 let at = relation.columns.iter().position(|column| column.name == *name)?;
                 let Value::Text(text) = row.get(at)? else { return None };
-                let column = types.iter().find(|column| column.get::<_, &str>(1) == name)?;
+                let column =
+                    types.iter().find(|column| column.get::<_, Option<&str>>(1) == Some(name))?;
                 values.push(String::from_utf8(text.to_vec()).ok()?);
                 let type_name: &str = column.get(2);
                 parts.push(format!(

@@ -20,7 +20,8 @@ select c.oid::text,
     c.relkind = 'p' as is_partitioned
 from pg_catalog.pg_class c
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace
-join pg_catalog.pg_attribute a on a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped
+-- A table without columns has one row here, without a name.
+left join pg_catalog.pg_attribute a on a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped
 -- A generated column is not in the stream of every version: a key with one names no rows.
 left join pg_catalog.pg_index k on k.indrelid = c.oid and k.indisprimary and not exists (
     select from pg_catalog.pg_attribute g
