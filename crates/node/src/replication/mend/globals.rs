@@ -51,13 +51,13 @@ pub(crate) async fn run(node: &ThisNode) -> Result<()> {
         {
             owners = mark;
         }
-        unless_refused(client.query("select synapsedb.tell_indexes()", &[]).await)?;
+        unless_refused(client.query_again("select synapsedb.tell_indexes()", &[]).await)?;
         beat::rest(pause_after(looked)).await;
     }
 }
 
-async fn told(client: &Client, sql: &str) -> Result<String> {
-    Ok(client.query_one(sql, &[]).await?.get(0))
+async fn told(client: &Client, sql: &'static str) -> Result<String> {
+    Ok(client.query_again(sql, &[]).await?[0].get(0))
 }
 
 /// Does what no function may do, and answers what has failed, by what it is about.

@@ -30,6 +30,8 @@ struct Fact {
     low: Option<i64>,
     high: Option<i64>,
     given: Option<i64>,
+    /// As it is noted, unless the sequence was altered since.
+    watch: Option<i64>,
 }
 
 /// What the numbers depend on beside the sequences themselves.
@@ -89,7 +91,7 @@ pub(crate) async fn run(node: &ThisNode) -> Result<()> {
 
 async fn around(node: &ThisNode, client: &Client) -> Result<Around> {
     let sql = include_str!("../sql/taken_mark.sql");
-    let taken = client.query_one(sql, &[]).await?.get(0);
+    let taken = client.query_again(sql, &[]).await?[0].get(0);
     let state = node.raft.state();
     Ok(Around {
         taken,
@@ -134,6 +136,9 @@ async fn settle(
     };
     let reality = Reality { run: fact.low.zip(fact.high), given: fact.given };
     let Plan { next, run, watch, tell } = plan(&layout, cluster, &reality, taken);
+    if next.is_none() && tell.is_none() && (reality.run, fact.watch) == (Some(run), Some(watch)) {
+        return Ok(true);
+    }
     let name = format!("{}.{}", fact.schema, fact.name);
     if let (Some((_, high)), Some(given)) = (reality.run, fact.given)
         && layout.block_of(given) == layout.block_of(high) + 1
@@ -149,7 +154,7 @@ async fn settle(
     let sql = "select synapsedb.place_sequence($1, $2, $3, $4, $5, $6, $7, $8)";
     let (sequence, (low, high)) = (fact.sequence, run);
     let placed = client
-        .query(sql, &[&sequence, &creator, &next, &low, &high, &watch, &upto, &claimed])
+        .query_again(sql, &[&sequence, &creator, &next, &low, &high, &watch, &upto, &claimed])
         .await;
     Ok(unless_refused(placed)?.is_some())
 }

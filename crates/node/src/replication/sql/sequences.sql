@@ -124,7 +124,8 @@ begin
                 or given not between least(s.low, s.watch) and greatest(s.low, s.watch) then
                 found := found || pg_catalog.jsonb_build_object('sequence', s.seqrelid::bigint, 'schema', s.nspname, 'name', s.relname,
                     'start', s.seqstart, 'increment', s.seqincrement, 'min', s.seqmin, 'max', s.seqmax,
-                    'creator', s.creator, 'low', s.low, 'high', s.high, 'given', given);
+                    'creator', s.creator, 'low', s.low, 'high', s.high, 'given', given,
+                    'watch', case when not s.is_altered then s.watch end);
             end if;
         exception when lock_not_available or deadlock_detected or undefined_table or undefined_object then
             null;
@@ -149,6 +150,9 @@ begin
     end if;
     if next is not null then
         perform setval(sequence::regclass, next, false);
+    elsif upto is null then
+        -- A mere note is made again after a crash. A migration would wait behind one flush for each of its sequences.
+        perform set_config('synchronous_commit', 'off', true);
     end if;
     perform synapsedb.note_run(sequence, creator, low, high, watch);
     if upto is not null then
