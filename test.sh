@@ -100,6 +100,21 @@ unpack_modules() {
     node -e "require('pg')"
 }
 
+# Two major versions of PostgreSQL for an upgrade, and a second store that speaks like S3. Both versions come from
+# conda-forge, so that they are of one age: pg_upgrade may refuse what a later minor release has written.
+# Not below the home directory, which the user of the servers may not enter.
+prepare_peers() {
+    local folder package
+    folder=/var/tmp/synapsedb-test-tools-$(id -u)
+    command -v micromamba >/dev/null && mkdir -p "$folder" && [ -O "$folder" ] || return 1
+    for package in postgresql=15 postgresql=17 moto; do
+        [ -d "$folder/${package/=/-}/bin" ] ||
+            micromamba create --quiet --yes --prefix "$folder/${package/=/-}" --channel conda-forge "$package" || return 1
+    done
+    export SYNAPSEDB_TEST_MOTO=$folder/moto/bin/moto_server
+    export SYNAPSEDB_TEST_UPGRADE=$folder/postgresql-15/bin:$folder/postgresql-17/bin
+}
+
 # A cut between nodes is made with nftables, clocks that differ with libfaketime: installed where that may be done.
 extra=()
 if [ "$(id -u)" -eq 0 ] && [ -n "$(packaged_major)" ]; then
@@ -115,6 +130,7 @@ fi
 prepare_postgres "${extra[@]}"
 prepare_build
 prepare_drivers
+prepare_peers || say 'left out: the tests with moto and of a major upgrade, whose programs micromamba installs'
 hindrance=$(scripts/test-docker.sh --possible) || true
 # It waits more than it computes, so it runs beside the cluster tests.
 containers=''

@@ -1,24 +1,37 @@
-//! A store that speaks like S3, in this process: its buckets are directories.
+//! Stores that speak like S3. The one in this process has directories for buckets, and is as awkward as a store may be:
+//! it answers late, lists one name a page, and refuses conditional writes. The other one is moto.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::Pin;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
+use s3s::access::S3Access;
 use s3s::auth::SimpleAuth;
+use s3s::dto::ListObjectsV2Input;
 use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{S3Request, S3Result};
 use s3s_fs::FileSystem;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
+use crate::eventually;
+use crate::ports::PortBase;
+
 /// The key id and the secret key that it takes.
 pub const KEY: (&str, &str) = ("synapsedb-dev", "a secret of the tests");
+
+/// How late every answer is.
+const LATE: Duration = Duration::from_millis(30);
 
 /// A running store; gone when dropped.
 pub struct S3 {
@@ -45,6 +58,7 @@ impl S3 {
         let files = FileSystem::new(root).map_err(|error| anyhow!("{error:?}"))?;
         let mut builder = S3ServiceBuilder::new(files);
         builder.set_auth(SimpleAuth::from_single(KEY.0, KEY.1));
+        builder.set_access(SmallPages);
         let service = builder.build();
         let listener = TcpListener::bind("127.0.0.1:0").await.context("listen")?;
         let (address, failing) = (listener.local_addr()?, Arc::new(AtomicU32::new(0)));
@@ -84,8 +98,12 @@ async fn answer(
 ) -> Result<Response<s3s::Body>, Infallible> {
     let fails =
         failing.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+    tokio::time::sleep(LATE).await;
+    let is_conditional =
+        ["if-match", "if-none-match"].iter().any(|name| request.headers().contains_key(*name));
     let status = match fails {
         Ok(_) => StatusCode::SERVICE_UNAVAILABLE,
+        Err(_) if is_conditional && request.method() == "PUT" => StatusCode::NOT_IMPLEMENTED,
         Err(_) => match service.call(request.map(s3s::Body::from)).await {
             Ok(answer) => return Ok(answer),
             Err(_) => StatusCode::INTERNAL_SERVER_ERROR,
@@ -94,4 +112,56 @@ async fn answer(
     let mut refused = Response::new(s3s::Body::empty());
     *refused.status_mut() = status;
     Ok(refused)
+}
+
+struct SmallPages;
+
+impl S3Access for SmallPages {
+    fn list_objects_v2<'s: 'f, 'r: 'f, 'f>(
+        &'s self,
+        request: &'r mut S3Request<ListObjectsV2Input>,
+    ) -> Pin<Box<dyn Future<Output = S3Result<()>> + Send + 'f>> {
+        request.input.max_keys = Some(1);
+        Box::pin(async { Ok(()) })
+    }
+}
+
+/// A running `moto_server`; gone when dropped.
+pub struct Moto {
+    endpoint: String,
+    _process: tokio::process::Child,
+    _ports: PortBase,
+}
+
+impl Moto {
+    /// Starts the one that `SYNAPSEDB_TEST_MOTO` names, if any, with a bucket.
+    ///
+    /// # Errors
+    /// It cannot be run.
+    pub async fn start(bucket: &str) -> Result<Option<Self>> {
+        let Some(program) = std::env::var_os("SYNAPSEDB_TEST_MOTO") else { return Ok(None) };
+        let ports = PortBase::take(1)?;
+        let mut command = tokio::process::Command::new(program);
+        command
+            .args(["-H", "127.0.0.1", "-p", &ports.read().to_string()])
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        let process = command.kill_on_drop(true).spawn().context("run moto_server")?;
+        let endpoint = format!("http://127.0.0.1:{}", ports.read());
+        let client: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
+        eventually("moto has the bucket", Duration::from_secs(300), async || {
+            client
+                .put(format!("{endpoint}/{bucket}"))
+                .send("")
+                .map(drop)
+                .map_err(|error| error.to_string())
+        })
+        .await;
+        Ok(Some(Self { endpoint, _process: process, _ports: ports }))
+    }
+
+    /// What clients take for its address.
+    pub fn endpoint(&self) -> &str {
+        &self.endpoint
+    }
 }

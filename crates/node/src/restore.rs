@@ -29,6 +29,9 @@ use crate::replication::sql_time;
 
 /// How long the replay of the WAL may take: as long as it was written, at the worst.
 const REPLAYED_WITHIN_MS: u64 = 30 * 24 * 3_600_000;
+/// For estimates: how fast a server is taken to replay WAL, and how long its starts and stops take together.
+const REPLAYED_BYTES_PER_S: u64 = 50 << 20;
+const STARTS_S: u64 = 3;
 /// How many parts are unpacked at once.
 const UNPACKED: usize = 2;
 
@@ -111,18 +114,31 @@ impl Plan {
         backups.sum::<u64>() + self.pieces.iter().map(|piece| piece.stored_bytes).sum::<u64>()
     }
 
+    /// About how long it takes for one node: as long as the backups took, and the replay of the WAL.
+    pub(crate) fn seconds(&self) -> u64 {
+        let made = self
+            .needed
+            .iter()
+            .chain([&self.record])
+            .map(|record| record.point_at - record.begun_at);
+        made.sum::<time::Duration>().whole_seconds().unsigned_abs()
+            + self.wal_bytes() / REPLAYED_BYTES_PER_S
+            + STARTS_S
+    }
+
+    fn wal_bytes(&self) -> u64 {
+        let ends = self.pieces.first().zip(self.pieces.last());
+        ends.map_or(0, |(first, last)| last.end.bytes_since(first.start))
+    }
+
     /// How much each node needs on its disk.
     pub(crate) fn bytes(&self) -> u64 {
-        let wal = match (self.pieces.first(), self.pieces.last()) {
-            (Some(first), Some(last)) => last.end.bytes_since(first.start),
-            _ => 0,
-        };
         // What is put together lies beside the result for a while.
         let together = match &self.needed[..] {
             [] => 0,
             needed => needed.iter().chain([&self.record]).map(|record| record.bytes).sum(),
         };
-        self.record.restored_bytes() + together + wal
+        self.record.restored_bytes() + together + self.wal_bytes()
     }
 
     /// Writes the data directory of a server that has yet to replay its WAL: with `recovery.signal`, PostgreSQL does.

@@ -349,19 +349,22 @@ fn moment(plan: &Plan) -> String {
 }
 
 fn describe(plan: &Plan, known: Option<&Cluster>) -> String {
+    // Those of one machine share its disk.
+    let nodes = known.map_or(1, |known| known.here().len().max(1)) as u64;
     let lost = match known {
         Some(_) => format!("What was committed after {} is lost.\n", moment(plan)),
         None => String::new(),
     };
     format!(
         "Backup {} of node {} and {} pieces of WAL lead to {}.\n{lost}Each node reads {} and needs {} of disk beside \
-         what it has.",
+         what it has.\nIt takes roughly {}, going by how long the backup took.",
         plan.record.id,
         plan.record.node,
         plan.pieces.len(),
         moment(plan),
         size(plan.stored_bytes()),
-        size(plan.bytes())
+        size(plan.bytes()),
+        indicatif::HumanDuration(std::time::Duration::from_secs(plan.seconds() * nodes))
     )
 }
 

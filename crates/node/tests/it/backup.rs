@@ -268,7 +268,7 @@ async fn a_backup_without_a_store_is_none() {
         }
     })
     .await;
-    done(&cluster, &["restore"], &["later", "--plan"]);
+    assert!(done(&cluster, &["restore"], &["later", "--plan"]).contains("It takes roughly"));
 
     let (base, aside) = (store.join("base"), store.join("aside"));
     std::fs::rename(&base, &aside).unwrap();
@@ -435,19 +435,39 @@ async fn a_restore_without_room_changes_nothing() {
 
 /// With a store that is busy now and then, and gone for a while.
 #[tokio::test(flavor = "multi_thread")]
-async fn backups_lie_in_a_bucket() {
-    let cluster = cluster(2).await;
-    cluster.stop();
-    let buckets = tempfile::tempdir().unwrap();
-    let store = S3::start(buckets.path(), &["backups"]).await.unwrap();
+async fn backups_lie_in_a_bucket_of_moto() {
+    let Some(store) = s3::Moto::start("backups").await.unwrap() else {
+        return skip("SYNAPSEDB_TEST_MOTO names no moto_server");
+    };
+    let cluster = with_bucket(1, store.endpoint()).await;
+    done(&cluster, &["backup", "now"], &[]);
+    done(&cluster, &["backup", "verify"], &[]);
+    cluster.node(1).sql("create table stored as select 'behind the backup' as v").await;
+    done(&cluster, &["backup", "point"], &["made"]);
+    assert!(
+        done(&cluster, &["backup", "dump"], &["made", "-t", "stored"])
+            .contains("behind the backup")
+    );
+}
+
+async fn with_bucket(nodes: u16, endpoint: &str) -> Cluster {
+    let cluster = crate::binary().lay_out(nodes);
     let key = cluster.data().join("s3.key");
     std::fs::write(&key, format!("{}\r\n {}\r\n", s3::KEY.0, s3::KEY.1)).unwrap();
     for node in cluster.nodes() {
         node.configure("backup.store", "s3://backups/of/ours");
-        node.configure("backup.s3_endpoint", store.endpoint());
+        node.configure("backup.s3_endpoint", endpoint);
         node.configure("backup.s3_key_file", key.to_str().unwrap());
     }
     cluster.start().await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_lie_in_a_bucket() {
+    let buckets = tempfile::tempdir().unwrap();
+    let store = S3::start(buckets.path(), &["backups"]).await.unwrap();
+    let cluster = with_bucket(2, &store.endpoint()).await;
     cluster
         .node(1)
         .sql("create table stored (id int primary key); insert into stored values (1)")
@@ -466,7 +486,7 @@ async fn backups_lie_in_a_bucket() {
     restore(&cluster, "both").await;
     cluster.all_show("select id from stored order by id", &["1", "2"]).await;
     // Another key opens nothing, and that is said.
-    std::fs::write(&key, "somebody\nelse").unwrap();
+    std::fs::write(cluster.data().join("s3.key"), "somebody\nelse").unwrap();
     let error = refused(&cluster, &["backup", "ls"], &[]);
     assert!(error.contains("s3://backups/of/ours"), "{error}");
 }
