@@ -50,9 +50,11 @@ pub struct NodeFacts {
     pub agent: Agent,
     /// Whether its PostgreSQL server takes sessions, and its clock was not set back.
     pub takes_writes: bool,
+    /// Whether its own agent has found its server or its disk to have failed: nothing is gained by waiting.
+    pub has_failed: bool,
     /// Whether a disk of it is nearly full.
     pub short_of_space: bool,
-    /// The instant, on the clock of [`Facts::now_ms`], since which the three facts above are as they are.
+    /// The instant, on the clock of [`Facts::now_ms`], since which the first three facts are as they are.
     pub since_ms: u64,
     /// What it has applied, durably.
     pub applied: VersionVector,
@@ -84,18 +86,23 @@ pub enum Decision {
 
 /// Whether the primary stays, and if not, which ready node knows most of what only the survivors can tell.
 pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
+    if facts.state.paused && facts.state.primary.is_some() {
+        return Decision::Keep;
+    }
     let must = must_replace(facts, config);
-    if !must && !is_short(facts, config) {
+    if !must && !should_give_way(facts, config) {
         return Decision::Keep;
     }
     let mut eligible: Vec<NodeId> = facts
         .state
         .active_nodes()
-        .filter(|node| facts.nodes.get(node).is_some_and(can_serve))
+        .filter(|node| {
+            facts.nodes.get(node).is_some_and(can_serve) && !facts.state.is_fenced(*node)
+        })
         .collect();
-    let has_room = |node: &NodeId| facts.nodes.get(node).is_some_and(|node| !node.short_of_space);
-    if eligible.iter().any(has_room) {
-        eligible.retain(has_room);
+    let is_wanted = |node: &NodeId| !is_last_resort(facts, *node);
+    if eligible.iter().any(is_wanted) {
+        eligible.retain(is_wanted);
     } else if !must {
         // Nobody is better off.
         return Decision::Keep;
@@ -104,16 +111,21 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
 }
 
 fn can_serve(node: &NodeFacts) -> bool {
-    node.reachable && node.agent == Agent::Alive && node.takes_writes
+    node.reachable && node.agent == Agent::Alive && node.takes_writes && !node.has_failed
 }
 
-/// Whether the primary serves, and its disk is nearly full.
-fn is_short(facts: &Facts<'_>, config: &Config) -> bool {
-    let primary = facts.state.primary.and_then(|primary| facts.nodes.get(&primary));
+/// Whether a node is drained, or its disk is nearly full.
+fn is_last_resort(facts: &Facts<'_>, node: NodeId) -> bool {
+    facts.state.maintenance.contains_key(&node)
+        || facts.nodes.get(&node).is_some_and(|node| node.short_of_space)
+}
+
+/// Whether the primary serves, and another node had better.
+fn should_give_way(facts: &Facts<'_>, config: &Config) -> bool {
     let cooling = facts
         .changed_ms
         .is_some_and(|changed| facts.now_ms.saturating_sub(changed) < config.cooldown_ms);
-    !cooling && primary.is_some_and(|primary| primary.short_of_space)
+    !cooling && facts.state.primary.is_some_and(|primary| is_last_resort(facts, primary))
 }
 
 fn must_replace(facts: &Facts<'_>, config: &Config) -> bool {
@@ -121,7 +133,7 @@ fn must_replace(facts: &Facts<'_>, config: &Config) -> bool {
     else {
         return true;
     };
-    let Some(node) = facts.nodes.get(&primary) else { return true };
+    let Some(node) = facts.nodes.get(&primary).filter(|node| !node.has_failed) else { return true };
     let since = |then_ms: u64| facts.now_ms.saturating_sub(then_ms);
     let cooling = facts.changed_ms.is_some_and(|changed| since(changed) < config.cooldown_ms);
     match (node.agent, node.reachable, node.takes_writes) {
@@ -162,7 +174,7 @@ mod tests {
     use super::*;
     use crate::ids::{Epoch, Incarnation};
     use crate::lsn::Lsn;
-    use crate::state::{Addresses, Command, Outcome};
+    use crate::state::{Addresses, Command, Maintenance, Outcome};
 
     fn node(number: u16) -> NodeId {
         NodeId::new(number).unwrap()
@@ -198,6 +210,7 @@ mod tests {
             reachable: true,
             agent: Agent::Alive,
             takes_writes: true,
+            has_failed: false,
             short_of_space: false,
             since_ms: 0,
             applied: vector(applied),
@@ -267,6 +280,26 @@ mod tests {
         assert_eq!(at(9_000, &state, &nodes, None), Decision::Keep);
         // Better one that is short than none.
         assert_eq!(at(9_000, &cluster(None), &nodes, None), Decision::Appoint(node(1)));
+    }
+
+    #[test]
+    fn a_drained_node_is_the_last_resort_a_fenced_one_is_none_and_a_pause_keeps_all() {
+        let (mut state, mut nodes) = (cluster(Some(1)), all_well());
+        nodes.get_mut(&node(1)).unwrap().has_failed = true;
+        assert_eq!(at(1, &state, &nodes, Some(0)), Decision::Appoint(node(2)));
+        for (number, maintenance, expected) in [
+            (2, Maintenance::Drained, Decision::Appoint(node(3))),
+            (3, Maintenance::Fenced, Decision::Appoint(node(2))),
+            (2, Maintenance::Fenced, Decision::NobodyEligible),
+        ] {
+            state.apply(&Command::SetMaintenance {
+                node: node(number),
+                maintenance: Some(maintenance),
+            });
+            assert_eq!(at(1, &state, &nodes, None), expected);
+        }
+        state.apply(&Command::Pause { paused: true });
+        assert_eq!(at(1, &state, &nodes, None), Decision::Keep);
     }
 
     #[test]

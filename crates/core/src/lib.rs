@@ -24,6 +24,7 @@ pub mod group;
 pub mod guard;
 pub mod history;
 pub mod ids;
+pub mod lease;
 pub mod lsn;
 pub mod outcome;
 pub mod policy;

@@ -6,6 +6,45 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Epoch, Incarnation, NodeId};
 
+/// What an agent can do with others: which services it answers, and which commands it knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Level(pub u16);
+
+impl Level {
+    /// That of the first release, and the oldest that this version works with.
+    pub const FIRST: Self = Self(1);
+    /// The primary has a lease; failover is paused; nodes are drained, fenced, and get another major version.
+    pub const LEASES: Self = Self(2);
+    /// That of this version.
+    pub const OWN: Self = Self::LEASES;
+}
+
+impl Default for Level {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
+/// Why the endpoints do not lead to an active member. It goes on replicating and voting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Maintenance {
+    /// It gets new transactions only if no other node can take them.
+    Drained,
+    /// It gets none, whatever happens to the others, and those that it has are ended.
+    Fenced,
+}
+
+impl Maintenance {
+    /// The word for it.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Drained => "drained",
+            Self::Fenced => "fenced",
+        }
+    }
+}
+
 /// Everything the cluster agrees on. Equal commands in equal order make equal states on every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
@@ -15,6 +54,15 @@ pub struct ClusterState {
     pub primary: Option<NodeId>,
     /// Grows by one with every change of `primary`.
     pub epoch: Epoch,
+    /// What all members can do at the least.
+    #[serde(default)]
+    pub level: Level,
+    /// Whether a primary that fails stays the primary.
+    #[serde(default)]
+    pub paused: bool,
+    /// The members that an operator has taken out of service.
+    #[serde(default)]
+    pub maintenance: BTreeMap<NodeId, Maintenance>,
 }
 
 /// A node as it registered last.
@@ -107,6 +155,38 @@ pub enum Command {
         /// Its number.
         node: NodeId,
     },
+    /// All members have said that they can do so much; an agent that cannot is refused from now on.
+    RaiseLevel {
+        /// The new level.
+        level: Level,
+    },
+    /// Automatic failover is switched off or on.
+    Pause {
+        /// Off.
+        paused: bool,
+    },
+    /// A node is taken out of service, or put back.
+    SetMaintenance {
+        /// Its number.
+        node: NodeId,
+        /// How; `None` puts it back.
+        maintenance: Option<Maintenance>,
+    },
+}
+
+impl Command {
+    /// What an agent must be able to do to read it from the log.
+    pub fn level(&self) -> Level {
+        match self {
+            Self::RegisterMember { .. }
+            | Self::AdmitMember { .. }
+            | Self::DismissMember { .. }
+            | Self::SetPrimary { .. }
+            | Self::RemoveMember { .. } => Level::FIRST,
+            Self::Pause { .. } | Self::SetMaintenance { .. } => Level::LEASES,
+            Self::RaiseLevel { level } => *level,
+        }
+    }
 }
 
 /// What a command did.
@@ -208,6 +288,22 @@ pub enum Refusal {
         /// The number.
         node: NodeId,
     },
+    /// A fenced node is never the primary.
+    #[error(
+        "node {node} is fenced; nothing has changed, `synapsedb node resume {node}` puts it back"
+    )]
+    Fenced {
+        /// The number.
+        node: NodeId,
+    },
+    /// The endpoints must lead somewhere.
+    #[error(
+        "node {node} is the last one in service; nothing has changed, resume another node first"
+    )]
+    LastInService {
+        /// The number.
+        node: NodeId,
+    },
     /// The only active node cannot be removed.
     #[error(
         "node {node} is the last active member; nothing has changed, take the cluster down instead"
@@ -246,6 +342,16 @@ impl ClusterState {
             Command::DismissMember { node } => self.dismiss(*node),
             Command::SetPrimary { node, expected } => self.set_primary(*node, *expected),
             Command::RemoveMember { node } => self.remove(*node),
+            Command::RaiseLevel { level } => {
+                let level = self.level.max(*level);
+                Ok(changed(std::mem::replace(&mut self.level, level) != level))
+            }
+            Command::Pause { paused } => {
+                Ok(changed(std::mem::replace(&mut self.paused, *paused) != *paused))
+            }
+            Command::SetMaintenance { node, maintenance } => {
+                self.set_maintenance(*node, *maintenance)
+            }
         };
         outcome.unwrap_or_else(Outcome::Refused)
     }
@@ -268,6 +374,29 @@ impl ClusterState {
     pub fn active_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         let active = |member: &Member| member.status == MemberStatus::Active;
         self.members.iter().filter(move |(_, member)| active(member)).map(|(&node, _)| node)
+    }
+
+    /// Whether the endpoints must not lead to a node, whatever happens.
+    pub fn is_fenced(&self, node: NodeId) -> bool {
+        self.maintenance.get(&node) == Some(&Maintenance::Fenced)
+    }
+
+    fn set_maintenance(
+        &mut self,
+        node: NodeId,
+        wanted: Option<Maintenance>,
+    ) -> Result<Outcome, Refusal> {
+        self.known_present(node)?;
+        let Some(wanted) = wanted else {
+            return Ok(changed(self.maintenance.remove(&node).is_some()));
+        };
+        if self.active_nodes().all(|other| other == node || self.maintenance.contains_key(&other)) {
+            return Err(Refusal::LastInService { node });
+        }
+        if wanted == Maintenance::Fenced {
+            self.disown(node);
+        }
+        Ok(changed(self.maintenance.insert(node, wanted) != Some(wanted)))
     }
 
     fn register(&mut self, node: NodeId, mut new: Member) -> Result<Outcome, Refusal> {
@@ -297,7 +426,11 @@ impl ClusterState {
             if new.postgres_version == 0 {
                 new.postgres_version = known.postgres_version;
             }
+            // pg_upgrade keeps the data under another identifier. An older agent would decide otherwise.
+            let is_upgraded = self.level >= Level::LEASES
+                && new.postgres_version / 10_000 > known.postgres_version / 10_000;
             if !known.system_identifier.is_empty()
+                && !is_upgraded
                 && known.system_identifier != new.system_identifier
             {
                 let (known, got) = (known.system_identifier.clone(), new.system_identifier);
@@ -380,6 +513,9 @@ impl ClusterState {
             return Err(Refusal::StaleEpoch { expected, current: self.epoch });
         }
         self.known_active(node)?;
+        if self.is_fenced(node) {
+            return Err(Refusal::Fenced { node });
+        }
         if self.primary == Some(node) {
             return Ok(Outcome::Unchanged);
         }
@@ -399,6 +535,7 @@ impl ClusterState {
         if let Some(member) = self.members.get_mut(&node) {
             member.status = MemberStatus::Removed;
         }
+        self.maintenance.remove(&node);
         self.disown(node);
         Ok(Outcome::Applied)
     }
@@ -429,6 +566,10 @@ impl ClusterState {
         self.primary = primary;
         self.epoch = Epoch(self.epoch.0 + 1);
     }
+}
+
+fn changed(has_changed: bool) -> Outcome {
+    if has_changed { Outcome::Applied } else { Outcome::Unchanged }
 }
 
 #[cfg(test)]

@@ -8,7 +8,9 @@ use synapsedb_core::delivery::{Delivery, TransactionPoint, decide};
 use synapsedb_core::failover;
 use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::state::{Addresses, ClusterState, Command, MemberStatus, Outcome, Refusal};
+use synapsedb_core::state::{
+    Addresses, ClusterState, Command, Maintenance, MemberStatus, Outcome, Refusal,
+};
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::{RowVersion, VersionVector};
 
@@ -242,6 +244,9 @@ fn commands() -> Vec<Command> {
     let mut commands = Vec::new();
     for number in 1..=2 {
         commands.push(Command::RemoveMember { node: node(number) });
+        for maintenance in [None, Some(Maintenance::Fenced)] {
+            commands.push(Command::SetMaintenance { node: node(number), maintenance });
+        }
         commands.push(Command::DismissMember { node: node(number) });
         commands.extend((1..=2).map(|incarnation| Command::AdmitMember {
             node: node(number),
@@ -285,6 +290,7 @@ fn apply_checked(before: &ClusterState, command: &Command) -> ClusterState {
     let moved = u64::from(after.primary != before.primary);
     assert_eq!(after.epoch.0, before.epoch.0 + moved, "one epoch per change of the primary");
     assert!(after.primary.is_none_or(|primary| after.active(primary).is_some()));
+    assert!(after.primary.is_none_or(|primary| !after.is_fenced(primary)));
     for (node, member) in &before.members {
         let now = &after.members[node];
         assert_eq!(now.uuid, member.uuid);
@@ -331,6 +337,7 @@ fn all_facts() -> Vec<failover::NodeFacts> {
                             reachable,
                             agent,
                             takes_writes,
+                            has_failed: !takes_writes && short_of_space,
                             short_of_space,
                             since_ms,
                             applied: applied.clone(),

@@ -59,12 +59,8 @@ enum Task {
         /// What is to be tried.
         #[arg(value_enum)]
         subject: Subject,
-        /// `failover`: how often each fault happens.
-        #[arg(long, default_value_t = 20)]
-        runs: u32,
-        /// `failover`: which faults; without it all.
-        #[arg(long, value_enum, value_delimiter = ',')]
-        faults: Vec<failover::Fault>,
+        #[command(flatten)]
+        options: failover::Options,
         /// `replication`: how long the faults go on.
         #[arg(long, default_value_t = 1.0)]
         minutes: f64,
@@ -172,8 +168,8 @@ fn run(task: Task) -> Result<()> {
             let config = sim::Config { nodes, transactions, trace, ..sim::Config::default() };
             simulate(seed..seed + seeds.unwrap_or(1), &config)
         }
-        Task::Soak { subject: Subject::Failover, runs, faults, .. } => {
-            failover::run(&release_binary()?, runs, &faults)
+        Task::Soak { subject: Subject::Failover, options, .. } => {
+            failover::run(&release_binary()?, &options)
         }
         Task::Soak {
             subject: Subject::Replication,

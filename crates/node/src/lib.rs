@@ -5,9 +5,9 @@
 //! one page, in the order in which they may know each other.
 //!
 //! **Layers:** `beat` · `files` · `identity` · `metrics` · `process` · `section` · `tasks` · `tcp` ← `component` ·
-//! `pid_file` ← `http` ← `planned` · `postgres` · `tls` ← `peers` ← `gossip` · `raft` · `twin` ← `members` ·
-//! `replication` ← `backup` · `failover` · `router` ← `layout` · `switchover` ← `config` · `supervisor` ←
-//! `remote_seed` · `restore` ← `seed` ← `node` ← `vote` ← `cli`
+//! `pid_file` · `watchdog` ← `http` ← `planned` · `postgres` · `tls` ← `peers` ← `gossip` · `raft` · `twin` ←
+//! `members` · `replication` ← `backup` · `failover` · `router` ← `layout` · `lease` · `switchover` ← `config` ·
+//! `supervisor` ← `remote_seed` · `restore` · `upgrade` ← `seed` ← `node` ← `vote` ← `cli`
 
 pub mod backup;
 pub mod beat;
@@ -20,6 +20,7 @@ pub mod gossip;
 pub mod http;
 pub mod identity;
 pub mod layout;
+mod lease;
 mod members;
 pub mod metrics;
 pub mod node;
@@ -41,4 +42,6 @@ pub mod tasks;
 mod tcp;
 pub mod tls;
 mod twin;
+mod upgrade;
 mod vote;
+mod watchdog;

@@ -66,6 +66,7 @@ impl Task {
                 leaving.map(|(node, at)| (*node, String::clone(at))).collect();
             let farewell = !leaving.is_empty();
             shown.extend(leaving);
+            self.peers.require(state.level);
             self.peers.set_members(&shown);
             self.gossip.set_members(&shown);
             before = now;

@@ -11,7 +11,7 @@ use crate::config::AgentConfig;
 use crate::identity::Identity;
 use crate::tasks::Shutdown;
 use crate::{
-    backup, failover, gossip, http, members, peers, planned, postgres, raft, remote_seed,
+    backup, failover, gossip, http, lease, members, peers, planned, postgres, raft, remote_seed,
     replication, router, switchover, tls, twin,
 };
 
@@ -55,8 +55,8 @@ async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Resu
     remote_seed::offer(&peers, raft.watch(), postgres.local(), spools);
     // This node's entry among the members, and which node takes the writes.
     let addresses = Addresses { peers: own.peers, postgres: own.postgres, http: own.http };
-    agent.add(failover::new(
-        config.failover,
+    let failover = agent.add(failover::new(
+        config.failover.clone(),
         identity.clone(),
         (addresses, &config.node.data_dir),
         &postgres,
@@ -76,8 +76,10 @@ async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Resu
         (read_again, development),
     );
     let router = agent.add(router::new(config.router, world)?);
-    // Another primary, when somebody wants one.
-    agent.add(switchover::new(identity.node, (&peers, &gossip, &raft), &replication, &router));
+    // Until when writes pass to the primary; and another one, when somebody wants it.
+    let (agreed, served) = ((&peers, &gossip, &raft), (&replication, &failover, &router));
+    agent.add(lease::new(config.failover, identity.node, agreed, served));
+    agent.add(switchover::new(identity.node, agreed, served));
 
     // What a cluster can be made of again.
     let (dir, others) = (&config.node.data_dir, (&peers, &raft));

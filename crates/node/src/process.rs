@@ -44,6 +44,17 @@ impl Process {
         started(self.pid) == Some(self.started)
     }
 
+    /// Whether a signal has stopped it; a debugger does not count.
+    pub fn is_stopped(&self) -> bool {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
+        stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('T'))
+    }
+
+    /// Where its program can be read, also after the file was replaced.
+    pub fn program(&self) -> PathBuf {
+        format!("/proc/{}/exe", self.pid).into()
+    }
+
     /// The first 15 bytes of its program's name.
     pub fn name(&self) -> Option<String> {
         let name = std::fs::read_to_string(format!("/proc/{}/comm", self.pid)).ok()?;

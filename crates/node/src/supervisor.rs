@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -19,17 +19,20 @@ use crate::layout::{Cluster, Node};
 use crate::pid_file::{self, PidFile};
 use crate::process::Process;
 use crate::tasks::Shutdown;
+use crate::watchdog::Watchdog;
 
+/// In a node's directory: the program that runs instead of the installed one, after an update has gone back.
+pub const FALLBACK: &str = "synapsedb.fallback";
 /// How long an agent may take to stop, its server included, before it is killed.
 pub const AGENT_STOP: Duration = Duration::from_secs(60);
 /// How long a server may take to stop that a killed agent left.
 pub const SERVER_STOP: Duration = Duration::from_secs(30);
-/// The first wait before an agent is started again; it doubles.
+/// The first wait before an agent that has failed to start is started again; it doubles.
 const RETRY_MIN: Duration = Duration::from_millis(250);
 /// The longest wait.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// An agent that ran for this long has not failed to start.
-const STABLE: Duration = Duration::from_secs(30);
+const STABLE: Duration = Duration::from_secs(5);
 /// How often is looked whether an adopted agent still holds its file.
 const HELD_POLL: Duration = Duration::from_millis(500);
 /// How often is looked whether nodes have joined or left.
@@ -116,6 +119,12 @@ struct Agent {
 }
 
 impl Agent {
+    /// Whether a signal has ended it.
+    fn was_killed(&mut self) -> bool {
+        let status = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+        status.is_some_and(|status| status.code().is_none())
+    }
+
     /// Returns, with how it ended, when it has ended. Cancel safe.
     async fn ended(&mut self) -> String {
         match &mut self.child {
@@ -138,12 +147,13 @@ impl Watch {
     async fn run(self, stop: Shutdown) {
         let mut wait = RETRY_MIN;
         while !stop.is_cancelled() {
-            let born = Instant::now();
+            let (born, mut was_killed) = (Instant::now(), false);
             match self.find_or_start() {
                 Ok(mut agent) => {
                     tokio::select! {
                         how = agent.ended() => {
                             tracing::warn!("the agent of {} ended ({how}); starting it again", self.name);
+                            was_killed = agent.was_killed();
                         }
                         () = stop.cancelled() => {
                             self.stop(&mut agent).await;
@@ -155,6 +165,10 @@ impl Watch {
             }
             if born.elapsed() > STABLE {
                 wait = RETRY_MIN;
+                // One that was killed is back before its lease ends. Who has stopped one may want to take its place.
+                if was_killed {
+                    continue;
+                }
             }
             tokio::select! {
                 () = stop.cancelled() => break,
@@ -185,24 +199,36 @@ impl Watch {
             .append(true)
             .open(&log_file)
             .with_context(|| format!("cannot open {}", log_file.display()))?;
-        let mut command = Command::new(&self.program);
+        let fallback = self.dir.join(FALLBACK);
+        let program = if fallback.exists() { &fallback } else { &self.program };
+        let mut command = Command::new(program);
+        let watchdog = Watchdog::over(&mut command).context("cannot make a socket")?;
         command
             .args(["agent", "--config"])
             .arg(self.dir.join("agent.toml"))
             .env_remove("POSTGRES_PASSWORD")
             .env_remove("POSTGRES_PASSWORD_FILE")
             .current_dir("/")
-            .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             // Its own group: a Ctrl-C at the terminal is for the supervisor, which stops the agents in order.
             .process_group(0);
         let child = tokio::process::Command::from(command)
             .spawn()
-            .with_context(|| format!("cannot run {}", self.program.display()))?;
+            .with_context(|| format!("cannot run {}", program.display()))?;
         let process =
             child.id().and_then(Process::find).context("it ended at once; see agent.log")?;
         tracing::info!(pid = process.pid(), "started the agent of {}", self.name);
+        let name = self.name.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = process.gone() => {}
+                () = watchdog.frozen(process) => {
+                    tracing::warn!("the agent of {name} stands still: killing it, which ends its clients' sessions");
+                    process.signal(Signal::KILL);
+                }
+            }
+        });
         Ok(Agent { process, child: Some(child), pid_file })
     }
 

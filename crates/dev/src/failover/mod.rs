@@ -5,11 +5,13 @@
 //! the others, as it could where all share one address.
 
 mod site;
+mod workloads;
 mod writers;
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use rustix::process::Signal;
 
 use crate::binary::Binary;
 use crate::machines::Machines;
@@ -19,9 +21,11 @@ use writers::{Writers, gap};
 /// The machine of the clients.
 const CLIENTS: u8 = 4;
 /// How long a host stays frozen or cut off.
-const LOST_FOR: Duration = Duration::from_secs(5);
-/// How long is looked at after a fault.
-const LOOKED_FOR: Duration = Duration::from_secs(4);
+const LOST_FOR: Duration = Duration::from_secs(3);
+/// How long is looked at after a failure. The next one comes later than `failover.cooldown_ms` after it.
+const LOOKED_FOR: Duration = Duration::from_millis(5_500);
+/// How long the clients write undisturbed before and after a fault.
+const CALM: Duration = Duration::from_millis(400);
 /// What took longer is told as the nodes have seen it.
 const SLOW_MS: u64 = 1_500;
 /// How long the cluster may take until it is as before.
@@ -36,20 +40,26 @@ pub enum Fault {
     Agent,
     /// Both are.
     Both,
-    /// Its host stands still for five seconds.
+    /// Its host stands still for three seconds.
     Frozen,
-    /// Its host is without a network for five seconds.
+    /// Its host is without a network for three seconds.
     CutOff,
+    /// Its host receives nothing for three seconds, and goes on sending.
+    Deaf,
+    /// Its agent stands still.
+    AgentFrozen,
     /// Another node is made the primary.
     Switchover,
-    /// It is stopped and started again.
+    /// `synapsedb update run --only-postgres` on its machine.
     Restart,
+    /// `synapsedb update run` on its machine.
+    Update,
 }
 
 impl Fault {
     /// Whether somebody wants it: then no client may see an error.
     fn is_planned(self) -> bool {
-        matches!(self, Self::Switchover | Self::Restart)
+        matches!(self, Self::Switchover | Self::Restart | Self::Update)
     }
 
     fn words(self) -> &'static str {
@@ -60,9 +70,30 @@ impl Fault {
             Self::Frozen => "host frozen",
             Self::CutOff => "host cut off",
             Self::Switchover => "switchover",
-            Self::Restart => "restart of the primary",
+            Self::Restart => "update of PostgreSQL",
+            Self::Update => "update of the agent",
+            Self::Deaf => "host cut off one way",
+            Self::AgentFrozen => "agent frozen",
         }
     }
+}
+
+/// What to try.
+#[derive(Clone, Debug, clap::Args)]
+#[group(id = "failover")]
+pub struct Options {
+    /// `failover`: how often each fault happens.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
+    runs: u32,
+    /// `failover`: which faults; without it all.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    faults: Vec<Fault>,
+    /// `failover`: in the durability class `quorum`.
+    #[arg(long)]
+    quorum: bool,
+    /// `failover`: no faults, but a busy loop on every processor for so many minutes.
+    #[arg(long, value_name = "MINUTES", conflicts_with = "faults")]
+    saturated: Option<u64>,
 }
 
 /// What one fault did.
@@ -77,17 +108,57 @@ struct Seen {
 ///
 /// # Errors
 /// The machines cannot be made, the cluster does not recover, or something that was acknowledged is not there.
-pub fn run(binary: &Binary, runs: u32, faults: &[Fault]) -> Result<()> {
+pub fn run(binary: &Binary, options: &Options) -> Result<()> {
     let Some(machines) = Machines::new(CLIENTS)? else { bail!("network namespaces are needed") };
     let site = Site::make(machines, binary)?;
+    if options.quorum {
+        site.promise_quorum()?;
+    }
     let writers = Writers::start(&site)?;
+    let all = <Fault as clap::ValueEnum>::value_variants();
+    let faults = if options.faults.is_empty() { all } else { &options.faults };
+    match options.saturated {
+        Some(minutes) => saturate(&site, &writers, minutes)?,
+        None => measure(&site, &writers, options.runs, faults)?,
+    }
+    let history = writers.finish();
+    check_rows(&site, &history)?;
+    let anomalies = workloads::anomalies(&history);
+    anomalies.iter().for_each(|(rule, count)| println!("{count} {rule}"));
+    // In class local, a new primary does not know what the failed one had not sent yet.
+    let is_promised = options.quorum
+        || options.saturated.is_some()
+        || faults.iter().all(|fault| fault.is_planned());
+    ensure!(!is_promised || anomalies.iter().all(|(_, count)| *count == 0), "a rule was broken");
+    Ok(())
+}
+
+/// Keeps all processors busy: that is no reason for another primary.
+fn saturate(site: &Site, writers: &Writers, minutes: u64) -> Result<()> {
+    let (epoch, begun) = (site.epoch()?, Instant::now());
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| while begun.elapsed().as_secs() / 60 < minutes {});
+        }
+    });
+    let until = Instant::now();
+    let longest =
+        writers.times().iter().map(|times| gap(times, begun, until)).max().unwrap_or_default();
+    let (changes, errors) = (site.epoch()? - epoch, writers.errors());
+    println!(
+        "{minutes} minutes: {changes} changes of the primary, {errors} errors, at most {longest:.2?} without a write"
+    );
+    ensure!(changes == 0, "{}", site.said(1, &["history"])?);
+    Ok(())
+}
+
+fn measure(site: &Site, writers: &Writers, runs: u32, faults: &[Fault]) -> Result<()> {
     println!("| fault | runs | others p50 | others max | own p50 | own max | errors |");
     println!("|---|---|---|---|---|---|---|");
-    let all = <Fault as clap::ValueEnum>::value_variants();
-    for fault in if faults.is_empty() { all } else { faults } {
+    for fault in faults {
         let mut seen = Vec::new();
         for _ in 0..runs {
-            seen.push(once(&site, &writers, *fault)?);
+            seen.push(once(site, writers, *fault)?);
         }
         let of = |pick: fn(&Seen) -> u64| {
             let mut all: Vec<_> = seen.iter().map(pick).collect();
@@ -105,16 +176,16 @@ pub fn run(binary: &Binary, runs: u32, faults: &[Fault]) -> Result<()> {
             own.1
         );
     }
-    let acknowledged = writers.finish();
+    Ok(())
+}
+
+/// All nodes must have every acknowledged insert, and the same rows.
+fn check_rows(site: &Site, history: &[workloads::Done]) -> Result<()> {
     site.wait_well(WELL_WITHIN)?;
-    let total: usize = acknowledged.iter().map(Vec::len).sum();
     for machine in site::NODES {
         let deadline = Instant::now() + WELL_WITHIN;
         loop {
-            let there = site.written(machine)?;
-            let all = acknowledged.iter().enumerate();
-            let all = all.flat_map(|(writer, all)| all.iter().map(move |number| (writer, *number)));
-            let missing: Vec<_> = all.filter(|row| !there.contains(row)).take(10).collect();
+            let missing = workloads::lost_inserts(history, &site.written(machine)?);
             if missing.is_empty() {
                 break;
             }
@@ -126,7 +197,11 @@ pub fn run(binary: &Binary, runs: u32, faults: &[Fault]) -> Result<()> {
             std::thread::sleep(Duration::from_millis(500));
         }
     }
-    println!("\n{total} acknowledged rows, all on all nodes.");
+    site.said(1, &["verify"])?;
+    println!(
+        "\n{} acknowledged transactions; no insert is lost, and all nodes are equal.",
+        history.len()
+    );
     Ok(())
 }
 
@@ -134,32 +209,32 @@ pub fn run(binary: &Binary, runs: u32, faults: &[Fault]) -> Result<()> {
 fn once(site: &Site, writers: &Writers, fault: Fault) -> Result<Seen> {
     let primary = site.wait_well(WELL_WITHIN)?;
     writers.go_home();
-    std::thread::sleep(Duration::from_secs(1));
+    std::thread::sleep(CALM);
     let (begun, errors) = (Instant::now(), writers.errors());
-    if matches!(fault, Fault::Both | Fault::Frozen | Fault::CutOff) {
+    let for_a_while = |lose: &dyn Fn(bool) -> Result<()>| {
         writers.lose(primary);
-    }
+        lose(true)?;
+        std::thread::sleep(LOST_FOR);
+        lose(false)
+    };
     match fault {
-        Fault::Server => site.kill(primary, &["pgdata/postmaster.pid"])?,
-        Fault::Agent => site.kill(primary, &["agent.pid"])?,
-        Fault::Both => site.kill(primary, &["agent.pid", "pgdata/postmaster.pid"])?,
-        Fault::Frozen => {
-            site.freeze(primary, true)?;
-            std::thread::sleep(LOST_FOR);
-            site.freeze(primary, false)?;
-        }
-        Fault::CutOff => {
-            site.machines.connect(primary, false)?;
-            std::thread::sleep(LOST_FOR);
-            site.machines.connect(primary, true)?;
-        }
+        Fault::Server => site.send(primary, &["pgdata/postmaster.pid"], Signal::KILL)?,
+        Fault::Agent => site.send(primary, &["agent.pid"], Signal::KILL)?,
+        Fault::Both => site.send(primary, &["agent.pid", "pgdata/postmaster.pid"], Signal::KILL)?,
+        Fault::AgentFrozen => site.send(primary, &["agent.pid"], Signal::STOP)?,
+        Fault::Frozen => for_a_while(&|lost| site.freeze(primary, lost))?,
+        Fault::CutOff => for_a_while(&|lost| site.machines.connect(primary, !lost))?,
+        Fault::Deaf => for_a_while(&|lost| site.deafen(primary, lost))?,
         Fault::Switchover => drop(site.said(primary, &["switchover"])?),
-        Fault::Restart => {
-            site.said(primary, &["down"])?;
-            site.said(primary, &["up", "--detach"])?;
-        }
+        Fault::Restart => drop(site.said(primary, &["update", "run", "--only-postgres"])?),
+        Fault::Update => drop(site.said(primary, &["update", "run"])?),
     }
-    std::thread::sleep(LOOKED_FOR.saturating_sub(begun.elapsed()).max(Duration::from_secs(1)));
+    std::thread::sleep(if fault.is_planned() {
+        CALM
+    } else {
+        LOOKED_FOR.saturating_sub(begun.elapsed())
+    });
+    site.wait_well(WELL_WITHIN)?;
     let until = Instant::now();
     writers.lose(0);
     let mut seen = Seen { others_ms: 0, own_ms: 0, errors: writers.errors() - errors };
@@ -176,8 +251,8 @@ fn once(site: &Site, writers: &Writers, fault: Fault) -> Result<Seen> {
         seen.errors
     );
     if seen.others_ms > SLOW_MS {
-        site.wait_well(WELL_WITHIN)?;
-        eprintln!("{}", site.said(primary, &["history", "--since", "20s"])?);
+        let since = format!("{}s", begun.elapsed().as_secs() + 1);
+        eprintln!("{}", site.said(primary, &["history", "--since", &since])?);
     }
     if fault.is_planned() && seen.errors > 0 {
         eprintln!("  {}", writers.last_error());

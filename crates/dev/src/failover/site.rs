@@ -35,11 +35,41 @@ impl Site {
             ensure!(joining.wait()?.success(), "machine {machine} has not joined");
         }
         site.wait_well(Duration::from_secs(90))?;
-        let table =
-            "create table written (writer int, number bigint, primary key (writer, number))";
-        site.said(1, &["psql", "1", "-qc", table])?;
+        site.said(1, &["psql", "1", "-qc", include_str!("tables.sql")])?;
         site.wait_well(Duration::from_secs(90))?;
         Ok(site)
+    }
+
+    /// Lets commits wait for a majority from now on.
+    pub(super) fn promise_quorum(&self) -> Result<()> {
+        for machine in NODES {
+            let file = self.machines.data(machine).join(format!("node-{machine}/agent.toml"));
+            let mut file = std::fs::File::options().append(true).open(file)?;
+            file.write_all(b"\n[replication.durability]\nclass = \"quorum\"\n")?;
+            self.said(machine, &["update", "run"])?;
+        }
+        Ok(())
+    }
+
+    /// How often the primary has changed.
+    pub(super) fn epoch(&self) -> Result<u64> {
+        let status: serde_json::Value =
+            serde_json::from_slice(&self.run(1, &["status", "-o", "json"])?.stdout)?;
+        status["epoch"].as_u64().context("no node tells the epoch")
+    }
+
+    /// Lets a machine receive nothing while it goes on sending, or receive again.
+    pub(super) fn deafen(&self, machine: u8, is_deaf: bool) -> Result<()> {
+        let rules = match is_deaf {
+            true => {
+                "add table ip deaf; add chain ip deaf incoming { type filter hook input priority 0; }; \
+                     add rule ip deaf incoming iifname cable drop"
+            }
+            false => "delete table ip deaf",
+        };
+        let done = self.machines.command(machine, "nft".as_ref()).arg(rules).status()?;
+        ensure!(done.success(), "nft has refused: {rules}");
+        Ok(())
     }
 
     fn command(&self, machine: u8, arguments: &[&str]) -> std::process::Command {
@@ -94,15 +124,15 @@ impl Site {
         Ok(u8::try_from(primaries.pop_first().unwrap_or_default())?)
     }
 
-    /// Kills the processes whose numbers are in these files of a node.
-    pub(super) fn kill(&self, machine: u8, files: &[&str]) -> Result<()> {
+    /// Sends a signal to the processes whose numbers are in these files of a node.
+    pub(super) fn send(&self, machine: u8, files: &[&str], sent: Signal) -> Result<()> {
         let node = self.machines.data(machine).join(format!("node-{machine}"));
         let mut processes = Vec::new();
         for file in files {
             let text = std::fs::read_to_string(node.join(file))?;
             processes.push(text.lines().next().unwrap_or_default().trim().parse()?);
         }
-        signal(&processes, Signal::KILL)
+        signal(&processes, sent)
     }
 
     /// Stops the time of everything that runs on a machine, or lets it go on.
@@ -112,14 +142,10 @@ impl Site {
     }
 
     /// What the writers have written, as a node shows it.
-    pub(super) fn written(&self, machine: u8) -> Result<BTreeSet<(usize, i64)>> {
-        let sql = "select writer, number from written";
-        let text = self.said(machine, &["psql", &machine.to_string(), "-qAtc", sql])?;
-        let row = |line: &str| {
-            let (writer, number) = line.split_once('|')?;
-            Some((writer.parse().ok()?, number.parse().ok()?))
-        };
-        Ok(text.lines().filter_map(row).collect())
+    pub(super) fn written(&self, machine: u8) -> Result<BTreeSet<i64>> {
+        let text =
+            self.said(machine, &["psql", &machine.to_string(), "-qAtc", "select id from written"])?;
+        Ok(text.lines().map(str::parse).collect::<Result<_, _>>()?)
     }
 }
 

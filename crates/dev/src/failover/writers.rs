@@ -2,17 +2,18 @@
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 use super::CLIENTS;
 use super::site::{NODES, PASSWORD, Site};
+use super::workloads::{Done, requests};
 use crate::machines::address;
 
 /// How long a client waits for a new connection, and for a host that is gone, as with `tcp_user_timeout`.
@@ -20,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// How often it may find the answer late while the host is there: that one has to end the waiting.
 const WAITS_MAX: usize = 30;
 /// Between two writes.
-const PAUSE: Duration = Duration::from_millis(5);
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// An error that the node has answered.
 #[derive(Debug)]
@@ -36,7 +37,7 @@ impl std::error::Error for Told {}
 
 #[derive(Default)]
 struct Log {
-    acknowledged: Vec<(i64, Instant)>,
+    acknowledged: Vec<Done>,
     error: String,
 }
 
@@ -45,6 +46,8 @@ struct Log {
 struct Shared {
     stop: AtomicBool,
     errors: AtomicUsize,
+    /// The number of the next operation.
+    next: AtomicI64,
     /// The machine that nobody reaches.
     lost: AtomicU8,
     /// Grows when everybody is to go back to its own node.
@@ -94,26 +97,27 @@ impl Writers {
     }
 
     pub(super) fn last_error(&self) -> String {
-        self.logs.iter().map(|log| lock(log).error.clone()).collect::<Vec<_>>().join("; ")
+        self.logs
+            .iter()
+            .map(|log| std::mem::take(&mut lock(log).error))
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
     /// When each had its writes acknowledged.
     pub(super) fn times(&self) -> Vec<Vec<Instant>> {
         let times =
-            |log: &Arc<Mutex<Log>>| lock(log).acknowledged.iter().map(|(_, time)| *time).collect();
+            |log: &Arc<Mutex<Log>>| lock(log).acknowledged.iter().map(|done| done.ended).collect();
         self.logs.iter().map(times).collect()
     }
 
-    /// Ends them; answers which numbers of each were acknowledged.
-    pub(super) fn finish(self) -> Vec<Vec<i64>> {
+    /// Ends them; answers what was acknowledged.
+    pub(super) fn finish(self) -> Vec<Done> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
             let _ = thread.join();
         }
-        let numbers = |log: &Arc<Mutex<Log>>| {
-            lock(log).acknowledged.iter().map(|(number, _)| *number).collect()
-        };
-        self.logs.iter().map(numbers).collect()
+        self.logs.iter().flat_map(|log| std::mem::take(&mut lock(log).acknowledged)).collect()
     }
 }
 
@@ -134,7 +138,7 @@ fn lock(log: &Mutex<Log>) -> std::sync::MutexGuard<'_, Log> {
 }
 
 async fn write(writer: usize, shared: &Shared, log: &Mutex<Log>) {
-    let (mut host, mut number, mut round) = (writer, 0_i64, 0);
+    let (mut host, mut round) = (writer, 0);
     while !shared.stop.load(Ordering::Relaxed) {
         let now = shared.round.load(Ordering::Relaxed);
         if now != round {
@@ -146,7 +150,7 @@ async fn write(writer: usize, shared: &Shared, log: &Mutex<Log>) {
             host += 1;
             continue;
         };
-        if let Err(error) = follow(writer, &mut number, (&client, machine), shared, log).await {
+        if let Err(error) = follow((&client, machine), shared, log).await {
             shared.errors.fetch_add(1, Ordering::Relaxed);
             // Who is told of an error by its node stays there; else it goes to the next.
             host += usize::from(!error.is::<Told>());
@@ -156,42 +160,48 @@ async fn write(writer: usize, shared: &Shared, log: &Mutex<Log>) {
 }
 
 /// Writes until something fails, or it is to go home.
-async fn follow(
-    writer: usize,
-    number: &mut i64,
-    (client, machine): (&Client, u8),
-    shared: &Shared,
-    log: &Mutex<Log>,
-) -> Result<()> {
+async fn follow((client, machine): (&Client, u8), shared: &Shared, log: &Mutex<Log>) -> Result<()> {
     let round = shared.round.load(Ordering::Relaxed);
     // A connection that was closed between two writes is opened anew, as pools of connections do.
     while !shared.stop.load(Ordering::Relaxed)
         && shared.round.load(Ordering::Relaxed) == round
         && !client.is_closed()
     {
-        *number += 1;
-        let sql = format!("insert into written values ({writer}, {number})");
-        let mut answer = std::pin::pin!(client.simple_query(&sql));
-        let mut waits = 0;
-        let answered = loop {
-            if let Ok(answered) = tokio::time::timeout(PATIENCE, &mut answer).await {
-                break answered;
+        let (id, begun) = (shared.next.fetch_add(1, Ordering::Relaxed), Instant::now());
+        let mut rows = Vec::new();
+        for sql in requests(id) {
+            for message in ask((client, machine), &sql, shared).await? {
+                if let SimpleQueryMessage::Row(row) = message
+                    && let Ok(Some(text)) = row.try_get(0)
+                {
+                    rows.push(text.split_whitespace().map(str::parse).collect::<Result<_, _>>()?);
+                }
             }
-            waits += 1;
-            if waits == WAITS_MAX || shared.lost.load(Ordering::Relaxed) == machine {
-                bail!("no answer of machine {machine}");
-            }
-        };
-        if let Err(error) = answered {
-            return Err(match error.as_db_error() {
-                Some(error) => Told(error.to_string()).into(),
-                None => error.into(),
-            });
         }
-        lock(log).acknowledged.push((*number, Instant::now()));
+        lock(log).acknowledged.push(Done { id, begun, ended: Instant::now(), rows });
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
+}
+
+async fn ask(
+    (client, machine): (&Client, u8),
+    sql: &str,
+    shared: &Shared,
+) -> Result<Vec<SimpleQueryMessage>> {
+    let mut answer = std::pin::pin!(client.simple_query(sql));
+    for _ in 0..WAITS_MAX {
+        match tokio::time::timeout(PATIENCE, &mut answer).await {
+            Ok(Ok(messages)) => return Ok(messages),
+            Ok(Err(error)) => match error.as_db_error() {
+                Some(error) => bail!(Told(error.to_string())),
+                None => bail!(error),
+            },
+            Err(_) if shared.lost.load(Ordering::Relaxed) == machine => break,
+            Err(_) => {}
+        }
+    }
+    bail!("no answer of machine {machine}")
 }
 
 async fn connect(machine: u8) -> Result<Client> {

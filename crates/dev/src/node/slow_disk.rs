@@ -10,6 +10,9 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::Node;
 
+/// While this file is in the folder of the node, no flush ends.
+const HANGS: &str = "disk-hangs";
+
 /// How slow the disk of one agent is.
 #[derive(Debug)]
 pub(crate) struct SlowDisk {
@@ -31,10 +34,11 @@ impl SlowDisk {
     }
 
     /// The environment of a process with this disk.
-    pub(crate) fn environment(&self) -> [(&'static str, String); 2] {
+    pub(crate) fn environment(&self) -> [(&'static str, String); 3] {
         [
             ("LD_PRELOAD", self.library.display().to_string()),
             ("SLOW_DISK_US", self.flush.as_micros().to_string()),
+            ("SLOW_DISK_HANGS_WHILE", self.library.with_file_name(HANGS).display().to_string()),
         ]
     }
 }
@@ -50,6 +54,16 @@ impl Node {
             Ok(disk) => *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = Some(disk),
             Err(error) => panic!("node {} gets no slow disk: {error:#}", self.number),
         }
+    }
+
+    /// Lets no flush to its [slow disk](Node::slow_disk) end, or all again.
+    ///
+    /// # Panics
+    /// When its folder cannot be written.
+    pub fn hang_disk(&self, hangs: bool) {
+        let file = self.folder.join(HANGS);
+        let done = if hangs { std::fs::write(file, "") } else { std::fs::remove_file(file) };
+        done.expect("the folder of a node is the fixture's own");
     }
 
     /// What makes its agent's clock or disk another than this machine's. One of the two at a time.

@@ -93,13 +93,18 @@ async fn kept(local: &PgConfig) -> Result<Option<(Lsn, u64)>> {
 async fn limit(shared: &Shared, local: &PgConfig) -> Result<()> {
     let Some((from, bytes)) = kept(local).await? else { return Ok(()) };
     let max = shared.config.wal_kept_max_mb << 20;
-    if bytes > max {
+    // Less than that the server keeps anyway.
+    let needs_room = shared.replication.is_short_of_space() && bytes > 2 * PIECE_BYTES as u64;
+    if bytes > max || needs_room {
         replication::drop_slot(local, SLOT).await?;
+        let why = match needs_room {
+            true => "the disk is nearly full".to_owned(),
+            false => format!("backup.wal_kept_max_mb allows {}", shared.config.wal_kept_max_mb),
+        };
         shared.gap(format!(
-            "the WAL since {from} was not archived: {} MiB waited for the store, and backup.wal_kept_max_mb allows {}. \
-             What was committed since cannot be restored until another backup is made (synapsedb backup now)",
+            "the WAL since {from} was not archived: {} MiB waited for the store, and {why}. What was committed since \
+             cannot be restored until another backup is made (synapsedb backup now)",
             bytes >> 20,
-            shared.config.wal_kept_max_mb
         ));
     }
     Ok(())

@@ -12,8 +12,11 @@ use crate::layout::{Cluster, Node};
 /// How long an agent may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long one may take where another one will do.
+const BRIEF: Duration = Duration::from_secs(2);
+
 /// How long one may take that waits for transactions.
-pub(super) const LONG: Duration = Duration::from_secs(30);
+pub(super) const LONG: Duration = Duration::from_secs(60);
 
 /// How something is printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -50,7 +53,7 @@ pub(super) fn authorization(node: &Node) -> String {
 /// An agent has not answered.
 #[derive(Debug, thiserror::Error)]
 #[error("the agent of node {0} does not answer: {1}")]
-pub(super) struct Silent(synapsedb_core::ids::NodeId, ureq::Error);
+struct Silent(synapsedb_core::ids::NodeId, ureq::Error);
 
 /// Reads an answer; one that is no success is an error with its own words.
 fn read(
@@ -78,14 +81,30 @@ pub(super) fn get(node: &Node, path: &str, query: &[(&str, String)]) -> Result<V
 
 /// Posts JSON to a route of a node.
 pub(super) fn post(node: &Node, path: &str, body: &Value) -> Result<Value> {
-    let request = agent(TIMEOUT).post(url(node, path)).header("authorization", authorization(node));
-    read(node, request.send_json(body))
+    post_within(node, path, body, TIMEOUT)
 }
 
 /// [`post`], which may take so long.
 pub(super) fn post_within(node: &Node, path: &str, body: &Value, limit: Duration) -> Result<Value> {
     let request = agent(limit).post(url(node, path)).header("authorization", authorization(node));
     read(node, request.send_json(body))
+}
+
+/// Posts to the first node that follows a leader: one that does not may be the reason for this.
+pub(super) fn post_to_any<'c>(cluster: &'c Cluster, path: &str, body: &Value) -> Result<Value> {
+    let led = |node: &'c Node| {
+        let status = read(
+            node,
+            agent(BRIEF)
+                .get(url(node, "/raft/status"))
+                .header("authorization", authorization(node))
+                .call(),
+        );
+        Some((node, status.ok()?["leader"].is_u64()))
+    };
+    let best = cluster.nodes.iter().filter_map(led).min_by_key(|(_, is_led)| !is_led);
+    let (node, _) = best.context("no agent answers; is the cluster running? (synapsedb status)")?;
+    post_within(node, path, body, LONG)
 }
 
 /// Deletes a route of a node.

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use synapsedb_core::ids::NodeId;
 
 use super::progress::Progress;
-use super::{Data, ask, restore, sample};
+use super::{Data, ask, restore, sample, update};
 use crate::layout::{self, CLUSTER_FILE, Cluster};
 use crate::supervisor::{self, AGENT_STOP, SERVER_STOP};
 
@@ -139,6 +139,7 @@ fn destroy(cluster: &Cluster) -> Result<()> {
         [
             "supervisor.pid",
             restore::MARKER,
+            update::LOCK,
             "supervisor.log",
             "cluster.partial",
             sample::MARKER,

@@ -11,10 +11,12 @@ mod endpoints;
 mod history;
 mod init;
 mod logs;
+mod maintenance;
 mod node;
 mod owner;
 mod progress;
 mod psql;
+mod recover;
 mod repl;
 mod restore;
 mod sample;
@@ -81,6 +83,12 @@ enum Command {
     History(history::Arguments),
     /// Makes another node the primary; no client gets an error
     Switchover(switchover::Arguments),
+    /// Switches automatic failover off
+    Pause(Data),
+    /// Switches automatic failover on again
+    Resume(Data),
+    /// Goes on without nodes that are lost for good, when those that are left are no majority
+    Recover(recover::Arguments),
     /// Brings new versions to the nodes, one after the other
     #[command(subcommand)]
     Update(update::Command),
@@ -90,7 +98,7 @@ enum Command {
     Init(init::Arguments),
     /// Runs one agent
     Agent(agent::Arguments),
-    /// Lists, adds, re-seeds and removes nodes of the running cluster
+    /// Lists, adds, drains, re-seeds and removes nodes of the running cluster
     #[command(subcommand)]
     Node(node::Command),
     /// Works on configuration files
@@ -180,6 +188,9 @@ pub fn main() -> ExitCode {
         Command::History(arguments) => history::run(&arguments),
         Command::Update(command) => update::run(&command),
         Command::Switchover(arguments) => switchover::run(&arguments),
+        Command::Pause(data) => maintenance::pause(&data, true),
+        Command::Resume(data) => maintenance::pause(&data, false),
+        Command::Recover(arguments) => recover::run(&arguments),
         Command::Logs(arguments) => logs::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
         Command::Agent(arguments) => agent::run(&arguments),

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use serde_json::json;
 
 use super::ask::{self, Output};
@@ -27,24 +27,13 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let body = json!({ "candidate": arguments.to, "force": arguments.force });
-    let mut failed = anyhow!("the cluster has no nodes");
-    for node in &cluster.nodes {
-        match ask::post_within(node, "/switchover", &body, ask::LONG) {
-            Ok(done) if arguments.output == Output::Json => {
-                say(serde_json::to_string_pretty(&done)?);
-                return Ok(ExitCode::SUCCESS);
-            }
-            Ok(done) => {
-                say(format_args!(
-                    "Node {} is the primary now. Writes have waited for {} ms.",
-                    done["primary"], done["waited_ms"]
-                ));
-                return Ok(ExitCode::SUCCESS);
-            }
-            // One that does not answer may be the reason for this.
-            Err(error) if error.is::<ask::Silent>() => failed = error,
-            Err(error) => return Err(error),
-        }
+    let done = ask::post_to_any(&cluster, "/switchover", &body)?;
+    match arguments.output {
+        Output::Json => say(serde_json::to_string_pretty(&done)?),
+        Output::Table => say(format_args!(
+            "Node {} is the primary now. Writes have waited for {} ms.",
+            done["primary"], done["waited_ms"]
+        )),
     }
-    Err(failed)
+    Ok(ExitCode::SUCCESS)
 }

@@ -1,66 +1,122 @@
-//! `synapsedb update run`: the nodes of this machine start anew one after the other, with the programs that are
-//! installed now.
+//! `synapsedb update run`: the nodes of this machine are drained, get the programs that are installed now, catch up and
+//! return, one after the other.
 
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use rustix::process::Signal;
 use serde_json::json;
+use synapsedb_core::state::{Level, Maintenance};
 
+use super::node::agents::Agents;
+use super::node::{load, stop};
 use super::progress::Progress;
-use super::{Data, ask, say, status};
-use crate::layout::{Cluster, Node};
-use crate::supervisor;
+use super::{Data, ask, maintenance, say, status};
+use crate::config::AgentConfig;
+use crate::files::remove;
+use crate::layout::{self, Cluster, Node};
+use crate::pid_file::PidFile;
+use crate::postgres::{self, Binaries, Mode};
+use crate::raft::api::ChangeBody;
+use crate::supervisor::{self, FALLBACK, SERVER_STOP};
+use crate::upgrade;
 
-/// How long a node may take until it is as before.
-const WELL_WITHIN: Duration = Duration::from_secs(300);
-/// How often is looked.
-const LOOKED_EVERY: Duration = Duration::from_millis(200);
+/// Held in the cluster's directory while an update runs.
+pub(super) const LOCK: &str = "update.pid";
+/// In a node's directory while it is updated: the program that its agent had.
+const PREVIOUS: &str = "synapsedb.previous";
+/// How long the others may take to be ready before a node stops, and a node to come back as it was.
+const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 
 /// What is done about updates.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// Starts the nodes of this machine anew, one after the other, with the programs that are installed now
     ///
-    /// Install the new version of synapsedb, or of PostgreSQL's packages (the same major version), before. The primary
-    /// comes last, when another node has taken its place. If a node does not get well, the others stay as they are.
-    Run(Data),
+    /// Install the new version of synapsedb or of PostgreSQL before. Each node is drained first; the primary comes
+    /// last. If a node does not get well, the update stops, and that node gets its former agent back.
+    Run(Arguments),
 }
 
-pub(super) fn run(command: &Command) -> Result<ExitCode> {
-    let Command::Run(data) = command;
-    let cluster = data.cluster()?;
-    ensure!(
-        supervisor::running(&cluster).is_some(),
-        "the nodes of this machine are not run by `synapsedb up`: nothing was changed. Restart them one after the \
-         other by what runs them, after `synapsedb switchover` if one is the primary"
-    );
-    for node in &cluster.nodes {
-        status::ready(node).map_err(|reason| {
-            anyhow!(
-                "node {} is not ready, and another one must not stop now: {reason}. Nothing was changed",
-                node.id
-            )
-        })?;
-    }
+/// The arguments of `update run`.
+#[derive(clap::Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    data: Data,
+    /// Starts only the PostgreSQL servers anew: the agents keep their clients' connections
+    #[arg(long)]
+    only_postgres: bool,
+    /// Takes PostgreSQL's programs from here; a newer major version upgrades the data, by pg_upgrade
+    #[arg(long, value_name = "DIR", conflicts_with = "only_postgres")]
+    bin_dir: Option<PathBuf>,
+    /// Only this node
+    #[arg(long, value_name = "N")]
+    node: Option<u16>,
+    /// How long a node may take to get well, in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    timeout: u32,
+}
+
+/// What a node gets.
+enum Change {
+    Agent,
+    Server,
+    Programs(Binaries),
+}
+
+struct Update<'c> {
+    cluster: &'c Cluster,
+    agents: Agents<'c>,
+    patience: Duration,
+    progress: Progress,
+}
+
+pub(super) fn run(Command::Run(arguments): &Command) -> Result<ExitCode> {
+    let cluster = &arguments.data.cluster()?;
+    let _lock = PidFile::acquire(&cluster.data.join(LOCK))?;
+    let change = match &arguments.bin_dir {
+        Some(dir) => Change::Programs(Binaries::find(Some(&std::path::absolute(dir)?), None)?),
+        None if arguments.only_postgres => Change::Server,
+        None => Change::Agent,
+    };
     let mut nodes = cluster.here();
-    let primary = primary(&cluster)?;
-    nodes.sort_by_key(|node| (Some(u64::from(node.id.get())) == primary, node.id));
-    let mut progress = Progress::start("Starting the nodes anew");
+    nodes.retain(|node| arguments.node.is_none_or(|only| only == node.id.get()));
+    ensure!(
+        !nodes.is_empty(),
+        "no such node runs on this machine (synapsedb node ls); nothing was changed"
+    );
+    nodes
+        .iter()
+        .try_for_each(|node| check(cluster, node, &change))
+        .map_err(|error| anyhow!("{error:#}. Nothing was changed"))?;
+    let primary = Agents::new(cluster).state_now().and_then(|state| state.primary);
+    // One that an interrupted update has left comes first: no other may stop before it is back.
+    nodes.sort_by_cached_key(|node| {
+        (status::ready(node).is_ok(), Some(node.id) == primary, node.id)
+    });
     for (done, node) in nodes.iter().enumerate() {
-        progress.tell(&format!("Node {} ({} of {})", node.id, done + 1, nodes.len()));
-        restart(&cluster, node).with_context(|| {
-            format!(
-                "the update stops at node {}: {done} of {} nodes were started anew, and the others go on as before",
-                node.id,
-                nodes.len()
-            )
+        let progress =
+            Progress::start(&format!("Node {} ({} of {})", node.id, done + 1, nodes.len()));
+        let patience = Duration::from_secs(arguments.timeout.into());
+        let mut update = Update { cluster, agents: Agents::new(cluster), patience, progress };
+        let updated = update.one(node, &change);
+        update.progress.clear();
+        updated.with_context(|| {
+            format!("the update stops at node {}, after {done} of {} nodes", node.id, nodes.len())
         })?;
-        progress.clear();
         say(format_args!("Node {} was started anew, and is ready.", node.id));
     }
-    let elsewhere = cluster.nodes.len() - nodes.len();
+    if let (Change::Programs(programs), None) = (&change, arguments.node) {
+        // For nodes that join later.
+        let mut cluster = cluster.clone();
+        cluster.bin_dir = Some(programs.dir.clone());
+        layout::keep(&cluster)?;
+        say(
+            "Backups are restored by the major version that made them. Make a new one: synapsedb backup now",
+        );
+    }
+    let elsewhere = cluster.nodes.len() - cluster.here().len();
     if elsewhere > 0 {
         say(format_args!(
             "Go on with `synapsedb update run` on the other machines ({elsewhere} nodes), one by one."
@@ -69,35 +125,164 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn primary(cluster: &Cluster) -> Result<Option<u64>> {
-    let (_, state) = ask::get_first(cluster, "/raft/status")?;
-    Ok(state["state"]["primary"].as_u64())
+fn configuration(cluster: &Cluster, node: &Node) -> Result<AgentConfig> {
+    load(&cluster.node_dir(node.id).join("agent.toml"))
 }
 
-/// Starts one node anew, and waits until it is well.
-fn restart(cluster: &Cluster, node: &Node) -> Result<()> {
-    if primary(cluster)? == Some(node.id.get().into()) && cluster.nodes.len() > 1 {
-        let body = json!({ "leader": node.id });
-        ask::post_within(node, "/switchover", &body, ask::LONG)
-            .context("no other node has become the primary")?;
+/// Refuses what is known to fail before anything is stopped.
+fn check(cluster: &Cluster, node: &Node, change: &Change) -> Result<()> {
+    let (id, server) = (node.id, configuration(cluster, node)?.postgres);
+    let by_hand = format!("between `synapsedb node drain {id}` and `synapsedb node resume {id}`");
+    ensure!(
+        matches!(change, Change::Server) || supervisor::running(cluster).is_some(),
+        "node {id} is not run by `synapsedb up`: restart it by what runs it, {by_hand}"
+    );
+    ensure!(
+        matches!(change, Change::Agent) || server.mode == Mode::Managed,
+        "somebody else runs the server of node {id}: restart it there, {by_hand}"
+    );
+    if let Change::Programs(programs) = change {
+        let major = postgres::major_of(&server.data_dir)?;
+        ensure!(
+            major <= programs.major,
+            "node {id} has PostgreSQL {major}, and there is no way back to {}",
+            programs.major
+        );
     }
-    let agent = supervisor::running_agent(cluster, node).context("its agent does not run")?;
-    agent.signal(Signal::TERM);
-    ensure!(agent.wait_gone(supervisor::AGENT_STOP), "its agent does not stop");
-    let deadline = Instant::now() + WELL_WITHIN;
-    loop {
-        // The supervisor starts it.
-        let ready = match supervisor::running_agent(cluster, node) {
-            Some(_) => status::ready(node),
-            None => Err("its agent has not started yet".to_owned()),
-        };
-        match ready {
-            Ok(()) => return Ok(()),
-            Err(reason) if Instant::now() > deadline => {
-                let log = cluster.node_dir(node.id).join("agent.log");
-                bail!("it does not become ready: {reason}. Look at {}", log.display());
-            }
-            Err(_) => std::thread::sleep(LOOKED_EVERY),
+    Ok(())
+}
+
+impl Update<'_> {
+    fn one(&mut self, node: &Node, change: &Change) -> Result<()> {
+        for other in self.cluster.nodes.iter().filter(|other| other.id != node.id) {
+            self.wait_well(other, SETTLED_WITHIN.min(self.patience))
+                .context("no other node must stop now")?;
         }
+        let is_drained = status::ready(node).is_ok() && self.drain(node, change)?;
+        let config = configuration(self.cluster, node)?;
+        let changed = match change {
+            Change::Agent => self.exchange_agent(node),
+            Change::Server => self.restart_server(node, &config.postgres.data_dir),
+            Change::Programs(programs) => self.exchange_programs(node, &config, programs),
+        };
+        if is_drained && (changed.is_ok() || status::ready(node).is_ok()) {
+            maintenance::set(self.cluster, node.id, None)?;
+        }
+        changed
+    }
+
+    /// Leads the clients away from a node; whether it has to be put back afterwards.
+    fn drain(&mut self, node: &Node, change: &Change) -> Result<bool> {
+        self.progress.tell(&format!("Draining node {}", node.id));
+        let state = self.agents.state()?;
+        if state.level < Level::LEASES
+            && let Err(older) = self.agents.change(&ChangeBody::Require { level: Level::LEASES })
+        {
+            if matches!(change, Change::Programs(_)) {
+                return Err(older.context("update the agents first (synapsedb update run)"));
+            }
+            // The oldest agents know no switchover either: then the primary is replaced when it has stopped.
+            let _ = ask::post_within(node, "/switchover", &json!({ "leader": node.id }), ask::LONG);
+            return Ok(false);
+        }
+        if self.cluster.nodes.len() == 1 || state.maintenance.contains_key(&node.id) {
+            return Ok(false);
+        }
+        let (cluster, what) = (self.cluster, format!("Draining node {}", node.id));
+        let drained =
+            self.agents.wait(&mut self.progress, &what, self.patience, |_| match maintenance::set(
+                cluster,
+                node.id,
+                Some(Maintenance::Drained),
+            ) {
+                Ok(0) => Ok(()),
+                Ok(open) => Err(format!("{open} transactions are open there")),
+                Err(error) => Err(format!("{error:#}")),
+            });
+        if drained.is_err() {
+            maintenance::set(cluster, node.id, None)?;
+        }
+        drained.map(|()| true)
+    }
+
+    fn exchange_agent(&mut self, node: &Node) -> Result<()> {
+        let dir = self.cluster.node_dir(node.id);
+        let (previous, fallback) = (dir.join(PREVIOUS), dir.join(FALLBACK));
+        let is_kept = supervisor::running_agent(self.cluster, node)
+            .is_some_and(|agent| std::fs::copy(agent.program(), &previous).is_ok());
+        remove(&fallback)?;
+        // The supervisor starts it.
+        drop(stop(self.cluster, node)?);
+        match self.wait_well(node, self.patience) {
+            Err(error) if is_kept => {
+                std::fs::rename(&previous, &fallback)?;
+                drop(stop(self.cluster, node)?);
+                self.wait_well(node, SETTLED_WITHIN)
+                    .context("its former agent does not get well either")?;
+                bail!("{error:#}. It runs its former agent again, until the next update")
+            }
+            well => well.and(remove(&previous)),
+        }
+    }
+
+    fn restart_server(&mut self, node: &Node, data_dir: &Path) -> Result<()> {
+        let started = |node| {
+            let status = ask::get(node, "/status", &[]).map_err(|error| error.to_string())?;
+            Ok::<_, String>(
+                status["components"]["postgres"]["status"]["postmaster_started"].clone(),
+            )
+        };
+        let before = started(node).map_err(anyhow::Error::msg)?;
+        // The agent starts it.
+        postgres::stop_leftover(data_dir, SERVER_STOP)?;
+        self.agents.wait(
+            &mut self.progress,
+            &format!("Node {}", node.id),
+            self.patience,
+            |_| {
+                (started(node)? != before)
+                    .then_some(())
+                    .ok_or_else(|| "its server has not started".to_owned())
+            },
+        )?;
+        self.wait_well(node, self.patience)
+    }
+
+    fn exchange_programs(
+        &mut self,
+        node: &Node,
+        config: &AgentConfig,
+        programs: &Binaries,
+    ) -> Result<()> {
+        let place = stop(self.cluster, node)?;
+        let major = postgres::major_of(&config.postgres.data_dir)?;
+        if major < programs.major {
+            self.progress.tell(&format!(
+                "Upgrading the data of node {} from PostgreSQL {major} to {}",
+                node.id, programs.major
+            ));
+            if let Err(error) = super::runtime()?.block_on(upgrade::run(config, programs)) {
+                drop(place);
+                self.wait_well(node, SETTLED_WITHIN)
+                    .with_context(|| format!("{error:#}. Run the update again"))?;
+                return Err(error.context(format!("it runs PostgreSQL {major} as before")));
+            }
+        }
+        layout::put_bin_dir(self.cluster, node.id, &programs.dir)?;
+        drop(place);
+        self.wait_well(node, self.patience)?;
+        postgres::copy::clear(&config.postgres);
+        Ok(())
+    }
+
+    /// Waits until a node is ready and has caught up.
+    fn wait_well(&mut self, node: &Node, patience: Duration) -> Result<()> {
+        let well = self.agents.wait(
+            &mut self.progress,
+            &format!("Waiting for node {}", node.id),
+            patience,
+            |_| status::ready(node),
+        );
+        well.map_err(|error| anyhow!("{error:#} (synapsedb logs {})", node.id))
     }
 }

@@ -31,6 +31,8 @@ pub(super) fn required(document: &Document<'_>, problems: &mut Problems) {
 pub(super) fn ranges(config: &AgentConfig, document: &Document<'_>, problems: &mut Problems) {
     let mut check = Check { document, problems };
     check.within("node.id", u64::from(config.node.id), 1, u64::from(NodeId::MAX));
+    check.within("failover.lease_ms", config.failover.lease_ms, 200, 60_000);
+    check.within("failover.disk_timeout_ms", config.failover.disk_timeout_ms, 100, 3_600_000);
     check.within("node.stop_timeout_ms", config.node.stop_timeout_ms, 100, 3_600_000);
     if !config.node.data_dir.is_absolute() {
         check.refuse("node.data_dir", "is not an absolute path; write it with a leading /");

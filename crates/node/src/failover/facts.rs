@@ -6,7 +6,7 @@ use synapsedb_core::failover::{Agent, NodeFacts};
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::state::ClusterState;
 
-use crate::gossip::{MemberState, MemberView, View};
+use crate::gossip::{Facts, Fault, MemberState, MemberView, View};
 
 /// Remembers since when things are as they are.
 #[derive(Debug, Default)]
@@ -24,6 +24,7 @@ struct Seen {
     reachable: bool,
     agent: Agent,
     takes_writes: bool,
+    fault: Option<Fault>,
 }
 
 impl Observer {
@@ -48,23 +49,28 @@ impl Observer {
             let seen = Seen {
                 reachable: is_reachable(node, state, view, own, reachable_age_ms),
                 agent: agent(node, member, own),
-                takes_writes: member
-                    .facts
-                    .as_ref()
-                    .is_some_and(|facts| facts.postgres_ready && !facts.clock_set_back),
+                takes_writes: member.facts.as_ref().is_some_and(Facts::takes_writes),
+                fault: member.facts.as_ref().and_then(|facts| facts.fault),
             };
             let since = self.since.entry(node).or_insert((seen, now_ms));
             if since.0 != seen {
                 self.news.extend(seen.since(since.0, node));
                 *since = (seen, now_ms);
             }
-            let Seen { reachable, agent, takes_writes } = seen;
+            let Seen { reachable, agent, takes_writes, fault } = seen;
             let short_of_space = member.facts.as_ref().is_some_and(|facts| facts.short_of_space);
             let applied =
                 member.facts.as_ref().map(|facts| facts.applied.clone()).unwrap_or_default();
             let since_ms = since.1;
-            let known =
-                NodeFacts { reachable, agent, takes_writes, short_of_space, since_ms, applied };
+            let known = NodeFacts {
+                reachable,
+                agent,
+                takes_writes,
+                has_failed: fault.is_some(),
+                short_of_space,
+                since_ms,
+                applied,
+            };
             facts.insert(node, known);
         }
         facts
@@ -94,11 +100,13 @@ impl Seen {
         }
         if self.reachable != before.reachable {
             news.push(match self.reachable {
-                true => format!("a majority hears node {node} again"),
-                false => format!("no majority hears node {node}"),
+                true => format!("node {node} is in touch with a majority again"),
+                false => format!("node {node} is out of touch with the majority"),
             });
         }
-        if self.takes_writes != before.takes_writes {
+        if let Some(fault) = self.fault.filter(|_| self.fault != before.fault) {
+            news.push(format!("node {node} says: {}", fault.words()));
+        } else if self.takes_writes != before.takes_writes {
             news.push(match self.takes_writes {
                 true => format!("the server of node {node} takes sessions"),
                 false => format!(
@@ -122,7 +130,7 @@ fn agent(node: NodeId, member: &MemberView, own: NodeId) -> Agent {
     }
 }
 
-/// Whether a majority of the active members, the node itself among them, has heard of it lately.
+/// Whether a majority of the active members, the node itself among them, has heard of it lately, and it of them.
 fn is_reachable(
     node: NodeId,
     state: &ClusterState,
@@ -130,9 +138,15 @@ fn is_reachable(
     own: NodeId,
     reachable_age_ms: u64,
 ) -> bool {
+    // What the node has said counts as of when it said so: that it is silent since is the other half.
+    let silent_ms = view.members.get(&node).and_then(|member| member.heartbeat_age_ms).unwrap_or(0);
+    let is_deaf_to = |witness| {
+        heard_age_ms(node, witness, view, own).is_some_and(|age| age > reachable_age_ms + silent_ms)
+    };
     let hears = |witness: NodeId| {
         witness == node
             || heard_age_ms(witness, node, view, own).is_some_and(|age| age <= reachable_age_ms)
+                && !is_deaf_to(witness)
     };
     let members = state.active_nodes().count();
     let witnesses = state.active_nodes().filter(|&witness| hears(witness)).count();
@@ -166,6 +180,8 @@ mod tests {
             ([[0, 90, 9_000], [90, 0, 90], [90, 90, 0]], [true, true, true]),
             // Nobody hears node 3, and what it said last is old.
             ([[0, 90, 9_000], [90, 0, 9_000], [90, 90, 0]], [true, true, false]),
+            // All hear node 3, and it hears nobody.
+            ([[0, 90, 90], [90, 0, 90], [9_000, 9_000, 0]], [true, true, false]),
             // We hear nobody, and what the others said of each other has become old.
             ([[0, 9_000, 9_000], [9_090, 0, 9_090], [9_090, 9_090, 0]], [false, false, false]),
         ] {

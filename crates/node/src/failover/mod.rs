@@ -20,6 +20,7 @@ use crate::{gossip, postgres, raft, replication};
 
 pub mod api;
 mod facts;
+mod faults;
 pub mod history;
 mod metrics;
 mod registration;
@@ -42,6 +43,12 @@ pub struct Config {
     pub cooldown_ms: u64,
     /// A node is reachable by another if its last heartbeat there is no older than this.
     pub reachable_age_ms: u64,
+    /// For how long the primary takes writes after a majority has answered it last.
+    pub lease_ms: u64,
+    /// In class `local`: how long a new primary may take to apply what has arrived of the last one.
+    pub catch_up_ms: u64,
+    /// A disk that takes longer for a small write has failed.
+    pub disk_timeout_ms: u64,
     /// After the agent's start: how long a primary is left alone, until gossip has heard of everybody.
     pub settle_ms: u64,
     /// How long a proposal may take before it is made again.
@@ -60,6 +67,9 @@ impl Default for Config {
             unready_ms: core.unready_ms,
             cooldown_ms: core.cooldown_ms,
             reachable_age_ms: 500,
+            lease_ms: 800,
+            catch_up_ms: 5_000,
+            disk_timeout_ms: 3_000,
             settle_ms: 1_500,
             propose_timeout_ms: 5_000,
             register_retry_ms: 100,
@@ -100,6 +110,8 @@ struct World {
     view: watch::Receiver<Arc<gossip::View>>,
     registration: watch::Receiver<Registration>,
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Stands for election if no leader is heard.
+    stand: Box<dyn Fn() + Send + Sync>,
     propose: Propose,
     history: Arc<History>,
 }
@@ -108,9 +120,15 @@ struct World {
 #[derive(Clone)]
 pub struct Handle {
     status: watch::Receiver<api::Status>,
+    history: Arc<History>,
 }
 
 impl Handle {
+    /// Adds a sentence to what `synapsedb history` shows.
+    pub fn note(&self, what: String) {
+        self.history.note(what);
+    }
+
     /// What was decided last.
     pub fn status(&self) -> api::Status {
         self.status.borrow().clone()
@@ -133,7 +151,10 @@ pub fn new(
 ) -> Component<Handle> {
     let (registration, learning) =
         registration::of_this_node(addresses, postgres, replication, raft, identity.node);
-    let leader = raft.clone();
+    let (leader, candidate) = (raft.clone(), raft.clone());
+    let faults = faults::Task::new(&config, dir, postgres, gossip);
+    let seen = gossip.clone();
+    let me = identity.node;
     let proposer = raft.clone();
     let history = Arc::new(History::open(Some(dir), identity.node));
     let world = World {
@@ -142,6 +163,7 @@ pub fn new(
         view: gossip.watch(),
         registration,
         is_leader: Box::new(move || leader.is_leader()),
+        stand: Box::new(move || candidate.stand_for_election()),
         propose: Arc::new(move |command| {
             let raft = proposer.clone();
             Box::pin(async move { raft.propose(command).await.map_err(|error| error.to_string()) })
@@ -153,6 +175,8 @@ pub fn new(
     Component::new(handle)
         .runs("registration", |stop| learning.run(stop))
         .runs("failover", |stop| task.run(stop))
+        .runs("faults", |stop| faults.run(stop))
+        .warns("failover", move || faults::warnings(&seen.view(), me))
         .counts(metrics)
         .serves(Port::Raft, api::routes(history), api::document())
         .tells("failover", move || told.status())
@@ -166,5 +190,8 @@ fn from_world(
 ) -> (Handle, Task) {
     let (sender, status) = watch::channel(api::Status::default());
     let metrics = metrics::Metrics::register(registry);
-    (Handle { status }, Task::new(config, identity, world, metrics, sender))
+    (
+        Handle { status, history: world.history.clone() },
+        Task::new(config, identity, world, metrics, sender),
+    )
 }

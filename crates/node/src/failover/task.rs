@@ -118,6 +118,14 @@ impl Task {
         observer.take_news().into_iter().for_each(|news| self.world.history.note(news));
         self.show(state.primary, state.epoch.0);
         if !(self.world.is_leader)() {
+            // Of those who miss the primary, one stands: if it was the leader too, nobody replaces it until then.
+            let first = nodes.iter().find(|(_, facts)| facts.reachable).map(|(node, _)| *node);
+            let primary = state.primary.and_then(|primary| nodes.get(&primary));
+            if first == Some(self.identity.node)
+                && primary.is_some_and(|primary| !primary.reachable)
+            {
+                (self.world.stand)();
+            }
             return self.decided(false, false);
         }
         let is_heard = |node: NodeId| {
@@ -217,11 +225,12 @@ fn why(node: NodeId, before: Option<NodeId>, facts: Option<&NodeFacts>) -> Strin
     let reason = match facts {
         None => "nothing is heard of it",
         Some(facts) if facts.agent == Agent::Down => "its agent is down",
-        Some(facts) if !facts.reachable => "no majority hears it",
+        Some(facts) if !facts.reachable => "it is out of touch with the majority",
+        Some(facts) if facts.has_failed => "it has reported a fault",
         Some(facts) if !facts.takes_writes => {
             "its server takes no sessions, or its clock was set back"
         }
-        Some(_) => "its disk is nearly full",
+        Some(_) => "it is drained, or its disk is nearly full",
     };
     format!("node {node} is proposed as the primary in the place of node {before}: {reason}")
 }

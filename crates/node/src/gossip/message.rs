@@ -15,8 +15,8 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 
-use super::Facts;
 use super::life::Life;
+use super::{Facts, Fault};
 
 const SWIM: u8 = 1;
 const HEARTBEAT: u8 = 2;
@@ -99,6 +99,8 @@ const READY: u8 = 1;
 const CLOCK_SET_BACK: u8 = 2;
 /// One that an agent does not know is nothing to it.
 const SHORT_OF_SPACE: u8 = 4;
+/// Where the two bits of the [`Fault`] begin.
+const FAULT_SHIFT: u8 = 3;
 
 impl Heartbeat {
     fn encode(&self, out: &mut Vec<u8>) {
@@ -106,7 +108,8 @@ impl Heartbeat {
         out.put_u64(self.counter);
         let clock = if self.facts.clock_set_back { CLOCK_SET_BACK } else { 0 };
         let space = if self.facts.short_of_space { SHORT_OF_SPACE } else { 0 };
-        out.put_u8(u8::from(self.facts.postgres_ready) | clock | space);
+        let fault = self.facts.fault.map_or(0, |fault| (fault as u8) << FAULT_SHIFT);
+        out.put_u8(u8::from(self.facts.postgres_ready) | clock | space | fault);
         out.put_u64(self.facts.wal_lsn.0);
         out.put_u64(self.facts.published_lsn.0);
         out.put_u64(self.facts.unread_bytes);
@@ -130,6 +133,9 @@ impl Heartbeat {
             postgres_ready: flags & READY != 0,
             clock_set_back: flags & CLOCK_SET_BACK != 0,
             short_of_space: flags & SHORT_OF_SPACE != 0,
+            fault: [Fault::Server, Fault::Disk, Fault::Unreached]
+                .into_iter()
+                .find(|fault| *fault as u8 == flags >> FAULT_SHIFT & 3),
             wal_lsn: Lsn(from.try_get_u64().ok()?),
             published_lsn: Lsn(from.try_get_u64().ok()?),
             unread_bytes: from.try_get_u64().ok()?,
@@ -197,6 +203,7 @@ mod tests {
                 postgres_ready: true,
                 clock_set_back: true,
                 short_of_space: true,
+                fault: Some(Fault::Disk),
                 applied: applied.into_iter().collect(),
                 received: [(node, Lsn(9))].into_iter().collect(),
                 wal_lsn: Lsn(6),

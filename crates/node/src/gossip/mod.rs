@@ -119,6 +119,8 @@ pub struct Facts {
     pub clock_set_back: bool,
     /// Whether a disk of it is nearly full: another node should take the writes.
     pub short_of_space: bool,
+    /// What has failed on it; set by [`Handle::report`] alone.
+    pub fault: Option<Fault>,
     /// What it has applied, durably, of every origin.
     pub applied: VersionVector,
     /// What it has received of every origin, applied or not: what it can hand on.
@@ -131,6 +133,38 @@ pub struct Facts {
     pub unread_bytes: u64,
     /// How old what it shows is: the age of the oldest of the newest probe rows of all members that live.
     pub lag_ms: u64,
+}
+
+impl Facts {
+    /// Whether the node could be the primary.
+    pub fn takes_writes(&self) -> bool {
+        self.postgres_ready && !self.clock_set_back && self.fault.is_none()
+    }
+}
+
+/// What an agent has found to have failed on its own node. The numbers are those in a heartbeat.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum Fault {
+    /// Its server has ended, or answers no query.
+    Server = 1,
+    /// Its disk does not finish a write.
+    Disk = 2,
+    /// Most routers get no connection to its server.
+    Unreached = 3,
+}
+
+impl Fault {
+    /// What is said of the node.
+    pub fn words(self) -> &'static str {
+        match self {
+            Self::Server => "its server has ended or does not answer",
+            Self::Disk => "its disk does not finish a write",
+            Self::Unreached => "most routers get no connection to its server",
+        }
+    }
 }
 
 /// What gossip believes of a member.
@@ -270,6 +304,13 @@ impl Handle {
     /// Sets what this node says of itself from the next heartbeat on; a change of `postgres_ready` is sent at once.
     pub fn publish(&self, facts: Facts) {
         if self.shared.with_roster(|roster| roster.publish(facts)) {
+            self.shared.news.notify_one();
+        }
+    }
+
+    /// Tells the others at once that this node has a fault, or has it no more.
+    pub fn report(&self, fault: Fault, is_there: bool) {
+        if self.shared.with_roster(|roster| roster.report(fault, is_there)) {
             self.shared.news.notify_one();
         }
     }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::life::Life;
 use super::message::{Heard, Heartbeat};
-use super::{Facts, MemberState, MemberView, View};
+use super::{Facts, Fault, MemberState, MemberView, View};
 
 /// All members, this node included.
 pub(super) struct Roster {
@@ -16,6 +16,7 @@ pub(super) struct Roster {
     incarnation: Incarnation,
     started: Instant,
     facts: Facts,
+    faults: BTreeSet<Fault>,
     others: BTreeMap<NodeId, Other>,
 }
 
@@ -36,7 +37,14 @@ impl Roster {
         now: Instant,
     ) -> Self {
         let others = others.into_iter().map(|node| (node, Other::unknown(now))).collect();
-        Self { me, incarnation, started: now, facts: Facts::default(), others }
+        Self {
+            me,
+            incarnation,
+            started: now,
+            facts: Facts::default(),
+            faults: BTreeSet::new(),
+            others,
+        }
     }
 
     /// Forgets who is no member any more, and begins to listen to new ones.
@@ -56,8 +64,13 @@ impl Roster {
         urgent
     }
 
+    /// Answers whether that is news.
+    pub(super) fn report(&mut self, fault: Fault, is_there: bool) -> bool {
+        if is_there { self.faults.insert(fault) } else { self.faults.remove(&fault) }
+    }
+
     pub(super) fn facts(&self) -> Facts {
-        self.facts.clone()
+        Facts { fault: self.faults.first().copied(), ..self.facts.clone() }
     }
 
     /// Takes a heartbeat in; an older one than the last, or one of an earlier life, is ignored.
@@ -139,7 +152,7 @@ impl Roster {
             state: MemberState::Alive,
             incarnation: self.incarnation,
             heartbeat_age_ms: Some(0),
-            facts: Some(self.facts.clone()),
+            facts: Some(self.facts()),
             hears: self
                 .others
                 .iter()

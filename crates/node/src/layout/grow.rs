@@ -77,11 +77,30 @@ pub fn put_identity(cluster: &Cluster, identity: &Identity) -> Result<()> {
 /// # Errors
 /// The file is not there, damaged, or cannot be written; it is unchanged then.
 pub fn put_members(cluster: &Cluster, node: NodeId) -> Result<()> {
+    edit_configuration(cluster, node, |text| agent_toml::with_members(text, cluster))
+}
+
+/// Writes into a node's `agent.toml` where PostgreSQL's programs are.
+///
+/// # Errors
+/// As [`put_members`].
+pub fn put_bin_dir(cluster: &Cluster, node: NodeId, dir: &std::path::Path) -> Result<()> {
+    edit_configuration(cluster, node, |text| {
+        let mut document: toml_edit::DocumentMut = text.parse()?;
+        document["postgres"]["bin_dir"] = toml_edit::value(dir.display().to_string());
+        Ok(document.to_string())
+    })
+}
+
+fn edit_configuration(
+    cluster: &Cluster,
+    node: NodeId,
+    edit: impl FnOnce(&str) -> Result<String>,
+) -> Result<()> {
     let path = cluster.node_dir(node).join("agent.toml");
     let text = std::fs::read_to_string(&path)
         .with_context(|| format!("{} cannot be read", path.display()))?;
-    let text = agent_toml::with_members(&text, cluster)
-        .with_context(|| format!("{} is damaged", path.display()))?;
+    let text = edit(&text).with_context(|| format!("{} is damaged", path.display()))?;
     write_atomic(&path, text.as_bytes(), 0o644)
 }
 

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, MemberStatus};
 
-pub use grow::{identity, keep, prepare_node, put_identity, put_members};
+pub use grow::{identity, keep, prepare_node, put_bin_dir, put_identity, put_members};
 pub use hosts::Host;
 pub use make::init;
 pub use ports::Ports;

@@ -4,14 +4,13 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::state::Level;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use uuid::Uuid;
 
 use super::{Shared, frame};
 use crate::tls::Refusal;
 
-/// The version of what is said after the greeting.
-const PROTOCOL: u16 = 1;
 /// The longest greeting.
 const HELLO_BYTES_MAX: usize = 4096;
 /// The service of a connection for calls.
@@ -20,7 +19,11 @@ pub(super) const CALLS: &str = "calls";
 /// What each side says of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
-    pub(super) protocol: u16,
+    /// The oldest level that it works with. The first release compares this with its own, and knows no other.
+    pub(super) protocol: Level,
+    /// Its own level.
+    #[serde(default)]
+    pub(super) level: Level,
     pub(super) cluster_id: Uuid,
     pub(super) node: u16,
     pub(super) uuid: Uuid,
@@ -46,7 +49,8 @@ impl Shared {
     /// What this node says of itself.
     pub(super) fn hello(&self, service: &str) -> Hello {
         Hello {
-            protocol: PROTOCOL,
+            protocol: Level::FIRST,
+            level: Level::OWN,
             cluster_id: self.identity.cluster_id,
             node: self.identity.node.get(),
             uuid: self.identity.uuid,
@@ -63,8 +67,15 @@ impl Shared {
         hello: &Hello,
     ) -> Result<(), (Refusal, String)> {
         let refuse = |reason, message| Err((reason, message));
-        if hello.protocol != PROTOCOL {
-            let text = format!("it speaks protocol {}, this node {PROTOCOL}", hello.protocol);
+        let least = self.levels().agreed;
+        if hello.protocol > Level::OWN || hello.level < least {
+            let text = format!(
+                "it works at the levels {} to {}, this node at {} to {}: update the older agent",
+                hello.protocol.0,
+                hello.level.0,
+                least.0,
+                Level::OWN.0
+            );
             return refuse(Refusal::OtherProtocol, text);
         }
         if hello.cluster_id != self.identity.cluster_id {
@@ -86,6 +97,7 @@ impl Shared {
             let text = format!("node {certified} is not another member of this cluster");
             return refuse(Refusal::UnknownNode, text);
         }
+        self.levels().greeted.insert(certified, hello.level);
         Ok(())
     }
 }

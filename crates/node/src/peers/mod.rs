@@ -11,13 +11,14 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::{SocketAddr, TcpListener};
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use prometheus_client::registry::Registry;
 use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::state::Level;
 use tokio_util::sync::CancellationToken;
 
 use crate::component::Component;
@@ -181,6 +182,15 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + 'static>>;
 type CallHandler = Arc<dyn Fn(NodeId, Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync>;
 type StreamHandler = Arc<dyn Fn(PeerStream) -> BoxFuture<()> + Send + Sync>;
 
+/// What the agents can do with each other.
+#[derive(Default)]
+struct Levels {
+    /// What the cluster has agreed that all can.
+    agreed: Level,
+    /// What each has said in its last greeting.
+    greeted: BTreeMap<NodeId, Level>,
+}
+
 /// What the handle, the listener and the connections share.
 struct Shared {
     config: Config,
@@ -190,12 +200,17 @@ struct Shared {
     calls: RwLock<BTreeMap<&'static str, CallHandler>>,
     streams: RwLock<BTreeMap<&'static str, StreamHandler>>,
     metrics: metrics::Metrics,
+    levels: Mutex<Levels>,
     local_address: SocketAddr,
     /// Ends every connection.
     closed: CancellationToken,
 }
 
 impl Shared {
+    fn levels(&self) -> MutexGuard<'_, Levels> {
+        self.levels.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn call_handler(&self, service: &str) -> Option<CallHandler> {
         self.calls.read().unwrap_or_else(PoisonError::into_inner).get(service).cloned()
     }
@@ -250,6 +265,7 @@ pub fn new(
         links,
         calls: RwLock::default(),
         streams: RwLock::default(),
+        levels: Mutex::default(),
         metrics: metrics::Metrics::new(&mut registry),
         local_address,
         closed: CancellationToken::new(),
@@ -259,6 +275,56 @@ pub fn new(
 }
 
 impl Handle {
+    /// As [`Handle::serve`], with question and answer in JSON; the handler gets `owner`.
+    pub fn serve_json<T, Q, A, F>(
+        &self,
+        service: &'static str,
+        owner: &Arc<T>,
+        handler: impl Fn(Arc<T>, NodeId, Q) -> F + Send + Sync + 'static,
+    ) where
+        T: Send + Sync + 'static,
+        Q: serde::de::DeserializeOwned,
+        A: serde::Serialize,
+        F: Future<Output = Result<A, String>> + Send + 'static,
+    {
+        let owner = Arc::clone(owner);
+        self.serve(service, move |from, body| {
+            let asked =
+                serde_json::from_slice(&body).map(|asked| handler(owner.clone(), from, asked));
+            Box::pin(async move {
+                let answer = asked.map_err(|error| error.to_string())?.await?;
+                serde_json::to_vec(&answer).map(Bytes::from).map_err(|error| error.to_string())
+            })
+        });
+    }
+
+    /// As [`Handle::call_within`], with question and answer in JSON.
+    ///
+    /// # Errors
+    /// Why there is no answer that is understood.
+    pub async fn call_json<A: serde::de::DeserializeOwned>(
+        &self,
+        node: NodeId,
+        service: &'static str,
+        question: &(impl serde::Serialize + ?Sized),
+        timeout: Duration,
+    ) -> Result<A, String> {
+        let body = serde_json::to_vec(question).map_err(|error| error.to_string())?;
+        let answer = self.call_within(node, service, body.into(), timeout).await;
+        serde_json::from_slice(&answer.map_err(|error| error.to_string())?)
+            .map_err(|error| format!("node {node} answers what is not understood here: {error}"))
+    }
+
+    /// What a peer can do; unknown until it has greeted this agent.
+    pub fn level_of(&self, node: NodeId) -> Option<Level> {
+        self.shared.levels().greeted.get(&node).copied()
+    }
+
+    /// Refuses agents that can do less from now on.
+    pub fn require(&self, level: Level) {
+        self.shared.levels().agreed = level;
+    }
+
     /// Answers calls of `service` with `handler`; a later handler of the same service replaces it. The handler
     /// learns which node calls, and its error text goes to the caller.
     pub fn serve(

@@ -218,6 +218,28 @@ async fn certificates_of_strangers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agents_work_together_where_their_levels_overlap() {
+    let cluster = TestCluster::new(2);
+    let first = cluster.start(1);
+    let greeted = |oldest, own| {
+        let shared = &first.peers.shared;
+        let hello = hello::Hello {
+            protocol: Level(oldest),
+            level: Level(own),
+            node: 2,
+            ..shared.hello("calls")
+        };
+        shared.check_hello(node(2), &hello).is_ok()
+    };
+    let own = Level::OWN.0;
+    assert!(greeted(1, 1) && greeted(own, own + 1) && !greeted(own + 1, own + 2));
+    assert_eq!(first.peers.level_of(node(2)), Some(Level(own + 1)));
+    first.peers.require(Level::OWN);
+    assert!(!greeted(1, 1) && greeted(1, own));
+    first.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn good_certificates_with_a_wrong_greeting_are_refused() {
     let cluster = TestCluster::new(3);
     let (ca, out) = (cluster.directory("ca"), cluster.directory("stranger"));

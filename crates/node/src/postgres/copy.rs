@@ -83,7 +83,7 @@ pub(crate) fn base_backup(config: &Config, original: &Original) -> Result<()> {
     succeeded("pg_basebackup", &output)
 }
 
-fn succeeded(program: &str, output: &Output) -> Result<()> {
+pub(super) fn succeeded(program: &str, output: &Output) -> Result<()> {
     let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
     ensure!(output.status.success(), "{program} failed: {said}");
     Ok(())

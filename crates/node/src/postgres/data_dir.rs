@@ -38,7 +38,7 @@ pub(super) fn prepare(
 }
 
 /// The major version that made a data directory.
-pub(super) fn major_of(dir: &Path) -> Result<u32> {
+pub(crate) fn major_of(dir: &Path) -> Result<u32> {
     let file = dir.join("PG_VERSION");
     let text = std::fs::read_to_string(&file).with_context(|| {
         format!("{} is no data directory of PostgreSQL: PG_VERSION cannot be read", dir.display())
@@ -249,7 +249,7 @@ fn make_socket_dir(dir: &Path, user: Option<&OsUser>) -> Result<()> {
     Ok(())
 }
 
-fn sibling(dir: &Path, extension: &str) -> PathBuf {
+pub(super) fn sibling(dir: &Path, extension: &str) -> PathBuf {
     let mut name = dir.file_name().unwrap_or_default().to_owned();
     name.push(".");
     name.push(extension);

@@ -14,6 +14,7 @@ mod password;
 mod probe;
 mod server;
 mod task;
+pub(crate) mod upgrade;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use tokio::sync::watch;
 
 pub use attached::{check_once, target as attached_target};
 pub use binaries::Binaries;
+pub(crate) use data_dir::major_of;
 pub use os_user::OsUser;
 pub use password::{has_default_password, verifier};
 pub use probe::Facts;

@@ -10,10 +10,10 @@ use axum::{Json, Router};
 use openraft::ServerState;
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::{Incarnation, NodeId};
-use synapsedb_core::state::{Addresses, ClusterState, Command, Outcome};
+use synapsedb_core::state::{Addresses, ClusterState, Command, Level, Outcome};
 use utoipa::{OpenApi, ToSchema};
 
-use super::{Handle, node_id};
+use super::{Handle, ProposeError, node_id};
 use crate::http::api::ErrorBody;
 
 /// What one node knows of the agreement.
@@ -100,6 +100,12 @@ pub enum ChangeBody {
         #[schema(value_type = u16)]
         node: NodeId,
     },
+    /// Agents below this level are no members any more; refused while there is one.
+    Require {
+        /// The level.
+        #[schema(value_type = u16)]
+        level: Level,
+    },
 }
 
 /// What came of a change.
@@ -158,15 +164,28 @@ pub async fn change_members(
             Command::AdmitMember { node, uuid, incarnation, addresses }
         }
         ChangeBody::Dismiss { node } => Command::DismissMember { node },
+        ChangeBody::Require { level } if level > Level::OWN => {
+            let text = format!("this agent has level {}; nothing was changed", Level::OWN.0);
+            return ErrorBody::new("refused", text).with(StatusCode::CONFLICT);
+        }
+        ChangeBody::Require { level } => Command::RaiseLevel { level },
         ChangeBody::Remove { node } => Command::RemoveMember { node },
     };
-    match handle.propose(command).await {
+    answer(handle.propose(command).await)
+}
+
+/// What a route answers that has proposed a command.
+pub(crate) fn answer(proposed: Result<Outcome, ProposeError>) -> Response {
+    match proposed {
+        Err(error @ ProposeError::OlderMember { .. }) => {
+            ErrorBody::new("refused", error.to_string()).with(StatusCode::CONFLICT)
+        }
         Ok(Outcome::Applied) => Json(ChangedBody { changed: true }).into_response(),
         Ok(Outcome::Unchanged) => Json(ChangedBody { changed: false }).into_response(),
         Ok(Outcome::Refused(refusal)) => {
             ErrorBody::new("refused", refusal.to_string()).with(StatusCode::CONFLICT)
         }
-        Err(error) => {
+        Err(error @ (ProposeError::Timeout { .. } | ProposeError::Stopped(_))) => {
             ErrorBody::new("no_majority", error.to_string()).with(StatusCode::SERVICE_UNAVAILABLE)
         }
     }

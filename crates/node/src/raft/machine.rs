@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use openraft::storage::RaftStateMachine;
 use openraft::{
-    EmptyNode, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    StorageError, StorageIOError, StoredMembership,
+    CommittedLeaderId, EmptyNode, EntryPayload, LogId, Membership, OptionalSend,
+    RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageError, StorageIOError, StoredMembership,
+    Vote,
 };
 use serde::{Deserialize, Serialize};
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -60,6 +62,26 @@ impl Applied {
 pub(super) struct StoredSnapshot {
     meta: SnapshotMeta<u64, EmptyNode>,
     content: Applied,
+}
+
+impl StoredSnapshot {
+    fn of(content: Applied) -> Self {
+        let meta = SnapshotMeta {
+            last_log_id: content.last_applied,
+            last_membership: content.membership.clone(),
+            snapshot_id: Uuid::new_v4().to_string(),
+        };
+        Self { meta, content }
+    }
+
+    /// Together with the removal of what it replaces: no kill comes in between.
+    fn install(&self, transaction: &redb::WriteTransaction) -> anyhow::Result<()> {
+        store::put(transaction, name::APPLIED, &self.content)?;
+        if let Some(through) = self.content.last_applied {
+            store::purge(transaction, through)?;
+        }
+        store::put(transaction, name::SNAPSHOT, self)
+    }
 }
 
 /// How far this node has applied the log.
@@ -172,16 +194,7 @@ impl RaftStateMachine<Types> for Machine {
         content.last_applied = meta.last_log_id;
         content.membership = meta.last_membership.clone();
         let stored = StoredSnapshot { meta: meta.clone(), content: content.clone() };
-        self.store
-            .write(move |transaction| {
-                store::put(transaction, name::APPLIED, &stored.content)?;
-                // Together with what it replaces: no kill comes in between.
-                if let Some(through) = stored.content.last_applied {
-                    store::purge(transaction, through)?;
-                }
-                store::put(transaction, name::SNAPSHOT, &stored)
-            })
-            .await?;
+        self.store.write(move |transaction| stored.install(transaction)).await?;
         self.publish(content);
         Ok(())
     }
@@ -192,6 +205,36 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
+/// How far term and index leap when a cluster is founded anew: beyond what any member that is left can have, though it
+/// has stood for election in vain for years.
+const LEAP: u64 = 1 << 30;
+
+/// Replaces the log by a snapshot in which `me` is the only voter, and the `lost` members are removed.
+pub(super) async fn found_anew(
+    store: &Store,
+    loaded: store::Loaded,
+    me: NodeId,
+    lost: &[NodeId],
+) -> anyhow::Result<()> {
+    let mut content = loaded.applied;
+    for &node in lost {
+        if let Outcome::Refused(refusal) = content.state.apply(&Command::RemoveMember { node }) {
+            return Err(refusal.into());
+        }
+    }
+    let vote: Option<Vote<u64>> = store.read_meta(name::VOTE).await?;
+    let (id, term) = (u64::from(me.get()), vote.map_or(0, |vote| vote.leader_id.term) + LEAP);
+    let last = LogId::new(CommittedLeaderId::new(term, id), loaded.last_index.unwrap_or(0) + LEAP);
+    content.last_applied = Some(last);
+    content.membership = StoredMembership::new(Some(last), Membership::new(vec![[id].into()], ()));
+    let stored = StoredSnapshot::of(content);
+    let written = store.write(move |transaction| {
+        store::put(transaction, name::VOTE, &Vote::new(term, id))?;
+        stored.install(transaction)
+    });
+    Ok(written.await?)
+}
+
 /// Makes a snapshot of the state as it was when the builder was made.
 pub(super) struct Builder {
     store: Store,
@@ -200,12 +243,7 @@ pub(super) struct Builder {
 
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError<u64>> {
-        let meta = SnapshotMeta {
-            last_log_id: self.applied.last_applied,
-            last_membership: self.applied.membership.clone(),
-            snapshot_id: Uuid::new_v4().to_string(),
-        };
-        let stored = StoredSnapshot { meta, content: self.applied.clone() };
+        let stored = StoredSnapshot::of(self.applied.clone());
         let snapshot = travelling(stored.clone())?;
         self.store
             .write(move |transaction| store::put(transaction, name::SNAPSHOT, &stored))

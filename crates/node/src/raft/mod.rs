@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use openraft::{ServerState, SnapshotPolicy};
@@ -164,6 +164,16 @@ pub(crate) fn last_state(dir: &Path, identity: &Identity) -> Option<ClusterState
     Some(loaded.applied.into_state())
 }
 
+/// Makes this node, whose agent must not run, the only voter, and removes the `lost` members. The other members that
+/// are left get its state when they start, and vote again.
+///
+/// # Errors
+/// The log cannot be read or written; it is unchanged then.
+pub(crate) async fn go_on_without(dir: &Path, identity: &Identity, lost: &[NodeId]) -> Result<()> {
+    let (store, loaded) = store::Store::open(dir, identity)?;
+    machine::found_anew(&store, loaded, identity.node, lost).await
+}
+
 type RaftNode = openraft::Raft<machine::Types>;
 
 /// What the handle, the task and the services share.
@@ -177,6 +187,8 @@ struct Shared {
     state: watch::Receiver<Arc<ClusterState>>,
     /// This node leads without a majority, or with a stalled disk: it neither counts as leader nor renews its lease.
     silenced: AtomicBool,
+    /// When a leader was heard last.
+    led_at: watch::Sender<Instant>,
 }
 
 /// Proposes commands and reads the replicated state.
@@ -234,6 +246,7 @@ pub async fn new(
         applied,
         state,
         silenced: AtomicBool::new(false),
+        led_at: watch::Sender::new(Instant::now()),
     });
     acknowledged::serve(&shared);
     network::serve(&shared);
@@ -286,6 +299,21 @@ impl Handle {
     /// The leader as this node knows it; `None` while there is none, or when this node leads without a majority.
     pub fn leader(&self) -> Option<NodeId> {
         self.shared.leader()
+    }
+
+    /// Stands for election as soon as the others may vote, for one who knows that the leader is gone. By itself Raft
+    /// waits up to twice as long, so that not all stand at once.
+    pub fn stand_for_election(&self) {
+        let Shared { config, raft, led_at, .. } = &*self.shared;
+        let lease = Duration::from_millis(config.election_max_ms + config.heartbeat_ms / 4);
+        if led_at.borrow().elapsed() > lease
+            && raft.metrics().borrow().state == ServerState::Follower
+        {
+            led_at.send_replace(Instant::now());
+            let raft = raft.clone();
+            // An error says that Raft has stopped, which its task finds.
+            tokio::spawn(async move { raft.trigger().elect().await });
+        }
     }
 
     /// What `GET /raft/status` says.

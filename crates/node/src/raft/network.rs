@@ -2,7 +2,7 @@
 //! neither votes nor counts under a number that the cluster knows as another's.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use openraft::error::{
@@ -134,11 +134,10 @@ impl RaftNetwork<Types> for Client {
 
 /// Answers the messages of the other members.
 pub(super) fn serve(shared: &Arc<Shared>) {
-    register(
-        shared,
-        APPEND,
-        |shared, request| async move { shared.raft.append_entries(request).await },
-    );
+    register(shared, APPEND, |shared, request| async move {
+        shared.led_at.send_replace(Instant::now());
+        shared.raft.append_entries(request).await
+    });
     register(shared, VOTE, |shared, request| async move { shared.raft.vote(request).await });
     register(shared, SNAPSHOT, |shared, request| async move {
         shared.raft.install_snapshot(request).await

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use openraft::error::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::state::{Command, Outcome};
+use synapsedb_core::state::{Command, Level, Outcome};
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
@@ -34,6 +34,18 @@ pub enum ProposeError {
         /// What the last attempt met.
         reason: String,
     },
+    /// A member could not read the command.
+    #[error(
+        "this needs agents of level {} on all nodes, and that of node {node} is older or has not been heard. Nothing \
+         was changed: update it, start it, or take it out (synapsedb node part {node})",
+        level.0
+    )]
+    OlderMember {
+        /// The member.
+        node: NodeId,
+        /// What the command needs.
+        level: Level,
+    },
     /// Raft has stopped on this node.
     #[error("Raft has stopped on this node: {0}")]
     Stopped(String),
@@ -52,11 +64,26 @@ enum Attempt {
     Stopped { reason: String },
 }
 
-/// Tries until the outcome is known or the time is up.
+/// Has the cluster agree on the level that the command needs, and then on the command. The level is raised no sooner,
+/// since there is no way back to an older version from then on.
 pub(super) async fn propose(
     shared: &Arc<Shared>,
     command: Command,
 ) -> Result<Outcome, ProposeError> {
+    let (state, level) = (shared.state.borrow().clone(), command.level());
+    if level > state.level {
+        let mut others =
+            state.present().map(|(node, _)| node).filter(|node| *node != shared.identity.node);
+        if let Some(node) = others.find(|node| shared.peers.level_of(*node) < Some(level)) {
+            return Err(ProposeError::OlderMember { node, level });
+        }
+        commit(shared, Command::RaiseLevel { level }).await?;
+    }
+    commit(shared, command).await
+}
+
+/// Tries until the outcome is known or the time is up.
+async fn commit(shared: &Arc<Shared>, command: Command) -> Result<Outcome, ProposeError> {
     let timeout_ms = shared.config.propose_timeout_ms;
     let deadline = Instant::now() + Duration::from_millis(timeout_ms);
     let request = Request { id: Uuid::new_v4(), command };

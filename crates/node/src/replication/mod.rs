@@ -45,7 +45,7 @@ use this_node::progress::Applied;
 use this_node::space::Space;
 
 pub use config::{Config, DurabilityConfig};
-pub(crate) use life::seed;
+pub(crate) use life::{seed, upgrade};
 pub(crate) use recent::outcome;
 pub use show::Handle;
 pub(crate) use show::position::Position;
@@ -73,6 +73,7 @@ pub fn new(
     let mut registry = Registry::default();
     let spools = Arc::new(Spools::new(&config.spool_dir, config.spool, &identity)?);
     let node = Arc::new(ThisNode {
+        shared_session: tokio::sync::Mutex::default(),
         config,
         identity,
         peers,

@@ -322,7 +322,7 @@ async fn await_spools(recent: &Recent) -> Result<()> {
 
 /// What is visible here of every origin, what of it is on disk, and where the own WAL ends.
 async fn read_progress(node: &ThisNode) -> Result<(VersionVector, VersionVector, Lsn)> {
-    let client = node.sql("progress").await?;
+    let client = node.shared_sql().await?;
     progress_of(node, &client).await
 }
 

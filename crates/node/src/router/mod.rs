@@ -70,6 +70,7 @@ pub use config::{
     WithoutMajority,
 };
 pub use route::cluster::Local;
+pub(crate) use route::permit::Permit;
 pub use show::Handle;
 use show::stats;
 
@@ -149,8 +150,12 @@ pub fn new(config: Config, world: World) -> Result<Component<Handle>> {
     let dialer = Arc::new(Dialer::new(&config, authorities)?);
     let reloader = Reloader::new(Current::new(config), read_again);
     let draining = CancellationToken::new();
-    let held = Held::default();
-    let cluster = Cluster { own, state, view, local, peers, replication, draining, held };
+    let (held, permit) = (Held::default(), Permit::default());
+    if peers.is_none() {
+        // Nobody could grant a lease.
+        permit.give_unlimited();
+    }
+    let cluster = Cluster { own, state, view, local, peers, replication, draining, held, permit };
     let (workers, commands) = Workers::new(count);
     let workers = Arc::new(workers);
     let overview = Arc::new(Overview::new(

@@ -24,7 +24,7 @@ use crate::router::route::Routes;
 use crate::router::servers::Servers;
 use crate::router::servers::account::Account;
 use crate::router::servers::dial::Dialer;
-use crate::router::servers::session_entry::End;
+use crate::router::servers::session_entry::{End, SessionEntry};
 use crate::router::servers::workers::{Command, Order};
 use crate::router::session::pid;
 use crate::router::session::worker::Worker;
@@ -286,13 +286,25 @@ impl Thread {
     async fn follow(self: Rc<Self>) {
         let routes = &self.worker().routes;
         let (mut state, mut view) = (routes.cluster.state.clone(), routes.cluster.view.clone());
+        let mut permit = routes.cluster.permit.watch();
         loop {
-            let (primary, _) = (state.borrow_and_update().primary, view.borrow_and_update());
+            let agreed = Arc::clone(&state.borrow_and_update());
+            view.mark_unchanged();
             routes.reroute();
+            let patience = self.worker().config().node_wait(Endpoint::Write);
             for entry in self.worker().sessions.borrow().values() {
-                entry.primary_is(primary);
+                entry.primary_is(agreed.primary);
+                match entry.stalled.get() {
+                    Some(since) if since.elapsed() > patience => entry.primary_is(None),
+                    Some(_) => entry.wake(),
+                    None => {}
+                }
+                if entry.node().is_some_and(|node| agreed.is_fenced(node)) {
+                    entry.tell(End::Killed);
+                }
             }
             let changed = tokio::select! {
+                changed = permit.changed() => changed,
                 changed = state.changed() => changed,
                 changed = view.changed() => changed,
             };
@@ -382,11 +394,16 @@ fn carry_out(worker: &Worker, order: &Order) -> u64 {
     if matches!(order, Order::Reload) {
         worker.routes.reroute();
     }
-    if let Order::Writing(node) = order {
+    if let Order::Writing(node) | Order::Working(node) = order {
         // Whoever asks goes by what the cluster has agreed on by now.
         worker.routes.reroute();
         let sessions = worker.sessions.borrow();
-        return sessions.values().filter(|entry| entry.is_writing_at(*node)).count() as u64;
+        let counts = if matches!(order, Order::Writing(_)) {
+            SessionEntry::is_writing_at
+        } else {
+            SessionEntry::is_working_at
+        };
+        return sessions.values().filter(|entry| counts(entry, *node)).count() as u64;
     }
     let (mut open, mut ended) = (worker.servers.carry_out(order), 0);
     for entry in worker.sessions.borrow().values() {
@@ -403,6 +420,7 @@ fn carry_out(worker: &Worker, order: &Order) -> u64 {
             | Order::CloseIdle(_)
             | Order::CloseIdleOf(_)
             | Order::Writing(_)
+            | Order::Working(_)
             | Order::Reload => false,
         };
         if kill {

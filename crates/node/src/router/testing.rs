@@ -42,6 +42,7 @@ pub(super) fn state_at(postgres: &[String], primary: Option<u16>) -> ClusterStat
         members: (1..).map(node).zip(postgres.iter().map(member)).collect(),
         primary: primary.map(node),
         epoch: Epoch(1),
+        ..ClusterState::default()
     }
 }
 

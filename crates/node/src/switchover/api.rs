@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
@@ -105,11 +105,16 @@ async fn switchover(
             waited_ms: u64::try_from(done.waited.as_millis()).unwrap_or(u64::MAX),
         })
         .into_response(),
-        Err(stays @ Stays::Refused(_)) => {
-            ErrorBody::new("refused", stays.to_string()).with(StatusCode::PRECONDITION_FAILED)
-        }
-        Err(stays @ Stays::Failed(_)) => {
-            ErrorBody::new("failed", stays.to_string()).with(StatusCode::SERVICE_UNAVAILABLE)
-        }
+        Err(stays) => stays.into_response(),
+    }
+}
+
+impl IntoResponse for Stays {
+    fn into_response(self) -> Response {
+        let (code, status) = match self {
+            Self::Refused(_) => ("refused", StatusCode::PRECONDITION_FAILED),
+            Self::Failed(_) => ("failed", StatusCode::SERVICE_UNAVAILABLE),
+        };
+        ErrorBody::new(code, self.to_string()).with(status)
     }
 }

@@ -7,12 +7,13 @@
 //! on it. What takes too long is given up, and the writes go on where they were.
 
 mod api;
+mod maintenance;
 mod patroni;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::NodeId;
@@ -20,7 +21,7 @@ use synapsedb_core::state::{Command, Outcome};
 
 use crate::component::{Component, Port};
 use crate::gossip::{MemberState, View};
-use crate::{gossip, peers, raft, replication, router};
+use crate::{failover, gossip, peers, raft, replication, router};
 
 /// The service under which an agent holds up its clients' writes.
 const HOLD: &str = "switchover.hold";
@@ -29,7 +30,7 @@ const HELD_FOR: Duration = Duration::from_millis(500);
 /// How long of that transactions have to end, and how often is looked whether they have.
 const ENDED_WITHIN: Duration = Duration::from_millis(200);
 const LOOKED_EVERY: Duration = Duration::from_millis(3);
-/// How long the cluster may take to agree. Writes must not go on before that is known: some would go to the old primary.
+/// How long the cluster may take to agree. Writes that went on before that is known would go to the old primary.
 const AGREED_WITHIN: Duration = Duration::from_secs(10);
 /// How long another agent may take to answer.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(150);
@@ -93,6 +94,7 @@ struct Switchover {
     gossip: gossip::Handle,
     raft: raft::Handle,
     replication: replication::Handle,
+    failover: failover::Handle,
     router: router::Handle,
 }
 
@@ -100,8 +102,7 @@ struct Switchover {
 pub fn new(
     me: NodeId,
     (peers, gossip, raft): (&peers::Handle, &gossip::Handle, &raft::Handle),
-    replication: &replication::Handle,
-    router: &router::Handle,
+    (replication, failover, router): (&replication::Handle, &failover::Handle, &router::Handle),
 ) -> Component<()> {
     let switchover = Switchover {
         me,
@@ -109,20 +110,22 @@ pub fn new(
         gossip: gossip.clone(),
         raft: raft.clone(),
         replication: replication.clone(),
+        failover: failover.clone(),
         router: router.clone(),
     };
-    let holding = switchover.clone();
-    peers.serve(HOLD, move |_, body| {
-        let holding = holding.clone();
-        Box::pin(async move {
-            let hold: Hold = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-            Ok(Bytes::from(holding.hold_here(&hold).await.to_string()))
-        })
+    let shared = Arc::new(switchover.clone());
+    peers.serve_json(HOLD, &shared, async |this, _, hold| Ok(this.hold_here(&hold).await));
+    peers.serve_json(maintenance::WORKING, &shared, async |this, _, node| {
+        Ok(this.router.working_at(node).await)
     });
-    let routes = api::routes(switchover.clone()).merge(patroni::routes(switchover));
-    let mut document = api::document();
-    document.merge(patroni::document());
-    Component::new(()).serves(Port::Raft, routes, document)
+    let routes = api::routes(switchover.clone())
+        .merge(maintenance::routes(switchover.clone()))
+        .merge(patroni::routes(switchover));
+    let document =
+        api::document().merge_from(maintenance::document()).merge_from(patroni::document());
+    Component::new(())
+        .serves(Port::Raft, routes, document)
+        .warns("maintenance", move || shared.warnings())
 }
 
 impl Switchover {
@@ -150,7 +153,18 @@ impl Switchover {
     async fn hold(&self, hold: Hold) -> Result<u64, String> {
         let lets_go = hold.for_ms == 0 && !hold.looks;
         let within = if lets_go { AGREED_WITHIN } else { ANSWERED_WITHIN };
-        let body = Bytes::from(serde_json::to_vec(&hold).map_err(|error| error.to_string())?);
+        let (own, others) =
+            tokio::join!(self.hold_here(&hold), self.count_at_others(HOLD, &hold, within));
+        Ok(own + others?)
+    }
+
+    /// The sum of what the other agents that live answer.
+    async fn count_at_others(
+        &self,
+        service: &'static str,
+        question: &(impl Serialize + Sync),
+        within: Duration,
+    ) -> Result<u64, String> {
         let view = self.gossip.view();
         let lives = |node: &NodeId| {
             // Who is only suspected may well serve clients.
@@ -158,17 +172,8 @@ impl Switchover {
             matches!(state, Some(MemberState::Alive | MemberState::Suspect))
         };
         let others = self.peers.others().into_iter().filter(lives);
-        let asked = others.map(|node| {
-            let body = body.clone();
-            async move {
-                let answer = self.peers.call_within(node, HOLD, body, within).await;
-                let answer = answer.map_err(|error| error.to_string())?;
-                let text = std::str::from_utf8(&answer).unwrap_or_default();
-                text.parse::<u64>().map_err(|_| format!("node {node} answers {text:?}"))
-            }
-        });
-        let (own, others) = tokio::join!(self.hold_here(&hold), join_all(asked));
-        others.into_iter().sum::<Result<u64, String>>().map(|others| own + others)
+        let asked = others.map(|node| self.peers.call_json::<u64>(node, service, question, within));
+        join_all(asked).await.into_iter().sum()
     }
 
     /// Lets the writes go on, everywhere as soon as that is known there; nobody waits for it.
@@ -186,7 +191,10 @@ impl Switchover {
         loop {
             let state = self.raft.state();
             let (from, to) = self.chosen(&wish)?;
-            let tried = match from {
+            // Nothing can be waited for on one that has failed, as it stays the primary during a pause.
+            let tried = match from.filter(|from| {
+                !state.paused || lag_ms(&self.gossip.view(), *from, self.me).is_some()
+            }) {
                 Some(from) => self.try_once(from, to, wish.force).await.map(Some),
                 None => Ok(None),
             };
@@ -209,6 +217,7 @@ impl Switchover {
                 Ok(Outcome::Applied | Outcome::Unchanged) => {
                     let waited = held.map_or(Duration::ZERO, |(_, since)| since.elapsed());
                     tracing::info!(primary = %to, ms = waited.as_millis(), "the primary was changed by hand");
+                    self.failover.note(format!("node {to} is made the primary by a switchover"));
                     Ok(Switched { from, to, waited })
                 }
                 Ok(Outcome::Refused(refusal)) => Err(Stays::Failed(refusal.to_string())),
@@ -275,7 +284,7 @@ impl Switchover {
         }
         let fit: BTreeMap<u64, NodeId> = state
             .active_nodes()
-            .filter(|node| state.primary != Some(*node))
+            .filter(|node| state.primary != Some(*node) && !state.maintenance.contains_key(node))
             .filter_map(|node| {
                 Some((lag_ms(&view, node, self.me)? << 16 | u64::from(node.get()), node))
             })
@@ -304,5 +313,5 @@ fn lag_ms(view: &View, node: NodeId, me: NodeId) -> Option<u64> {
     let member = view.members.get(&node)?;
     let facts = member.facts.as_ref()?;
     let lives = node == me || member.state == MemberState::Alive;
-    (lives && facts.postgres_ready && !facts.clock_set_back).then_some(facts.lag_ms)
+    (lives && facts.takes_writes()).then_some(facts.lag_ms)
 }

@@ -48,6 +48,8 @@ pub struct NodeBody {
 pub struct ClusterBody {
     /// By number.
     pub members: Vec<MemberBody>,
+    /// Whether automatic failover is paused.
+    pub pause: bool,
 }
 
 /// A member, as Patroni tells of one.
@@ -108,7 +110,8 @@ impl Switchover {
 
     fn describe(&self) -> NodeBody {
         let lag_ms = lag_ms(&self.gossip.view(), self.me, self.me);
-        let is_primary = self.raft.state().primary == Some(self.me);
+        let is_primary =
+            self.raft.state().primary == Some(self.me) && self.router.permit().allows(self.me);
         NodeBody {
             state: if lag_ms.is_some() { "running" } else { "stopped" },
             role: if is_primary { Role::Primary } else { Role::Replica },
@@ -127,7 +130,9 @@ impl Switchover {
         };
         let is_it = body.state == "running"
             && role.is_none_or(|role| role == body.role)
-            && (body.role == Role::Primary || body.lag_bytes <= lag_max);
+            && (body.role == Role::Primary
+                || body.lag_bytes <= lag_max
+                    && !self.raft.state().maintenance.contains_key(&self.me));
         let status = if is_it { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         (status, Json(body)).into_response()
     }
@@ -194,7 +199,7 @@ async fn cluster(State(component): State<Switchover>) -> Json<ClusterBody> {
             lag: component.lag_bytes(node),
         }
     });
-    Json(ClusterBody { members: members.collect() })
+    Json(ClusterBody { members: members.collect(), pause: state.paused })
 }
 
 #[cfg(test)]

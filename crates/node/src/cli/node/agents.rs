@@ -55,7 +55,7 @@ impl<'a> Agents<'a> {
     }
 
     /// [`Agents::state_now`], after a change of the leader as soon as there is the next one.
-    pub(super) fn state(&self) -> Result<ClusterState> {
+    pub(in crate::cli) fn state(&self) -> Result<ClusterState> {
         let deadline = Instant::now() + LEADER_PATIENCE;
         loop {
             if let Some(state) = self.state_now() {
@@ -83,7 +83,7 @@ impl<'a> Agents<'a> {
     }
 
     /// Has the cluster agree to a change of its members.
-    pub(super) fn change(&self, change: &ChangeBody) -> Result<()> {
+    pub(in crate::cli) fn change(&self, change: &ChangeBody) -> Result<()> {
         let body = serde_json::to_string(change)?;
         let mut failed = anyhow!("no agent answers");
         for _ in 0..TRIES {
@@ -101,7 +101,7 @@ impl<'a> Agents<'a> {
     }
 
     /// Waits until `look` finds nothing to wait for.
-    pub(super) fn wait(
+    pub(in crate::cli) fn wait(
         &self,
         progress: &mut Progress,
         what: &str,
@@ -152,9 +152,19 @@ impl<'a> Agents<'a> {
     /// Whether all members but `gone` have received and applied the same of it; answers up to where. With `through`
     /// that must reach at least so far.
     pub(super) fn equal(&self, gone: NodeId, through: Lsn) -> Result<Lsn, String> {
-        let states = self.states();
+        let others = self.others(&self.states(), gone)?;
+        self.equal_among(others.into_iter().map(|(member, _)| member), gone, through)
+    }
+
+    /// As [`Agents::equal`], of these members.
+    pub(in crate::cli) fn equal_among(
+        &self,
+        members: impl Iterator<Item = NodeId>,
+        gone: NodeId,
+        through: Lsn,
+    ) -> Result<Lsn, String> {
         let mut all = Vec::new();
-        for (member, _) in self.others(&states, gone)? {
+        for member in members {
             let node = self.cluster.node(member.get()).map_err(|error| error.to_string())?;
             let body = json(node, "/replication/status")?;
             let lanes = body.get("lanes").and_then(Value::as_array).cloned().unwrap_or_default();

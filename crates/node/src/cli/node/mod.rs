@@ -8,14 +8,15 @@ mod reseed;
 mod stored;
 
 pub(super) use join::load;
+pub(super) use reseed::stop;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use synapsedb_core::state::MemberStatus;
+use synapsedb_core::state::{Maintenance, MemberStatus};
 
-use super::Data;
+use super::{Data, maintenance};
 use agents::Agents;
 
 /// The verbs.
@@ -31,6 +32,12 @@ pub(super) enum Command {
     Reseed(reseed::Arguments),
     /// Takes a node out of the cluster for good
     Part(part::Arguments),
+    /// Leads the endpoints away from a node, and waits for its transactions; no client gets an error
+    Drain(maintenance::Arguments),
+    /// Leads the endpoints away from a node at once, and ends their sessions there
+    Fence(maintenance::Arguments),
+    /// Puts a drained or fenced node back into service
+    Resume(maintenance::Arguments),
 }
 
 pub(super) fn run(command: &Command) -> Result<ExitCode> {
@@ -40,6 +47,9 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
         Command::Token(arguments) => remote::token(arguments),
         Command::Reseed(arguments) => reseed::run(arguments),
         Command::Part(arguments) => part::run(arguments),
+        Command::Drain(arguments) => maintenance::run(arguments, Some(Maintenance::Drained)),
+        Command::Fence(arguments) => maintenance::run(arguments, Some(Maintenance::Fenced)),
+        Command::Resume(arguments) => maintenance::run(arguments, None),
     }
 }
 
@@ -73,7 +83,10 @@ fn ls(data: &Data) -> Result<ExitCode> {
         };
         table.add_row([
             node.to_string(),
-            status.to_owned(),
+            state
+                .maintenance
+                .get(node)
+                .map_or(status.to_owned(), |how| format!("{status}, {}", how.word())),
             member.incarnation.to_string(),
             member.addresses.peers.clone(),
             member.addresses.postgres.clone(),

@@ -185,19 +185,25 @@ impl Place<'_> {
 }
 
 /// Stops the agent and its server, and holds the agent's place, so that no supervisor starts it meanwhile.
-fn stop(cluster: &Cluster, node: &Node) -> Result<PidFile> {
-    if let Some(process) = supervisor::running_agent(cluster, node) {
-        process.signal(Signal::TERM);
-        if !process.wait_gone(AGENT_STOP) {
-            bail!(
-                "the agent of node {} (pid {}) does not stop; nothing was changed",
-                node.id,
-                process.pid()
-            );
-        }
-    }
+pub(in crate::cli) fn stop(cluster: &Cluster, node: &Node) -> Result<PidFile> {
     let dir = cluster.node_dir(node.id);
-    let lock = PidFile::acquire(&dir.join("agent.pid"))?;
+    let lock = loop {
+        if let Some(process) = supervisor::running_agent(cluster, node) {
+            process.signal(Signal::TERM);
+            if !process.wait_gone(AGENT_STOP) {
+                bail!(
+                    "the agent of node {} (pid {}) does not stop; nothing was changed",
+                    node.id,
+                    process.pid()
+                );
+            }
+        }
+        match PidFile::acquire(&dir.join("agent.pid")) {
+            // The supervisor was quicker.
+            Err(_) if supervisor::running_agent(cluster, node).is_some() => {}
+            lock => break lock?,
+        }
+    };
     crate::postgres::stop_leftover(&dir.join("pgdata"), SERVER_STOP)?;
     Ok(lock)
 }

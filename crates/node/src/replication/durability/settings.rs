@@ -60,7 +60,7 @@ async fn set(client: &Client, name: &str, value: &str) -> Result<()> {
 /// # Errors
 /// The server refuses.
 pub(crate) async fn suspend_without_slot(node: &ThisNode, slot: &str) -> Result<()> {
-    let client = node.sql("durability").await?;
+    let client = node.shared_sql().await?;
     let row = client.query_one(include_str!("../sql/durability_slot.sql"), &[&slot]).await?;
     let (there, names): (bool, String) = (row.get(0), row.get(1));
     if there || names != quote::ident(STANDBY) {

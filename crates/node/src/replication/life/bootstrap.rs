@@ -83,7 +83,7 @@ pub(crate) async fn ensure_origins(
     this: &ThisNode,
     members: impl IntoIterator<Item = (NodeId, Incarnation)>,
 ) -> Result<()> {
-    let client = this.sql("bootstrap").await?;
+    let client = this.shared_sql().await?;
     for (node, incarnation) in members {
         let name = origin_name(node, incarnation);
         client

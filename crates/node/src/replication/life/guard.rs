@@ -166,7 +166,7 @@ pub(crate) async fn pass(
 }
 
 async fn own(recent: &Recent, spooled: Lsn, slot: Lsn) -> Result<Own> {
-    let client = recent.node.sql("guard").await?;
+    let client = recent.node.shared_sql().await?;
     let row = client.query_one(include_str!("../sql/wal_end.sql"), &[]).await?;
     Ok(Own { spooled, wal_end: row.get::<_, String>(0).parse()?, slot })
 }

@@ -4,3 +4,4 @@ pub(crate) mod bootstrap;
 pub(crate) mod guard;
 pub(crate) mod part;
 pub(crate) mod seed;
+pub(crate) mod upgrade;

@@ -278,14 +278,23 @@ pub(crate) async fn begin_wal(
 ) -> Result<Lsn> {
     let slot = origin_name(identity.node, identity.incarnation);
     let start = replication::create_slot(server, &slot).await?;
+    let mut writer = own_spool(identity, spool_dir, limits)?;
+    writer.checkpoint(start, holds)?;
+    writer.sync().await?;
+    Ok(start)
+}
+
+/// Opens the spool of a node's own transactions, whose agent does not run.
+pub(super) fn own_spool(
+    identity: &Identity,
+    spool_dir: &Path,
+    limits: spool::Config,
+) -> Result<spool::Writer> {
     let dir = spool_dir.join(format!("{}-{}", identity.node, identity.incarnation));
     let id = SpoolId {
         cluster: identity.cluster_id,
         origin: identity.node,
         incarnation: identity.incarnation,
     };
-    let (mut writer, _spool) = spool::open(&dir, id, limits)?;
-    writer.checkpoint(start, holds)?;
-    writer.sync().await?;
-    Ok(start)
+    Ok(spool::open(&dir, id, limits)?.0)
 }

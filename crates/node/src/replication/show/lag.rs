@@ -49,6 +49,7 @@ pub(crate) fn facts(
         postgres_ready,
         clock_set_back,
         short_of_space: recent.node.space.look(),
+        fault: None,
         applied,
         received,
         wal_lsn,

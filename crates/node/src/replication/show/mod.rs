@@ -11,8 +11,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::outcome::Answer;
+use synapsedb_core::version::VersionVector;
 use tokio::sync::watch;
 
 use super::durability::Durability;
@@ -74,6 +76,21 @@ impl Handle {
         let others = recent.spools.all().into_iter();
         let others = others.filter(|(origin, _)| *origin != recent.node.identity.node);
         others.map(|(origin, (life, spool))| ((origin, life), spool)).collect()
+    }
+
+    /// The last transaction of every origin that is in a spool here. It needs no server.
+    pub(crate) fn spooled(&self) -> VersionVector {
+        self.parts.recent.spools.tails()
+    }
+
+    /// Whether commits wait for other members unless they say otherwise.
+    pub(crate) fn promises_quorum(&self) -> bool {
+        self.parts.recent.node.config.durability.class > Class::Local
+    }
+
+    /// Whether a disk of this node is nearly full.
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        self.parts.recent.node.space.told().is_some()
     }
 
     /// Whether markers may be written by everybody, as far as is known.

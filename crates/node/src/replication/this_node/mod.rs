@@ -10,6 +10,7 @@ pub(crate) mod space;
 pub(crate) mod tablespace;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use anyhow::Result;
 use synapsedb_core::ids::{Incarnation, NodeId};
@@ -41,6 +42,8 @@ pub(crate) struct ThisNode {
     pub(crate) metrics: Metrics,
     /// Another one at every start of the agent; written into the probe row.
     pub(crate) boot: uuid::Uuid,
+    /// See [`ThisNode::shared_sql`].
+    pub(crate) shared_session: tokio::sync::Mutex<Option<Arc<client::Client>>>,
 }
 
 impl ThisNode {
@@ -62,7 +65,7 @@ impl ThisNode {
     /// The server cannot be asked.
     pub(crate) async fn durable_of(&self, origin: NodeId, incarnation: Incarnation) -> Result<Lsn> {
         let name = origin_name(origin, incarnation);
-        let client = self.sql("progress").await?;
+        let client = self.shared_sql().await?;
         let mut durable = Lsn::ZERO;
         for row in client.query(include_str!("../sql/origin_durable.sql"), &[&name]).await? {
             if row.get(1) {
@@ -75,5 +78,15 @@ impl ThisNode {
     /// A session of the agent with the local server; `purpose` is what `pg_stat_activity` shows of it.
     pub(crate) async fn sql(&self, purpose: &str) -> synapsedb_pg::Result<client::Client> {
         client::connect(&self.postgres.local().named(format!("synapsedb {purpose}"))).await
+    }
+
+    /// The session for short statements that set nothing and wait for no user's lock. A login costs the server as much
+    /// as a hundred of them, and an agent that starts has dozens.
+    pub(crate) async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<client::Client>> {
+        let mut session = self.shared_session.lock().await;
+        match session.as_ref().filter(|client| !client.is_closed()) {
+            Some(client) => Ok(client.clone()),
+            None => Ok(session.insert(Arc::new(self.sql("shared").await?)).clone()),
+        }
     }
 }

@@ -286,7 +286,20 @@ impl Arrival {
         let worker = Rc::clone(&self.entrance.worker);
         tls::check(&worker.config(), &self.client, user)
             .map_err(|failure| Refusal::new(Refused::Password, &failure))?;
-        let role = self.entrance.roles.look_up(user, database).await.map_err(|why| {
+        let until = tokio::time::Instant::now() + worker.config().node_wait(self.endpoint);
+        let role = loop {
+            match self.entrance.roles.look_up(user, database).await {
+                // The server of a drained node is expected back.
+                Err(_)
+                    if worker.routes.cluster.is_in_maintenance()
+                        && tokio::time::Instant::now() < until =>
+                {
+                    tokio::time::sleep(Duration::from_millis(worker.config().retry_ms)).await;
+                }
+                role => break role,
+            }
+        };
+        let role = role.map_err(|why| {
             let failure = Failure {
                 sqlstate: "57P03",
                 message: format!("the password of role \"{user}\" cannot be checked: {why}"),

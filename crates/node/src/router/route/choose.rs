@@ -43,6 +43,8 @@ pub enum Why {
     Unheard(Vec<(NodeId, String)>),
     /// This agent hears less than half of the nodes: the others may have another primary.
     NoMajority,
+    /// The primary has not begun to take writes, or has not renewed its lease.
+    NoLease(NodeId),
     /// Another node is about to be the primary.
     Changing,
     /// The agent is stopping.
@@ -64,6 +66,8 @@ pub enum Unfit {
     ServerNotReady,
     /// It has not said where its server is.
     NoAddress,
+    /// An operator has fenced it.
+    Fenced,
 }
 
 impl fmt::Display for Unfit {
@@ -73,6 +77,7 @@ impl fmt::Display for Unfit {
             Self::Suspect => "does not answer heartbeats",
             Self::Down => "is down",
             Self::Left => "has left",
+            Self::Fenced => "is fenced",
             Self::ServerNotReady => "its PostgreSQL server takes no sessions",
             Self::NoAddress => "the address of its PostgreSQL server is unknown",
         })
@@ -103,6 +108,11 @@ impl fmt::Display for Why {
             Self::NoMajority => f.write_str(
                 "this side of the cluster has no majority, and the other one may have another primary \
                  (router.without_majority)",
+            ),
+            Self::NoLease(node) => write!(
+                f,
+                "the primary, node {node}, has no lease here: it is still catching up, or out of touch with this agent \
+                 or with the majority"
             ),
             Self::Changing => f.write_str("another node is about to be the primary"),
             Self::Draining => f.write_str("this agent is stopping"),
@@ -157,7 +167,7 @@ pub fn behind(targets: &[Target], view: &View, lag_max_ms: u64) -> Vec<(NodeId, 
 /// Why a member cannot be read from now; `None` if it can.
 pub fn unfit(node: NodeId, state: &ClusterState, view: &View, own: NodeId) -> Option<Unfit> {
     let member = state.members.get(&node).filter(|member| is_active(member));
-    member.map_or(Some(Unfit::Left), |member| fitness(node, member, view, own).err())
+    member.map_or(Some(Unfit::Left), |member| fitness(node, member, state, view, own).err())
 }
 
 /// Whether `own` hears a majority of the members, none of them longer ago than `age_max_ms`. Of two nodes neither would
@@ -189,7 +199,7 @@ fn choose_ready(state: &ClusterState, view: &View, own: NodeId) -> Choice {
     let mut fit = Vec::new();
     let mut unfit = Vec::new();
     for (&node, member) in state.members.iter().filter(|(_, member)| is_active(member)) {
-        match fitness(node, member, view, own) {
+        match fitness(node, member, state, view, own) {
             Ok(()) => fit.push(Target { node, address: member.addresses.postgres.clone() }),
             Err(why) => unfit.push((node, why)),
         }
@@ -197,11 +207,28 @@ fn choose_ready(state: &ClusterState, view: &View, own: NodeId) -> Choice {
     if fit.is_empty() {
         return Choice::Nobody(Why::NobodyReady(unfit));
     }
+    // A node that is drained or has a fault is still better than none.
+    let is_wanted = |Target { node, .. }: &Target| {
+        let fault = view.members.get(node).and_then(|member| member.facts.as_ref()?.fault);
+        fault.is_none() && !state.maintenance.contains_key(node)
+    };
+    if fit.iter().any(is_wanted) {
+        fit.retain(is_wanted);
+    }
     fit.sort_by_key(|target| (target.node != own, target.node));
     Choice::Try(fit)
 }
 
-fn fitness(node: NodeId, member: &Member, view: &View, own: NodeId) -> Result<(), Unfit> {
+fn fitness(
+    node: NodeId,
+    member: &Member,
+    state: &ClusterState,
+    view: &View,
+    own: NodeId,
+) -> Result<(), Unfit> {
+    if state.is_fenced(node) {
+        return Err(Unfit::Fenced);
+    }
     if member.addresses.postgres.is_empty() {
         return Err(Unfit::NoAddress);
     }

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::held::Held;
+use super::permit::Permit;
 use crate::{gossip, peers, postgres, replication};
 
 /// The server beside this agent.
@@ -56,4 +57,12 @@ pub(crate) struct Cluster {
     pub(crate) draining: CancellationToken,
     /// Whether another node is about to be the primary.
     pub(crate) held: Held,
+    pub(crate) permit: Permit,
+}
+
+impl Cluster {
+    /// Whether an operator has taken this agent's node out of service.
+    pub(crate) fn is_in_maintenance(&self) -> bool {
+        self.state.borrow().maintenance.contains_key(&self.own)
+    }
 }

@@ -24,13 +24,13 @@ pub(crate) mod choose;
 pub(crate) mod cluster;
 pub(crate) mod held;
 pub(crate) mod must_see;
+pub(crate) mod permit;
 pub(crate) mod reach;
 pub(crate) mod survey;
 pub(crate) mod token;
 pub(crate) mod up_to_date;
 
-/// Writes wait when no majority was heard for so long. The others take another primary only when no majority of them
-/// has heard this one for as long, and have agreed on it.
+/// A node that was not heard for so long counts as silent.
 const HEARD_WITHIN_MS: u64 = 500;
 
 /// Where the transactions of one worker may go.
@@ -95,7 +95,16 @@ impl Routes {
             Endpoint::Write | Endpoint::Split if self.cluster.held.is_on() => {
                 return Err(Why::Changing);
             }
-            Endpoint::Write | Endpoint::Split => return table.primary.clone(),
+            Endpoint::Write | Endpoint::Split => {
+                let primary = table.primary.clone()?;
+                let node = primary.node;
+                return self
+                    .cluster
+                    .permit
+                    .allows(node)
+                    .then_some(primary)
+                    .ok_or(Why::NoLease(node));
+            }
             Endpoint::Read => table.readers.as_ref().map_err(Why::clone)?,
         };
         if let Some(only) = reading.only {
@@ -163,6 +172,7 @@ impl Routes {
         match endpoint {
             Endpoint::Write | Endpoint::Split => {
                 !self.cluster.held.is_on()
+                    && self.cluster.permit.allows(node)
                     && matches!(&self.table.borrow().primary, Ok(primary) if primary.node == node)
             }
             Endpoint::Read => true,
@@ -173,7 +183,26 @@ impl Routes {
     pub(crate) fn answers(&self, node: NodeId) -> bool {
         let view = self.cluster.view.borrow();
         let member = view.members.get(&node);
-        node == self.cluster.own || member.is_none_or(|member| member.state == MemberState::Alive)
+        node == self.cluster.own
+            || member.is_none_or(|member| {
+                member.state == MemberState::Alive
+                    && member.heartbeat_age_ms <= Some(HEARD_WITHIN_MS)
+            })
+    }
+
+    /// Returns when a node is silent and another one takes the writes: nothing is gained by waiting for it any longer.
+    pub(crate) async fn given_up(&self, node: NodeId) {
+        let (mut view, mut permit) = (self.cluster.view.clone(), self.cluster.permit.watch());
+        loop {
+            let next = self.cluster.state.borrow().primary.filter(|primary| *primary != node);
+            if !self.answers(node) && next.is_some_and(|next| self.cluster.permit.allows(next)) {
+                return;
+            }
+            tokio::select! {
+                Ok(()) = view.changed() => {}
+                _ = permit.changed() => {}
+            }
+        }
     }
 
     /// Waits for a connection to a node, no longer than it is the one for this endpoint: one that has failed answers

@@ -48,7 +48,7 @@ pub(crate) async fn reach<T>(
     attempt: impl AsyncFn(Rc<Address>) -> Result<T, NoConnection>,
 ) -> Result<T, Unreached> {
     let mut deadline = Instant::now() + patience;
-    let mut state = routes.cluster.state.clone();
+    let (mut state, mut permit) = (routes.cluster.state.clone(), routes.cluster.permit.watch());
     let draining = &routes.cluster.draining;
     let mut drains = false;
     loop {
@@ -101,6 +101,7 @@ pub(crate) async fn reach<T>(
         tokio::select! {
             () = changed => {}
             () = over => {}
+            _ = permit.changed() => {}
             () = draining.cancelled(), if !drains => {}
             () = tokio::time::sleep(Duration::from_millis(routes.servers.config().retry_ms)) => {}
         }

@@ -13,6 +13,9 @@ use super::cluster::Cluster;
 use super::must_see::Positions;
 use crate::gossip::MemberState;
 
+/// A member whose heartbeats have stopped gets only this part of the time for an answer.
+const SILENT_PART: u32 = 20;
+
 /// The surveys of one worker.
 pub(crate) struct Surveys {
     /// How many have asked, and how many of them the surveys that have begun serve.
@@ -73,7 +76,13 @@ async fn ask_all(routes: &Routes) -> Positions {
         let answer = match (away(&routes.cluster, node), &routes.cluster.replication) {
             (Some(why), _) => Err(why.to_owned()),
             (None, None) => Err("this router knows of no replication".to_owned()),
-            (None, Some(replication)) => replication.position_of(node, patience).await,
+            (None, Some(replication)) => tokio::select! {
+                told = replication.position_of(node, patience) => told,
+                () = async {
+                    tokio::time::sleep(patience / SILENT_PART).await;
+                    routes.given_up(node).await;
+                } => Err("its agent is silent".to_owned()),
+            },
         };
         (node, answer)
     });

@@ -60,6 +60,7 @@ impl Holds {
             }
             Order::Reload
             | Order::Writing(_)
+            | Order::Working(_)
             | Order::Reconnect(_)
             | Order::Count(_)
             | Order::KillClient(_)

@@ -34,6 +34,7 @@ pub(crate) mod dial;
 pub(crate) mod expected;
 pub(crate) mod holds;
 pub(crate) mod leftovers;
+mod outages;
 pub(crate) mod pool;
 pub(crate) mod prepared;
 pub(crate) mod queue;
@@ -151,6 +152,7 @@ impl Servers {
                     }
                     Order::CloseIdleOf(user) if account.user == *user => pool.close_idle(),
                     Order::Writing(_)
+                    | Order::Working(_)
                     | Order::Resume(_)
                     | Order::Count(_)
                     | Order::Disable(_)
@@ -186,6 +188,7 @@ impl Servers {
 
     pub(crate) fn reached(&self, node: NodeId) {
         self.breakers.borrow_mut().reached(node);
+        self.workers.outages.reached(node);
     }
 
     /// Only a server that cannot be reached opens the breaker: one that refuses is there.
@@ -194,6 +197,7 @@ impl Servers {
         tracing::debug!(%node, "a server connection could not be opened: {error}");
         if matches!(error, ConnectError::Unreachable { .. }) {
             self.breakers.borrow_mut().failed(node, Instant::now(), self.rest());
+            self.workers.outages.failed(node);
         }
     }
 

@@ -140,6 +140,8 @@ pub(crate) struct SessionEntry {
     pub(crate) dedicated: Cell<bool>,
     /// When it asked last for a server connection.
     pub(crate) asked: Cell<Option<Instant>>,
+    /// Since when it waits, with its server connection, for the primary's lease.
+    pub(crate) stalled: Cell<Option<Instant>>,
     /// Prepared statements that it has by name.
     pub(crate) prepared: Cell<usize>,
     /// Its part in shared listeners, if it has ever listened.
@@ -160,6 +162,7 @@ impl SessionEntry {
             pin: Cell::new(None),
             dedicated: Cell::new(false),
             asked: Cell::new(None),
+            stalled: Cell::new(None),
             prepared: Cell::new(0),
             subscriber: OnceCell::new(),
             end: Cell::new(None),
@@ -185,20 +188,28 @@ impl SessionEntry {
         }
     }
 
-    /// Whether it has a transaction on a node that is there because it takes the writes. One that keeps its connection
-    /// between transactions does not count: it ends with the change of the primary, in a transaction or not.
+    /// The node of the server connection that it has.
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.current.borrow().as_ref().map(|key| key.address.node)
+    }
+
+    /// Whether it has a transaction on a node that is there because it takes the writes.
     pub(crate) fn is_writing_at(&self, node: NodeId) -> bool {
-        let current = self.current.borrow();
-        self.route.get().to == Endpoint::Write
-            && self.activity.get() == Activity::Active
+        self.route.get().to == Endpoint::Write && self.is_working_at(node)
+    }
+
+    /// Whether it has a transaction on a node. One that keeps its connection between transactions does not count: it
+    /// cannot move, so nobody waits for it.
+    pub(crate) fn is_working_at(&self, node: NodeId) -> bool {
+        self.activity.get() == Activity::Active
             && self.pin.get().is_none()
             && !self.dedicated.get()
-            && current.as_ref().is_some_and(|key| key.address.node == node)
+            && self.node() == Some(node)
     }
 
     /// The cluster's primary is this one: a session that writes on another node is told.
     pub(crate) fn primary_is(&self, primary: Option<NodeId>) {
-        let node = self.current.borrow().as_ref().map(|key| key.address.node);
+        let node = self.node();
         let writes = self.route.get().to == Endpoint::Write;
         if writes && node.is_some_and(|node| Some(node) != primary) {
             self.tell(End::PrimaryChanged(primary));

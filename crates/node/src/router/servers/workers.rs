@@ -4,6 +4,8 @@ use bytes::Bytes;
 use synapsedb_core::ids::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
+use super::outages::Outages;
+
 /// What a worker is told from outside.
 pub(crate) enum Command {
     /// Cancel what a session works on, if the secret is right; answers when the server has been told.
@@ -38,6 +40,8 @@ pub(crate) enum Order {
     CloseIdleOf(String),
     /// Changes nothing: tells how many transactions that may write are open on a node.
     Writing(NodeId),
+    /// The same of all transactions.
+    Working(NodeId),
     /// Goes by the configuration that is in force now.
     Reload,
 }
@@ -52,24 +56,31 @@ impl Order {
             | Self::Reconnect(name)
             | Self::Count(name) => name.as_deref(),
             Self::Disable(name) | Self::Enable(name) | Self::CloseIdle(name) => Some(name.as_str()),
-            Self::KillClient(_) | Self::CloseIdleOf(_) | Self::Writing(_) | Self::Reload => None,
+            Self::KillClient(_)
+            | Self::CloseIdleOf(_)
+            | Self::Writing(_)
+            | Self::Working(_)
+            | Self::Reload => None,
         };
         name.is_none_or(|name| name == database)
     }
 }
 
 /// All workers of this agent.
-pub(crate) struct Workers(Vec<mpsc::UnboundedSender<Command>>);
+pub(crate) struct Workers {
+    commands: Vec<mpsc::UnboundedSender<Command>>,
+    pub(crate) outages: Outages,
+}
 
 impl Workers {
     /// So many workers, and for each what it is told.
     pub(crate) fn new(count: usize) -> (Self, Vec<mpsc::UnboundedReceiver<Command>>) {
         let (commands, told) = (0..count).map(|_| mpsc::unbounded_channel()).unzip();
-        (Self(commands), told)
+        (Self { commands, outages: Outages::default() }, told)
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.0.len()
+        self.commands.len()
     }
 
     /// Has every worker carry out an order; the sum of what they answer.
@@ -84,7 +95,7 @@ impl Workers {
 
     /// Has every worker look at what has been idle for too long.
     pub(crate) fn sweep(&self) {
-        for worker in &self.0 {
+        for worker in &self.commands {
             // A worker that has ended has nothing left to sweep.
             let _ = worker.send(Command::Sweep);
         }
@@ -92,7 +103,7 @@ impl Workers {
 
     /// Has a worker cancel what one of its sessions works on, if the key is right.
     pub(crate) async fn cancel(&self, worker: u16, pid: u32, key: Bytes) {
-        let Some(worker) = self.0.get(usize::from(worker)) else { return };
+        let Some(worker) = self.commands.get(usize::from(worker)) else { return };
         let (done, answered) = oneshot::channel();
         if worker.send(Command::Cancel { pid, key, done }).is_ok() {
             let _ = answered.await;
@@ -101,8 +112,8 @@ impl Workers {
 
     /// Tells all of them at once; what those answer that have not ended.
     async fn ask<T>(&self, command: impl Fn(oneshot::Sender<T>) -> Command) -> Vec<T> {
-        let mut answers = Vec::with_capacity(self.0.len());
-        for worker in &self.0 {
+        let mut answers = Vec::with_capacity(self.commands.len());
+        for worker in &self.commands {
             let (done, answer) = oneshot::channel();
             if worker.send(command(done)).is_ok() {
                 answers.push(answer);

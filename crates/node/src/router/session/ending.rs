@@ -144,6 +144,7 @@ impl Session {
         self.active = false;
         self.traits = Flags::default();
         self.used.clear();
+        self.entry.stalled.set(None);
         self.entry.current.borrow_mut().take();
         if self.baseline.dedicated.is_none() {
             self.entry.pin.set(None);

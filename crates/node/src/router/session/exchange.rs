@@ -4,11 +4,12 @@
 use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use synapsedb_pg::sql::traits::Flags;
 
 use super::{Lent, Session, downstream, upstream};
-use crate::router::config::PoolMode;
+use crate::router::config::{Endpoint, PoolMode};
 use crate::router::metrics::EndedBy;
 use crate::router::servers::account::add;
 use crate::router::servers::connection::Connection;
@@ -64,6 +65,14 @@ impl Session {
             if let Some(end) = self.entry.told(cx).filter(|_| !self.ending) {
                 return Poll::Ready(Stop::Told(end));
             }
+            // Neither a COMMIT nor its answer passes while another node may be taking the writes.
+            if self.entry.route.get().to == Endpoint::Write
+                && !self.worker.routes.cluster.permit.allows(server.node())
+            {
+                self.entry.stalled.update(|since| since.or_else(|| Some(Instant::now())));
+                return Poll::Pending;
+            }
+            self.entry.stalled.set(None);
             let up = match self.poll_up(cx, server) {
                 Ok(progress) => progress,
                 Err(turn) => return Poll::Ready(turn),

@@ -26,7 +26,9 @@ const HELD_BYTES_MAX: usize = 16 * 1024;
 const SPARE_MAX: usize = 64;
 /// The first and the longest pause before a node is asked again.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// How long the others may take to answer when the node of a transaction is given up.
+const LAST_ASKED_FOR: Duration = Duration::from_millis(100);
 
 /// The markers of a worker.
 pub(super) struct Markers {
@@ -388,6 +390,11 @@ impl Session {
             () = tokio::time::sleep(Duration::from_millis(self.worker.config().resolve_wait_ms)) => {
                 Answer::Unknown
             }
+            // Only its own node could say that it has not committed. The others are asked for a moment longer.
+            () = async {
+                self.worker.routes.given_up(origin).await;
+                tokio::time::sleep(LAST_ASKED_FOR).await;
+            } => Answer::Unknown,
             () = cluster.draining.cancelled() => Answer::Unknown,
         };
         drop(answers);

@@ -10,10 +10,11 @@ use synapsedb_core::ids::NodeId;
 
 use crate::router::api;
 use crate::router::config::reload::{Current, Reloader};
-use crate::router::config::{Config, Endpoint};
+use crate::router::config::{Config, Endpoint, WithoutMajority};
 use crate::router::login::Admission;
 use crate::router::metrics::Metrics;
 use crate::router::route::cluster::Cluster;
+use crate::router::route::permit::Permit;
 use crate::router::servers::workers::{Order, Workers};
 use snapshot::Snapshot;
 
@@ -142,6 +143,26 @@ impl Handle {
     /// How many transactions of the write endpoints are open on a node, of clients of this agent.
     pub(crate) async fn writing_at(&self, node: NodeId) -> u64 {
         self.overview.workers.order(&Order::Writing(node)).await
+    }
+
+    /// The same of all endpoints.
+    pub(crate) async fn working_at(&self, node: NodeId) -> u64 {
+        self.overview.workers.order(&Order::Working(node)).await
+    }
+
+    /// To which node writes may pass. None do until it is given.
+    pub(crate) fn permit(&self) -> &Permit {
+        &self.overview.cluster.permit
+    }
+
+    /// Whether writes are to go on when the lease cannot be renewed.
+    pub(crate) fn writes_without_majority(&self) -> bool {
+        self.overview.config().without_majority == WithoutMajority::Write
+    }
+
+    /// Whether all attempts to connect to a node's server have been failing.
+    pub(crate) fn cannot_reach(&self, node: NodeId) -> bool {
+        self.overview.workers.outages.has(node)
     }
 
     /// What goes on, as of at most a second ago.

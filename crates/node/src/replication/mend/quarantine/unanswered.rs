@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// # Errors
 /// The server cannot be reached.
 pub(crate) async fn run(recent: &Recent) -> Result<()> {
-    let client = recent.node.sql("quarantine").await?;
+    let client = recent.node.shared_sql().await?;
     loop {
         let rows =
             client.query_again(include_str!("../../sql/unanswered.sql"), &[&UNANSWERED]).await?;

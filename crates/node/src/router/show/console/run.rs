@@ -151,6 +151,7 @@ impl Console {
             | Order::CloseIdle(_)
             | Order::CloseIdleOf(_)
             | Order::Writing(_)
+            | Order::Working(_)
             | Order::Reload => {}
         }
         self.overview.workers.order(&order).await;

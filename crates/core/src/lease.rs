@@ -1,0 +1,199 @@
+//! The primary's lease: until when writes may go to it, and from when on they may go to the next one.
+//!
+//! The primary asks all members again and again. Its lease lasts for a fixed time from the last question that a
+//! majority has granted, and it tells each router until when that is. Whoever grants or tells something notes it as a
+//! *promise*. The next primary closes the earlier epochs at a majority, collects their promises, and waits for those
+//! made to nodes that do not answer.
+//!
+//! Every instant is in milliseconds on the clock of one node. Clocks are never compared: they only have to run at about
+//! the same rate.
+
+use std::collections::BTreeMap;
+
+use crate::ids::{Epoch, NodeId};
+
+/// Clocks may differ in their rate by one part in so many.
+const DRIFT: u64 = 50;
+
+/// What a node has promised.
+#[derive(Clone, Debug, Default)]
+pub struct Promises {
+    /// Nothing more is promised for an earlier one.
+    epoch: Epoch,
+    /// Until when each node may let writes pass on this one's word.
+    until_ms: BTreeMap<NodeId, u64>,
+}
+
+impl Promises {
+    /// Promises a node that writes of this epoch may pass until then; false if the epoch is closed.
+    #[must_use]
+    pub fn make(&mut self, epoch: Epoch, node: NodeId, until_ms: u64) -> bool {
+        if epoch < self.epoch {
+            return false;
+        }
+        self.epoch = epoch;
+        let known = self.until_ms.entry(node).or_default();
+        *known = until_ms.max(*known);
+        true
+    }
+
+    /// Closes the epochs before this one.
+    pub fn close_before(&mut self, epoch: Epoch) {
+        self.epoch = self.epoch.max(epoch);
+    }
+
+    /// For how long each promise still holds.
+    pub fn left_ms(&self, now_ms: u64) -> BTreeMap<NodeId, u64> {
+        let open = self.until_ms.iter().filter(|(_, until_ms)| **until_ms > now_ms);
+        open.map(|(node, until_ms)| (*node, until_ms - now_ms)).collect()
+    }
+}
+
+/// A member's consent to a renewal.
+#[derive(Clone, Copy, Debug)]
+pub struct Grant {
+    /// When the primary asked.
+    pub asked_ms: u64,
+    /// What the member's own clock showed when it answered.
+    pub its_clock_ms: u64,
+    /// When the primary had the answer.
+    pub answered_ms: u64,
+}
+
+/// The lease as the primary knows it.
+#[derive(Clone, Debug)]
+pub struct Lease {
+    primary: NodeId,
+    voters: Vec<NodeId>,
+    length_ms: u64,
+    grants: BTreeMap<NodeId, Grant>,
+}
+
+impl Lease {
+    /// Nobody has granted it yet.
+    pub fn new(primary: NodeId, voters: Vec<NodeId>, length_ms: u64) -> Self {
+        Self { primary, voters, length_ms: length_ms - length_ms / DRIFT, grants: BTreeMap::new() }
+    }
+
+    /// Another member has granted it.
+    pub fn granted(&mut self, by: NodeId, grant: Grant) {
+        self.grants.insert(by, grant);
+    }
+
+    /// When it ends; 0 if no majority has ever granted it.
+    pub fn until_ms(&self, now_ms: u64) -> u64 {
+        let asked = |node| {
+            if node == &self.primary { Some(now_ms) } else { Some(self.grants.get(node)?.asked_ms) }
+        };
+        let mut asked: Vec<_> = self.voters.iter().filter_map(asked).collect();
+        asked.sort_unstable_by(|one, other| other.cmp(one));
+        asked.get(self.voters.len() / 2).map_or(0, |asked_ms| asked_ms + self.length_ms)
+    }
+
+    /// The same on a member's clock, rather too early. A duration would not do: the message may be read late.
+    pub fn until_at_ms(&self, member: NodeId, now_ms: u64) -> u64 {
+        self.grants.get(&member).map_or(0, |grant| {
+            let left_ms = self.until_ms(now_ms).saturating_sub(grant.answered_ms);
+            grant.its_clock_ms + left_ms - left_ms / DRIFT
+        })
+    }
+}
+
+/// What the next primary has heard from those who have closed the earlier epochs, itself among them.
+#[derive(Clone, Debug, Default)]
+pub struct Closings(BTreeMap<NodeId, BTreeMap<NodeId, u64>>);
+
+impl Closings {
+    /// A node lets no earlier write pass any more, and has these promises left.
+    pub fn closed(&mut self, by: NodeId, left_ms: &BTreeMap<NodeId, u64>, now_ms: u64) {
+        let until =
+            left_ms.iter().map(|(node, left_ms)| (*node, now_ms + left_ms + left_ms / DRIFT));
+        self.0.insert(by, until.collect());
+    }
+
+    /// From when on no router lets a write of an earlier epoch pass; unknown until a majority has closed them.
+    pub fn free_at_ms(&self, voters: &[NodeId]) -> Option<u64> {
+        let closed = voters.iter().filter(|node| self.0.contains_key(node)).count();
+        let to_silent = self.0.values().flatten().filter(|(node, _)| !self.0.contains_key(node));
+        (closed > voters.len() / 2)
+            .then(|| to_silent.map(|(_, until_ms)| *until_ms).max().unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const LENGTH_MS: u64 = 800;
+
+    fn node(number: u16) -> NodeId {
+        NodeId::new(number).unwrap()
+    }
+
+    /// The clocks of the nodes are far apart.
+    fn clock(number: u16, ms: u64) -> u64 {
+        ms + u64::from(number - 1) * 1_000_000
+    }
+
+    /// Node 1 of five renews three times, reaching the nodes of a bit set each time; then `closing` close its epoch.
+    /// Answers until when a router that has not closed it lets writes pass, and when the next primary begins.
+    fn history(reached: [u16; 3], closing: u16, way_ms: u64) -> (u64, Option<u64>) {
+        let of = |set: u16| (1..=5).filter(move |number| set >> (number - 1) & 1 == 1);
+        let voters = [1, 2, 3, 4, 5].map(node);
+        let (mut promises, mut passes) = (vec![Promises::default(); 6], [0; 6]);
+        let (mut lease, mut now_ms) = (Lease::new(node(1), voters.to_vec(), LENGTH_MS), 1);
+        for set in reached {
+            for number in of(set << 1) {
+                let told = lease.until_at_ms(node(number), now_ms);
+                assert!(promises[1].make(Epoch(1), node(number), lease.until_ms(now_ms)));
+                let its_clock_ms = clock(number, now_ms + way_ms);
+                assert!(promises[usize::from(number)].make(
+                    Epoch(1),
+                    node(1),
+                    its_clock_ms + LENGTH_MS
+                ));
+                passes[usize::from(number)] = told.saturating_sub(clock(number, 0));
+                let answered_ms = now_ms + 2 * way_ms;
+                lease.granted(node(number), Grant { asked_ms: now_ms, its_clock_ms, answered_ms });
+                now_ms = answered_ms;
+            }
+            passes[1] = lease.until_ms(now_ms);
+            now_ms += 100;
+        }
+        let mut closings = Closings::default();
+        for number in of(closing) {
+            let own = &mut promises[usize::from(number)];
+            own.close_before(Epoch(2));
+            assert!(!own.make(Epoch(1), node(1), u64::MAX));
+            closings.closed(node(number), &own.left_ms(clock(number, now_ms)), now_ms);
+            passes[usize::from(number)] = 0;
+        }
+        let left = |ms: u64| ms.saturating_sub(now_ms);
+        (left(passes.into_iter().max().unwrap()), closings.free_at_ms(&voters).map(left))
+    }
+
+    #[test]
+    fn the_next_primary_begins_when_no_router_serves_the_last_one() {
+        let mut had_to_wait = 0;
+        for sets in 0..1 << 12 {
+            for (closing, way_ms) in (0..32).flat_map(|closing| [(closing, 1), (closing, 60)]) {
+                let (passes, begins) =
+                    history([sets & 15, sets >> 4 & 15, sets >> 8], closing, way_ms);
+                assert_eq!(begins.is_some(), closing.count_ones() >= 3);
+                assert!(
+                    begins.is_none_or(|begins| (passes..=LENGTH_MS).contains(&begins)),
+                    "{sets:b} {closing:b}"
+                );
+                had_to_wait += u32::from(begins.is_some() && passes > 0);
+            }
+        }
+        assert!(had_to_wait > 10_000, "{had_to_wait}");
+    }
+
+    #[test]
+    fn nobody_is_waited_for_who_answers_or_was_promised_nothing() {
+        assert_eq!(history([15; 3], 0b11111, 1), (0, Some(0)));
+        assert_eq!(history([7; 3], 0b01111, 1), (0, Some(0)));
+    }
+}

@@ -1,0 +1,190 @@
+//! What the clients do in turn, and the checkers that find what one server would never have answered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+/// A pair of lists is appended to for so many operations, so that lists stay short.
+const LISTS_LAST: i64 = 400;
+
+/// What an operation does. Its number decides that, and is the value that it writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Insert,
+    /// Moves money between two accounts, and answers the sum of all.
+    Transfer,
+    /// Raises the register by one, and answers it.
+    Register,
+    /// Appends to one list, and answers that one and another.
+    Append,
+}
+
+fn kind(id: i64) -> Kind {
+    [Kind::Insert, Kind::Transfer, Kind::Register, Kind::Append][id.rem_euclid(4) as usize]
+}
+
+/// The list that an operation appends to, and the one that it only reads.
+fn keys(id: i64) -> [i64; 2] {
+    let own = id / LISTS_LAST * 2 + id / 4 % 2;
+    [own, own ^ 1]
+}
+
+/// The requests of an operation. Advisory locks are one server's: with two primaries they keep nobody apart.
+pub(super) fn requests(id: i64) -> Vec<String> {
+    let [own, other] = keys(id);
+    match kind(id) {
+        Kind::Insert => vec![format!("insert into written values ({id})")],
+        Kind::Transfer => vec![
+            format!(
+                "begin; select from pg_advisory_xact_lock(1); \
+                 update accounts set balance = balance - {id} where id = {id} % 3; \
+                 update accounts set balance = balance + {id} where id = ({id} + 1) % 3; \
+                 select sum(balance) from accounts"
+            ),
+            "commit".to_owned(),
+        ],
+        Kind::Register => vec!["update register set value = value + 1 returning value".to_owned()],
+        Kind::Append => vec![format!(
+            "select from pg_advisory_xact_lock(2); insert into lists values ({own}, '{id}') \
+             on conflict (key) do update set items = lists.items || ' {id}' returning items; \
+             select coalesce((select items from lists where key = {other}), '')"
+        )],
+    }
+}
+
+/// An operation that was acknowledged.
+#[derive(Clone, Debug)]
+pub(super) struct Done {
+    pub(super) id: i64,
+    pub(super) begun: Instant,
+    pub(super) ended: Instant,
+    /// The numbers in each row of its answer.
+    pub(super) rows: Vec<Vec<i64>>,
+}
+
+fn of(history: &[Done], wanted: Kind) -> impl Iterator<Item = &Done> {
+    history.iter().filter(move |done| kind(done.id) == wanted)
+}
+
+/// The acknowledged inserts that are not `there`.
+pub(super) fn lost_inserts(history: &[Done], there: &BTreeSet<i64>) -> Vec<i64> {
+    of(history, Kind::Insert).map(|done| done.id).filter(|id| !there.contains(id)).collect()
+}
+
+/// How often each rule was broken.
+pub(super) fn anomalies(history: &[Done]) -> [(&'static str, usize); 4] {
+    let (forks, in_cycles) = check_lists(history);
+    [
+        ("changes of the sum of all accounts", sum_changes(history)),
+        ("register values given twice or too late", stale_registers(history)),
+        ("lists that have lost an append", forks),
+        ("appends in or behind a cycle", in_cycles),
+    ]
+}
+
+fn sum_changes(history: &[Done]) -> usize {
+    let sums: BTreeSet<_> = of(history, Kind::Transfer).map(|done| done.rows[0][0]).collect();
+    sums.into_iter().filter(|sum| *sum != 0).count()
+}
+
+/// In the order of their values, no operation has the value of the last, or has ended before an earlier one began.
+fn stale_registers(history: &[Done]) -> usize {
+    let mut all: Vec<_> = of(history, Kind::Register).collect();
+    all.sort_by_key(|done| done.rows[0][0]);
+    let mut latest = None;
+    let is_stale = |pair: &&[&Done]| {
+        latest = latest.max(Some(pair[0].begun));
+        pair[0].rows == pair[1].rows || Some(pair[1].ended) < latest
+    };
+    all.windows(2).filter(is_stale).count()
+}
+
+/// All that was seen of a list must be beginnings of one order. From these orders follows which operation was before
+/// which; answers the lists without one, and the operations that cannot be put into a row.
+fn check_lists(history: &[Done]) -> (usize, usize) {
+    let seen = || {
+        of(history, Kind::Append).flat_map(|done| {
+            keys(done.id).into_iter().zip(&done.rows).map(|(key, list)| (done.id, key, list))
+        })
+    };
+    let mut orders: BTreeMap<i64, &[i64]> = BTreeMap::new();
+    for (_, key, list) in seen() {
+        let order = orders.entry(key).or_default();
+        if list.len() > order.len() {
+            *order = list;
+        }
+    }
+    let forked = seen().filter(|(_, key, list)| !orders[key].starts_with(list));
+    let forked: BTreeSet<_> = forked.map(|(_, key, _)| key).collect();
+    orders.retain(|key, _| !forked.contains(key));
+    let mut before: BTreeSet<_> =
+        orders.values().flat_map(|order| order.windows(2)).map(|pair| (pair[0], pair[1])).collect();
+    for (id, key, list) in seen() {
+        let Some(order) = orders.get(&key) else { continue };
+        before.extend(list.last().filter(|last| **last != id).map(|last| (*last, id)));
+        before.extend(order.get(list.len()).map(|unseen| (id, *unseen)));
+    }
+    (forked.len(), unsortable(&before))
+}
+
+/// How many operations are left when those are taken away, again and again, that have none before them.
+fn unsortable(before: &BTreeSet<(i64, i64)>) -> usize {
+    let mut waits: BTreeMap<i64, usize> = BTreeMap::new();
+    for (first, then) in before {
+        waits.entry(*first).or_default();
+        *waits.entry(*then).or_default() += 1;
+    }
+    let mut free: Vec<_> =
+        waits.iter().filter(|(_, count)| **count == 0).map(|(id, _)| *id).collect();
+    while let Some(id) = free.pop() {
+        waits.remove(&id);
+        for (_, then) in before.range((id, i64::MIN)..=(id, i64::MAX)) {
+            let count = waits.entry(*then).or_default();
+            *count -= 1;
+            free.extend((*count == 0).then_some(*then));
+        }
+    }
+    waits.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// One after the other.
+    fn history(operations: &[(i64, &[&[i64]])]) -> Vec<Done> {
+        let start = Instant::now();
+        let done = |(second, (id, rows)): (u64, &(i64, &[&[i64]]))| {
+            let (at, rows) = (
+                start + Duration::from_secs(second),
+                rows.iter().map(|row| row.to_vec()).collect(),
+            );
+            Done { id: *id, begun: at, ended: at, rows }
+        };
+        (0..).zip(operations).map(done).collect()
+    }
+
+    #[test]
+    fn each_checker_finds_its_rule_broken_and_no_other() {
+        let found = |operations| anomalies(&history(operations)).map(|(_, count)| count);
+        assert_eq!(
+            found(&[
+                (1, &[&[0]]),
+                (2, &[&[1]]),
+                (6, &[&[3]]),
+                (3, &[&[3], &[]]),
+                (7, &[&[7], &[3]])
+            ]),
+            [0; 4]
+        );
+        assert_eq!(found(&[(1, &[&[0]]), (5, &[&[-1]])]), [1, 0, 0, 0]);
+        assert_eq!(found(&[(2, &[&[1]]), (6, &[&[1]])]), [0, 1, 0, 0]);
+        assert_eq!(found(&[(2, &[&[2]]), (6, &[&[1]])]), [0, 1, 0, 0]);
+        assert_eq!(found(&[(3, &[&[3], &[]]), (11, &[&[11], &[]])]), [0, 0, 1, 0]);
+        // Neither has seen the other; each has seen the other.
+        assert_eq!(found(&[(3, &[&[3], &[]]), (7, &[&[7], &[]])]), [0, 0, 0, 2]);
+        assert_eq!(found(&[(3, &[&[3], &[7]]), (7, &[&[7], &[3]])]), [0, 0, 0, 2]);
+        assert_eq!(lost_inserts(&history(&[(0, &[]), (1, &[]), (4, &[])]), &[0].into()), [4]);
+    }
+}

@@ -1,0 +1,135 @@
+//! `synapsedb recover`: the nodes that are left go on without those that are lost, though they are no majority.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::Value;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::ClusterState;
+
+use super::node::agents::Agents;
+use super::node::{load, stop};
+use super::progress::Progress;
+use super::{Data, ask, say, status};
+use crate::layout::{self, Cluster, Node};
+use crate::{raft, supervisor};
+
+/// How long the nodes that are left may take to apply what they have, and to be ready afterwards.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The arguments of `recover`.
+#[derive(clap::Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    data: Data,
+    /// Only says what would be done, and what it may cost
+    #[arg(long)]
+    plan: bool,
+    /// Does not ask
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
+    let mut cluster = arguments.data.cluster()?;
+    // Without a leader nobody has told this machine who has joined since.
+    if let Ok((_, status)) = ask::get_first(&cluster, "/raft/status") {
+        cluster.learn(&serde_json::from_value(status["state"].clone())?);
+    }
+    let (founder, lost) = choose(&cluster)?;
+    let mut smaller = cluster.clone();
+    smaller.nodes.retain(|node| !lost.contains(&node.id));
+    say(describe(&smaller, founder, &lost)?);
+    if arguments.plan {
+        say("Nothing was changed.");
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !arguments.yes {
+        ask::confirm("Are these nodes switched off for good?")?;
+    }
+    let (agents, mut progress) = (Agents::new(&smaller), Progress::start("Recovering"));
+    // Nothing is applied of a removed node after a start.
+    let equal = agents.wait(&mut progress, "Applying what has arrived", PATIENCE, |agents| {
+        let left = || smaller.nodes.iter().map(|node| node.id);
+        lost.iter().try_for_each(|node| agents.equal_among(left(), *node, Lsn::ZERO).map(drop))
+    });
+    if let Err(error) = equal {
+        // Such as a transaction that had seen one that is lost.
+        say(format_args!(
+            "{error:#}. The rest is lost too; `synapsedb verify` compares the nodes afterwards."
+        ));
+    }
+    let place = stop(&cluster, founder)?;
+    let config = load(&cluster.node_dir(founder.id).join("agent.toml"))?;
+    super::runtime()?.block_on(raft::go_on_without(
+        &config.raft.dir,
+        &config.identity()?,
+        &lost,
+    ))?;
+    layout::put_members(&smaller, founder.id)?;
+    layout::keep(&smaller)?;
+    drop(place);
+    let next = if supervisor::running(&cluster).is_some() {
+        agents.wait(&mut progress, "Starting", PATIENCE, |_| {
+            smaller.nodes.iter().try_for_each(status::ready)
+        })?;
+        "The cluster takes writes again.".to_owned()
+    } else {
+        format!("Start the agent of node {} again.", founder.id)
+    };
+    progress.clear();
+    say(format_args!(
+        "The lost nodes are removed. {next} Add nodes with `synapsedb node join`, and make a backup."
+    ));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The node that knows most of what was agreed, and the members that do not answer.
+fn choose(cluster: &Cluster) -> Result<(&Node, Vec<NodeId>)> {
+    let answers = ask::get_all(cluster, None, "/raft/status", &[])?;
+    let left: Vec<_> =
+        answers.into_iter().filter_map(|(node, status)| Some((node, status.ok()?))).collect();
+    let is_here = |node: &Node| cluster.here().contains(&node);
+    let newest =
+        left.iter().max_by_key(|(node, status)| (status["applied_index"].as_u64(), is_here(node)));
+    let (founder, status) = newest.context(
+        "no agent answers. Start those that are left (synapsedb up); nothing was changed",
+    )?;
+    let state: ClusterState = serde_json::from_value(status["state"].clone())?;
+    let voters: Vec<NodeId> = serde_json::from_value(status["voters"].clone())?;
+    let answers = |id: &NodeId| left.iter().any(|(node, _)| node.id == *id);
+    if voters.iter().filter(|id| answers(id)).count() > voters.len() / 2 {
+        bail!(
+            "a majority of the nodes answers; nothing was changed. Take a lost one out with `synapsedb node part`"
+        );
+    }
+    ensure!(
+        is_here(founder),
+        "node {} knows more of what was agreed: run this on {}. Nothing was changed",
+        founder.id,
+        founder.host_name()
+    );
+    Ok((founder, state.present().map(|(node, _)| node).filter(|node| !answers(node)).collect()))
+}
+
+fn describe(left: &Cluster, founder: &Node, lost: &[NodeId]) -> Result<String> {
+    let status = ask::get(founder, "/replication/status", &[])?;
+    let lanes = status["lanes"].as_array().map_or(&[][..], Vec::as_slice);
+    let mut lines: Vec<_> =
+        left.nodes.iter().map(|node| format!("Node {} goes on.", node.id)).collect();
+    for node in lost {
+        let lane = lanes.iter().find(|lane| lane["origin"] == node.get()).unwrap_or(&Value::Null);
+        let last = lane["probe_age_ms"].as_u64().map_or(String::new(), |ms| {
+            format!(" What it had committed until {} s ago has arrived.", ms.div_ceil(1_000))
+        });
+        lines.push(format!("Node {node} does not answer, and is removed for good.{last}"));
+    }
+    lines.push(
+        "Transactions that only the removed nodes have are lost, also acknowledged ones of class quorum.\nIf these nodes \
+         still run or start again, they are another cluster, whose writes never reach this one."
+            .to_owned(),
+    );
+    Ok(lines.join("\n"))
+}

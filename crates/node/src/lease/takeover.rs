@@ -1,0 +1,105 @@
+//! What a new primary does before it takes a write: it waits for the end of the last one's lease, and catches up.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use synapsedb_core::ids::{Epoch, NodeId};
+use synapsedb_core::lease::Closings;
+use synapsedb_core::version::VersionVector;
+use tokio::time::sleep;
+
+use super::member::{CLOSE, Closed, Member, SPOOLED};
+use crate::router::Permit;
+
+/// How long one attempt at anything may take. Then all are asked anew: who had most may be gone.
+const ATTEMPT: Duration = Duration::from_secs(1);
+/// The pause before another one.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Returns when this node may take the writes of its epoch, with a sentence for the history if that is news.
+pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
+    let (begun, me) = (Instant::now(), member.me);
+    let patience = Duration::from_millis(member.config.catch_up_ms);
+    while !member.has_older_peer() {
+        let (lacking, may_begin) = match close(member, epoch).await {
+            // Only its agent has started anew.
+            Some(closed) if closed.values().any(|closed| closed.last == Some((epoch, me))) => break,
+            Some(closed) => match catch_up(member, &closed).await {
+                Ok(()) => {
+                    let ms = begun.elapsed().as_millis();
+                    return Some(format!(
+                        "node {me} has caught up, and takes the writes after {ms} ms"
+                    ));
+                }
+                Err(lacking) => (lacking, !member.replication.promises_quorum()),
+            },
+            None => ("no majority answers it".to_owned(), !member.needs_majority()),
+        };
+        if begun.elapsed() >= patience {
+            if may_begin {
+                return Some(format!(
+                    "node {me} takes the writes, though {lacking} (failover.catch_up_ms)"
+                ));
+            }
+            member.held_up.send_replace(Some(format!(
+                "it is the primary, and takes no writes yet: {lacking}"
+            )));
+        }
+        sleep(PAUSE).await;
+    }
+    None
+}
+
+/// Closes the earlier epochs and waits until no write of them passes; `None` if no majority answers.
+async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, Closed>> {
+    let ask = |node: NodeId| async move {
+        loop {
+            let answer = match node == member.me {
+                true => member.close(epoch).await,
+                false => member.peers.call_json(node, CLOSE, &epoch, ATTEMPT).await,
+            };
+            match answer {
+                Ok(closed) => return (node, closed),
+                Err(_) => sleep(PAUSE).await,
+            }
+        }
+    };
+    let state = member.raft.state();
+    // One that joins or leaves has a router, and no vote.
+    let voters: Vec<_> = state.active_nodes().collect();
+    let mut asked: FuturesUnordered<_> = state.present().map(|(node, _)| node).map(ask).collect();
+    let (mut closings, mut answers) = (Closings::default(), BTreeMap::new());
+    loop {
+        let free_at_ms = closings.free_at_ms(&voters);
+        let left =
+            free_at_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(Permit::now_ms())));
+        tokio::select! {
+            Some((node, closed)) = asked.next() => {
+                closings.closed(node, &closed.left_ms, Permit::now_ms());
+                answers.insert(node, closed);
+            }
+            () = sleep(left.unwrap_or(ATTEMPT)) => return left.map(|_| answers),
+        }
+    }
+}
+
+/// Waits until this node shows all that those who answer have of the last primary; else says what it lacks.
+async fn catch_up(member: &Member, closed: &BTreeMap<NodeId, Closed>) -> Result<(), String> {
+    let last: Vec<_> = closed.values().map(|closed| closed.last.map(|(_, node)| node)).collect();
+    // An agent that has started since does not know who it was.
+    let may_have_been = |node: &NodeId| last.contains(&Some(*node)) || last.contains(&None);
+    let mut origins: Vec<_> = member.raft.state().present().map(|(node, _)| node).collect();
+    origins.retain(|node| *node != member.me && may_have_been(node));
+    let others = closed.keys().filter(|node| **node != member.me);
+    let asked = others
+        .map(|node| member.peers.call_json::<VersionVector>(*node, SPOOLED, &origins, ATTEMPT));
+    let answers = join_all(asked).await;
+    let mut target = member.spooled(&origins).await;
+    for spooled in answers {
+        target.merge(&spooled?);
+    }
+    member.replication.reach(member.me, target, ATTEMPT).await
+}

@@ -1,0 +1,176 @@
+//! The primary fails: its lease, what its successor has, what an operator can order, and a majority that is lost.
+
+use std::time::Duration;
+
+use synapsedb_dev::client::Server;
+use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
+
+use crate::{NOTICED, binary, skip};
+
+/// Three nodes with a counter, node 1 the primary. Each router has a write endpoint of its own.
+async fn cluster(configure: impl Fn(&Node)) -> Cluster {
+    let cluster = binary().lay_out(3);
+    for node in cluster.nodes() {
+        node.configure(
+            "router.write_listen",
+            format!("127.0.0.1:{}", port(&cluster, node.number())),
+        );
+        node.configure("router.write_wait_ms", 60_000);
+        configure(node);
+    }
+    cluster.start().await;
+    cluster
+        .node(1)
+        .sql("create table counted (n int primary key, v int); insert into counted values (1, 0)")
+        .await;
+    cluster.all_show("select v from counted", &["0"]).await;
+    if primary(cluster.node(1)).await != 1 {
+        cluster.command(&["switchover", "--to", "1"]);
+    }
+    cluster
+}
+
+/// That of a server which the cluster does not have.
+fn port(cluster: &Cluster, node: u16) -> u16 {
+    cluster.ports().postgres(node + 3)
+}
+
+fn router(cluster: &Cluster, node: u16) -> Server {
+    Server::new(format!("the write endpoint of node {node}"), port(cluster, node))
+}
+
+const COUNT: &str = "update counted set v = v + 1 returning v";
+const WHERE: &str = "select node from synapsedb.node";
+
+async fn primary(asked: &Node) -> u64 {
+    asked.http(HttpPort::Raft, "/raft/status").await["state"]["primary"].as_u64().unwrap_or(0)
+}
+
+async fn replaced(asked: &Node, before: u64) {
+    eventually("another node is the primary", NOTICED, async || match primary(asked).await {
+        now if now == 0 || now == before => Err(format!("it is {now}")),
+        _ => Ok(()),
+    })
+    .await;
+}
+
+/// Waits until a command prints this, whatever its exit code is.
+pub async fn says(cluster: &Cluster, arguments: &[&str], words: &str) {
+    eventually(&format!("{arguments:?} says {words:?}"), NOTICED, async || {
+        let output =
+            binary().run(&[arguments, &["--data", cluster.data().to_str().unwrap()]].concat());
+        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if said.contains(words) { Ok(()) } else { Err(said) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_that_is_cut_off_commits_nothing_once_another_has_begun() {
+    let cluster = cluster(|_| {}).await;
+    let old = cluster.node(1);
+    if let Err(reason) = old.can_be_cut_off() {
+        return skip(&reason);
+    }
+    let session = router(&cluster, 1).session().await;
+    assert_eq!(session.rows(&format!("begin; {COUNT}")).await.unwrap(), ["1"]);
+    old.cut_off();
+    replaced(cluster.node(2), 1).await;
+    assert_eq!(router(&cluster, 2).value(COUNT).await, "1");
+    assert_eq!(old.try_http(HttpPort::Raft, "/primary").await.unwrap().0, 503);
+    let mut commit = std::pin::pin!(session.rows("commit"));
+    assert!(tokio::time::timeout(Duration::from_millis(300), &mut commit).await.is_err());
+    old.rejoin();
+    assert_eq!(commit.await.unwrap_err().code().unwrap().code(), "40001");
+    session.rows("rollback").await.unwrap();
+    assert_eq!(session.rows(COUNT).await.unwrap(), ["2"]);
+    cluster.all_show("select v from counted", &["2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers() {
+    let mut cluster = cluster(|node| {
+        node.configure("replication.durability.class", "quorum");
+        node.configure("failover.catch_up_ms", 100);
+    })
+    .await;
+    cluster.node(1).sql("create table held (n int primary key)").await;
+    cluster.all_show("select count(*) from held", &["0"]).await;
+    // The others receive it, and cannot apply it.
+    let holders = [cluster.node(2).session().await, cluster.node(3).session().await];
+    for holder in &holders {
+        holder.rows("begin; lock table held in share mode").await.unwrap();
+    }
+    cluster.node(1).sql(&format!("insert into held values (1); {COUNT}")).await;
+    cluster.node(1).kill_agent();
+    cluster.node(1).kill_postgres();
+    let endpoint = router(&cluster, 2);
+    let (counted, ()) = tokio::join!(endpoint.value(COUNT), async {
+        says(&cluster, &["status"], "takes no writes yet: it has applied node 1 up to").await;
+        for holder in &holders {
+            holder.rows("rollback").await.unwrap();
+        }
+    });
+    assert_eq!(counted, "2");
+
+    says(&cluster, &["recover", "--yes"], "a majority of the nodes answers").await;
+    cluster.forget(1);
+    cluster.all_show("select v from counted", &["2"]).await;
+    cluster.node(3).kill_agent();
+    cluster.forget(3);
+    says(&cluster, &["recover"], "Say --yes").await;
+    let said = cluster.command(&["recover", "--yes"]);
+    assert!(said.contains("Node 3 does not answer") && said.contains("are lost"), "{said}");
+    // The command has stopped it, which the fixture does not know.
+    cluster.node(2).kill_agent();
+    cluster.start().await;
+    assert_eq!(endpoint.value(COUNT).await, "3");
+    says(&cluster, &["status"], "HEALTHY").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hung_disk_moves_the_primary_unless_paused_and_nodes_are_drained_and_fenced() {
+    let cluster = cluster(|node| {
+        if node.number() == 1 {
+            node.slow_disk(Duration::ZERO);
+            node.configure("failover.disk_timeout_ms", 500);
+        }
+    })
+    .await;
+    let endpoint = router(&cluster, 2);
+    cluster.command(&["pause"]);
+    says(&cluster, &["status"], "failover is paused").await;
+    cluster.node(1).hang_disk(true);
+    says(&cluster, &["history"], "node 1 says: its disk does not finish a write").await;
+    assert_eq!(endpoint.value(WHERE).await, "1");
+    says(&cluster, &["resume"], "Failover is on").await;
+    replaced(cluster.node(2), 1).await;
+    assert_ne!(endpoint.value(WHERE).await, "1");
+    cluster.node(1).hang_disk(false);
+    says(&cluster, &["status"], "HEALTHY").await;
+
+    let drained = endpoint.value(WHERE).await;
+    cluster.command(&["node", "drain", &drained]);
+    let session = endpoint.session().await;
+    let fenced = session.rows(&format!("begin; {COUNT}; {WHERE}")).await.unwrap().pop().unwrap();
+    assert_ne!(fenced, drained);
+    cluster.command(&["node", "fence", &fenced]);
+    let last =
+        ["1", "2", "3"].into_iter().find(|node| *node != drained && *node != fenced).unwrap();
+    eventually("the last node takes the writes", NOTICED, async || {
+        endpoint.shows(WHERE, &[last]).await
+    })
+    .await;
+    assert!(session.rows("commit").await.is_err());
+    for _ in 0..10 {
+        assert_eq!(cluster.read_endpoint().session().await.rows(WHERE).await.unwrap(), [last]);
+    }
+    says(&cluster, &["node", "fence", last], "the last one in service").await;
+    says(&cluster, &["status"], "it is fenced").await;
+    assert_eq!(endpoint.value(COUNT).await, "1");
+    cluster.all_show("select v from counted", &["1"]).await;
+    for node in [drained, fenced] {
+        cluster.command(&["node", "resume", &node]);
+    }
+    says(&cluster, &["status"], "HEALTHY").await;
+}

@@ -1,0 +1,150 @@
+//! Nodes under a supervisor get other programs while the cluster serves.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use synapsedb::pid_file::holder;
+use synapsedb_dev::{Cluster, Node, eventually};
+
+use crate::failover::says;
+use crate::{NOTICED, binary, skip};
+
+/// Names the programs of two major versions of PostgreSQL: `OLDER:NEWER`.
+const UPGRADE: &str = "SYNAPSEDB_TEST_UPGRADE";
+
+/// A cluster that `synapsedb up` runs, from a file that can be replaced.
+struct Supervised {
+    cluster: Cluster,
+    installed: tempfile::TempDir,
+}
+
+impl Supervised {
+    async fn start(configure: impl Fn(&Node)) -> Self {
+        let installed = tempfile::tempdir_in(binary().path().parent().unwrap()).unwrap();
+        let this = Self { cluster: binary().lay_out(3), installed };
+        this.cluster.nodes().iter().for_each(configure);
+        std::fs::hard_link(binary().path(), this.program()).unwrap();
+        let mut up = Command::new(this.program());
+        let up = up
+            .args(["up", "--detach", "--timeout", "300", "--data"])
+            .arg(this.cluster.data())
+            .output()
+            .unwrap();
+        assert!(up.status.success(), "{up:?}");
+        this.cluster
+            .node(1)
+            .sql("create table kept (id serial primary key, v int not null default 0)")
+            .await;
+        this.cluster.all_show("select count(*) from kept", &["0"]).await;
+        for node in this.cluster.nodes() {
+            node.sql("insert into kept default values").await;
+        }
+        this.cluster.all_show("select count(*) from kept", &["3"]).await;
+        this
+    }
+
+    fn program(&self) -> PathBuf {
+        self.installed.path().join("synapsedb")
+    }
+
+    /// Runs a command beside a client that does something again and again; answers how often.
+    async fn beside(&self, arguments: &[&str], client: impl AsyncFn()) -> u32 {
+        let mut command = Command::new(binary().path());
+        command.args(arguments).arg("--data").arg(self.cluster.data());
+        let (running, mut count) =
+            (tokio::task::spawn_blocking(move || command.output().unwrap()), 0);
+        while !running.is_finished() {
+            client().await;
+            count += 1;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        let output = running.await.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        count
+    }
+}
+
+impl Drop for Supervised {
+    fn drop(&mut self) {
+        binary().run(&["down", "--data", self.cluster.data().to_str().unwrap()]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_restart_unnoticed_a_bad_agent_goes_back_and_a_frozen_one_is_ended() {
+    let supervised = Supervised::start(|_| {}).await;
+    let cluster = &supervised.cluster;
+    let before = cluster.node(1).value("select now()").await;
+    let (writer, reader) =
+        (cluster.write_endpoint().session().await, cluster.read_endpoint().session().await);
+    let client = async || {
+        writer.rows("update kept set v = v + 1").await.unwrap();
+        reader.rows("table kept").await.unwrap();
+        cluster.write_endpoint().session().await;
+    };
+    let written = supervised.beside(&["update", "run", "--only-postgres"], client).await;
+    cluster.all_show("select distinct v from kept", &[&written.to_string()]).await;
+    cluster.all_show(&format!("select pg_postmaster_start_time() > '{before}'"), &["t"]).await;
+
+    let agent = |node| holder(&cluster.node(node).folder().join("agent.pid"));
+    let frozen = agent(2).unwrap();
+    frozen.signal(Signal::STOP);
+    eventually("another agent runs", NOTICED, async || {
+        agent(2)
+            .filter(|now| *now != frozen)
+            .map(drop)
+            .ok_or_else(|| "the frozen one is there".to_owned())
+    })
+    .await;
+
+    let untouched = (agent(1), agent(2));
+    std::fs::remove_file(supervised.program()).unwrap();
+    std::os::unix::fs::symlink("/bin/false", supervised.program()).unwrap();
+    says(
+        cluster,
+        &["update", "run", "--node", "3", "--timeout", "1"],
+        "runs its former agent again",
+    )
+    .await;
+    says(cluster, &["status"], "HEALTHY").await;
+    assert_eq!((agent(1), agent(2)), untouched);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
+    let named = std::env::var(UPGRADE).unwrap_or_default();
+    let Some((older, newer)) = named.split_once(':') else {
+        return skip(&format!("{UPGRADE} does not name two versions of PostgreSQL"));
+    };
+    let supervised = Supervised::start(|node| node.configure("postgres.bin_dir", older)).await;
+    let (cluster, first) = (&supervised.cluster, supervised.cluster.node(1));
+    let writers = "select id, w.timestamp, o.roname from kept, pg_xact_commit_timestamp_origin(xmin) w \
+                   left join pg_replication_origin o using (roident) where v = 0 order by id";
+    let (before, version) =
+        (first.rows(writers).await, first.value("show server_version_num").await);
+    let is_newer =
+        format!("select current_setting('server_version_num')::int / 10000 > {version} / 10000");
+
+    // What pg_upgrade refuses leaves the node as it was.
+    first.sql("create table refused (f regproc)").await;
+    let one = ["update", "run", "--node", "1", "--bin-dir", newer];
+    says(cluster, &one, "as before: pg_upgrade failed").await;
+    first.sql("drop table refused").await;
+    let client = async || cluster.node(2).sql("insert into kept (v) values (1)").await;
+    let written = supervised.beside(&one, client).await;
+    assert_eq!(first.value(&is_newer).await, "t");
+    assert_eq!(first.rows(writers).await, before);
+    first.sql("alter table kept add column w int; update kept set w = 1 where v = 0").await;
+    cluster.all_show("select sum(v) || ' ' || sum(w) from kept", &[&format!("{written} 3")]).await;
+
+    cluster.command(&["update", "run", "--bin-dir", newer]);
+    cluster.all_show(&is_newer, &["t"]).await;
+    for node in cluster.nodes() {
+        node.sql("insert into kept (w) values (1)").await;
+    }
+    cluster.all_show("select sum(w) from kept", &["6"]).await;
+    cluster.all_show("select count(*) from synapsedb.conflict", &["0"]).await;
+    says(cluster, &["status"], "HEALTHY").await;
+}
