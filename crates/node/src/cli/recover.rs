@@ -127,8 +127,8 @@ fn describe(left: &Cluster, founder: &Node, lost: &[NodeId]) -> Result<String> {
         lines.push(format!("Node {node} does not answer, and is removed for good.{last}"));
     }
     lines.push(
-        "Transactions that only the removed nodes have are lost, also acknowledged ones of class quorum.\nIf these nodes \
-         still run or start again, they are another cluster, whose writes never reach this one."
+        "Transactions that only the removed nodes have are lost, also acknowledged ones of class quorum.\n\
+         If these nodes still run or start again, they are another cluster, whose writes never reach this one."
             .to_owned(),
     );
     Ok(lines.join("\n"))

@@ -24,7 +24,7 @@ use crate::router::route::Routes;
 use crate::router::servers::Servers;
 use crate::router::servers::account::Account;
 use crate::router::servers::dial::Dialer;
-use crate::router::servers::session_entry::{End, SessionEntry};
+use crate::router::servers::session_entry::{Activity, End, SessionEntry};
 use crate::router::servers::workers::{Command, Order};
 use crate::router::session::pid;
 use crate::router::session::worker::Worker;
@@ -42,6 +42,8 @@ const SWEEPS_OF_PERIOD: u32 = 60;
 /// So long a connection may be idle that no client can want: PostgreSQL waits five seconds for the sessions of a
 /// database that is to be dropped.
 const CLIENTLESS_MAX: Duration = Duration::from_secs(2);
+/// A client that has asked within this time is expected to ask again soon.
+const BUSY_WITHIN: Duration = Duration::from_millis(200);
 /// After a failed accept (no file descriptor left, mostly): a rest instead of a spin.
 const ACCEPT_REST: Duration = Duration::from_millis(100);
 
@@ -189,14 +191,12 @@ async fn run(
         thread.accept_waiting(Endpoint::Split, split);
     }
     drop((read, write, split));
-    for entry in thread.worker().sessions.borrow().values() {
-        entry.tell(End::Draining);
-    }
     let config = &overview.config();
     let patience = config.drain_ms.saturating_add(config.farewell_ms.saturating_mul(3));
     let running = &thread.shared.running;
     let ended = async {
         while running.load(Ordering::Acquire) > 0 {
+            thread.dismiss();
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -232,6 +232,18 @@ impl Thread {
 
     fn worker(&self) -> &Worker {
         &self.entrance.worker
+    }
+
+    /// Tells the sessions that the agent stops. A busy client is told behind its next answer: at other times it may
+    /// just be sending, and would get an error where its pool could have opened another connection.
+    fn dismiss(&self) {
+        for entry in self.worker().sessions.borrow().values() {
+            let is_busy = entry.asked.get().is_some_and(|asked| asked.elapsed() < BUSY_WITHIN);
+            entry.is_leaving.set(true);
+            if !is_busy || entry.activity.get() != Activity::Idle || entry.pin.get().is_some() {
+                entry.tell(End::Draining);
+            }
+        }
     }
 
     /// Takes clients in.

@@ -185,8 +185,9 @@ impl Routes {
         let member = view.members.get(&node);
         node == self.cluster.own
             || member.is_none_or(|member| {
+                let hears_ms = member.hears.get(&self.cluster.own).copied();
                 member.state == MemberState::Alive
-                    && member.heartbeat_age_ms <= Some(HEARD_WITHIN_MS)
+                    && member.heartbeat_age_ms.max(hears_ms) <= Some(HEARD_WITHIN_MS)
             })
     }
 

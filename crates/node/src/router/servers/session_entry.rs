@@ -142,6 +142,8 @@ pub(crate) struct SessionEntry {
     pub(crate) asked: Cell<Option<Instant>>,
     /// Since when it waits, with its server connection, for the primary's lease.
     pub(crate) stalled: Cell<Option<Instant>>,
+    /// The agent stops: its next transaction is its last.
+    pub(crate) is_leaving: Cell<bool>,
     /// Prepared statements that it has by name.
     pub(crate) prepared: Cell<usize>,
     /// Its part in shared listeners, if it has ever listened.
@@ -163,6 +165,7 @@ impl SessionEntry {
             dedicated: Cell::new(false),
             asked: Cell::new(None),
             stalled: Cell::new(None),
+            is_leaving: Cell::new(false),
             prepared: Cell::new(0),
             subscriber: OnceCell::new(),
             end: Cell::new(None),

@@ -88,6 +88,9 @@ impl Session {
             None => Ok(ends.await),
         };
         self.ending = false;
+        if turn.is_err() {
+            lent.server.io.discard_unsent();
+        }
         match (turn, end) {
             (Ok(Stop::Quiet), End::PrimaryChanged(_)) if !self.keeps_server() => {
                 self.entry.settled();

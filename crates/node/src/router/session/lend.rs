@@ -95,6 +95,9 @@ impl Session {
         if !Rc::ptr_eq(&server.reported, &self.reported) {
             self.report(&server);
         }
+        if self.entry.is_leaving.get() {
+            self.entry.tell(End::Draining);
+        }
         pool.lent.set(pool.lent.get() + 1);
         self.stay_at(server.node());
         self.went_to(server.node());

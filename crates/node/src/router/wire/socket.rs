@@ -33,6 +33,18 @@ impl Socket {
         }
     }
 
+    /// Nothing more is sent once this is dropped. Else the kernel goes on trying, and a server that was cut off runs a
+    /// statement minutes after its client has given it up.
+    pub(crate) fn discard_unsent(&self) {
+        let stream = match self {
+            Self::Tcp(stream) => stream,
+            Self::Tls(stream) => stream.get_ref().0,
+            Self::Unix(_) => return,
+        };
+        // It fails only on one that is closed already.
+        let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
+    }
+
     /// Reads what is there into `buffer`: how many bytes, zero at the end of the stream.
     pub(crate) fn poll_take(
         &mut self,
