@@ -137,8 +137,13 @@ pub fn issue_for(
     let certificate =
         params.signed_by(&key, &issuer).context("cannot sign the node's certificate")?;
     make_directory(directory)?;
-    write(&directory.join(CA_CERTIFICATE), ca_certificate.as_bytes(), PUBLIC)?;
-    write(&directory.join(GOSSIP_KEY), gossip_key.as_bytes(), PRIVATE)?;
+    // While the authority is exchanged, a node trusts two, and all go on with one key for gossip.
+    let trusted = std::fs::read_to_string(directory.join(CA_CERTIFICATE)).unwrap_or_default();
+    let is_trusted = ca_certificate.lines().all(|line| trusted.contains(line));
+    if !is_trusted || !directory.join(GOSSIP_KEY).exists() {
+        write(&directory.join(GOSSIP_KEY), gossip_key.as_bytes(), PRIVATE)?;
+        write(&directory.join(CA_CERTIFICATE), ca_certificate.as_bytes(), PUBLIC)?;
+    }
     write(&directory.join(NODE_KEY), key.serialize_pem().as_bytes(), PRIVATE)?;
     write(&directory.join(NODE_CERTIFICATE), certificate.pem().as_bytes(), PUBLIC)
 }

@@ -148,3 +148,42 @@ async fn an_agent_with_the_certificate_of_another_node_does_not_start() {
     let log = cluster.node(1).refuses_to_start(NOTICED);
     assert!(log.contains("node-2") || log.contains("node 2"), "{log}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_authority_is_exchanged_while_an_agent_runs() {
+    let cluster = cluster(2).await;
+    let read = |file: &Path| std::fs::read_to_string(file).unwrap();
+    let layout: serde_json::Value =
+        serde_json::from_str(&read(&cluster.data().join("cluster.json"))).unwrap();
+    let (id, new) = (layout["cluster_id"].as_str().unwrap(), cluster.data().join("new"));
+    let ca = new.to_str().unwrap();
+    binary().output(&["cert", "ca", "--out", ca, "--cluster-id", id]).unwrap();
+    for node in cluster.nodes() {
+        let (tls, number) = (node.folder().join("tls"), node.number().to_string());
+        let both = read(&tls.join("ca.crt")) + &read(&new.join("ca.crt"));
+        std::fs::write(tls.join("ca.crt"), &both).unwrap();
+        let out = tls.to_str().unwrap();
+        binary()
+            .output(&[
+                "cert",
+                "issue",
+                "--ca",
+                ca,
+                "--out",
+                out,
+                "--cluster-id",
+                id,
+                "--node",
+                &number,
+            ])
+            .unwrap();
+        assert_eq!(read(&tls.join("ca.crt")), both);
+    }
+    // Node 2 knows only the new one from now on; node 1 is never started anew.
+    cluster.node(2).stop();
+    std::fs::copy(new.join("ca.crt"), cluster.node(2).folder().join("tls/ca.crt")).unwrap();
+    cluster.start().await;
+    cluster.node(1).sql("create table trusted as select 1").await;
+    cluster.all_show("table trusted", &["1"]).await;
+    assert!(cluster.node(2).metric("synapsedb_gossip_heartbeats_received_total", "").await > 0.0);
+}
