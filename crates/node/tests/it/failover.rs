@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use synapsedb_dev::client::Server;
+use synapsedb_dev::firewall::{self, Cut};
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
 use crate::{NOTICED, binary, skip};
@@ -173,4 +174,22 @@ async fn a_hung_disk_moves_the_primary_unless_paused_and_nodes_are_drained_and_f
         cluster.command(&["node", "resume", &node]);
     }
     says(&cluster, &["status"], "HEALTHY").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_whose_server_the_other_routers_do_not_reach_is_replaced() {
+    if let Err(reason) = firewall::available() {
+        return skip(&reason.to_string());
+    }
+    let cluster = cluster(|_| {}).await;
+    // Its own agent reaches it by the unix socket, and finds nothing wrong.
+    let port = cluster.node(1).server().port;
+    let _cut = Cut::port(&format!("synapsedb_unreached_{port}"), port).unwrap();
+    let served = async |node| {
+        eventually("another node takes the writes", NOTICED, async || {
+            router(&cluster, node).shows("select node <> 1 from synapsedb.node", &["t"]).await
+        })
+        .await;
+    };
+    tokio::join!(served(2), served(3));
 }
