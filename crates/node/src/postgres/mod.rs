@@ -323,6 +323,8 @@ fn target(config: &Config) -> Result<synapsedb_pg::Config> {
     let mut target = login(config)?;
     target.options.retain(|(name, _)| !name.eq_ignore_ascii_case("synchronous_commit"));
     target.options.push(("synchronous_commit".to_owned(), "local".to_owned()));
+    // With thousands of tables the server would compile questions to its catalogs, for 100 ms each time.
+    target.options.push(("jit".to_owned(), "off".to_owned()));
     Ok(target)
 }
 

@@ -107,7 +107,8 @@ language plpgsql as $look$
 declare
     s record;
     given bigint;
-    found jsonb := '[]';
+    -- An array grows in place; a jsonb would be copied for each sequence.
+    found jsonb[] := '{}';
 begin
     for s in
         select p.*, n.nspname, c.relname, k.creator, k.low, k.high, k.watch,
@@ -122,17 +123,18 @@ begin
             given := pg_catalog.pg_sequence_last_value(s.seqrelid);
             if everything or s.creator is null or s.is_altered and given is not null
                 or given not between least(s.low, s.watch) and greatest(s.low, s.watch) then
-                found := found || pg_catalog.jsonb_build_object('sequence', s.seqrelid::bigint, 'schema', s.nspname, 'name', s.relname,
+                found := pg_catalog.array_append(found, pg_catalog.jsonb_build_object(
+                    'sequence', s.seqrelid::bigint, 'schema', s.nspname, 'name', s.relname,
                     'start', s.seqstart, 'increment', s.seqincrement, 'min', s.seqmin, 'max', s.seqmax,
                     'creator', s.creator, 'low', s.low, 'high', s.high, 'given', given,
-                    'watch', case when not s.is_altered then s.watch end);
+                    'watch', case when not s.is_altered then s.watch end));
             end if;
         exception when lock_not_available or deadlock_detected or undefined_table or undefined_object then
             null;
         end;
         commit;
     end loop;
-    facts := found::text;
+    facts := pg_catalog.to_json(found)::text;
 end
 $look$;
 
