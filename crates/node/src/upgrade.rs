@@ -18,7 +18,9 @@ use crate::replication::upgrade;
 /// What failed. The node has its old data then, and this can be done again.
 pub(crate) async fn run(config: &AgentConfig, newer: &Binaries) -> Result<()> {
     let identity = config.identity()?;
-    let old = postgres::Config { listen: String::new(), ..config.postgres.clone() };
+    let mut old = postgres::Config { listen: String::new(), ..config.postgres.clone() };
+    // pg_upgrade refuses a slot that has anything left to read.
+    old.settings.insert("autovacuum".to_owned(), "off".to_owned());
     let new = postgres::Config { bin_dir: Some(newer.dir.clone()), ..copy::partial(&old) };
     copy::clear(&old);
 

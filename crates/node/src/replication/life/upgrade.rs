@@ -52,7 +52,7 @@ pub(crate) async fn leave(old: &PgConfig, identity: &Identity, config: &Config) 
     let mut applied = seed::positions(old).await?;
     applied.remove(identity.node);
     applied.merge(&tail.vector);
-    let end: String = client.query_one(include_str!("../sql/flush_wal.sql"), &[]).await?.get(0);
+    let end: String = kept.get(2);
     spool.checkpoint(end.parse()?, &applied)?;
     let used = spool.sync().await?.end_lsn;
     client.query(include_str!("../sql/upgrade_slot.sql"), &[&slot, &end]).await?;
