@@ -304,3 +304,20 @@ async fn a_change_that_arrives_while_the_one_before_is_done_is_done_too() {
         cluster.all_show(limit, &[expected]).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_that_tell_of_the_same_roles_do_not_deadlock() {
+    let cluster = crate::cluster(1).await;
+    let (node, server) = (cluster.node(1), cluster.node(1).agent_server());
+    // It would tell of them first.
+    node.kill_agent();
+    let (first, second) = (server.session().await, server.session().await);
+    server.sql("create role last_by_name").await;
+    first.rows("begin; create table one ()").await.unwrap();
+    server.sql("create role first_by_name").await;
+    let waiting = tokio::spawn(async move { second.rows("create table two ()").await });
+    let waits = "select count(*) from pg_stat_activity where query ~ '^create table two' and wait_event_type = 'Lock'";
+    eventually("the second one waits", NOTICED, async || server.shows(waits, &["1"]).await).await;
+    first.rows("create table three (); commit").await.unwrap();
+    waiting.await.unwrap().unwrap();
+}

@@ -227,8 +227,15 @@ declare
     done jsonb[] := '{}';
     todo text;
 begin
+    if not exists (
+        select from synapsedb.globals_now() n full join synapsedb.global_agreed a using (kind, name)
+            full join synapsedb.global_object g using (kind, name)
+        where tells and n.definition is distinct from a.here or does and g.definition is distinct from a.cluster) then
+        return;
+    end if;
+    -- One at a time: sessions that have seen different changes would note them in different orders, and deadlock.
+    perform pg_advisory_xact_lock(7305802114);
     if does then
-        perform pg_advisory_xact_lock(7305802114);
         for it in
             select g.former_name, g.name from synapsedb.global_object g
             join synapsedb.global_agreed a on (a.kind, a.name) = ('role', g.former_name)
