@@ -137,3 +137,12 @@ async fn numbers_of_a_restored_dump_are_not_given_again() {
         cluster.all_show(&format!("select count(distinct id) from {table}"), &["35"]).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schema_change_leaves_lastval_alone() {
+    let cluster = shared().await;
+    let sql = "create table last_given (id serial primary key, a int, b int, c int);
+               insert into last_given default values returning id;
+               alter table last_given drop a, drop b, alter c type text; select lastval()";
+    assert_eq!(cluster.node(1).rows(sql).await, ["1", "1"]);
+}

@@ -14,8 +14,8 @@ grant select on synapsedb.altered to public;
 create or replace function synapsedb.note_rewrite() returns event_trigger
 language plpgsql security definer set search_path = pg_catalog as $note$
 begin
-    insert into synapsedb.altered (relation)
-        select oid from pg_class where oid = pg_event_trigger_table_rewrite_oid() and relpersistence = 'p';
+    insert into synapsedb.altered (id, relation) overriding system value
+        select synapsedb.entry_number(), oid from pg_class where oid = pg_event_trigger_table_rewrite_oid() and relpersistence = 'p';
     -- Every row gets a value of its own.
     if found and pg_event_trigger_table_rewrite_reason() & 2 <> 0 and current_setting('session_replication_role') <> 'replica' then
         perform set_config('synapsedb.valued', concat_ws(' ', nullif(current_setting('synapsedb.valued', true), ''),
@@ -31,8 +31,8 @@ begin
     if current_setting('session_replication_role') = 'replica' and not pg_replication_origin_session_is_setup() then
         return;
     end if;
-    insert into synapsedb.altered (relation, dropped_column)
-        select objid, address_names[3] from pg_event_trigger_dropped_objects()
+    insert into synapsedb.altered (id, relation, dropped_column) overriding system value
+        select synapsedb.entry_number(), objid, address_names[3] from pg_event_trigger_dropped_objects()
         where object_type = 'table column' and not is_temporary;
 end
 $note$;

@@ -64,7 +64,8 @@ declare
     entry bigint;
     place tid;
 begin
-    insert into synapsedb.ddl (payload) values (tell_ddl.payload) returning id, ctid into entry, place;
+    insert into synapsedb.ddl (id, payload) overriding system value values (synapsedb.entry_number(), tell_ddl.payload)
+        returning id, ctid into entry, place;
     delete from synapsedb.ddl where ctid = place;
     return entry;
 end
