@@ -125,9 +125,8 @@ pub fn run(binary: &Binary, options: &Options) -> Result<()> {
     check_rows(&site, &history)?;
     let anomalies = workloads::anomalies(&history);
     anomalies.iter().for_each(|(rule, count)| println!("{count} {rule}"));
-    // In class local, a new primary does not know what the failed one had not sent yet. In any class, a host that
-    // wakes up finishes the statement that it had (docs/reliability.md).
-    let is_promised = options.quorum && !faults.contains(&Fault::Frozen)
+    // In class local, a new primary does not know what the failed one had not sent yet.
+    let is_promised = options.quorum
         || options.saturated.is_some()
         || faults.iter().all(|fault| fault.is_planned());
     ensure!(!is_promised || anomalies.iter().all(|(_, count)| *count == 0), "a rule was broken");
