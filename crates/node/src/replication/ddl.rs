@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, anyhow};
 use serde::{Deserialize, Serialize};
-use synapsedb_pg::sql::{self, Place};
+use synapsedb_pg::sql::{self, Place, SqlError, Statement};
 
 /// The prefix of the messages that carry DDL in the spool.
 pub const PREFIX: &str = "synapsedb.ddl";
+
+/// A longer text is parsed beside the runtime: heartbeats that waited for it would cost the primary its place.
+const LONG_BYTES: usize = 10_000;
 
 /// A DDL payload as a message of the spool: a transactional logical message of pgoutput, as if it had been emitted.
 ///
@@ -68,7 +71,7 @@ impl Ddl {
             return Ok(Some(self.query.clone()));
         }
         let place = if self.whole { Place::Statement(1) } else { Place::Fired(self.ordinal) };
-        find(&self.query, &self.tag, place)
+        Split::of(&self.query).find(&self.tag, place)
     }
 
     /// Whether the rows of a table are in the stream before this statement, which makes it.
@@ -103,12 +106,16 @@ struct Captured {
 
 /// The texts in which the open transaction's statements stand.
 #[derive(Debug, Default)]
-pub struct SentTexts(BTreeMap<i64, String>);
+pub struct SentTexts {
+    by_row: BTreeMap<i64, String>,
+    /// A migration sends hundreds of statements in one text, and each is looked for in it.
+    last: Option<Split>,
+}
 
 impl SentTexts {
     /// Another transaction begins.
     pub fn clear(&mut self) {
-        self.0.clear();
+        *self = Self::default();
     }
 
     /// What peers are told of a row of `synapsedb.ddl`; `None` if it concerns nobody else.
@@ -127,7 +134,7 @@ impl SentTexts {
         let text = match (query, query_of) {
             (Some(text), _) => text,
             (None, Some(earlier)) => {
-                self.0.get(&earlier).context("the text of a DDL statement is missing")?.clone()
+                self.by_row.get(&earlier).context("the text of a DDL statement is missing")?.clone()
             }
             (None, None) => return Err(anyhow!("a DDL statement without a text")),
         };
@@ -135,14 +142,15 @@ impl SentTexts {
         let mut ddl: Ddl = serde_json::from_value(rest.into()).context("read a DDL statement")?;
         if !ddl.whole {
             let place = number.map_or(Place::Fired(ddl.ordinal), Place::Statement);
-            match find(&text, &ddl.tag, place) {
+            self.last.take_if(|last| last.text != text);
+            match self.last.get_or_insert_with(|| Split::of(&text)).find(&ddl.tag, place) {
                 Ok(Some(found)) => ddl.query = found,
                 Ok(None) => return Ok(None),
                 // The peers keep it in quarantine, with the reason.
                 Err(_) => ddl.settings = None,
             }
             if query_of.is_none() {
-                self.0.insert(row, text);
+                self.by_row.insert(row, text);
             }
         }
         if !temporary.is_empty() {
@@ -172,25 +180,42 @@ impl SentTexts {
     }
 }
 
-/// Finds a statement in a text; `None` if it concerns temporary objects only.
-fn find(text: &str, tag: &str, place: Place) -> Result<Option<String>> {
-    let found = match sql::fired(text, tag, place) {
-        Ok(found) => found,
-        // A grammar newer than the parser's: a single statement needs no splitting.
-        Err(_) if !text.trim_end_matches([';', ' ', '\n']).contains(';') => {
-            return Ok(Some(text.to_owned()));
-        }
-        Err(error) => return Err(anyhow!("split the statements of a client: {error}")),
-    };
-    let statement = found.ok_or_else(|| match place {
-        Place::Fired(number) => anyhow!("no {tag} number {number} in what the client sent"),
-        Place::Statement(number) => anyhow!("no statement number {number} in what was run"),
-    })?;
-    if statement.temporary {
-        return Ok(None);
+/// A text with its statements.
+#[derive(Debug)]
+struct Split {
+    text: String,
+    statements: Result<Vec<Statement>, SqlError>,
+}
+
+impl Split {
+    fn of(text: &str) -> Self {
+        let split = || sql::split(text);
+        let statements =
+            if text.len() > LONG_BYTES { tokio::task::block_in_place(split) } else { split() };
+        Self { text: text.to_owned(), statements }
     }
-    // Outside of a transaction it could not be applied exactly once.
-    Ok(Some(sql::without_concurrently(&statement.text)))
+
+    /// Finds a statement; `None` if it concerns temporary objects only.
+    fn find(&self, tag: &str, place: Place) -> Result<Option<String>> {
+        let text = &self.text;
+        let found = match &self.statements {
+            Ok(statements) => sql::fired(statements, tag, place),
+            // A grammar newer than the parser's: a single statement needs no splitting.
+            Err(_) if !text.trim_end_matches([';', ' ', '\n']).contains(';') => {
+                return Ok(Some(text.to_owned()));
+            }
+            Err(error) => return Err(anyhow!("split the statements of a client: {error}")),
+        };
+        let statement = found.ok_or_else(|| match place {
+            Place::Fired(number) => anyhow!("no {tag} number {number} in what the client sent"),
+            Place::Statement(number) => anyhow!("no statement number {number} in what was run"),
+        })?;
+        if statement.temporary {
+            return Ok(None);
+        }
+        // Outside of a transaction it could not be applied exactly once.
+        Ok(Some(sql::without_concurrently(&statement.text)))
+    }
 }
 
 /// Whether an error of a repeated statement says that its effect is already there: it was run on two nodes by hand.

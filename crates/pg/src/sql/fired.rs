@@ -4,7 +4,7 @@
 use pg_query::NodeEnum;
 use pg_query::protobuf::{ObjectType, TransactionStmtKind};
 
-use super::{SqlError, Statement, parse, split};
+use super::{Statement, parse};
 
 /// Where in its text a statement stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,15 +17,11 @@ pub enum Place {
 }
 
 /// The statement of which an event trigger has told; `None` if the text has none like it.
-///
-/// # Errors
-/// PostgreSQL's parser refuses the text.
-pub fn fired(sql: &str, tag: &str, place: Place) -> Result<Option<Statement>, SqlError> {
-    let mut statements = split(sql)?;
+pub fn fired<'s>(statements: &'s [Statement], tag: &str, place: Place) -> Option<&'s Statement> {
     let index = match place {
         Place::Statement(number) => number.checked_sub(1),
         Place::Fired(number) => {
-            let lasting = lasting(&statements);
+            let lasting = lasting(statements);
             let alike = lasting.into_iter().filter(|&index| {
                 let statement = &statements[index];
                 statement.tag == tag && !statement.shared
@@ -37,7 +33,7 @@ pub fn fired(sql: &str, tag: &str, place: Place) -> Result<Option<Statement>, Sq
             }
         }
     };
-    Ok(index.filter(|&index| index < statements.len()).map(|index| statements.swap_remove(index)))
+    statements.get(index?)
 }
 
 /// The statements that no ROLLBACK of the same text undoes.
@@ -126,7 +122,7 @@ mod tests {
     use super::*;
 
     fn found(sql: &str, tag: &str, place: Place) -> Option<String> {
-        fired(sql, tag, place).unwrap().map(|statement| statement.text)
+        fired(&crate::sql::split(sql).unwrap(), tag, place).map(|statement| statement.text.clone())
     }
 
     #[test]
