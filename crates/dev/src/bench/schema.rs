@@ -1,16 +1,16 @@
 //! How long schema changes take, beside a plain server: a migration that makes tables with keys, indexes and foreign
 //! keys, one statement after the other, as the tools of applications do.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
 use super::SETTINGS;
 use crate::binary::Binary;
-use crate::client::{Server, words};
+use crate::client::{Session, words};
 use crate::cluster::Cluster;
 use crate::eventually::try_eventually;
-use crate::node::Node;
 use crate::postgres::{Postgres, programs};
 
 /// How long the other nodes may take.
@@ -18,6 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Tables that are made before: what a server does only once is not what a migration costs.
 const WARM_UP: u32 = 200;
+/// The servers take turns after so many tables: the speed of a disk changes from second to second.
+const TURN: u32 = 100;
 
 /// What to measure.
 #[derive(Clone, Debug, clap::Args)]
@@ -42,12 +44,18 @@ struct Took {
 /// # Errors
 /// When a server cannot be started, or the tables do not arrive.
 pub async fn run(binary: Binary, options: Options) -> Result<()> {
-    println!("| tables | plain server | node 1 | ratio | repeated by another node | ms a table |");
+    println!("| tables | plain server | node 1 | ratio | on another node later by | ms a table |");
     println!("|---|---|---|---|---|---|");
     for tables in options.tables {
         let mut rounds = Vec::new();
         for _ in 0..options.rounds.max(1) {
-            rounds.push(round(&binary, tables).await?);
+            let took = round(&binary, tables).await?;
+            eprintln!(
+                "{tables} tables: {:.2} times as long, {:.2} s later",
+                took.node / took.plain,
+                took.others
+            );
+            rounds.push(took);
         }
         rounds.sort_by(|one, other| (one.node / one.plain).total_cmp(&(other.node / other.plain)));
         let Took { plain, node, others } = rounds[rounds.len() / 2];
@@ -64,20 +72,35 @@ async fn round(binary: &Binary, tables: u32) -> Result<Took> {
     let cluster = binary.cluster(2).await;
     let settings = cluster.node(1).agent_server().rows(SETTINGS).await.join("\n");
     let server = Postgres::start("a plain server", &programs(None)?, &settings, "bench").await?;
-    migrate(server.server(), "before", WARM_UP).await?;
-    let plain = migrate(server.server(), "alone", tables).await?;
-    drop(server);
+    let (first, other) = (cluster.node(1), cluster.node(2));
+    let (on_plain, on_node) =
+        (server.server().try_session().await?, first.server().try_session().await?);
+    migrate(&on_plain, "before", 1..=WARM_UP).await?;
+    migrate(&on_node, "before", 1..=WARM_UP).await?;
     // Each node has a machine of its own: what the others do meanwhile is not what it costs here.
-    let others = &cluster.nodes()[1..];
-    others.iter().for_each(Node::pause_agent);
-    migrate(cluster.node(1).server(), "before", WARM_UP).await?;
-    let node = migrate(cluster.node(1).server(), "alone", tables).await?;
-    others.iter().for_each(Node::resume);
-    // The way between the nodes is there again.
-    all_have(&cluster, "alone", 1).await?;
-    let begun = Instant::now();
-    all_have(&cluster, "alone", tables).await?;
-    Ok(Took { plain, node, others: begun.elapsed().as_secs_f64() })
+    all_have(&cluster, "before", WARM_UP).await?;
+    other.pause_agent();
+    let (mut plain, mut node) = (0.0, 0.0);
+    for from in (1..=tables).step_by(TURN as usize) {
+        let turn = from..=tables.min(from + TURN - 1);
+        // What the agent has left to do must slow down the node, and not the plain server.
+        first.pause_agent();
+        plain += migrate(&on_plain, "alone", turn.clone()).await?;
+        first.resume();
+        node += migrate(&on_node, "alone", turn).await?;
+    }
+    other.resume();
+    drop((server, cluster));
+    Ok(Took { plain, node, others: lag(binary, tables).await? })
+}
+
+/// How many seconds after the end of a migration a node has it that follows meanwhile.
+async fn lag(binary: &Binary, tables: u32) -> Result<f64> {
+    let cluster = binary.cluster(2).await;
+    migrate(&cluster.node(1).server().try_session().await?, "followed", 1..=tables).await?;
+    let ended = Instant::now();
+    all_have(&cluster, "followed", tables).await?;
+    Ok(ended.elapsed().as_secs_f64())
 }
 
 /// Waits until all nodes have the tables.
@@ -93,11 +116,10 @@ async fn all_have(cluster: &Cluster, name: &str, tables: u32) -> Result<()> {
 }
 
 /// Makes the tables; answers the seconds that it took.
-async fn migrate(server: &Server, name: &str, tables: u32) -> Result<f64> {
-    let session = server.try_session().await?;
+async fn migrate(session: &Session, name: &str, tables: RangeInclusive<u32>) -> Result<f64> {
     session.rows("set client_min_messages = warning").await?;
     let begun = Instant::now();
-    for number in 1..=tables {
+    for number in tables {
         let parent = if number == 1 { 1 } else { number - 1 };
         for statement in [
             format!(
@@ -108,9 +130,7 @@ async fn migrate(server: &Server, name: &str, tables: u32) -> Result<f64> {
             format!("create index {name}_{number}_name on {name}_{number} (name)"),
         ] {
             let made = session.rows(&statement).await;
-            made.map_err(|error| {
-                anyhow::anyhow!("{}: {}\n  {statement}", server.name, words(&error))
-            })?;
+            made.map_err(|error| anyhow::anyhow!("{}\n  {statement}", words(&error)))?;
         }
     }
     Ok(begun.elapsed().as_secs_f64())

@@ -8,12 +8,14 @@ use anyhow::Result;
 use synapsedb_pg::client::Client;
 use tokio_postgres::Row;
 
-use super::{pause_after, unless_refused};
+use super::{LOOK_EVERY, pause_after, unless_refused};
 use crate::beat;
 use crate::replication::this_node::{ThisNode, tablespace};
 
 /// How often is tried again what has failed.
 const AGAIN: Duration = Duration::from_secs(2);
+/// Owners and indexes get a smaller share of the time than roles: a migration gives thousands to look through.
+const OBJECTS_SELDOMER: u32 = 4;
 /// What is asked of the cluster and of this server, and answered with what is left to do.
 const SETTLE: &str =
     "select kind, name, statement, problem from synapsedb.settle_globals(true, true)";
@@ -29,7 +31,7 @@ pub(crate) async fn run(node: &ThisNode) -> Result<()> {
     client.batch_execute("set lock_timeout = '50ms'").await?;
     let (mut known, mut owners) = (String::new(), String::new());
     let mut failed: BTreeMap<String, String> = BTreeMap::new();
-    let mut tried = Instant::now();
+    let (mut tried, mut objects_due) = (Instant::now(), Instant::now());
     loop {
         let begun = Instant::now();
         let mark = told(&client, "select synapsedb.globals_mark()").await?;
@@ -43,17 +45,24 @@ pub(crate) async fn run(node: &ThisNode) -> Result<()> {
                 known = mark;
             }
         }
-        let begun = Instant::now();
-        let mark = told(&client, "select synapsedb.owners_mark()").await?;
-        let looked = looked + begun.elapsed();
-        if mark != owners
-            && unless_refused(client.query("select synapsedb.tell_owners()", &[]).await)?.is_some()
-        {
-            owners = mark;
+        if Instant::now() >= objects_due {
+            let begun = Instant::now();
+            tell_objects(&client, &mut owners).await?;
+            objects_due = begun + pause_after(begun.elapsed() * OBJECTS_SELDOMER) - LOOK_EVERY;
         }
-        unless_refused(client.query_again("select synapsedb.tell_indexes()", &[]).await)?;
         beat::rest(pause_after(looked)).await;
     }
+}
+
+/// Tells of owners and indexes that have changed; `owners` is their mark of the last time.
+async fn tell_objects(client: &Client, owners: &mut String) -> Result<()> {
+    let mark = told(client, "select synapsedb.owners_mark()").await?;
+    if mark != *owners
+        && unless_refused(client.query("select synapsedb.tell_owners()", &[]).await)?.is_some()
+    {
+        *owners = mark;
+    }
+    unless_refused(client.query_again("select synapsedb.tell_indexes()", &[]).await).map(drop)
 }
 
 async fn told(client: &Client, sql: &'static str) -> Result<String> {

@@ -48,12 +48,14 @@ $above$;
 
 -- Notes the run in which a sequence stands.
 create or replace function synapsedb.note_run(sequence oid, creator integer, low bigint, high bigint, watch bigint) returns void
-language sql set search_path = pg_catalog as $run$
+language plpgsql set search_path = pg_catalog set enable_seqscan = off as $run$
+begin
     insert into synapsedb.sequence as k (sequence, anchor, increment, creator, low, high, watch)
         select s.seqrelid, s.seqstart, s.seqincrement, note_run.creator, note_run.low, note_run.high, note_run.watch
         from pg_sequence s where s.seqrelid = note_run.sequence
         on conflict on constraint sequence_pkey do update set anchor = excluded.anchor, increment = excluded.increment,
-            creator = excluded.creator, low = excluded.low, high = excluded.high, watch = excluded.watch
+            creator = excluded.creator, low = excluded.low, high = excluded.high, watch = excluded.watch;
+end
 $run$;
 
 -- Lets a sequence go on at the beginning of a block.
