@@ -14,6 +14,7 @@ use synapsedb_pg::replication as walsender;
 use synapsedb_pg::{client, quote};
 use time::OffsetDateTime;
 
+use crate::backup::hold::Hold;
 use crate::backup::parts;
 use crate::backup::points::Point;
 use crate::backup::record::{self, BASE, Content, Record, label};
@@ -50,6 +51,8 @@ pub(crate) enum Target {
     Time(#[serde(with = "time::serde::rfc3339")] OffsetDateTime),
     /// The end of what is archived.
     Latest,
+    /// What the copied node had committed before this position of its WAL.
+    Before(Lsn),
 }
 
 /// A backup with the WAL up to the target.
@@ -76,6 +79,12 @@ impl Plan {
         let (mut pieces, through) = wal::of_backup(&store, &record).await?;
         match &target {
             Target::Latest => {}
+            Target::Before(lsn) => {
+                ensure!(
+                    through > *lsn,
+                    "the archived WAL ends at {through}, and its node is at {lsn}"
+                );
+            }
             Target::Backup => pieces.retain(|piece| piece.start < record.point_lsn),
             Target::Point(point) => {
                 ensure!(
@@ -146,6 +155,18 @@ impl Plan {
     /// # Errors
     /// The directory has something in it, a part cannot be read, or the disk does not take it.
     pub(crate) async fn fetch(
+        &self,
+        bin_dir: Option<&Path>,
+        dir: &Path,
+        tell: impl FnMut(usize, usize),
+    ) -> Result<()> {
+        let hold = Hold::on(&self.store, &self.record.id).await;
+        let fetched = self.lay_out(bin_dir, dir, tell).await;
+        hold.release().await;
+        fetched
+    }
+
+    async fn lay_out(
         &self,
         bin_dir: Option<&Path>,
         dir: &Path,
@@ -227,6 +248,10 @@ impl Plan {
             ("recovery_target_action", "promote".to_owned()),
         ];
         match &self.target {
+            Target::Before(lsn) => {
+                settings.push(("recovery_target_lsn", lsn.to_string()));
+                settings.push(("recovery_target_inclusive", "off".to_owned()));
+            }
             Target::Backup => settings.push(("recovery_target_name", self.record.label())),
             Target::Point(point) => settings.push(("recovery_target_name", label(&point.name))),
             Target::Time(at) => {
@@ -276,16 +301,24 @@ impl Scratch {
         // The node's own server may run: neither its socket nor its log is this one's.
         let name = config.data_dir.with_extension("run");
         (config.socket_dir, config.log_file) = (name, config.data_dir.with_extension("log"));
-        replay(plan, &config, tell).await.map(|server| Self { server, config })
+        // A subscription in it would take the rows away that are meant for the running cluster.
+        config.settings.insert("max_logical_replication_workers".to_owned(), "0".to_owned());
+        match replay(plan, &config, tell).await {
+            Ok(server) => Ok(Self { server, config }),
+            Err(error) => Self::clear(&config).and(Err(error)),
+        }
     }
 
     /// Stops it and removes all of it.
     pub(crate) async fn end(self) -> Result<()> {
         self.server.stop().await;
-        for path in [&self.config.data_dir, &self.config.socket_dir, &self.config.log_file] {
-            remove(path)?;
-        }
-        Ok(())
+        Self::clear(&self.config)
+    }
+
+    fn clear(config: &postgres::Config) -> Result<()> {
+        [&config.data_dir, &config.socket_dir, &config.log_file]
+            .into_iter()
+            .try_for_each(|path| remove(path))
     }
 }
 

@@ -12,9 +12,9 @@ use synapsedb_core::time::Timestamp;
 use crate::config::Config;
 use crate::conn::{CancelToken, Connection, Reader, Writer};
 use crate::error::{Error, ErrorKind, Result};
-use crate::quote;
 use crate::wire::backend::{self, Row, ServerError};
 use crate::wire::frontend;
+use crate::{client, quote};
 
 /// Settings that make the text form of values exact and the same on every server.
 const VALUE_SETTINGS: [(&str, &str); 8] = [
@@ -76,6 +76,31 @@ pub async fn create_slot(config: &Config, name: &str) -> Result<Lsn> {
     point.ok_or_else(|| Error::protocol("CREATE_REPLICATION_SLOT gave an unknown answer"))
 }
 
+/// A session in a transaction that sees exactly what was committed before the answered position. Values have the text
+/// form of the stream there. Waits for the transactions that run at the moment, without a limit of its own.
+pub async fn snapshot(config: &Config, slot: &str) -> Result<(client::Client, Lsn)> {
+    let mut connection = Connection::connect(config, true).await?;
+    let sql = format!(
+        "CREATE_REPLICATION_SLOT {} TEMPORARY LOGICAL pgoutput EXPORT_SNAPSHOT",
+        quote::ident(slot)
+    );
+    let row = only_row("take a snapshot", connection.query(&sql).await)?;
+    let told = row.text(1).and_then(|text| text.parse().ok()).zip(row.text(2));
+    let (lsn, name) =
+        told.ok_or_else(|| Error::protocol("CREATE_REPLICATION_SLOT gave an unknown answer"))?;
+    let client = client::connect(&with_value_settings(config)).await?;
+    let sql = format!(
+        "begin isolation level repeatable read read only; set transaction snapshot {}",
+        quote::literal(name)
+    );
+    client
+        .batch_execute(&sql)
+        .await
+        .map_err(|error| Error::protocol(format!("use a snapshot: {error}")))?;
+    connection.close().await;
+    Ok((client, lsn))
+}
+
 /// Drops a slot and lets go of the WAL it holds.
 ///
 /// Errors with 42704 when there is none and 55006 (transient) while it is being streamed.
@@ -103,7 +128,7 @@ pub struct Told {
 }
 
 /// The same with the settings by which values have one text form.
-pub(crate) fn with_value_settings(config: &Config) -> Config {
+pub fn with_value_settings(config: &Config) -> Config {
     let mut config = config.clone();
     let fixed = VALUE_SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let own =

@@ -12,12 +12,12 @@ use synapsedb_core::ids::NodeId;
 use utoipa::{IntoParams, OpenApi};
 
 use super::body::{
-    ArchiveBody, CancelledBody, CreatedBody, ListBody, PointBody, PointsBody, RestoringBody,
-    StatusBody,
+    ArchiveBody, CancelledBody, CensusBody, CreatedBody, ListBody, PointBody, PointsBody,
+    RestoringBody, StatusBody,
 };
 use super::record;
 use super::shared::Shared;
-use super::{points, restoring, take};
+use super::{drill, points, restoring, take};
 use crate::http::api::ErrorBody;
 
 /// The question of `POST /backup/create`.
@@ -35,7 +35,19 @@ struct Named {
 }
 
 #[derive(OpenApi)]
-#[openapi(paths(status, list, create, cancel, archive, points, point, restore))]
+#[openapi(paths(
+    status,
+    list,
+    create,
+    cancel,
+    archive,
+    census,
+    begin_census,
+    drilled,
+    points,
+    point,
+    restore
+))]
 struct Document;
 
 pub(crate) fn document() -> utoipa::openapi::OpenApi {
@@ -49,6 +61,8 @@ pub(super) fn routes(shared: Arc<Shared>) -> Router {
         .route("/backup/create", post(create))
         .route("/backup/cancel", post(cancel))
         .route("/backup/archive", post(archive))
+        .route("/backup/census", get(census).post(begin_census))
+        .route("/backup/drilled", post(drilled))
         .route("/backup/points", get(points).post(point))
         .route("/backup/restore/{id}", post(restore))
         .with_state(shared)
@@ -116,6 +130,34 @@ async fn cancel(State(shared): State<Arc<Shared>>) -> Json<CancelledBody> {
 async fn archive(State(shared): State<Arc<Shared>>) -> Json<ArchiveBody> {
     shared.archive_now().await;
     Json(shared.status().archive)
+}
+
+/// The last census of this node's rows.
+#[utoipa::path(get, path = "/backup/census", tag = "backup", responses((status = 200, body = CensusBody)))]
+async fn census(State(shared): State<Arc<Shared>>) -> Json<CensusBody> {
+    Json(shared.census.borrow().clone())
+}
+
+/// Begins to count the rows of this node, for a drill to compare with.
+#[utoipa::path(post, path = "/backup/census", tag = "backup", responses((status = 202, body = CensusBody)))]
+async fn begin_census(State(shared): State<Arc<Shared>>) -> (StatusCode, Json<CensusBody>) {
+    shared.clone().begin_census();
+    (StatusCode::ACCEPTED, census(State(shared)).await)
+}
+
+/// Reads what came of the last drill now, and not within a minute.
+#[utoipa::path(post, path = "/backup/drilled", tag = "backup", responses(
+    (status = 200, body = StatusBody),
+    (status = 503, description = "The store does not answer", body = ErrorBody)
+))]
+async fn drilled(State(shared): State<Arc<Shared>>) -> Response {
+    match async { drill::last(&shared.store()?).await }.await {
+        Ok(drill) => {
+            shared.tried(drill);
+            Json(shared.status()).into_response()
+        }
+        Err(error) => failed(&error),
+    }
 }
 
 /// The restore points there are.

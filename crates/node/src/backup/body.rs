@@ -3,6 +3,7 @@
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::census::{Census, Compared};
 use super::points::Point;
 use super::record::{Record, seconds};
 
@@ -32,6 +33,31 @@ pub struct DrillBody {
     pub at: String,
     /// What was wrong; null if nothing was.
     pub failure: Option<String>,
+    /// The rows that were found equal to those of its node; null if they were not compared.
+    pub compared: Option<Compared>,
+}
+
+/// The last census of this node's rows.
+#[derive(Clone, Debug, Default, Serialize, serde::Deserialize, ToSchema)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum CensusBody {
+    /// This agent has begun none.
+    #[default]
+    None,
+    /// It is under way.
+    Counting {
+        /// How many tables are done.
+        tables: usize,
+        /// How many there are.
+        of_tables: usize,
+    },
+    /// It is complete, and the WAL is archived beyond it.
+    Done(Census),
+    /// It was given up.
+    Failed {
+        /// Why.
+        reason: String,
+    },
 }
 
 /// A backup that is being made.

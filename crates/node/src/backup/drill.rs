@@ -4,6 +4,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
+use super::census::Compared;
 use super::store::Store;
 
 const NAME: &str = "drill.json";
@@ -18,6 +19,9 @@ pub struct Drill {
     pub at: OffsetDateTime,
     /// Why it could not be restored, or what was wrong; nothing if all was well.
     pub failure: Option<String>,
+    /// The rows that were found equal; nothing if they were not compared.
+    #[serde(default)]
+    pub compared: Option<Compared>,
 }
 
 /// Writes down what came of it.

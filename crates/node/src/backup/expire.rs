@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use synapsedb_core::lsn::Lsn;
 
-use super::points;
 use super::received::{self, RECEIVED};
 use super::record::{self, BASE, Record};
 use super::store::Store;
 use super::wal::{self, WAL};
+use super::{hold, points};
 
 /// A backup that another node is making has no record yet, and needs its WAL: it is made within this time.
 const UNFINISHED_SECONDS: i64 = 24 * 3600;
@@ -24,7 +24,7 @@ pub(crate) struct Removed {
 }
 
 /// Removes all but the newest `keep` backups and those that they need, and then what of the WAL lies before all that
-/// are left. The newest one always stays.
+/// are left. The newest one always stays, and so does one that is being read.
 ///
 /// # Errors
 /// The store does not do it. What is left of a backup that was removed goes the next time.
@@ -33,6 +33,7 @@ pub(crate) async fn expire(store: &Store, keep: usize) -> Result<Removed> {
     let newest = &all[..keep.max(1).min(all.len())];
     // What has changed since a backup is of no use without it.
     let mut needed: BTreeSet<String> = newest.iter().map(|backup| backup.id.clone()).collect();
+    needed.extend(hold::held(store).await?);
     // The one before is older, and so comes behind.
     for backup in &all {
         if needed.contains(&backup.id) {

@@ -6,16 +6,19 @@
 //! All nodes hold the same rows, so one is copied and all are made of it again. A backup ends with a restore point: by
 //! then the copied node has applied whatever any node had committed when the point was asked for. Nobody waits for it.
 //!
-//! **Layers:** `config` · `cut` · `restoring` · `seal` ← `store` ← `drill` · `record` ← `points` ← `body` · `parts` ←
-//! `wal` ← `received` ← `shared` ← `archive` · `expire` · `increment` · `mark` · `verify` ← `take` ← `api` · `task`
+//! **Layers:** `census` · `config` · `cut` · `restoring` · `seal` ← `store` ← `drill` · `hold` · `record` ← `points` ←
+//! `body` · `parts` ← `wal` ← `received` ← `shared` ← `archive` · `expire` · `increment` · `mark` · `verify` ← `take` ←
+//! `api` · `task`
 
 pub(crate) mod api;
 mod archive;
 pub(crate) mod body;
+pub(crate) mod census;
 mod config;
 mod cut;
 pub(crate) mod drill;
 pub(crate) mod expire;
+pub(crate) mod hold;
 mod increment;
 mod mark;
 pub(crate) mod parts;

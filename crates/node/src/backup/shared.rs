@@ -14,7 +14,8 @@ use time::OffsetDateTime;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use super::body::{ArchiveBody, DrillBody, FailureBody, RunningBody, StatusBody};
+use super::body::{ArchiveBody, CensusBody, DrillBody, FailureBody, RunningBody, StatusBody};
+use super::census::Census;
 use super::config::Config;
 use super::drill::Drill;
 use super::record::{Record, seconds};
@@ -54,6 +55,7 @@ pub(super) struct Shared {
     pub(super) archived: watch::Sender<Option<Lsn>>,
     /// Asks for the WAL to be archived without waiting for more.
     pub(super) at_once: Notify,
+    pub(super) census: watch::Sender<CensusBody>,
     told: Mutex<Told>,
     pub(super) metrics: Metrics,
 }
@@ -88,6 +90,7 @@ pub(super) struct Metrics {
     last_bytes: Gauge,
     tried_at: Gauge,
     tried_well: Gauge,
+    tried_rows: Gauge,
     pub(super) wal_bytes: Counter,
 }
 
@@ -115,6 +118,11 @@ impl Metrics {
                 &metrics.tried_at,
             ),
             ("drill_succeeded", "1 if that backup was whole", &metrics.tried_well),
+            (
+                "drill_rows",
+                "Rows of it that were found equal to those of its node",
+                &metrics.tried_rows,
+            ),
         ];
         for (name, help, gauge) in gauges {
             registry.register(format!("synapsedb_backup_{name}"), help, gauge.clone());
@@ -144,6 +152,7 @@ impl Shared {
             wanted: watch::Sender::new(None),
             archived: watch::Sender::new(None),
             at_once: Notify::new(),
+            census: watch::Sender::default(),
             told: Mutex::default(),
             metrics: Metrics::register(registry),
         }
@@ -190,6 +199,28 @@ impl Shared {
         {
             let _ = timeout(ARCHIVED_AT_ONCE, self.archive_through(written)).await;
         }
+    }
+
+    /// Begins a census of this node's rows, unless one is under way.
+    pub(super) fn begin_census(self: Arc<Self>) {
+        let counting = |tables, of_tables| CensusBody::Counting { tables, of_tables };
+        if let CensusBody::Counting { .. } = self.census.send_replace(counting(0, 0)) {
+            return;
+        }
+        tokio::spawn(async move {
+            let local = self.postgres.local().named("synapsedb archive");
+            let taken = async {
+                self.archived.borrow().context("its WAL is not being archived")?;
+                let tell = |done, all| drop(self.census.send_replace(counting(done, all)));
+                let census = Census::of_running(&local, tell).await?;
+                self.archive_through(written(&local).await?).await?;
+                anyhow::Ok(CensusBody::Done(census))
+            };
+            let ended = taken
+                .await
+                .unwrap_or_else(|error| CensusBody::Failed { reason: format!("{error:#}") });
+            self.census.send_replace(ended);
+        });
     }
 
     fn told(&self) -> MutexGuard<'_, Told> {
@@ -283,6 +314,9 @@ impl Shared {
         if let Some(drill) = &drill {
             self.metrics.tried_at.set(drill.at.unix_timestamp());
             self.metrics.tried_well.set(i64::from(drill.failure.is_none()));
+            self.metrics
+                .tried_rows
+                .set(drill.compared.as_ref().map_or(0, |compared| compared.rows));
         }
         self.told().drill = drill;
     }
@@ -315,6 +349,7 @@ impl Shared {
                 id: drill.id.clone(),
                 at: seconds(drill.at),
                 failure: drill.failure.clone(),
+                compared: drill.compared.clone(),
             }),
             archive: ArchiveBody {
                 wanted: self.wanted.borrow().unwrap_or(false),

@@ -43,7 +43,7 @@ pub(super) enum Command {
     Point(Point),
     /// Lists the restore points, the newest first
     Points(List),
-    /// Restores a backup into a scratch server, and has PostgreSQL check every table and index there
+    /// Restores a backup into a scratch server, checks every table and index, and compares the rows with its node's
     Drill(Which),
     /// Prints tables out of a backup, or all of it, as SQL
     Dump(Dump),

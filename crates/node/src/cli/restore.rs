@@ -342,7 +342,7 @@ fn moment(plan: &Plan) -> String {
         Target::Backup => seconds(plan.record.point_at),
         Target::Point(point) => seconds(point.at),
         Target::Time(at) => seconds(*at),
-        Target::Latest => {
+        Target::Latest | Target::Before(_) => {
             seconds(plan.pieces.last().map_or(plan.record.point_at, |piece| piece.archived_at))
         }
     }

@@ -37,7 +37,7 @@ pub(super) async fn lay_out(
 ) -> Result<Option<Lsn>> {
     let until = match &plan.target {
         // A restore point is made when the copied node has applied everything.
-        Target::Backup | Target::Point(_) => return Ok(None),
+        Target::Backup | Target::Point(_) | Target::Before(_) => return Ok(None),
         Target::Time(at) => {
             let us = i64::try_from(at.unix_timestamp_nanos() / 1000).unwrap_or(i64::MAX);
             Some(Timestamp::from_unix_us(us))

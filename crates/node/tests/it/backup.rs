@@ -204,9 +204,6 @@ async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
     std::fs::write(&part, &whole).unwrap();
     done(&cluster, &["backup", "verify"], &[]);
 
-    let said = done(&cluster, &["backup", "drill"], &[]);
-    assert!(said.contains("every table and index whole"), "{said}");
-
     // Without its record it is none, and the newest always stays.
     done(&cluster, &["backup", "now"], &[]);
     assert_eq!(names(&cluster).len(), 2);
@@ -229,6 +226,96 @@ async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
     cluster.wait_ready().await;
     cluster.node(2).sql("insert into copied values (9)").await;
     cluster.all_show("select id from copied order by id", &["7", "8", "9"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drill_compares_rows_while_they_are_written_and_keeps_its_backup() {
+    let cluster = cluster(1).await;
+    let node = cluster.node(1);
+    node.sql(
+        r#"create table "a ""busy"" one" (id serial primary key); create table waited as select 1 as v;
+           create table quiet as select 'as it was written' as v"#,
+    )
+    .await;
+    done(&cluster, &["backup", "now"], &[]);
+    let writer = node.session().await;
+    let writing = tokio::spawn(async move {
+        while writer
+            .rows(r#"insert into "a ""busy"" one" default values; select pg_sleep(0.002)"#)
+            .await
+            .is_ok()
+        {}
+    });
+    let said = done(&cluster, &["backup", "drill"], &[]);
+    writing.abort();
+    assert!(
+        said.contains("index whole")
+            && said.contains("same rows as node 1")
+            && said.contains("in 3 tables"),
+        "{said}"
+    );
+    assert!(node.metric("synapsedb_backup_drill_rows", "").await > 2.0);
+
+    // A change of which the WAL knows nothing.
+    let admin = node.agent_server();
+    let file = node.pgdata().join(admin.value("select pg_relation_filepath('public.quiet')").await);
+    node.stop();
+    std::fs::write(file, "").unwrap();
+    assert!(done(&cluster, &["backup", "drill"], &[]).contains("Its rows were not compared"));
+    cluster.start().await;
+    crate::failover::says(&cluster, &["backup", "drill"], "public.quiet has 1 rows instead of 0")
+        .await;
+    assert_eq!(node.metric("synapsedb_backup_drill_succeeded", "").await, 0.0);
+    crate::failover::says(&cluster, &["status"], "public.quiet has 1 rows").await;
+
+    // This one waits for an open transaction, while its backup becomes too old.
+    let open = node.session().await;
+    open.rows("begin; insert into waited values (2)").await.unwrap();
+    let mut drill = Command::new(crate::binary().path());
+    drill.args(["backup", "drill", "--data"]).arg(cluster.data());
+    let drill = tokio::task::spawn_blocking(move || drill.output().unwrap());
+    let counts = "select count(*) from pg_replication_slots where temporary";
+    eventually("the drill has begun", NOTICED, async || admin.shows(counts, &["1"]).await).await;
+    done(&cluster, &["backup", "now"], &[]);
+    let expire = || done(&cluster, &["backup", "expire"], &["--keep", "1", "--yes"]);
+    assert!(expire().starts_with("0 backups removed"));
+    drop(open);
+    drill.await.unwrap();
+    assert!(expire().starts_with("1 backups removed"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_that_waits_for_the_store_is_given_up_before_the_disk_is_full() {
+    let cluster = cluster(1).await;
+    let node = cluster.node(1);
+    done(&cluster, &["backup", "now"], &[]);
+    node.stop();
+    let disk = match SmallDisk::mount(&node.folder().join("spool"), 64 << 20) {
+        Ok(disk) => disk,
+        Err(reason) => return skip(&format!("{reason:#}")),
+    };
+    let store = cluster.data().join("backups").join(cluster_id(&cluster));
+    std::fs::remove_dir_all(&store).unwrap();
+    std::fs::write(&store, "").unwrap();
+    cluster.start().await;
+    for _ in 0..4 {
+        node.agent_server()
+            .sql("select pg_logical_emit_message(true, '', ''), pg_switch_wal()")
+            .await;
+    }
+    let kept = "select count(*) from pg_replication_slots where slot_type = 'physical'";
+    assert_eq!(node.value(kept).await, "1");
+    disk.fill(2 << 20).unwrap();
+    crate::failover::says(
+        &cluster,
+        &["status"],
+        "waited for the store, and the disk is nearly full",
+    )
+    .await;
+    assert_eq!(node.value(kept).await, "0");
+    // What is mounted cannot be removed with the rest of the node.
+    drop(disk);
+    drop(cluster);
 }
 
 fn is_empty(dir: &Path) -> bool {

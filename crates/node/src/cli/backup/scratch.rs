@@ -1,17 +1,28 @@
 //! A backup that is looked into, by a server of its own that is gone afterwards.
 
 use std::process::{Command, Output, Stdio};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::json;
 use synapsedb_pg::Host;
 use time::OffsetDateTime;
 
-use super::{Dump, Which, config, find, size};
+use super::{Dump, POLL, Which, config, find, size};
+use crate::backup::body::CensusBody;
+use crate::backup::census::{Census, Compared};
 use crate::backup::drill::{self, Drill};
+use crate::backup::hold::Hold;
+use crate::backup::record::Record;
+use crate::backup::store::Store;
 use crate::cli::progress::Progress;
-use crate::cli::{restore, runtime, say};
-use crate::postgres::Binaries;
+use crate::cli::{ask, restore, runtime, say};
+use crate::layout::Cluster;
+use crate::postgres::{self, Binaries};
 use crate::restore::{Plan, Scratch, Target};
+
+/// How long a node may take to hear what came of a drill.
+const TOLD_WITHIN: Duration = Duration::from_secs(5);
 
 /// Runs one of PostgreSQL's programs on the scratch server.
 fn program(scratch: &Scratch, major: u32, name: &str) -> Result<Command> {
@@ -38,38 +49,107 @@ fn checked(output: &Output, what: &str) -> Result<()> {
     bail!("{what}: {}", String::from_utf8_lossy(&said).trim())
 }
 
+/// Has the node of a backup count its rows.
+fn census(cluster: &Cluster, record: &Record, progress: &mut Progress) -> Result<Census> {
+    let node = cluster.node(record.node.get())?;
+    let newest = ask::get(node, "/backup/list", &[])?["backups"][0]["id"].clone();
+    ensure!(newest == record.id, "only the newest backup can be replayed to the present");
+    ask::post(node, "/backup/census", &json!({}))?;
+    loop {
+        match serde_json::from_value(ask::get(node, "/backup/census", &[])?)? {
+            CensusBody::Done(census) => return Ok(census),
+            CensusBody::Failed { reason } => {
+                bail!("node {} has not counted its rows: {reason}", node.id)
+            }
+            CensusBody::None => bail!("the agent of node {} has started anew", node.id),
+            CensusBody::Counting { tables, of_tables } => {
+                progress.tell(&format!(
+                    "Counting the rows of node {}: {}",
+                    node.id,
+                    share(tables, of_tables)
+                ));
+            }
+        }
+        std::thread::sleep(POLL);
+    }
+}
+
+fn share(tables: usize, all: usize) -> String {
+    format!("{} % of the tables", (tables * 10).checked_div(all).unwrap_or(0) * 10)
+}
+
+/// Restores a backup and checks it; with a census, up to that.
+async fn try_out(
+    (store, record): (&Store, &Record),
+    node: &postgres::Config,
+    census: Option<&Census>,
+    progress: &mut Progress,
+) -> Result<Option<Compared>> {
+    let target = match census {
+        Some(census) => Target::Before(census.lsn.parse()?),
+        None => Target::Backup,
+    };
+    let plan = Plan::new(store.clone(), record.clone(), target).await?;
+    let scratch = Scratch::start(&plan, node, |part, parts| {
+        progress.tell(&format!("Fetched {part} of {parts} parts"));
+    })
+    .await?;
+    let checked = async {
+        progress.tell("Checking every table and index");
+        let mut check = program(&scratch, record.postgres_version / 10_000, "pg_amcheck")?;
+        check.args(["--all", "--install-missing", "--jobs=2"]);
+        checked(&check.output().context("cannot run pg_amcheck")?, "PostgreSQL finds damage")?;
+        let Some(census) = census else { return Ok(None) };
+        let tell = |done, all| progress.tell(&format!("Comparing the rows: {}", share(done, all)));
+        census.compare(scratch.server.target(), tell).await.map(Some)
+    };
+    let checked = checked.await;
+    scratch.end().await?;
+    checked
+}
+
 pub(super) fn drill(which: &Which) -> Result<()> {
     let cluster = which.data.cluster()?;
     let (store, record) = find(which)?;
     let (node, runtime) = (config(&cluster)?.postgres, runtime()?);
-    let mut progress = Progress::start(&format!("Restoring backup {}", record.id));
-    let major = record.postgres_version / 10_000;
-    let done = runtime.block_on(async {
-        let plan = Plan::new(store.clone(), record.clone(), Target::Backup).await?;
-        let scratch = Scratch::start(&plan, &node, |part, parts| {
-            progress.tell(&format!("Fetched {part} of {parts} parts"));
-        })
-        .await?;
-        progress.tell("Checking every table and index");
-        let checked = (|| {
-            let mut check = program(&scratch, major, "pg_amcheck")?;
-            check.args(["--all", "--install-missing", "--jobs=2"]);
-            checked(&check.output().context("cannot run pg_amcheck")?, "PostgreSQL finds damage")
-        })();
-        scratch.end().await?;
-        anyhow::Ok(checked)
+    let mut progress = Progress::start(&format!("Trying backup {}", record.id));
+    let (census, done) = runtime.block_on(async {
+        let hold = Hold::on(&store, &record.id).await;
+        let census = census(&cluster, &record, &mut progress);
+        let done = try_out((&store, &record), &node, census.as_ref().ok(), &mut progress).await;
+        hold.release().await;
+        (census, done)
     });
     progress.clear();
-    let done = done.and_then(|checked| checked);
     let failure = done.as_ref().err().map(|error| format!("{error:#}"));
-    let drill = Drill { id: record.id.clone(), at: OffsetDateTime::now_utc(), failure };
+    let compared = done.as_ref().ok().cloned().flatten();
+    let drill = Drill { id: record.id.clone(), at: OffsetDateTime::now_utc(), failure, compared };
     runtime.block_on(drill::write(&store, &drill))?;
-    done.with_context(|| format!("backup {} cannot be relied on", record.id))?;
+    for node in &cluster.nodes {
+        // One that does not hear of it reads it by itself.
+        let _ = ask::post_within(node, "/backup/drilled", &json!({}), TOLD_WITHIN);
+    }
+    let compared = done.with_context(|| format!("backup {} cannot be relied on", record.id))?;
     say(format_args!(
         "Backup {} was restored, {}: PostgreSQL starts on it and finds every table and index whole.",
         record.id,
         size(record.bytes)
     ));
+    if let Some(Compared { tables, rows, left_out }) = compared {
+        say(format_args!(
+            "With the archived WAL it has the same rows as node {}: {rows} in {tables} tables.",
+            record.node
+        ));
+        if !left_out.is_empty() {
+            say(format_args!(
+                "Locked or altered meanwhile, and not compared: {}.",
+                left_out.join(", ")
+            ));
+        }
+    }
+    if let Err(why) = census {
+        say(format_args!("Its rows were not compared: {why:#}."));
+    }
     Ok(())
 }
 

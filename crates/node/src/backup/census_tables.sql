@@ -1,0 +1,17 @@
+-- The tables whose rows a backup holds, each with the query that counts them. That answers no row if the table is not as in
+-- the snapshot any more: TRUNCATE and ALTER TABLE do not keep to snapshots.
+select name, format(
+    'select count(*), coalesce(sum(hashtextextended(row(%s)::text collate "C", 0)), 0)::text from only %s t
+     having pg_relation_filenode(%L) = %s and %s',
+    columns, name, name, c.relfilenode, coalesce(unchanged, 'true'))
+from pg_class c
+join pg_namespace n on n.oid = c.relnamespace
+cross join format('%I.%I', n.nspname, c.relname) name
+cross join lateral (
+    select string_agg('t.' || quote_ident(attname), ', ' order by attnum) as columns,
+        string_agg(format('(pg_identify_object_as_address(%s, %s, %s)).object_names[3] = %L', c.tableoid, c.oid, attnum, attname),
+            ' and ') as unchanged
+    from pg_attribute where attrelid = c.oid and attnum > 0 and not attisdropped and attgenerated <> 'v') a
+where c.relkind in ('r', 'm') and c.relispopulated and c.relpersistence = 'p'
+    and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'synapsedb')
+order by 1
