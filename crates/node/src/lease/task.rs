@@ -49,10 +49,11 @@ pub(super) async fn run(
                     tracing::info!("{news}");
                     failover.note(news);
                 }
+                member.replication.expect_stragglers(state.epoch);
                 taken = Some(state.epoch);
                 member.held_up.send_replace(None);
             }
-            hold(&member, &state, &gossip).await;
+            tokio::join!(hold(&member, &state, &gossip), member.replication.outlast_stragglers());
         };
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -114,7 +115,7 @@ async fn renew(
     let (epoch, length_ms) = (state.epoch, member.config.lease_ms);
     let mut is_silent = false;
     loop {
-        let asked_ms = Permit::now_ms();
+        let (asked, asked_ms) = (Instant::now(), Permit::now_ms());
         // One that is silent is promised nothing: the next primary would have to wait for it.
         let (here_ms, until_ms) = match (is_silent, &answers.borrow().lease) {
             (true, _) => (0, 0),
@@ -144,5 +145,9 @@ async fn renew(
             }
         }
         beat::rest(pause(member)).await;
+        // Each question that arrives there makes the next primary wait, also if no answer arrives here.
+        while member.peers.is_silent_since(node, asked) {
+            beat::rest(pause(member)).await;
+        }
     }
 }

@@ -150,6 +150,16 @@ impl Link {
         });
     }
 
+    /// Whether a connection is open on which nothing has arrived since then.
+    pub(super) fn is_silent_since(&self, shared: &Shared, since: Instant) -> bool {
+        let is_silent = matches!(&*self.state.borrow(), State::Open(connection)
+            if !connection.closed.is_cancelled() && connection.last_received() < since);
+        if is_silent {
+            self.give_up_if_silent(Duration::from_millis(shared.config.silence_max_ms));
+        }
+        is_silent
+    }
+
     /// A connection on which nothing arrives although calls wait is dead, whatever the kernel says.
     fn give_up_if_silent(&self, silence_max: Duration) {
         if let State::Open(connection) = &*self.state.borrow()

@@ -211,6 +211,13 @@ impl Shared {
         self.levels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Their owners hold this in turn: their files and sockets would stay open in an agent that lives on as a relay.
+    fn forget_services(&self) {
+        self.closed.cancel();
+        self.calls.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.streams.write().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
     fn call_handler(&self, service: &str) -> Option<CallHandler> {
         self.calls.read().unwrap_or_else(PoisonError::into_inner).get(service).cloned()
     }
@@ -422,6 +429,11 @@ impl Handle {
     /// Where this agent listens: the port is the real one when the configuration said 0.
     pub fn local_address(&self) -> SocketAddr {
         self.shared.local_address
+    }
+
+    /// Whether nothing has come from a peer since a call was made, not even a late answer. Calls may still reach it.
+    pub fn is_silent_since(&self, node: NodeId, called: std::time::Instant) -> bool {
+        self.link(node).is_ok_and(|link| link.is_silent_since(&self.shared, called.into()))
     }
 
     fn link(&self, node: NodeId) -> Result<Arc<link::Link>, CallError> {

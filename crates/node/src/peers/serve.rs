@@ -55,7 +55,10 @@ impl Task {
         let handshakes = Arc::new(Semaphore::new(shared.config.handshakes_max));
         loop {
             let (tcp, from) = tokio::select! {
-                () = stop.cancelled() => return Ok(()),
+                () = stop.cancelled() => {
+                    shared.forget_services();
+                    return Ok(());
+                }
                 accepted = listener.accept() => match accepted {
                     Ok(accepted) => accepted,
                     Err(error) => {

@@ -46,6 +46,8 @@ pub(super) struct Network {
 pub(super) struct Client {
     network: Network,
     target: u64,
+    /// When the last call was made.
+    called: Option<Instant>,
 }
 
 impl Network {
@@ -62,7 +64,7 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Client {
-        Client { network: self.clone(), target }
+        Client { network: self.clone(), target, called: None }
     }
 }
 
@@ -70,7 +72,7 @@ type Failure<E> = RPCError<u64, EmptyNode, RaftError<u64, E>>;
 
 impl Client {
     async fn call<Q: Serialize, A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
-        &self,
+        &mut self,
         service: &'static str,
         action: RPCTypes,
         request: Q,
@@ -80,6 +82,11 @@ impl Client {
             |text: String| Failure::Unreachable(Unreachable::from(AnyError::error(text)));
         let node = node_id(self.target)
             .ok_or_else(|| unreachable(format!("{} is no node", self.target)))?;
+        // A leader that hears nothing must not be heard either, or the others elect nobody.
+        if self.called.is_some_and(|called| self.network.peers.is_silent_since(node, called)) {
+            return Err(unreachable(format!("node {node} has not answered the last call")));
+        }
+        self.called = Some(Instant::now());
         let body = seal(self.network.uuid, &request).map_err(unreachable)?;
         // A little less than openraft's own limit: then `peers` sees the time-out and gives a dead connection up.
         let timeout = option.hard_ttl().mul_f32(0.95);

@@ -74,6 +74,7 @@ pub fn new(
     let spools = Arc::new(Spools::new(&config.spool_dir, config.spool, &identity)?);
     let node = Arc::new(ThisNode {
         shared_session: tokio::sync::Mutex::default(),
+        stragglers: tokio::sync::watch::Sender::default(),
         config,
         identity,
         peers,

@@ -94,6 +94,7 @@ fn start(parts: &Arc<Parts>, stop: &Shutdown) -> JoinSet<Result<()>> {
     stream::serve::offer(recent, durability);
     lag::serve(parts);
     position::serve(parts);
+    super::show::stragglers::serve(parts);
     verify::serve(comparisons);
     apply::row_of::serve(&recent.node);
     guard::serve(recent);

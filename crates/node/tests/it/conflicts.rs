@@ -557,3 +557,42 @@ async fn the_later_row_stays_by_any_index() {
     cluster.all_show("select id from bookings order by id", &["2", "3"]).await;
     cluster.assert_equal_rows().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_lost_by_any_index_is_gone_also_where_the_winner_was_gone_before() {
+    let (cluster, _turn) = cluster().await;
+    let kinds = [
+        ("by_part", "create unique index on by_part (v) where id > 0"),
+        ("by_expression", "create unique index on by_expression (lower(v))"),
+        ("by_exclusion", "alter table by_exclusion add exclude (v with =)"),
+        ("by_generated", "create unique index on by_generated (g)"),
+        ("by_generated_part", "create unique index on by_generated_part (g) where id > 0"),
+        ("by_null", "create unique index on by_null (nullif(v, 'x')) nulls not distinct"),
+    ];
+    for (table, index) in kinds {
+        let columns = "id int primary key, v text, g text generated always as (upper(v)) stored";
+        let rows = format!("insert into {table} values (1, 'a'), (2, 'b')");
+        cluster.node(1).sql(&format!("create table {table} ({columns}); {index}; {rows}")).await;
+        let all = format!("select id || v from {table} order by id");
+        cluster.all_show(&all, &["1a", "2b"]).await;
+        let put = |id: u8| format!("insert into {table} values ({id}, 'x')");
+        concurrently(
+            &cluster,
+            &[(1, &put(3)), (2, &put(4)), (2, &format!("delete from {table} where id = 4"))],
+        )
+        .await;
+        let lost = format!(
+            "select local_row ->> 'id' from synapsedb.conflict where table_name = '{table}' and type = 'unique'"
+        );
+        eventually("the row is in the log", NOTICED, async || {
+            cluster.node(1).shows(&lost, &["3"]).await
+        })
+        .await;
+        // The later write is never made on node 1, which has a still later one of that row.
+        let set = |v: &str| format!("update {table} set v = '{v}' where id = 2");
+        cluster.node(2).sql(&set("c")).await;
+        cluster.all_show(&all, &["1a", "2c"]).await;
+        concurrently(&cluster, &[(1, &put(5)), (2, &set("x")), (1, &set("d"))]).await;
+        cluster.all_show(&all, &["1a", "2d"]).await;
+    }
+}

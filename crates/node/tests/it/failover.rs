@@ -193,3 +193,54 @@ async fn a_primary_whose_server_the_other_routers_do_not_reach_is_replaced() {
     };
     tokio::join!(served(2), served(3));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_former_primary_commits_late_replaces_nothing_that_a_quorum_has_acknowledged() {
+    let cluster = cluster(|node| node.configure("replication.durability.class", "quorum")).await;
+    let (old, all) = (cluster.node(1), "select id || v from owned order by id");
+    old.sql(
+        "create table owned (id int primary key, v text not null, mail text unique);
+         insert into owned select n, 'first' from generate_series(1, 5) n",
+    )
+    .await;
+    cluster.all_show("select count(*) from owned", &["5"]).await;
+    let (holder, late) = (old.session().await, router(&cluster, 1).session().await);
+    holder.rows("select pg_advisory_lock(1)").await.unwrap();
+    let straggler =
+        "select pg_advisory_xact_lock(1); update owned set v = 'late' where id in (1, 2, 5);
+                     delete from owned where id = 3; insert into owned values (6, 'late', 'a@b')";
+    let waits = async |event: &str| {
+        let sql = format!(
+            "select count(*) from pg_stat_activity where wait_event = '{event}' and query ~ 'owned'"
+        );
+        eventually(event, NOTICED, async || old.shows(&sql, &["1"]).await).await;
+    };
+    let (answer, ()) = tokio::join!(late.rows(straggler), async {
+        waits("advisory").await;
+        old.kill_agent();
+    });
+    answer.unwrap_err();
+    replaced(cluster.node(2), 1).await;
+    let acknowledged =
+        "update owned set v = 'new' where id in (1, 3); delete from owned where id = 2;
+                        update owned set v = 'new', mail = 'a@b' where id = 4";
+    router(&cluster, 2).sql(acknowledged).await;
+    drop(holder);
+    waits("SyncRep").await;
+    old.start();
+    cluster.all_show(all, &["1new", "3new", "4new", "5late"]).await;
+
+    // From then on the later write wins again.
+    let new = cluster.node(primary(cluster.node(2)).await as u16);
+    eventually("no straggler is expected", NOTICED, async || {
+        new.log().contains("all that node 1 had begun").then_some(()).ok_or_else(|| new.log_tail())
+    })
+    .await;
+    let set = |v: &str| format!("set synchronous_commit = local; update owned set v = '{v}'");
+    crate::conflicts::concurrently(
+        &cluster,
+        &[(new.number(), &set("earlier")), (1, &set("later"))],
+    )
+    .await;
+    cluster.all_show("select distinct v from owned", &["later"]).await;
+}

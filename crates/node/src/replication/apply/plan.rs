@@ -33,7 +33,7 @@ pub(crate) struct Plan {
     added: Vec<(String, String)>,
     primary_key: bool,
     /// Whether rows are in each other's way by more than the primary key.
-    holds_more: bool,
+    pub(super) holds_more: bool,
     /// Whether anything of the user's runs with a change that is applied.
     fires: bool,
     /// Where two rows may have the same primary key for a while: the statements that find a row by all of its values.

@@ -48,7 +48,8 @@ pub(super) async fn begin_behind(
 impl<'a> Lane<'a> {
     /// Connects, takes the origin's session and finds out where to begin.
     pub(crate) async fn start(recent: &'a Arc<Recent>, source: &'a Source) -> Result<Self> {
-        let mut session = connect(recent, source).await?;
+        let mut session = open(recent, &format!("synapsedb apply {}", source.origin)).await?;
+        take_origin(&mut session, &origin_name(source.origin, source.incarnation)).await?;
         let (sent, feed) = begin_behind(recent, source, &mut session).await?;
         recent.node.board.lane_starts(source.origin);
         let origins = session.query(include_str!("../sql/origins.sql")).await?;
@@ -102,14 +103,14 @@ impl<'a> Lane<'a> {
     }
 }
 
-async fn connect(recent: &Recent, source: &Source) -> Result<ApplySession> {
-    let config = recent.node.postgres.local().named(format!("synapsedb apply {}", source.origin));
+/// A session that writes rows as they are told, without an origin yet.
+pub(super) async fn open(recent: &Recent, name: &str) -> Result<ApplySession> {
+    let config = recent.node.postgres.local().named(name);
     let mut session = ApplySession::new(Connection::connect(&config, false).await?);
     let setup = include_str!("../sql/apply_session.sql")
         .replace("$lock_timeout", &recent.node.config.lock_timeout_ms.to_string())
         .replace("$row_timeout", &recent.node.config.row_timeout_ms.to_string());
     session.query(&setup).await.context("set up the apply session")?;
-    take_origin(&mut session, &origin_name(source.origin, source.incarnation)).await?;
     Ok(session)
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod lag;
 pub(crate) mod position;
 pub(crate) mod probe;
 pub(crate) mod status;
+pub(crate) mod stragglers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,7 +6,8 @@ select pg_catalog.pg_get_indexdef(x.indexrelid, k.place::integer, false),
             select a.amopopr from pg_catalog.pg_opclass p join pg_catalog.pg_amop a on a.amopfamily = p.opcfamily
             where p.oid = k.class and a.amopstrategy = 3
                 and (a.amoplefttype, a.amoprighttype) = (p.opcintype, p.opcintype)))),
-    coalesce(pg_catalog.pg_get_expr(x.indpred, x.indrelid), 'true')
+    coalesce(pg_catalog.pg_get_expr(x.indpred, x.indrelid), 'true'),
+    x.indnullsnotdistinct::text
 from pg_catalog.pg_index x
 join pg_catalog.pg_class i on i.oid = x.indexrelid
 join pg_catalog.pg_class c on c.oid = x.indrelid

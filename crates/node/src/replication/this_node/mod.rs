@@ -13,9 +13,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
-use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client;
+use tokio::sync::watch;
 
 use super::config::Config;
 use crate::identity::Identity;
@@ -42,11 +43,18 @@ pub(crate) struct ThisNode {
     pub(crate) metrics: Metrics,
     /// Another one at every start of the agent; written into the probe row.
     pub(crate) boot: uuid::Uuid,
+    /// Of whom stragglers may still come, and in which epoch this node has taken the writes.
+    pub(crate) stragglers: watch::Sender<BTreeMap<NodeId, Epoch>>,
     /// See [`ThisNode::shared_sql`].
     pub(crate) shared_session: tokio::sync::Mutex<Option<Arc<client::Client>>>,
 }
 
 impl ThisNode {
+    /// Whether this node is the primary, and `origin` may still send what was begun before that.
+    pub(crate) fn expects_stragglers_of(&self, origin: NodeId) -> bool {
+        self.stragglers.borrow().get(&origin) == Some(&self.raft.state().epoch)
+    }
+
     /// Whether it knows the cluster that it is a member of: before that, whoever else is a member.
     pub(crate) fn knows_members(&self) -> bool {
         self.raft.state().present().any(|(node, _)| node == self.identity.node)

@@ -2,8 +2,8 @@
 //! an exclusion constraint. The server finds the rows that are in the way, and the later write stays, as with any
 //! unique value.
 //!
-//! What such an index has held before is not remembered. So if the later row is gone again before the earlier one
-//! comes to a node, that has the earlier one, and the others have not; `synapsedb verify` finds it.
+//! What such an index has held before is not remembered, so a node may get the earlier row when the later one is gone
+//! again. But the node that wrote the earlier row always meets both, and deletes it for all.
 
 use synapsedb_core::change::Value;
 use synapsedb_core::version::RowVersion;
@@ -14,15 +14,43 @@ use super::{Settled, Trouble, column, statement};
 use crate::replication::apply::lane::Lane;
 use crate::replication::apply::plan::parameter;
 use crate::replication::apply::session::Parameter;
+use crate::replication::recent::keys::UniqueIndex;
 
 impl Lane<'_> {
+    /// The index of this name, if the stream tells all of its values.
+    pub(super) fn plain_index(&self, plan: usize, name: &str) -> Option<&UniqueIndex> {
+        let described = &self.plans[plan];
+        let is_told = |name: &String| {
+            described.columns.iter().any(|column| column.local.name == *name && column.insertable())
+        };
+        let found = described.indexes.iter().find(|known| known.name == name);
+        found.filter(|found| found.is_primary || found.columns.iter().all(is_told))
+    }
+
+    /// Removes the earlier rows that a write would have met which is not made here: at its origin it has met them.
+    pub(super) async fn oust_defined(&mut self, plan: usize, new: &[Value<'_>]) -> Settled<()> {
+        if !self.plans[plan].holds_more || new.contains(&Value::Unchanged) {
+            return Ok(());
+        }
+        for row in
+            self.ask_of_table(plan, include_str!("../../sql/refusing_indexes.sql")).await?.rows
+        {
+            let index = column(&row, 0)?;
+            if self.plain_index(plan, index).is_none() {
+                self.free_defined_place(plan, new, index, false).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Removes the earlier rows that are in the way of the new one by this index. Answers the latest writer if one of
-    /// them is later: then the new row gives way.
+    /// them is later: then the new row gives way. Rows that its writer had seen go only if it `is_written`.
     pub(super) async fn free_defined_place(
         &mut self,
         plan: usize,
         new: &[Value<'_>],
         index: &str,
+        is_written: bool,
     ) -> Settled<Option<RowVersion>> {
         let incoming = self.incoming()?;
         let condition = self.in_the_way(plan, index).await?;
@@ -41,8 +69,17 @@ impl Lane<'_> {
                 winner = winner.max(Some(later));
                 continue;
             }
+            if version.is_none() && !is_written {
+                continue;
+            }
             let conflict = Conflict::new("unique", "apply_remote").remote(new).local(Some(&holder));
             let conflict = conflict.detail("by a partial index, an expression or an exclusion");
+            let is_own =
+                version.is_some_and(|version| version.origin == self.recent.node.identity.node);
+            if is_own && self.slow.own.are_sought && !self.may_be_straggler() {
+                let entry = self.entry(plan, &conflict)?;
+                self.withdraw(plan, &holder, entry);
+            }
             self.take_place(plan, &holder, incoming, conflict).await?;
         }
         Ok(winner)
@@ -55,22 +92,20 @@ impl Lane<'_> {
         let names = [described.schema.clone(), described.name.clone(), index.to_owned()];
         let names = names.each_ref().map(|name| Parameter::Text(name.as_bytes()));
         let told = self.ask(include_str!("../../sql/index_definition.sql"), &names).await?;
-        let described = &self.plans[plan];
-        let values: Vec<_> = (1..)
-            .zip(described.columns.iter().filter(|column| column.insertable()))
-            .map(|(number, column)| {
-                let name = quote::ident(&column.local.name);
-                format!("${number}::{} as {name}", column.local.type_name)
-            })
-            .collect();
-        // The names in an expression mean the new row where it stands in there, and the table elsewhere.
-        let new = format!("(select {}) as n", values.join(", "));
+        let new = self.whole_row(plan).await?;
         let mut condition = Vec::new();
         for row in &told.rows {
             let (expression, operator) = (column(row, 0)?, column(row, 1)?);
-            condition.push(format!("({expression}) {operator} (select ({expression}) from {new})"));
+            // The names in an expression mean the new row in here, and the table elsewhere.
+            let of_new = |expression: &str| format!("(select ({expression}) from {new})");
+            let (value, nulls_are_equal) = (of_new(expression), column(row, 3)?);
+            condition.push(format!(
+                "(({expression}) {operator} {value} \
+                 or {nulls_are_equal} and ({expression}) is null and {value} is null)"
+            ));
             if condition.len() == 1 {
-                condition.push(format!("({})", column(row, 2)?));
+                let predicate = column(row, 2)?;
+                condition.push(format!("({predicate}) and {}", of_new(predicate)));
             }
         }
         if condition.is_empty() {
@@ -78,7 +113,39 @@ impl Lane<'_> {
                 "index \"{index}\" refuses the row, and is not there"
             )));
         }
-        condition.push(format!("not ({})", described.found(values.len() + 1)));
+        let described = &self.plans[plan];
+        let values = described.columns.iter().filter(|column| column.insertable()).count();
+        condition.push(format!("not ({})", described.found(values + 1)));
         Ok(condition.join(" and "))
+    }
+
+    /// The new row as a table with all columns that are here. The name of a missing one would mean the column of each
+    /// row that is compared, and all would seem to be in the way.
+    async fn whole_row(&mut self, plan: usize) -> Settled<String> {
+        let local = self.ask_of_table(plan, include_str!("../../sql/untold_values.sql")).await?;
+        let told = self.plans[plan].columns.iter().filter(|column| column.insertable());
+        let mut values: Vec<_> = (1..)
+            .zip(told.clone())
+            .map(|(number, column)| {
+                format!(
+                    "${number}::{} as {}",
+                    column.local.type_name,
+                    quote::ident(&column.local.name)
+                )
+            })
+            .collect();
+        let mut generated = vec!["n.*".to_owned()];
+        for row in &local.rows {
+            let name = column(row, 0)?;
+            if !told.clone().any(|column| column.local.name == name) {
+                let list = if column(row, 2)? == "t" { &mut generated } else { &mut values };
+                list.push(format!("{} as {}", column(row, 1)?, quote::ident(name)));
+            }
+        }
+        Ok(format!(
+            "(select {} from (select {}) as n) as n",
+            generated.join(", "),
+            values.join(", ")
+        ))
     }
 }

@@ -3,6 +3,7 @@
 use synapsedb_core::change::Value;
 use synapsedb_core::version::RowVersion;
 
+use super::own::OwnStatement;
 use super::row::LocalRow;
 use super::{Settled, Trouble, statement};
 use crate::replication::apply::lane::Lane;
@@ -78,13 +79,23 @@ impl Conflict {
 
 impl Lane<'_> {
     pub(super) async fn log(&mut self, plan: usize, conflict: Conflict) -> Settled<()> {
-        let described = &self.plans[plan];
-        if described.name == "global_object" && described.schema == "synapsedb" {
+        let table = format!("{}.{}", self.plans[plan].schema, self.plans[plan].name);
+        if table == "synapsedb.global_object" {
             // It holds the passwords' verifiers, and who may read the log may not read those.
             return Ok(());
         }
+        let entry = self.entry(plan, &conflict)?;
+        self.ask(&entry.sql, &entry.parameters()).await?;
+        self.way.met_conflict();
+        self.recent.node.metrics.conflict(conflict.kind, &table);
+        Ok(())
+    }
+
+    /// The statement that writes it down.
+    pub(super) fn entry(&self, plan: usize, conflict: &Conflict) -> Settled<OwnStatement> {
+        let described = &self.plans[plan];
         let (schema, table) = (described.schema.clone(), described.name.clone());
-        let owned = conflict.remote.unwrap_or_default();
+        let owned = conflict.remote.as_deref().unwrap_or_default();
         let remote: Vec<Value<'_>> =
             owned.iter().map(|value| value.as_deref().map_or(Value::Null, Value::Text)).collect();
         let row = (!remote.is_empty()).then(|| statement::json(described, &remote, false));
@@ -115,10 +126,9 @@ impl Lane<'_> {
             conflict.detail,
             conflict.settled.as_deref(),
         ];
-        let parameters = texts.map(Parameter::optional);
-        self.ask(include_str!("../../sql/put_conflict.sql"), &parameters).await?;
-        self.way.met_conflict();
-        self.recent.node.metrics.conflict(conflict.kind, &format!("{schema}.{table}"));
-        Ok(())
+        Ok(OwnStatement::new(
+            include_str!("../../sql/put_conflict.sql"),
+            &texts.map(Parameter::optional),
+        ))
     }
 }

@@ -15,6 +15,7 @@ mod known;
 mod left_out;
 mod log;
 mod made;
+mod own;
 mod path;
 mod policy;
 mod quarantine;
@@ -62,12 +63,13 @@ pub(super) struct SlowPath {
     path: BTreeSet<String>,
     /// The session that takes the WAL to the disk for a missing row.
     flusher: Option<Client>,
+    own: own::OwnWrites,
 }
 
 impl SlowPath {
     /// A transaction begins.
     fn begin(&mut self) {
-        (self.awaits, self.contents) = Default::default();
+        (self.awaits, self.contents, self.own.found) = Default::default();
     }
 }
 
@@ -167,6 +169,8 @@ enum Attempt {
     Applied,
     /// A change could not be applied, perhaps for a plan that is out of date.
     Doubtful,
+    /// This node has to write something first.
+    Premature,
     /// The server refused the commit.
     Refused(Box<ServerError>),
 }
@@ -176,6 +180,7 @@ impl Lane<'_> {
     pub(super) async fn slow_transaction(&mut self, mut first: Option<Frame>) -> Step<()> {
         self.recent.node.metrics.slow_transactions.inc();
         let (mut plans, mut constraints) = (PlansAre::Known, Constraints::Deferred);
+        self.slow.own.are_sought = true;
         loop {
             let frame = match first.take() {
                 Some(frame) => frame,
@@ -191,6 +196,11 @@ impl Lane<'_> {
                     self.way.end_attempt(conflicting);
                     self.slowly_applied(header.commit_lsn);
                     return Ok(());
+                }
+                Attempt::Premature => {
+                    self.must("rollback", &[]).await?;
+                    self.write_own().await?;
+                    self.recover().await?;
                 }
                 Attempt::Doubtful => {
                     self.session.reset().await?;
@@ -244,6 +254,9 @@ impl Lane<'_> {
                 break;
             }
             frame = self.feed.next().await?;
+        }
+        if !self.slow.own.found.is_empty() {
+            return Ok(Attempt::Premature);
         }
         let changes_policy = self.plans.any_named(|plan| plan.is_policy);
         Ok(match self.close_slowly(header, header.commit_lsn).await? {

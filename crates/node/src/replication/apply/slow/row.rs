@@ -36,6 +36,8 @@ pub(super) struct LocalRow {
     overtaken: bool,
     /// The row as JSON.
     pub(super) json: String,
+    /// The transaction that has written it here.
+    pub(super) xmin: String,
     values: Vec<Option<Bytes>>,
 }
 
@@ -135,7 +137,7 @@ impl Lane<'_> {
         plan: usize,
         row: Vec<Option<Bytes>>,
     ) -> Settled<LocalRow> {
-        let json = column(&row, 3)?.to_owned();
+        let (xmin, json) = (column(&row, 0)?.to_owned(), column(&row, 3)?.to_owned());
         let (version, concurrent, undecoded) = match column(&row, 5)? {
             "true" => self.writer_before(plan, &row).await?,
             _ => match self.writer_of(plan, &row)? {
@@ -148,7 +150,7 @@ impl Lane<'_> {
         };
         let values = row.into_iter().skip(VALUES_FROM).collect();
         let overtaken = version.map_or(Ok(false), |version| self.is_overtaken_by(version))?;
-        Ok(LocalRow { version, concurrent, undecoded, overtaken, json, values })
+        Ok(LocalRow { version, concurrent, undecoded, overtaken, json, xmin, values })
     }
 
     /// Whether a row has the replication origin of a node, whose transactions may come in groups.
@@ -305,7 +307,16 @@ impl Lane<'_> {
             facts.deleted = facts.deleted.max(self.truncated_write(plan, row).await?);
             let unseen_delete = self.is_unseen(facts.deleted);
             let met = met(verb, here.as_ref(), unseen_delete);
-            match conflict::decide(facts, incoming) {
+            let decision = conflict::decide(facts, incoming);
+            if decision != Decision::Keep
+                && self.defend(plan, new, here.as_ref(), unseen_delete).await?
+            {
+                return Ok(());
+            }
+            if decision != Decision::Write {
+                self.oust_defined(plan, new).await?;
+            }
+            match decision {
                 Decision::Keep => {
                     if let Some(met) = met {
                         let conflict = Conflict::new(met, "keep_local").remote(new);
@@ -327,6 +338,7 @@ impl Lane<'_> {
                     Written::Taken(index) => {
                         let winner = self.free_place(plan, new, &index).await?;
                         if winner.is_some() {
+                            self.oust_defined(plan, new).await?;
                             return self.give_way(plan, new, here, winner).await;
                         }
                     }
@@ -425,6 +437,9 @@ impl Lane<'_> {
         let Some(before) = before.filter(|before| !before.overtaken) else {
             return self.put(plan, new, "move").await;
         };
+        if !newer(&before) {
+            self.defend_row(plan, &before);
+        }
         if before.concurrent {
             let resolution = if newer(&before) { "keep_local" } else { "apply_remote" };
             let conflict = Conflict::new("key_change", resolution).remote(new).local(Some(&before));
@@ -455,7 +470,7 @@ impl Lane<'_> {
             return Ok(());
         }
         let keep = here.concurrent && here.version.is_some_and(|version| version > incoming);
-        if !keep {
+        if !keep && !self.defend_row(plan, &here) {
             self.delete_here(plan, old).await?;
         }
         if here.concurrent {

@@ -48,6 +48,9 @@ impl Lane<'_> {
     ) -> Settled<()> {
         let row = holder.tuple();
         self.delete_here(plan, &row).await?;
+        if self.defend_row(plan, holder) {
+            return Ok(());
+        }
         if let Some(version) = holder.version.filter(|_| holder.concurrent) {
             self.bury(plan, &row, version);
         }
@@ -65,8 +68,8 @@ impl Lane<'_> {
         new: &[Value<'_>],
         index: &str,
     ) -> Settled<Option<RowVersion>> {
-        let Some(found) = self.plans[plan].indexes.iter().find(|known| known.name == index) else {
-            return self.free_defined_place(plan, new, index).await;
+        let Some(found) = self.plain_index(plan, index) else {
+            return self.free_defined_place(plan, new, index, true).await;
         };
         if found.is_primary {
             // Another session inserted the key since it was looked for: the row is read again.
