@@ -12,22 +12,44 @@ use crate::identity::Identity;
 use crate::tasks::Shutdown;
 use crate::{
     backup, failover, gossip, http, lease, members, peers, planned, postgres, raft, remote_seed,
-    replication, router, switchover, tls, twin,
+    replication, router, switchover, tls, twin, watchdog,
 };
 
 /// Runs the agent of this configuration, which is in `file`, until `stop` is cancelled or a component fails.
+/// Answers its clients if they are to go on at the next agent.
 ///
 /// # Errors
 /// What kept a component from starting, or the error of the first one that failed. The data is untouched by either:
 /// the next start is the recovery.
-pub async fn run(config: AgentConfig, file: &Path, stop: Shutdown) -> Result<()> {
+pub async fn run(
+    config: AgentConfig,
+    file: &Path,
+    stop: Shutdown,
+) -> Result<Option<router::Clients>> {
     let grace = Duration::from_millis(config.node.stop_timeout_ms);
-    let mut agent = Components::new(stop);
-    start(config, file, &mut agent).await?;
-    agent.run(grace).await
+    let (dir, end) = (config.node.data_dir.clone(), Shutdown::new());
+    let _end = end.clone().drop_guard();
+    let mut agent = Components::new(end.clone());
+    let (postgres, router) = start(config, file, &mut agent).await?;
+    let ending = async {
+        stop.cancelled().await;
+        // Open transactions need the rest of the agent, so the router ends first.
+        let mut clients = None;
+        if watchdog::is_exchanged(&dir) {
+            clients = Some(router.hand_over().await);
+            postgres.leave_running();
+        }
+        end.cancel();
+        Ok(clients)
+    };
+    Ok(tokio::try_join!(agent.run(grace), ending)?.1)
 }
 
-async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Result<()> {
+async fn start(
+    config: AgentConfig,
+    file: &Path,
+    agent: &mut Components,
+) -> Result<(postgres::Handle, router::Handle)> {
     let identity = config.identity()?;
     let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
     let development = config.node.development;
@@ -90,8 +112,9 @@ async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Resu
 
     // Where people and programs look: at all that was added before.
     let shown = agent.shown();
-    agent.add(http::new(config.http, identity, development, shown)?);
-    Ok(())
+    agent.add(http::new(config.http, identity.clone(), development, shown)?);
+    router.take_over(identity.uuid);
+    Ok((postgres, router))
 }
 
 /// Whether a node counts as alive.

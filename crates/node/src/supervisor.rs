@@ -19,7 +19,7 @@ use crate::layout::{Cluster, Node};
 use crate::pid_file::{self, PidFile};
 use crate::process::Process;
 use crate::tasks::Shutdown;
-use crate::watchdog::Watchdog;
+use crate::watchdog::{Found, Watchdog};
 
 /// In a node's directory: the program that runs instead of the installed one, after an update has gone back.
 pub const FALLBACK: &str = "synapsedb.fallback";
@@ -116,6 +116,8 @@ struct Agent {
     child: Option<Child>,
     /// The file that it holds.
     pid_file: PathBuf,
+    /// Its clients wait for the next one.
+    made_way: Shutdown,
 }
 
 impl Agent {
@@ -150,7 +152,9 @@ impl Watch {
             let (born, mut was_killed) = (Instant::now(), false);
             match self.find_or_start() {
                 Ok(mut agent) => {
+                    let made_way = agent.made_way.clone();
                     tokio::select! {
+                        () = made_way.cancelled() => continue,
                         how = agent.ended() => {
                             tracing::warn!("the agent of {} ended ({how}); starting it again", self.name);
                             was_killed = agent.was_killed();
@@ -191,7 +195,7 @@ impl Watch {
         let pid_file = self.dir.join("agent.pid");
         if let Some(process) = pid_file::holder(&pid_file) {
             tracing::info!(pid = process.pid(), "adopted the running agent of {}", self.name);
-            return Ok(Agent { process, child: None, pid_file });
+            return Ok(Agent { process, child: None, pid_file, made_way: Shutdown::new() });
         }
         let log_file = self.dir.join("agent.log");
         let log = OpenOptions::new()
@@ -219,17 +223,21 @@ impl Watch {
         let process =
             child.id().and_then(Process::find).context("it ended at once; see agent.log")?;
         tracing::info!(pid = process.pid(), "started the agent of {}", self.name);
-        let name = self.name.clone();
+        let (name, made_way) = (self.name.clone(), Shutdown::new());
+        let told = made_way.clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = process.gone() => {}
-                () = watchdog.frozen(process) => {
-                    tracing::warn!("the agent of {name} stands still: killing it, which ends its clients' sessions");
-                    process.signal(Signal::KILL);
-                }
+                found = watchdog.watch(process) => match found {
+                    Found::MadeWay => told.cancel(),
+                    Found::Frozen => {
+                        tracing::warn!("the agent of {name} stands still: killing it, which ends its sessions");
+                        process.signal(Signal::KILL);
+                    }
+                },
             }
         });
-        Ok(Agent { process, child: Some(child), pid_file })
+        Ok(Agent { process, child: Some(child), pid_file, made_way })
     }
 
     async fn stop(&self, agent: &mut Agent) {

@@ -3,18 +3,26 @@
 //!
 //! An agent that stands still keeps its clients waiting, with their locks on the servers, and the kernel goes on giving
 //! it new ones. So it is killed, which ends all their sessions.
+//!
+//! An agent that is exchanged may live on as a relay for its clients. It says on the same socket that it has made way.
 
-use std::io::Read as _;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use rustix::net::{SendFlags, send};
+use tokio::io::AsyncReadExt as _;
 
 use crate::beat;
 use crate::process::Process;
 
+/// In a node's directory: the process id of an agent that is stopped only to be exchanged.
+pub(crate) const EXCHANGED: &str = "agent.exchanged";
+const MADE_WAY: u8 = b'!';
+/// The value of [`WATCHED`] under a supervisor that understands [`MADE_WAY`]. An older one waits for the process.
+const WITH_SUCCESSION: &str = "2";
 /// Set for an agent that is watched.
 const WATCHED: &str = "SYNAPSEDB_WATCHED";
 /// The time between two signs of life, and between two looks for one.
@@ -26,7 +34,13 @@ const MISSED_MAX: u32 = 50;
 const MISSED_STOPPED_MAX: u32 = 3;
 
 /// The supervisor's end.
-pub(crate) struct Watchdog(UnixStream);
+pub(crate) struct Watchdog(tokio::net::UnixStream);
+
+/// Why a process that lives is no agent any more.
+pub(crate) enum Found {
+    Frozen,
+    MadeWay,
+}
 
 impl Watchdog {
     /// For the agent that this command starts.
@@ -36,23 +50,38 @@ impl Watchdog {
     pub(crate) fn over(agent: &mut Command) -> std::io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
-        agent.env(WATCHED, "1").stdin(OwnedFd::from(theirs));
-        Ok(Self(ours))
+        agent.env(WATCHED, WITH_SUCCESSION).stdin(OwnedFd::from(theirs));
+        Ok(Self(tokio::net::UnixStream::from_std(ours)?))
     }
 
-    /// Returns when the agent is frozen; never for one of a version that sends nothing.
-    pub(crate) async fn frozen(mut self, agent: Process) {
-        let mut missed = None;
+    /// Never returns for an agent of a version that sends nothing.
+    pub(crate) async fn watch(mut self, agent: Process) -> Found {
+        let (mut missed, mut signs) = (None, [0; 1024]);
         while missed < Some(MISSED_MAX)
             && (missed < Some(MISSED_STOPPED_MAX) || !agent.is_stopped())
         {
-            tokio::time::sleep(PULSE).await;
-            missed = match self.0.read(&mut [0; 1024]) {
-                Ok(1..) => Some(0),
-                Ok(0) | Err(_) => missed.map(|missed| missed + 1),
+            missed = match tokio::time::timeout(PULSE, self.0.read(&mut signs)).await {
+                Ok(Ok(count)) if signs[..count].contains(&MADE_WAY) => return Found::MadeWay,
+                Ok(Ok(1..)) => Some(0),
+                // It has ended.
+                Ok(Ok(0) | Err(_)) => std::future::pending().await,
+                Err(_) => missed.map(|missed| missed + 1),
             };
         }
+        Found::Frozen
     }
+}
+
+/// Whether this agent, which is told to stop, is followed by another at once.
+pub(crate) fn is_exchanged(node_dir: &Path) -> bool {
+    std::env::var(WATCHED).is_ok_and(|how| how == WITH_SUCCESSION)
+        && std::fs::read_to_string(node_dir.join(EXCHANGED))
+            .is_ok_and(|pid| pid.parse() == Ok(std::process::id()))
+}
+
+/// Has the supervisor start the next agent. One that has only adopted this agent finds its place free.
+pub(crate) fn make_way() {
+    let _ = send(std::io::stdin(), &[MADE_WAY], SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
 }
 
 /// The agent's end: sends signs of life for as long as its runtime works.

@@ -162,11 +162,7 @@ async fn write(writer: usize, shared: &Shared, log: &Mutex<Log>) {
 /// Writes until something fails, or it is to go home.
 async fn follow((client, machine): (&Client, u8), shared: &Shared, log: &Mutex<Log>) -> Result<()> {
     let round = shared.round.load(Ordering::Relaxed);
-    // A connection that was closed between two writes is opened anew, as pools of connections do.
-    while !shared.stop.load(Ordering::Relaxed)
-        && shared.round.load(Ordering::Relaxed) == round
-        && !client.is_closed()
-    {
+    while !shared.stop.load(Ordering::Relaxed) && shared.round.load(Ordering::Relaxed) == round {
         let (id, begun) = (shared.next.fetch_add(1, Ordering::Relaxed), Instant::now());
         let mut rows = Vec::new();
         for sql in requests(id) {

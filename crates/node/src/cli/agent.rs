@@ -2,14 +2,19 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use super::FAILURE;
 use crate::config::AgentConfig;
 use crate::pid_file::PidFile;
 use crate::postgres::{self, Binaries, Mode};
 use crate::tasks::Shutdown;
+use crate::{router, watchdog};
+
+/// How long the threads of an agent may take to end, before the next one starts beside it.
+const IDLE_WITHIN: Duration = Duration::from_secs(5);
 
 /// The arguments of `agent`.
 #[derive(clap::Args)]
@@ -36,7 +41,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     super::log_to_stderr("info,openraft=warn");
     let dir = &config.node.data_dir;
     std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
-    let _lock = PidFile::acquire(&dir.join("agent.pid"))?;
+    let lock = PidFile::acquire(&dir.join("agent.pid"))?;
+    let node = config.identity().map(|identity| identity.uuid);
     tracing::info!(
         node = config.node.id,
         cluster = %config.cluster.id,
@@ -47,23 +53,53 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let done = runtime.block_on(async {
         let stop = Shutdown::new();
         let signals = tokio::spawn(super::stop_on_signal(stop.clone()));
-        tokio::spawn(crate::watchdog::pulse());
+        tokio::spawn(watchdog::pulse());
         let done = crate::node::run(config, &arguments.config, stop.clone()).await;
         stop.cancel();
         signals.await.context("the signal handler panicked")??;
         done
     });
     // A blocking call that hangs (a dead disk) must not keep the process.
-    runtime.shutdown_background();
+    let stopped = Instant::now();
+    runtime.shutdown_timeout(if matches!(done, Ok(Some(_))) {
+        IDLE_WITHIN
+    } else {
+        Duration::ZERO
+    });
+    let done = done.and_then(|clients| {
+        let Some(clients) = clients else { return Ok(()) };
+        ensure!(
+            stopped.elapsed() < IDLE_WITHIN,
+            "it may still write its files, so its clients are not handed over"
+        );
+        super::runtime()?.block_on(hand_over(clients, node?, lock)).context("hand its clients over")
+    });
     match done {
         Ok(()) => {
-            tracing::info!("the agent has stopped");
+            tracing::info!(pid = std::process::id(), "the agent has stopped");
             Ok(ExitCode::SUCCESS)
         }
         Err(error) => {
             tracing::error!("the agent ends: {error:#}");
             Ok(ExitCode::from(FAILURE))
         }
+    }
+}
+
+/// Gives the clients to the next agent, and stays for as long as some need a relay.
+async fn hand_over(clients: router::Clients, node: uuid::Uuid, lock: PidFile) -> Result<()> {
+    let relays = clients.pass_on(node, || {
+        drop(lock);
+        watchdog::make_way();
+    })?;
+    let (pid, count) = (std::process::id(), relays.len());
+    tracing::info!(
+        pid,
+        "the next agent has the clients; this process stays for the {count} that use TLS"
+    );
+    tokio::select! {
+        _ = relays.join_all() => Ok(()),
+        told = super::stop_on_signal(Shutdown::new()) => told,
     }
 }
 

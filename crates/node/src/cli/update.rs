@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use rustix::process::Signal;
 use serde_json::json;
 use synapsedb_core::state::{Level, Maintenance};
 
@@ -19,8 +20,9 @@ use crate::layout::{self, Cluster, Node};
 use crate::pid_file::PidFile;
 use crate::postgres::{self, Binaries, Mode};
 use crate::raft::api::ChangeBody;
-use crate::supervisor::{self, FALLBACK, SERVER_STOP};
+use crate::supervisor::{self, AGENT_STOP, FALLBACK, SERVER_STOP};
 use crate::upgrade;
+use crate::watchdog::EXCHANGED;
 
 /// Held in the cluster's directory while an update runs.
 pub(super) const LOCK: &str = "update.pid";
@@ -44,7 +46,7 @@ pub(super) enum Command {
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// Starts only the PostgreSQL servers anew: the agents keep their clients' connections
+    /// Starts only the PostgreSQL servers anew
     #[arg(long)]
     only_postgres: bool,
     /// Takes PostgreSQL's programs from here; a newer major version upgrades the data, by pg_upgrade
@@ -161,7 +163,7 @@ impl Update<'_> {
         let is_drained = status::ready(node).is_ok() && self.drain(node, change)?;
         let config = configuration(self.cluster, node)?;
         let changed = match change {
-            Change::Agent => self.exchange_agent(node),
+            Change::Agent => self.exchange_agent(node, &config.postgres),
             Change::Server => self.restart_server(node, &config.postgres.data_dir),
             Change::Programs(programs) => self.exchange_programs(node, &config, programs),
         };
@@ -205,24 +207,46 @@ impl Update<'_> {
         drained.map(|()| true)
     }
 
-    fn exchange_agent(&mut self, node: &Node) -> Result<()> {
+    fn exchange_agent(&mut self, node: &Node, server: &postgres::Config) -> Result<()> {
         let dir = self.cluster.node_dir(node.id);
         let (previous, fallback) = (dir.join(PREVIOUS), dir.join(FALLBACK));
         let is_kept = supervisor::running_agent(self.cluster, node)
             .is_some_and(|agent| std::fs::copy(agent.program(), &previous).is_ok());
         remove(&fallback)?;
-        // The supervisor starts it.
-        drop(stop(self.cluster, node)?);
-        match self.wait_well(node, self.patience) {
+        self.replace_agent(node)?;
+        let mut well = self.wait_well(node, self.patience);
+        if well.is_ok() && server.mode == Mode::Managed {
+            // It has outlived the agent, so that no client waited for it. Its settings may be others now.
+            well = self.restart_server(node, &server.data_dir);
+        }
+        match well {
             Err(error) if is_kept => {
                 std::fs::rename(&previous, &fallback)?;
-                drop(stop(self.cluster, node)?);
+                self.replace_agent(node)?;
                 self.wait_well(node, SETTLED_WITHIN)
                     .context("its former agent does not get well either")?;
                 bail!("{error:#}. It runs its former agent again, until the next update")
             }
             well => well.and(remove(&previous)),
         }
+    }
+
+    /// Has the agent make way for the next, which the supervisor starts.
+    fn replace_agent(&mut self, node: &Node) -> Result<()> {
+        let cluster = self.cluster;
+        let Some(agent) = supervisor::running_agent(cluster, node) else { return Ok(()) };
+        let marker = cluster.node_dir(node.id).join(EXCHANGED);
+        std::fs::write(&marker, agent.pid().to_string())
+            .with_context(|| format!("cannot write {}", marker.display()))?;
+        agent.signal(Signal::TERM);
+        let gone =
+            self.agents.wait(&mut self.progress, &format!("Node {}", node.id), AGENT_STOP, |_| {
+                match supervisor::running_agent(cluster, node) == Some(agent) {
+                    true => Err("its agent waits for the transactions of its clients".to_owned()),
+                    false => Ok(()),
+                }
+            });
+        remove(&marker).and(gone)
     }
 
     fn restart_server(&mut self, node: &Node, data_dir: &Path) -> Result<()> {

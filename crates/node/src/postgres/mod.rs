@@ -18,6 +18,7 @@ pub(crate) mod upgrade;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result};
 use prometheus_client::metrics::counter::Counter;
@@ -248,9 +249,15 @@ pub struct Handle {
     role: Arc<str>,
     health: watch::Receiver<Health>,
     local: Arc<synapsedb_pg::Config>,
+    outlives: Arc<AtomicBool>,
 }
 
 impl Handle {
+    /// The server is not stopped with this agent: the next one adopts it.
+    pub(crate) fn leave_running(&self) {
+        self.outlives.store(true, Ordering::Release);
+    }
+
     /// The health, and a notice of every change of it.
     pub fn health(&self) -> watch::Receiver<Health> {
         self.health.clone()
@@ -307,8 +314,14 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
     let mut registry = Registry::default();
     let metrics = Metrics::register(&mut registry);
     let role = Arc::from(config.role.as_str());
-    let handle = Handle { mode: config.mode, role, health, local: Arc::clone(&local) };
-    let task = Task::new(config, local, sender, metrics);
+    let handle = Handle {
+        mode: config.mode,
+        role,
+        health,
+        local: Arc::clone(&local),
+        outlives: Arc::default(),
+    };
+    let task = Task::new(config, local, sender, metrics, handle.outlives.clone());
     let (told, needed) = (handle.clone(), handle.health());
     Ok(Component::new(handle)
         .runs("postgres", |stop| task.run(stop))

@@ -1,6 +1,7 @@
 //! The loop: keeps the managed server running, and tells how the server is.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
@@ -23,6 +24,8 @@ pub struct Task {
     target: Arc<synapsedb_pg::Config>,
     health: watch::Sender<Health>,
     metrics: Metrics,
+    /// The server outlives this agent.
+    outlives: Arc<AtomicBool>,
 }
 
 /// What a life of the server came to.
@@ -43,8 +46,9 @@ impl Task {
         target: Arc<synapsedb_pg::Config>,
         health: watch::Sender<Health>,
         metrics: Metrics,
+        outlives: Arc<AtomicBool>,
     ) -> Self {
-        Self { config, target, health, metrics }
+        Self { config, target, health, metrics, outlives }
     }
 
     /// Keeps the server running (managed) or watches it (attached) until `stop` is cancelled; then a managed server
@@ -97,6 +101,9 @@ impl Task {
         loop {
             let outcome = tokio::select! {
                 () = stop.cancelled() => {
+                    if self.outlives.load(Ordering::Acquire) {
+                        return End::Asked;
+                    }
                     self.change(|health| health.state = State::Down { reason: "the agent stops".to_owned() });
                     server.stop(Duration::from_millis(self.config.stop_timeout_ms)).await;
                     return End::Asked;

@@ -46,6 +46,7 @@ use servers::workers::Workers;
 use show::Overview;
 use show::exposition::Collector;
 use task::{Parts, Task};
+use wire::handover::Handover;
 use wire::listen;
 
 pub mod api;
@@ -73,6 +74,7 @@ pub use route::cluster::Local;
 pub(crate) use route::permit::Permit;
 pub use show::Handle;
 use show::stats;
+pub use wire::handover::Clients;
 
 /// What the router stands on.
 pub struct World {
@@ -155,7 +157,18 @@ pub fn new(config: Config, world: World) -> Result<Component<Handle>> {
         // Nobody could grant a lease.
         permit.give_unlimited();
     }
-    let cluster = Cluster { own, state, view, local, peers, replication, draining, held, permit };
+    let cluster = Cluster {
+        own,
+        state,
+        view,
+        local,
+        peers,
+        replication,
+        draining,
+        held,
+        permit,
+        handover: Handover::default(),
+    };
     let (workers, commands) = Workers::new(count);
     let workers = Arc::new(workers);
     let overview = Arc::new(Overview::new(

@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -31,8 +32,10 @@ use crate::router::session::worker::Worker;
 use crate::router::show::Overview;
 use crate::router::show::console::Console;
 use crate::router::show::snapshot::Snapshot;
-use crate::router::wire::event_loop::{self, EventLoop, Listener, Tcp};
+use crate::router::wire::event_loop::{self, EventLoop, Listener, Tcp, Unix};
+use crate::router::wire::handover::Ticket;
 use crate::router::wire::listen::Listeners;
+use crate::router::wire::socket::Socket;
 use crate::tasks::Shutdown;
 
 /// Between two looks of the workers at what has been idle for too long.
@@ -183,6 +186,11 @@ async fn run(
     tokio::select! {
         _ = accepting => {}
         () = overview.cluster.draining.cancelled() => {}
+        () = overview.cluster.handover.begun.cancelled() => {
+            let split = split.iter().map(|split| (Endpoint::Split, split));
+            let all = [(Endpoint::Read, &read), (Endpoint::Write, &write)].into_iter().chain(split);
+            return thread.hand_over(all).await;
+        }
     }
     // Connections that the kernel had taken for us are answered, not reset.
     thread.accept_waiting(Endpoint::Read, &read);
@@ -244,6 +252,46 @@ impl Thread {
                 entry.tell(End::Draining);
             }
         }
+    }
+
+    /// Leaves listeners and sessions for the next agent, until this one stops.
+    async fn hand_over(
+        &self,
+        listeners: impl Iterator<Item = (Endpoint, &Listener)>,
+    ) -> io::Result<()> {
+        let cluster = &self.shared.overview.cluster;
+        for (endpoint, listener) in listeners {
+            cluster.handover.leave_listener(endpoint, listener)?;
+        }
+        while !cluster.draining.is_cancelled() {
+            for entry in self.worker().sessions.borrow().values() {
+                entry.is_moving.set(true);
+                if entry.can_move() { entry.wake() } else { entry.tell(End::Draining) }
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    }
+
+    /// Serves a client of the former agent.
+    fn adopt(&self, ticket: Ticket, client: OwnedFd) -> anyhow::Result<()> {
+        let events = &self.worker().servers.events;
+        let Some(packed) = ticket.session else {
+            self.begin(ticket.endpoint, Tcp::new(events, client.into())?);
+            return Ok(());
+        };
+        let io = match socket2::SockRef::from(&client).local_addr()?.is_unix() {
+            true => Socket::Unix(Unix::new(events, client.into())?),
+            false => Socket::Tcp(Tcp::new(events, client.into())?),
+        };
+        let admitted = login::move_in(&self.entrance, io, serde_json::from_value(packed)?);
+        let (session, slot) = admitted.context("router.user_clients_max allows no more")?;
+        let running = Running::new(&self.shared.running);
+        events.spawn(async move {
+            session.run().await;
+            drop((slot, running));
+        });
+        Ok(())
     }
 
     /// Takes clients in.
@@ -346,6 +394,11 @@ impl Thread {
                     let _ = done.send(carry_out(self.worker(), &order));
                 }
                 Command::Sweep => self.sweep(),
+                Command::Adopt(ticket, client) => {
+                    if let Err(error) = self.adopt(ticket, client) {
+                        tracing::warn!("a client of the former agent is not taken over: {error:#}");
+                    }
+                }
             }
         }
     }
@@ -417,6 +470,14 @@ fn carry_out(worker: &Worker, order: &Order) -> u64 {
         };
         return sessions.values().filter(|entry| counts(entry, *node)).count() as u64;
     }
+    if let Order::Lasting(long) = order {
+        let lasts = |entry: &&Rc<SessionEntry>| {
+            entry.can_move()
+                && entry.activity.get() != Activity::Idle
+                && entry.asked.get().is_some_and(|asked| asked.elapsed() > *long)
+        };
+        return worker.sessions.borrow().values().filter(lasts).count() as u64;
+    }
     let (mut open, mut ended) = (worker.servers.carry_out(order), 0);
     for entry in worker.sessions.borrow().values() {
         let database = &entry.client.database;
@@ -433,6 +494,7 @@ fn carry_out(worker: &Worker, order: &Order) -> u64 {
             | Order::CloseIdleOf(_)
             | Order::Writing(_)
             | Order::Working(_)
+            | Order::Lasting(_)
             | Order::Reload => false,
         };
         if kill {

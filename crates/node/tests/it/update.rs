@@ -1,12 +1,14 @@
 //! Nodes under a supervisor get other programs while the cluster serves.
 
+use std::io::Write as _;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::Signal;
 use synapsedb::pid_file::holder;
 use synapsedb_dev::{Cluster, Node, eventually};
+use tokio_postgres::NoTls;
 
 use crate::failover::says;
 use crate::{NOTICED, binary, skip};
@@ -110,6 +112,57 @@ async fn servers_restart_unnoticed_a_bad_agent_goes_back_and_a_frozen_one_is_end
     .await;
     says(cluster, &["status"], "HEALTHY").await;
     assert_eq!((agent(1), agent(2)), untouched);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_keep_their_sessions_while_all_agents_are_exchanged() {
+    let supervised = Supervised::start(|node| node.configure("router.drain_ms", 20_000)).await;
+    let cluster = &supervised.cluster;
+    let agents =
+        || cluster.nodes().iter().map(|node| holder(&node.folder().join("agent.pid")).unwrap());
+    let former: Vec<_> = agents().collect();
+    let url = cluster.write_endpoint().url();
+    let (plain, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    plain.batch_execute("set app.step = 1").await.unwrap();
+    plain.batch_execute("set synapsedb.consistency = eventual").await.unwrap();
+    let count =
+        plain.prepare("update kept set v = v + current_setting('app.step')::int").await.unwrap();
+    let mut psql =
+        Command::new(synapsedb::postgres::Binaries::find(None, None).unwrap().program("psql"));
+    psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", &url]).env("PGSSLMODE", "require");
+    let encrypted = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let say = |sql: &str| writeln!(encrypted.stdin.as_ref().unwrap(), "{sql};").unwrap();
+    say("set app.name = 'kept'; update kept set v = 1");
+    cluster.all_show("select distinct v from kept", &["1"]).await;
+    let client = async || {
+        assert_eq!(plain.execute(&count, &[]).await.unwrap(), 3);
+        say("begin; update kept set v = v + 1; commit");
+    };
+    // The second time, the encrypted one comes from a relay.
+    let mut written = 1;
+    for _ in 0..2 {
+        written += 2 * supervised.beside(&["update", "run"], &client).await;
+    }
+    assert!(agents().all(|agent| !former.contains(&agent)));
+    let shown = plain.query_one("show synapsedb.consistency", &[]).await.unwrap();
+    assert_eq!(shown.get::<_, &str>(0), "eventual");
+    let cancel = async {
+        loop {
+            plain.cancel_token().cancel_query(NoTls).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! {
+        slept = plain.batch_execute("select pg_sleep(60)") => {
+            assert_eq!(slept.unwrap_err().code().unwrap().code(), "57014");
+        }
+        () = cancel => {}
+    }
+    say("show app.name");
+    assert_eq!(encrypted.wait_with_output().unwrap().stdout, b"kept\n");
+    cluster.all_show("select distinct v from kept", &[&written.to_string()]).await;
+    assert!(former.iter().all(|agent| agent.wait_gone(NOTICED)), "a relay stays without a client");
 }
 
 #[tokio::test(flavor = "multi_thread")]

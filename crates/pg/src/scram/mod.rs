@@ -136,6 +136,16 @@ impl Keys {
         keys
     }
 
+    /// For another process that is to log in with them.
+    pub fn to_bytes(&self) -> [[u8; KEY_BYTES]; 2] {
+        [self.client_key, self.server_key]
+    }
+
+    /// The reverse of [`Keys::to_bytes`].
+    pub fn from_bytes([client_key, server_key]: [[u8; KEY_BYTES]; 2]) -> Self {
+        Self { client_key, server_key }
+    }
+
     /// Whether they log in where this verifier is stored; no longer when the password has been changed.
     pub fn fit(&self, verifier: &Verifier) -> bool {
         are_equal(&self.stored_key(), &verifier.stored_key)

@@ -27,6 +27,7 @@ use crate::router::metrics::Refused;
 use crate::router::servers::account::Account;
 use crate::router::servers::baseline::Baseline;
 use crate::router::servers::session_entry::{Client, SessionEntry, draining};
+use crate::router::session::moving::Packed;
 use crate::router::session::startup_settings;
 use crate::router::session::worker::Worker;
 use crate::router::session::{Greeting, Session};
@@ -128,6 +129,19 @@ pub(crate) async fn come_in(
             })
         }
     }
+}
+
+/// Lets in a client that has logged in at the former agent.
+pub(crate) fn move_in(
+    entrance: &Entrance,
+    io: Socket,
+    packed: Packed,
+) -> Option<(Box<Session>, ClientSlot)> {
+    let (Entrance { worker, admission, .. }, Client { user, database, .. }) =
+        (entrance, &packed.client);
+    let slot = admission.clients.take(usize::MAX)?;
+    let slot = admission.counts.enter(&worker.config(), None, user, database, slot).ok()?;
+    Some((Session::move_in(Rc::clone(worker), io, packed), slot))
 }
 
 /// Finds out who a connection is from; `None` if it ends or begins with what is no header.

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::held::Held;
 use super::permit::Permit;
+use crate::router::wire::handover::Handover;
 use crate::{gossip, peers, postgres, replication};
 
 /// The server beside this agent.
@@ -58,6 +59,7 @@ pub(crate) struct Cluster {
     /// Whether another node is about to be the primary.
     pub(crate) held: Held,
     pub(crate) permit: Permit,
+    pub(crate) handover: Handover,
 }
 
 impl Cluster {

@@ -61,6 +61,7 @@ impl Holds {
             Order::Reload
             | Order::Writing(_)
             | Order::Working(_)
+            | Order::Lasting(_)
             | Order::Reconnect(_)
             | Order::Count(_)
             | Order::KillClient(_)

@@ -153,6 +153,7 @@ impl Servers {
                     Order::CloseIdleOf(user) if account.user == *user => pool.close_idle(),
                     Order::Writing(_)
                     | Order::Working(_)
+                    | Order::Lasting(_)
                     | Order::Resume(_)
                     | Order::Count(_)
                     | Order::Disable(_)

@@ -11,7 +11,7 @@ use synapsedb_core::ids::NodeId;
 
 use super::cancel_key::CancelKey;
 use super::subscriber::Subscriber;
-use crate::router::config::Endpoint;
+use crate::router::config::{CONSOLE_DATABASE, Endpoint};
 use crate::router::metrics::EndedBy;
 use crate::router::wire::messages::Failure;
 
@@ -36,15 +36,17 @@ pub(crate) struct Ended {
     pub(crate) by: EndedBy,
     /// The client is told this last.
     pub(crate) last: bytes::Bytes,
+    /// It goes on at the next agent.
+    pub(crate) moves: bool,
 }
 
 impl Ended {
     pub(crate) fn quietly(by: EndedBy) -> Self {
-        Self { by, last: bytes::Bytes::new() }
+        Self { by, last: bytes::Bytes::new(), moves: false }
     }
 
     pub(crate) fn telling(by: EndedBy, failure: &Failure) -> Self {
-        Self { by, last: failure.fatal() }
+        Self { by, last: failure.fatal(), moves: false }
     }
 }
 
@@ -114,7 +116,7 @@ impl Route {
 }
 
 /// Who has a session: known from its beginning.
-#[derive(Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Client {
     pub(crate) pid: u32,
     pub(crate) endpoint: Endpoint,
@@ -144,6 +146,8 @@ pub(crate) struct SessionEntry {
     pub(crate) stalled: Cell<Option<Instant>>,
     /// The agent stops: its next transaction is its last.
     pub(crate) is_leaving: Cell<bool>,
+    /// The agent is exchanged: it goes to the next one when its transaction has ended.
+    pub(crate) is_moving: Cell<bool>,
     /// Prepared statements that it has by name.
     pub(crate) prepared: Cell<usize>,
     /// Its part in shared listeners, if it has ever listened.
@@ -166,6 +170,7 @@ impl SessionEntry {
             asked: Cell::new(None),
             stalled: Cell::new(None),
             is_leaving: Cell::new(false),
+            is_moving: Cell::new(false),
             prepared: Cell::new(0),
             subscriber: OnceCell::new(),
             end: Cell::new(None),
@@ -189,6 +194,14 @@ impl SessionEntry {
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
         }
+    }
+
+    /// Whether another agent could go on with it: nothing of it is on a server between transactions.
+    pub(crate) fn can_move(&self) -> bool {
+        self.pin.get().is_none()
+            && !self.dedicated.get()
+            && self.subscriber.get().is_none_or(|subscriber| subscriber.listener().is_none())
+            && self.client.database != CONSOLE_DATABASE
     }
 
     /// The node of the server connection that it has.

@@ -1,10 +1,14 @@
 //! The way to the workers of this agent: what each of them can be told, by operators, by the others and by the peers.
 
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
 use bytes::Bytes;
 use synapsedb_core::ids::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
 use super::outages::Outages;
+use crate::router::wire::handover::Ticket;
 
 /// What a worker is told from outside.
 pub(crate) enum Command {
@@ -16,6 +20,8 @@ pub(crate) enum Command {
     Order(Order, oneshot::Sender<u64>),
     /// Look at what has been idle for too long, and publish what goes on.
     Sweep,
+    /// Serve a client of the former agent.
+    Adopt(Ticket, OwnedFd),
 }
 
 /// What is done about databases, roles and sessions on every worker; `None` for all databases.
@@ -42,6 +48,8 @@ pub(crate) enum Order {
     Writing(NodeId),
     /// The same of all transactions.
     Working(NodeId),
+    /// The same of those on any node that were asked for longer ago than this.
+    Lasting(Duration),
     /// Goes by the configuration that is in force now.
     Reload,
 }
@@ -60,6 +68,7 @@ impl Order {
             | Self::CloseIdleOf(_)
             | Self::Writing(_)
             | Self::Working(_)
+            | Self::Lasting(_)
             | Self::Reload => None,
         };
         name.is_none_or(|name| name == database)
@@ -103,11 +112,21 @@ impl Workers {
 
     /// Has a worker cancel what one of its sessions works on, if the key is right.
     pub(crate) async fn cancel(&self, worker: u16, pid: u32, key: Bytes) {
-        let Some(worker) = self.commands.get(usize::from(worker)) else { return };
+        let worker = self.of(worker);
         let (done, answered) = oneshot::channel();
         if worker.send(Command::Cancel { pid, key, done }).is_ok() {
             let _ = answered.await;
         }
+    }
+
+    /// Has a worker serve a client of the former agent.
+    pub(crate) fn adopt(&self, ticket: Ticket, client: OwnedFd) {
+        let _ = self.of(ticket.worker).send(Command::Adopt(ticket, client));
+    }
+
+    /// The former agent may have had more of them.
+    fn of(&self, worker: u16) -> &mpsc::UnboundedSender<Command> {
+        &self.commands[usize::from(worker) % self.commands.len()]
     }
 
     /// Tells all of them at once; what those answer that have not ended.

@@ -75,6 +75,11 @@ impl Incoming {
         self.discarding = whole;
     }
 
+    /// Whether more of such a message is still to come.
+    pub(super) fn is_discarding(&self) -> bool {
+        self.discarding > 0
+    }
+
     /// What is still to come of a message has no server to go to.
     pub(super) fn discard_rest(&mut self) {
         self.discarding = std::mem::take(&mut self.passing);

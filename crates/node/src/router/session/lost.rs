@@ -43,7 +43,7 @@ impl Session {
             });
             let said = lost.cycles == 0 && lost.fatal.is_none();
             let by = if said { EndedBy::Server } else { EndedBy::ServerLost };
-            return Some(Ended { by, last });
+            return Some(Ended { by, last, moves: false });
         }
         self.worker.servers.metrics.ended(EndedBy::ServerLost);
         let said = lost.fatal.as_ref();

@@ -12,6 +12,7 @@ mod lend;
 mod listening;
 mod lost;
 mod meaning;
+pub(crate) mod moving;
 mod outcome;
 pub(crate) mod pid;
 mod repeat;
@@ -223,6 +224,11 @@ impl Session {
         if let Some(subscriber) = self.entry.subscriber.get() {
             subscriber.leave();
         }
+        if ended.moves {
+            return self
+                .move_out()
+                .unwrap_or_else(|error| tracing::warn!("a session is not handed over: {error:#}"));
+        }
         let mut last = std::mem::take(&mut self.unsent);
         last.extend_from_slice(&ended.last);
         self.io.part(&last, self.worker.farewell()).await;
@@ -321,6 +327,12 @@ impl Session {
         }
         let worker = Rc::clone(&self.worker);
         loop {
+            if self.must_move() {
+                return Poll::Ready(Some(Ended {
+                    moves: true,
+                    ..Ended::quietly(EndedBy::Draining)
+                }));
+            }
             match self.needs_server() {
                 Ok(true) => {
                     self.inbox.set_fresh(true);

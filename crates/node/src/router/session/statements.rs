@@ -48,7 +48,7 @@ pub(crate) struct Statement {
     /// Its name on the servers.
     pub(crate) name: Box<[u8]>,
     /// The Parse message's body behind the name, as the client has sent it: the text, its end, the parameter types.
-    said: Rc<[u8]>,
+    pub(super) said: Rc<[u8]>,
     /// The same as servers get it.
     pub(crate) body: Rc<[u8]>,
     /// By which settings it is understood; `None` if nobody else may use it.

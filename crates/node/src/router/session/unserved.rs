@@ -33,6 +33,11 @@ impl Unserved {
         self.aborted = Aborted::Yes;
     }
 
+    /// Whether nothing is left to tell the client.
+    pub(super) fn is_clear(&self) -> bool {
+        self.failure.is_none() && !self.is_in_error()
+    }
+
     /// Whether the client is between an error and what ends it.
     pub(super) fn is_in_error(&self) -> bool {
         self.aborted != Aborted::No || self.skipping

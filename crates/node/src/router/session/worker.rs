@@ -26,6 +26,8 @@ use crate::router::servers::traffic::Traffic;
 
 /// What one read takes at most, in bytes.
 const READ_BYTES: usize = 64 * 1024;
+/// While the other clients wait for the next agent.
+const HURRIED_FAREWELL: Duration = Duration::from_millis(20);
 
 /// The worker, as its sessions see it; everything that belongs to one client is in its session.
 pub(crate) struct Worker {
@@ -76,7 +78,8 @@ impl Worker {
             catalogs: Catalogs::default(),
             setters: ByDatabase::default(),
             definitions,
-            next_session: Cell::new(0),
+            // Not where those of the agent before began, which may be handed over.
+            next_session: Cell::new(rand::random()),
         }
     }
 
@@ -97,7 +100,10 @@ impl Worker {
 
     /// How long is waited for a client to take the last message.
     pub(crate) fn farewell(&self) -> Duration {
-        Duration::from_millis(self.config().farewell_ms)
+        match self.routes.cluster.handover.begun.is_cancelled() {
+            true => HURRIED_FAREWELL,
+            false => Duration::from_millis(self.config().farewell_ms),
+        }
     }
 
     /// A number for a new session, its process id as the client sees it: it says whom to ask for a cancel request.

@@ -22,6 +22,7 @@ pub(crate) mod console;
 pub(crate) mod exposition;
 pub(crate) mod snapshot;
 pub mod stats;
+mod succession;
 
 /// What there is to be seen of this agent's router.
 pub(crate) struct Overview {

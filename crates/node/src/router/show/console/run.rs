@@ -152,6 +152,7 @@ impl Console {
             | Order::CloseIdleOf(_)
             | Order::Writing(_)
             | Order::Working(_)
+            | Order::Lasting(_)
             | Order::Reload => {}
         }
         self.overview.workers.order(&order).await;
