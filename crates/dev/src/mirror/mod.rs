@@ -14,6 +14,7 @@ use crate::eventually::try_eventually;
 use crate::postgres::{Postgres, programs};
 use crate::regress::suite::{self, Printed};
 
+mod printed;
 mod state;
 
 pub use state::Kind;
@@ -86,6 +87,9 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
     report.quarantined.iter().for_each(|line| println!("    {line}"));
     if !options.without_plain {
         println!("{} files print something else than on a plain server", report.printed_otherwise);
+        for (test, finds) in printed::EXPECTED {
+            println!("    {test} is not compared: it prints {finds}");
+        }
     }
     if !report.is_right() {
         bail!("the nodes do not end like one server");
@@ -145,7 +149,7 @@ pub async fn compare(binary: &Binary, options: &Options) -> Result<Report> {
         printed_otherwise: match &plain {
             Some(plain) => {
                 let (plain, printed) =
-                    (without_own_notices(plain), without_own_notices(&run.printed));
+                    (printed::comparable(plain), printed::comparable(&run.printed));
                 suite::compare(
                     ("plain", &plain),
                     ("node", &printed),
@@ -174,10 +178,13 @@ pub async fn compare(binary: &Binary, options: &Options) -> Result<Report> {
 }
 
 async fn on_a_plain_server(programs: &Path, source: &Path, tests: &[String]) -> Result<Printed> {
-    let plain = Postgres::start("a plain server", programs, "", "postgres").await?;
+    let plain =
+        Postgres::start("a plain server", programs, "max_prepared_transactions = 64", "postgres")
+            .await?;
     let mut server = plain.server().clone();
     server.sql(DATABASE).await;
     server.database = "synapsedb".to_owned();
+    server.sql(include_str!("../../../node/src/postgres/add_vector.sql")).await;
     suite::set_up(&server).await;
     Ok(suite::run(programs, source, &server, tests).await?.printed)
 }
@@ -210,21 +217,4 @@ async fn settle(cluster: &Cluster) -> Result<()> {
         Ok(())
     });
     settled.await.map_err(|reason| anyhow::anyhow!("the nodes do not settle: {reason}"))
-}
-
-/// What the product says beside what PostgreSQL says, which is no other answer.
-const OWN_NOTICES: [&str; 5] = [
-    " has no primary key: updates and deletes are replicated by whole rows, slowly",
-    "HINT:  Add a primary key.",
-    " is unlogged: its rows stay on this node",
-    " is not replicated: it took effect on this node only",
-    "the other nodes repeat ",
-];
-
-fn without_own_notices(printed: &Printed) -> Printed {
-    let is_own = |line: &str| OWN_NOTICES.iter().any(|notice| line.contains(notice));
-    let strip = |text: &String| {
-        text.lines().filter(|line| !is_own(line)).map(|line| format!("{line}\n")).collect()
-    };
-    printed.iter().map(|(test, text)| (test.clone(), strip(text))).collect()
 }

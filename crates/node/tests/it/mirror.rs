@@ -1,7 +1,7 @@
 //! A part of PostgreSQL's own regression tests, after which all nodes hold the same. `cargo dev mirror` runs all of
 //! them.
 
-use synapsedb_dev::mirror::{self, Kind, Options};
+use synapsedb_dev::mirror::{self, Options};
 use synapsedb_dev::regress::suite::Chosen;
 
 use crate::{binary, skip};
@@ -39,15 +39,9 @@ async fn nodes_hold_the_same_after_postgresqls_own_tests() {
         return skip(&format!("PostgreSQL's own tests cannot be had: {reason:#}"));
     }
     let tests = TESTS.iter().map(|test| (*test).to_owned()).collect();
-    let options = Options {
-        chosen: Chosen { tests, ..Chosen::default() },
-        without_plain: true,
-        with_roles: true,
-        ..Options::default()
-    };
-    let mut report = mirror::compare(&binary(), &options).await.unwrap();
-    // Roles are made on each node by hand.
-    report.differences.remove(&Kind::Role);
+    let options = Options { chosen: Chosen { tests, ..Chosen::default() }, ..Options::default() };
+    let report = mirror::compare(&binary(), &options).await.unwrap();
+    assert_eq!(report.printed_otherwise, 0);
     assert!(report.differences.is_empty(), "{:#?}", report.differences);
     assert!(report.quarantined.is_empty(), "{:#?}", report.quarantined);
 }

@@ -1,0 +1,41 @@
+//! What the tests print on a node, without what the cluster adds to any answer.
+
+use crate::regress::suite::Printed;
+
+/// Parts of lines that the cluster adds: its notices, and what `\d` says of its publication and of tables without keys.
+const OWN_LINES: [&str; 13] = [
+    " has no primary key: updates and deletes are replicated by whole rows, slowly",
+    "HINT:  Add a primary key.",
+    " is unlogged: its rows stay on this node",
+    " took effect on this node only",
+    "HINT:  Keep large values in a column of type bytea.",
+    " cycles or is short: every node gives all of its numbers",
+    "the other nodes repeat ",
+    "PL/pgSQL function synapsedb.identify_table(",
+    "PL/pgSQL function synapsedb.upkeep_ddl(",
+    "SQL statement \"SELECT synapsedb.identify_table(",
+    "Publications:",
+    "    \"synapsedb\"",
+    "Replica Identity: FULL",
+];
+
+/// The files that look at what the cluster has in a server, and what they find.
+pub(super) const EXPECTED: [(&str, &str); 7] = [
+    ("advisory_lock", "the cluster's lock, while another file changes roles"),
+    ("alter_table", "locks on the cluster's tables"),
+    ("event_trigger", "the cluster's event triggers, and their ALTER TABLE"),
+    ("opr_sanity", "the cluster's functions"),
+    ("publication", "the cluster's publication, and replica identities that it has set"),
+    ("replica_identity", "replica identities that the cluster has set"),
+    ("sequence", "another error, since the catalogs belong to the agent's role"),
+];
+
+/// What must be the same on a plain server.
+pub(super) fn comparable(printed: &Printed) -> Printed {
+    let is_own = |line: &str| OWN_LINES.iter().any(|own| line.contains(own));
+    let strip = |text: &String| {
+        text.lines().filter(|line| !is_own(line)).map(|line| format!("{line}\n")).collect()
+    };
+    let compared = printed.iter().filter(|(test, _)| EXPECTED.iter().all(|(name, _)| name != test));
+    compared.map(|(test, text)| (test.clone(), strip(text))).collect()
+}
