@@ -231,6 +231,9 @@ fn once(site: &Site, writers: &Writers, fault: Fault) -> Result<Seen> {
     }
     std::thread::sleep(if fault.is_planned() {
         CALM
+    } else if fault == Fault::Deaf {
+        // It is never found to be down, so the cooldown holds, which begins there when it hears again.
+        LOOKED_FOR
     } else {
         LOOKED_FOR.saturating_sub(begun.elapsed())
     });

@@ -30,6 +30,8 @@ pub(super) const LOCK: &str = "update.pid";
 const PREVIOUS: &str = "synapsedb.previous";
 /// How long the others may take to be ready before a node stops, and a node to come back as it was.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
+/// An agent is not exchanged while a client of it has had a transaction for so long: it might be ended.
+const LONG_TRANSACTION_MS: u64 = 3_000;
 
 /// What is done about updates.
 #[derive(clap::Subcommand)]
@@ -208,6 +210,20 @@ impl Update<'_> {
     }
 
     fn exchange_agent(&mut self, node: &Node, server: &postgres::Config) -> Result<()> {
+        self.agents.wait(
+            &mut self.progress,
+            &format!("Node {}", node.id),
+            self.patience,
+            |_| {
+                let status = ask::get(node, "/status", &[]).unwrap_or_default();
+                match status["components"]["router"]["status"]["oldest_transaction_ms"].as_u64() {
+                    Some(LONG_TRANSACTION_MS..) => {
+                        Err("a client of its agent has a long transaction open".to_owned())
+                    }
+                    _ => Ok(()),
+                }
+            },
+        )?;
         let dir = self.cluster.node_dir(node.id);
         let (previous, fallback) = (dir.join(PREVIOUS), dir.join(FALLBACK));
         let is_kept = supervisor::running_agent(self.cluster, node)

@@ -106,6 +106,7 @@ impl Task {
                 news || freed
             });
             tokio::select! {
+                biased;
                 () = stop.cancelled() => return Ok(()),
                 () = tokio::time::sleep(BEHIND_POLL), if known && held => {}
                 changed = self.health.changed() => changed.context("the server's health is gone")?,

@@ -31,6 +31,8 @@ pub struct Status {
     pub pools: Vec<Pool>,
     /// Whether the agent is stopping and takes no new session.
     pub draining: bool,
+    /// For how long the oldest transaction has been open, of the clients that keep no server connection.
+    pub oldest_transaction_ms: u64,
     /// Counters since the agent started.
     pub totals: Totals,
 }

@@ -244,3 +244,27 @@ async fn what_a_former_primary_commits_late_replaces_nothing_that_a_quorum_has_a
     .await;
     cluster.all_show("select distinct v from owned", &["later"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_returns_after_hours_with_what_only_it_had() {
+    if let Err(reason) = Node::can_have_own_clock() {
+        return skip(&reason);
+    }
+    let cluster = cluster(|node| node.own_clock(0)).await;
+    let old = cluster.node(1);
+    old.kill_agent();
+    old.sql("insert into counted values (2, 0); update counted set v = 100").await;
+    old.kill_postgres();
+    replaced(cluster.node(2), 1).await;
+    for hours in [3, 30] {
+        router(&cluster, 2).sql(COUNT).await;
+        cluster.nodes().iter().for_each(|node| node.set_clock(hours * 3_600_000));
+    }
+    cluster.start().await;
+    cluster.all_show("select v from counted order by n", &["2", "100"]).await;
+    assert_eq!(
+        router(&cluster, 1).value("update counted set v = v + 1 where n = 1 returning v").await,
+        "3"
+    );
+    says(&cluster, &["status"], "HEALTHY").await;
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use synapsedb::pid_file::holder;
-use synapsedb_dev::{Cluster, Node, eventually};
+use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 use tokio_postgres::NoTls;
 
 use crate::failover::says;
@@ -116,7 +116,7 @@ async fn servers_restart_unnoticed_a_bad_agent_goes_back_and_a_frozen_one_is_end
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_keep_their_sessions_while_all_agents_are_exchanged() {
-    let supervised = Supervised::start(|node| node.configure("router.drain_ms", 20_000)).await;
+    let supervised = Supervised::start(|_| {}).await;
     let cluster = &supervised.cluster;
     let agents =
         || cluster.nodes().iter().map(|node| holder(&node.folder().join("agent.pid")).unwrap());
@@ -163,6 +163,24 @@ async fn clients_keep_their_sessions_while_all_agents_are_exchanged() {
     assert_eq!(encrypted.wait_with_output().unwrap().stdout, b"kept\n");
     cluster.all_show("select distinct v from kept", &[&written.to_string()]).await;
     assert!(former.iter().all(|agent| agent.wait_gone(NOTICED)), "a relay stays without a client");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_ends_no_long_transaction_that_passes_the_agent() {
+    let cluster = binary().lay_out(1);
+    cluster.command(&["up", "--detach", "--timeout", "300"]);
+    let supervised = Supervised { cluster, installed: tempfile::tempdir().unwrap() };
+    let (cluster, node) = (&supervised.cluster, supervised.cluster.node(1));
+    let long = cluster.write_endpoint().session().await;
+    long.rows("begin").await.unwrap();
+    eventually("it has become a long one", NOTICED, async || {
+        let status = node.http(HttpPort::Raft, "/status").await;
+        let ms = status["components"]["router"]["status"]["oldest_transaction_ms"].as_u64();
+        if ms > Some(3_000) { Ok(()) } else { Err(format!("{ms:?} ms")) }
+    })
+    .await;
+    says(cluster, &["update", "run", "--timeout", "1"], "has a long transaction open").await;
+    long.rows("commit").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -170,6 +170,9 @@ impl Handle {
     pub fn status(&self) -> api::Status {
         let overview = &self.overview;
         let snapshots = overview.snapshots();
+        let sessions = snapshots.iter().flat_map(|snapshot| &snapshot.sessions);
+        let open = sessions.filter(|session| session.server.is_some() && session.pin.is_none());
+        let oldest = open.filter_map(|session| session.asked).max().unwrap_or_default();
         api::Status {
             read_listen: self.read_listen.to_string(),
             write_listen: self.write_listen.to_string(),
@@ -182,6 +185,7 @@ impl Handle {
             endpoints: snapshot::endpoints(overview, &snapshots),
             pools: snapshot::pools(&snapshots),
             draining: overview.cluster.draining.is_cancelled(),
+            oldest_transaction_ms: oldest.as_millis() as u64,
             totals: overview.metrics.totals(),
         }
     }

@@ -12,7 +12,9 @@ use crate::router::wire::handover::{self, Clients};
 /// A transaction, or a login, that takes longer is a long one.
 const SHORT: Duration = Duration::from_millis(100);
 /// How long a moment without a long transaction is waited for.
-const CALM_WITHIN: Duration = Duration::from_secs(30);
+const CALM_WITHIN: Duration = Duration::from_secs(10);
+/// How long the transactions may take that are open then. The others rather wait than that one fails.
+const ENDED_WITHIN: Duration = Duration::from_secs(10);
 const LOOKED_EVERY: Duration = Duration::from_millis(3);
 
 impl Handle {
@@ -27,7 +29,7 @@ impl Handle {
         }
         overview.cluster.handover.begun.cancel();
         let (begun, admission) = (Instant::now(), &overview.admission);
-        while begun.elapsed() < Duration::from_millis(overview.config().drain_ms) {
+        while begun.elapsed() < ENDED_WITHIN {
             // By its answer a worker has left its listeners.
             overview.workers.look().await;
             sleep(LOOKED_EVERY).await;
@@ -36,6 +38,11 @@ impl Handle {
             {
                 break;
             }
+        }
+        if admission.clients.taken() > 0 {
+            overview.workers.order(&Order::Kill(None)).await;
+            // They are told so.
+            sleep(SHORT).await;
         }
         overview.cluster.handover.take()
     }
