@@ -229,7 +229,12 @@ impl History {
             return Seen::Covered;
         };
         let found = match xid {
-            Some(xid) => commits.iter().rev().find(|known| known.xid == xid && known.time == time),
+            Some(xid) => {
+                let mut then = commits.iter().rev().filter(|known| known.time == time);
+                // A row that was written behind a savepoint has an id of its own, which follows its transaction's.
+                let follows = |known: &&Commit| xid.wrapping_sub(known.xid) < 1 << 31;
+                then.clone().find(|known| known.xid == xid).or_else(|| then.find(follows))
+            }
             None => commits.iter().find(|commit| commit.time == time),
         };
         let own = writer == here && xid.is_some();

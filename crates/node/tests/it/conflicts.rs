@@ -596,3 +596,26 @@ async fn a_row_that_lost_by_any_index_is_gone_also_where_the_winner_was_gone_bef
         cluster.all_show(&all, &["1a", "2d"]).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_that_were_written_behind_a_savepoint_have_the_writer_of_their_transaction() {
+    let (cluster, _turn) = cluster().await;
+    cluster.node(1).sql("create table nested (id int primary key, v text unique)").await;
+    cluster.all_show("select count(*) from nested", &["0"]).await;
+    // Node 1 meets the others' writes only when it knows of a much later commit of its own.
+    let holder = cluster.node(1).session().await;
+    holder.rows("begin; insert into nested values (9, 'held')").await.unwrap();
+    concurrently(
+        &cluster,
+        &[
+            (1, "begin; savepoint s; insert into nested values (1, 'x'); commit"),
+            (2, "insert into nested values (9, 'held'), (2, 'x')"),
+            (1, "select pg_sleep(1.5); insert into nested values (2, 'y')"),
+        ],
+    )
+    .await;
+    let has_all = async || cluster.node(2).shows("select v from nested where id = 2", &["y"]).await;
+    eventually("node 1 has published", NOTICED, has_all).await;
+    drop(holder);
+    cluster.all_show("select id || v from nested order by id", &["2y", "9held"]).await;
+}
