@@ -133,6 +133,12 @@ fn configuration(cluster: &Cluster, node: &Node) -> Result<AgentConfig> {
     load(&cluster.node_dir(node.id).join("agent.toml"))
 }
 
+/// When the server of a node has started.
+fn started(node: &Node) -> Result<serde_json::Value, String> {
+    let status = ask::get(node, "/status", &[]).map_err(|error| error.to_string())?;
+    Ok(status["components"]["postgres"]["status"]["postmaster_started"].clone())
+}
+
 /// Refuses what is known to fail before anything is stopped.
 fn check(cluster: &Cluster, node: &Node, change: &Change) -> Result<()> {
     let (id, server) = (node.id, configuration(cluster, node)?.postgres);
@@ -229,9 +235,10 @@ impl Update<'_> {
         let is_kept = supervisor::running_agent(self.cluster, node)
             .is_some_and(|agent| std::fs::copy(agent.program(), &previous).is_ok());
         remove(&fallback)?;
+        let before = started(node);
         self.replace_agent(node)?;
         let mut well = self.wait_well(node, self.patience);
-        if well.is_ok() && server.mode == Mode::Managed {
+        if well.is_ok() && server.mode == Mode::Managed && started(node) == before {
             // It has outlived the agent, so that no client waited for it. Its settings may be others now.
             well = self.restart_server(node, &server.data_dir);
         }
@@ -266,12 +273,6 @@ impl Update<'_> {
     }
 
     fn restart_server(&mut self, node: &Node, data_dir: &Path) -> Result<()> {
-        let started = |node| {
-            let status = ask::get(node, "/status", &[]).map_err(|error| error.to_string())?;
-            Ok::<_, String>(
-                status["components"]["postgres"]["status"]["postmaster_started"].clone(),
-            )
-        };
         let before = started(node).map_err(anyhow::Error::msg)?;
         // The agent starts it.
         postgres::stop_leftover(data_dir, SERVER_STOP)?;

@@ -219,3 +219,30 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
     cluster.all_show("select count(*) from synapsedb.conflict", &["0"]).await;
     says(cluster, &["status"], "HEALTHY").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_of_a_table_that_only_the_updated_agent_has_leave_the_quarantine_by_themselves() {
+    let cluster = crate::cluster(2).await;
+    let (updated, older) = (cluster.node(1).agent_server(), cluster.node(2).agent_server());
+    let rename = |from, to| {
+        format!(
+            "set session_replication_role = replica; alter table synapsedb.{from} rename to {to}"
+        )
+    };
+    older.sql(&rename("sequence_taken", "unknown")).await;
+    updated.sql("insert into synapsedb.sequence_taken values ('public', 's', 9, 1, false)").await;
+    let waiting = "select max(attempts) from synapsedb.quarantine";
+    eventually("it cannot be applied", NOTICED, async || older.shows(waiting, &["2"]).await).await;
+    // As an older agent leaves it, which tries nothing again.
+    older
+        .sql(&format!(
+            "{}; update synapsedb.quarantine set attempts = 1",
+            rename("unknown", "sequence_taken")
+        ))
+        .await;
+    eventually("it is applied", NOTICED, async || {
+        older.shows("select upto from synapsedb.sequence_taken where node = 9", &["1"]).await
+    })
+    .await;
+    says(&cluster, &["status"], "HEALTHY").await;
+}

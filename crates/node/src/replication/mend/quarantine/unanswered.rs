@@ -1,4 +1,5 @@
-//! Changes that wait in quarantine only since another node did not answer: they are tried again until it does.
+//! Changes that wait in quarantine only since another node did not answer: they are tried again until it does. So
+//! are those that an updated node has sent before this one was updated.
 
 use std::time::Duration;
 
