@@ -45,11 +45,10 @@ pub async fn run(
     Ok(tokio::try_join!(agent.run(grace), ending)?.1)
 }
 
-async fn start(
-    config: AgentConfig,
-    file: &Path,
-    agent: &mut Components,
-) -> Result<(postgres::Handle, router::Handle)> {
+/// What goes on when the agent is exchanged.
+type Lasting = (postgres::Handle, router::Handle);
+
+async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Result<Lasting> {
     let identity = config.identity()?;
     let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
     let development = config.node.development;
