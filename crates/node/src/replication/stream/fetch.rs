@@ -31,6 +31,8 @@ use crate::tasks::Shutdown;
 const HURRY: Duration = Duration::from_secs(10);
 /// A node that was not heard directly for this long is asked only when nobody else has what is missing.
 const HEARD_WITHIN_MS: u64 = 1500;
+/// The same for one that is heard, and has not heard this node for this long: its stream stands still without answers.
+const HEARS_WITHIN_MS: u64 = 500;
 
 /// How long a failure is kept at most; the configuration says how long it counts.
 const FAILURE_REMEMBERED: Duration = Duration::from_secs(60);
@@ -136,10 +138,13 @@ fn candidates(
         });
         let heard = member.and_then(|member| member.heartbeat_age_ms);
         let failed = failed.get(&node).is_some_and(|at| at.elapsed() < patience);
-        let facts = member.and_then(|member| member.facts.as_ref());
+        let hears = member.and_then(|member| member.hears.get(&recent.node.identity.node));
+        let is_deaf =
+            hears.zip(heard).is_some_and(|(hears, heard)| *hears > heard + HEARS_WITHIN_MS);
+        let facts = member.and_then(|member| member.facts.as_ref()).filter(|_| !is_deaf);
         Candidate {
             alive,
-            reached: !failed && heard.is_none_or(|age_ms| age_ms < HEARD_WITHIN_MS),
+            reached: !failed && !is_deaf && heard.is_none_or(|age_ms| age_ms < HEARD_WITHIN_MS),
             received: facts.map_or(Lsn::ZERO, |facts| facts.received.get(origin)),
         }
     };
