@@ -125,6 +125,11 @@ pub fn run(binary: &Binary, options: &Options) -> Result<()> {
     check_rows(&site, &history)?;
     let anomalies = workloads::anomalies(&history);
     anomalies.iter().for_each(|(rule, count)| println!("{count} {rule}"));
+    // No class prevents that.
+    println!(
+        "{} transfers without an answer have arrived in part",
+        workloads::sum_changes(&history).0
+    );
     // In class local, a new primary does not know what the failed one had not sent yet.
     let is_promised = options.quorum
         || options.saturated.is_some()

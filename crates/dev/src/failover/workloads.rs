@@ -74,16 +74,31 @@ pub(super) fn lost_inserts(history: &[Done], there: &BTreeSet<i64>) -> Vec<i64> 
 pub(super) fn anomalies(history: &[Done]) -> [(&'static str, usize); 4] {
     let (forks, in_cycles) = check_lists(history);
     [
-        ("changes of the sum of all accounts", sum_changes(history)),
+        ("changes of the sum of all accounts", sum_changes(history).1),
         ("register values given twice or too late", stale_registers(history)),
         ("lists that have lost an append", forks),
         ("appends in or behind a cycle", in_cycles),
     ]
 }
 
-fn sum_changes(history: &[Done]) -> usize {
-    let sums: BTreeSet<_> = of(history, Kind::Transfer).map(|done| done.rows[0][0]).collect();
-    sums.into_iter().filter(|sum| *sum != 0).count()
+/// How often the sum has changed by half of a transfer that was never acknowledged, and how often otherwise. The amount
+/// of a transfer is its number.
+pub(super) fn sum_changes(history: &[Done]) -> (usize, usize) {
+    let mut transfers: Vec<_> = of(history, Kind::Transfer).collect();
+    transfers.sort_by_key(|done| done.ended);
+    let acknowledged: BTreeSet<_> = transfers.iter().map(|done| done.id).collect();
+    let (mut sums, mut halves) = (vec![0], 0);
+    for done in transfers {
+        let sum = done.rows[0][0];
+        if !sums.contains(&sum) {
+            let id = (sum - sums[sums.len() - 1]).abs();
+            halves += usize::from(
+                kind(id) == Kind::Transfer && id < done.id && !acknowledged.contains(&id),
+            );
+            sums.push(sum);
+        }
+    }
+    (halves, sums.len() - 1 - halves)
 }
 
 /// In the order of their values, no operation has the value of the last, or has ended before an earlier one began.
@@ -179,6 +194,7 @@ mod tests {
             [0; 4]
         );
         assert_eq!(found(&[(1, &[&[0]]), (5, &[&[-1]])]), [1, 0, 0, 0]);
+        assert_eq!(sum_changes(&history(&[(1, &[&[0]]), (9, &[&[-5]]), (13, &[&[4]])])), (1, 1));
         assert_eq!(found(&[(2, &[&[1]]), (6, &[&[1]])]), [0, 1, 0, 0]);
         assert_eq!(found(&[(2, &[&[2]]), (6, &[&[1]])]), [0, 1, 0, 0]);
         assert_eq!(found(&[(3, &[&[3], &[]]), (11, &[&[11], &[]])]), [0, 0, 1, 0]);
