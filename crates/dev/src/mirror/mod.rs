@@ -43,10 +43,6 @@ pub struct Options {
     /// Runs each test on another node in turn, when that has applied what the others have written.
     #[arg(long)]
     pub turns: bool,
-    /// Makes the roles of the tests on the other nodes beforehand, with all rights: what is left then is not for want
-    /// of roles.
-    #[arg(long)]
-    pub with_roles: bool,
     /// Keeps the data of the cluster.
     #[arg(long)]
     pub keep: bool,
@@ -123,22 +119,19 @@ pub async fn compare(binary: &Binary, options: &Options) -> Result<Report> {
     if options.keep {
         cluster.keep();
     }
-    let mut servers = Vec::new();
-    for node in cluster.nodes() {
-        let admin = node.agent_server();
-        admin.sql(suite::SUPERUSER).await;
-        suite::set_up(&admin).await;
-        let word = || "postgres".to_owned();
-        servers.push(Server { user: word(), password: word(), ..admin });
-    }
-    let (first, others) = servers.split_first().context("a cluster has nodes")?;
-    if options.with_roles {
-        for role in suite::roles(&source)? {
-            for server in others {
-                server.sql(&format!("create role {role} superuser")).await;
-            }
-        }
-    }
+    // Roles and the settings of the database replicate.
+    let admin = cluster.node(1).agent_server();
+    admin.sql(suite::SUPERUSER).await;
+    suite::set_up(&admin).await;
+    settle(&cluster).await?;
+    cluster.all_show("select count(*) from pg_roles where rolname = 'postgres'", &["1"]).await;
+    let word = || "postgres".to_owned();
+    let servers: Vec<_> = cluster
+        .nodes()
+        .iter()
+        .map(|node| Server { user: word(), password: word(), ..node.agent_server() })
+        .collect();
+    let first = servers.first().context("a cluster has nodes")?;
     let started = Instant::now();
     let entrances = if options.turns { &servers[..] } else { std::slice::from_ref(first) };
     let run = suite::run_in_turn(&programs, &source, entrances, &options.chosen.tests).await?;

@@ -3,7 +3,7 @@
 //! They are PostgreSQL's sources, which are fetched when they are needed and kept in the user's cache; nothing of them
 //! is part of this tree.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -140,25 +140,6 @@ fn lines<'a>(expected: &'a str, found: &'a str) -> Vec<(char, &'a str)> {
         }
     }
     different
-}
-
-/// The roles that the tests make.
-pub(crate) fn roles(source: &Path) -> Result<BTreeSet<String>> {
-    let mut roles = BTreeSet::new();
-    for entry in fs::read_dir(source.join("sql"))? {
-        let text = fs::read(entry?.path())?;
-        let text = String::from_utf8_lossy(&text).to_lowercase();
-        let words: Vec<&str> =
-            text.split(|found: char| found.is_whitespace() || found == ';').collect();
-        for window in words.windows(3) {
-            if let ["create", "role" | "user" | "group", name] = window
-                && name.starts_with("regress")
-            {
-                roles.insert((*name).to_owned());
-            }
-        }
-    }
-    Ok(roles)
 }
 
 /// A folder that the server's user may read and write, with the tests and the libraries that they load.
