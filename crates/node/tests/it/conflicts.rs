@@ -598,6 +598,36 @@ async fn a_row_that_lost_by_any_index_is_gone_also_where_the_winner_was_gone_bef
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_update_that_leaves_a_large_value_out_takes_its_place_in_any_index() {
+    let (cluster, _turn) = cluster().await;
+    cluster.node(1).sql("create domain needed as text not null").await;
+    for (table, index) in [
+        ("beside_large", "lower(v)"),
+        ("of_large", "v, md5(large)"),
+        ("generated_of_large", "v, g"),
+    ] {
+        let put = |id: u8, v: &str| {
+            format!("insert into {table} values ({id}, '{v}', repeat('long', 3000))")
+        };
+        let made = format!(
+            "create table {table} (id int primary key, v text, large needed,
+                                   g text generated always as (md5(large)) stored);
+             alter table {table} alter large set storage external; create unique index on {table} ({index}); {}",
+            put(1, "a")
+        );
+        cluster.node(1).sql(&made).await;
+        let all = format!("select id || v from {table} order by id");
+        cluster.all_show(&all, &["1a"]).await;
+        let set = |v: &str| format!("update {table} set v = '{v}' where id = 1");
+        concurrently(&cluster, &[(1, &put(2, "x")), (2, &set("x"))]).await;
+        cluster.all_show(&all, &["1x"]).await;
+        // Also where it has lost to a still later one.
+        concurrently(&cluster, &[(1, &put(3, "y")), (2, &set("y")), (1, &set("z"))]).await;
+        cluster.all_show(&all, &["1z"]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rows_that_were_written_behind_a_savepoint_have_the_writer_of_their_transaction() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table nested (id int primary key, v text unique)").await;

@@ -9,12 +9,16 @@ use synapsedb_core::change::Value;
 use synapsedb_core::version::RowVersion;
 use synapsedb_pg::quote;
 
+use super::left_out::texts;
 use super::log::Conflict;
+use super::row::filled;
 use super::{Settled, Trouble, column, statement};
+use crate::replication::apply::column::PlanColumn;
 use crate::replication::apply::lane::Lane;
 use crate::replication::apply::plan::parameter;
-use crate::replication::apply::session::Parameter;
+use crate::replication::apply::session::{Parameter, StatementAnswer};
 use crate::replication::recent::keys::UniqueIndex;
+use crate::replication::recent::retries::UNANSWERED;
 
 impl Lane<'_> {
     /// The index of this name, if the stream tells all of its values.
@@ -29,7 +33,7 @@ impl Lane<'_> {
 
     /// Removes the earlier rows that a write would have met which is not made here: at its origin it has met them.
     pub(super) async fn oust_defined(&mut self, plan: usize, new: &[Value<'_>]) -> Settled<()> {
-        if !self.plans[plan].holds_more || new.contains(&Value::Unchanged) {
+        if !self.plans[plan].holds_more {
             return Ok(());
         }
         for row in
@@ -37,7 +41,11 @@ impl Lane<'_> {
         {
             let index = column(&row, 0)?;
             if self.plain_index(plan, index).is_none() {
-                self.free_defined_place(plan, new, index, false).await?;
+                match self.free_defined_place(plan, new, index, false).await {
+                    // The origin may not have the row any more: a write that has lost would wait for ever.
+                    Err(Trouble::Row { sqlstate: Some(code), .. }) if code == UNANSWERED => {}
+                    freed => _ = freed?,
+                }
             }
         }
         Ok(())
@@ -53,12 +61,12 @@ impl Lane<'_> {
         is_written: bool,
     ) -> Settled<Option<RowVersion>> {
         let incoming = self.incoming()?;
-        let condition = self.in_the_way(plan, index).await?;
+        let left_out = self.left_out_of_index(plan, new, index).await?;
+        let new = &filled(new, &texts(&left_out));
+        let condition = self.in_the_way(plan, new, index).await?;
         let sql = statement::read(&self.plans[plan], &condition);
-        let columns = self.plans[plan].columns.iter().zip(new);
-        let values = columns.filter(|(column, _)| column.insertable());
-        let mut parameters: Vec<Parameter<'_>> =
-            values.map(|(_, value)| parameter(*value)).collect();
+        let mut parameters: Vec<_> =
+            self.told(plan, new).map(|(_, value)| parameter(value)).collect();
         self.plans[plan].push_key(new, &mut parameters);
         let answer = self.ask(&sql, &parameters).await?;
         let mut winner = None;
@@ -85,14 +93,59 @@ impl Lane<'_> {
         Ok(winner)
     }
 
-    /// The condition that finds the rows in the way, other than the one of the key. Its parameters are the values of
-    /// the new row, and then those of its key.
-    async fn in_the_way(&mut self, plan: usize, index: &str) -> Settled<String> {
+    /// The columns that come with a value.
+    fn told<'v>(
+        &self,
+        plan: usize,
+        new: &[Value<'v>],
+    ) -> impl Iterator<Item = (&PlanColumn, Value<'v>)> {
+        let columns = self.plans[plan].columns.iter().zip(new.iter().copied());
+        columns.filter(|(column, value)| column.insertable() && *value != Value::Unchanged)
+    }
+
+    /// The row that has the values which an update left out, if the index is computed of one of them.
+    async fn left_out_of_index(
+        &mut self,
+        plan: usize,
+        new: &[Value<'_>],
+        index: &str,
+    ) -> Settled<Vec<Option<String>>> {
+        if !new.contains(&Value::Unchanged) {
+            return Ok(Vec::new());
+        }
+        let read =
+            self.ask_of_index(plan, index, include_str!("../../sql/index_columns.sql")).await?;
+        let read: Vec<_> = read.rows.iter().map(|row| column(row, 0)).collect::<Settled<_>>()?;
+        let mut columns = self.plans[plan].columns.iter().zip(new);
+        if !columns.any(|(column, value)| {
+            *value == Value::Unchanged && read.contains(&column.local.name.as_str())
+        }) {
+            return Ok(Vec::new());
+        }
+        match self.read_row(plan, new).await?.filter(|here| !here.concurrent) {
+            Some(here) => Ok(here.texts()),
+            None => self.fetch_left_out(plan, new).await,
+        }
+    }
+
+    async fn ask_of_index(
+        &mut self,
+        plan: usize,
+        index: &str,
+        sql: &str,
+    ) -> Settled<StatementAnswer> {
         let described = &self.plans[plan];
         let names = [described.schema.clone(), described.name.clone(), index.to_owned()];
-        let names = names.each_ref().map(|name| Parameter::Text(name.as_bytes()));
-        let told = self.ask(include_str!("../../sql/index_definition.sql"), &names).await?;
-        let new = self.whole_row(plan).await?;
+        self.ask(sql, &names.each_ref().map(|name| Parameter::Text(name.as_bytes()))).await
+    }
+
+    /// The condition that finds the rows in the way, other than the one of the key. Its parameters are the values of
+    /// the new row, and then those of its key.
+    async fn in_the_way(&mut self, plan: usize, new: &[Value<'_>], index: &str) -> Settled<String> {
+        let told =
+            self.ask_of_index(plan, index, include_str!("../../sql/index_definition.sql")).await?;
+        let values = self.told(plan, new).count();
+        let new = self.whole_row(plan, new).await?;
         let mut condition = Vec::new();
         for row in &told.rows {
             let (expression, operator) = (column(row, 0)?, column(row, 1)?);
@@ -113,19 +166,17 @@ impl Lane<'_> {
                 "index \"{index}\" refuses the row, and is not there"
             )));
         }
-        let described = &self.plans[plan];
-        let values = described.columns.iter().filter(|column| column.insertable()).count();
-        condition.push(format!("not ({})", described.found(values + 1)));
+        condition.push(format!("not ({})", self.plans[plan].found(values + 1)));
         Ok(condition.join(" and "))
     }
 
     /// The new row as a table with all columns that are here. The name of a missing one would mean the column of each
     /// row that is compared, and all would seem to be in the way.
-    async fn whole_row(&mut self, plan: usize) -> Settled<String> {
+    async fn whole_row(&mut self, plan: usize, new: &[Value<'_>]) -> Settled<String> {
         let local = self.ask_of_table(plan, include_str!("../../sql/untold_values.sql")).await?;
-        let told = self.plans[plan].columns.iter().filter(|column| column.insertable());
+        let told = || self.told(plan, new).map(|(column, _)| column);
         let mut values: Vec<_> = (1..)
-            .zip(told.clone())
+            .zip(told())
             .map(|(number, column)| {
                 format!(
                     "${number}::{} as {}",
@@ -137,7 +188,7 @@ impl Lane<'_> {
         let mut generated = vec!["n.*".to_owned()];
         for row in &local.rows {
             let name = column(row, 0)?;
-            if !told.clone().any(|column| column.local.name == name) {
+            if !told().any(|column| column.local.name == name) {
                 let list = if column(row, 2)? == "t" { &mut generated } else { &mut values };
                 list.push(format!("{} as {}", column(row, 1)?, quote::ident(name)));
             }

@@ -42,6 +42,12 @@ pub(super) struct LocalRow {
 }
 
 impl LocalRow {
+    /// Its values as a peer would answer them.
+    pub(super) fn texts(&self) -> Vec<Option<String>> {
+        let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
+        self.values.iter().map(|value| value.as_ref().map(text)).collect()
+    }
+
     /// Its values as the stream would have them.
     pub(super) fn tuple(&self) -> Tuple<'_> {
         self.values.iter().map(|value| value.as_deref().map_or(Value::Null, Value::Text)).collect()
