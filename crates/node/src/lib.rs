@@ -6,9 +6,10 @@
 //!
 //! **Layers:** `beat` · `files` · `identity` · `metrics` · `process` · `section` · `tasks` · `tcp` ← `component` ·
 //! `pid_file` · `watchdog` ← `http` ← `planned` · `postgres` · `tls` ← `peers` ← `gossip` · `raft` · `twin` ←
-//! `members` · `replication` ← `backup` · `failover` · `router` ← `layout` · `lease` · `switchover` ← `config` ·
-//! `supervisor` ← `remote_seed` · `restore` · `upgrade` ← `seed` ← `node` ← `vote` ← `cli`
+//! `members` · `replication` ← `backup` · `failover` · `router` ← `abandoned` · `layout` · `lease` · `switchover` ←
+//! `config` · `supervisor` ← `remote_seed` · `restore` · `upgrade` ← `seed` ← `node` ← `vote` ← `cli`
 
+mod abandoned;
 pub mod backup;
 pub mod beat;
 pub mod cli;

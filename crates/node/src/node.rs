@@ -11,8 +11,8 @@ use crate::config::AgentConfig;
 use crate::identity::Identity;
 use crate::tasks::Shutdown;
 use crate::{
-    backup, failover, gossip, http, lease, members, peers, planned, postgres, raft, remote_seed,
-    replication, router, switchover, tls, twin, watchdog,
+    abandoned, backup, failover, gossip, http, lease, members, peers, planned, postgres, raft,
+    remote_seed, replication, router, switchover, tls, twin, watchdog,
 };
 
 /// Runs the agent of this configuration, which is in `file`, until `stop` is cancelled or a component fails.
@@ -99,8 +99,10 @@ async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Resu
     let router = agent.add(router::new(config.router, world)?);
     // Until when writes pass to the primary; and another one, when somebody wants it.
     let (agreed, served) = ((&peers, &gossip, &raft), (&replication, &failover, &router));
-    agent.add(lease::new(config.failover, identity.node, agreed, served));
+    agent.add(lease::new(config.failover.clone(), identity.node, agreed, served));
     agent.add(switchover::new(identity.node, agreed, served));
+    // What the routers of other nodes leave behind on this server.
+    agent.add(abandoned::new(config.failover, identity.node, agreed, served));
 
     // What a cluster can be made of again.
     let (dir, others) = (&config.node.data_dir, (&peers, &raft));

@@ -31,7 +31,7 @@ const SLOW_MS: u64 = 1_500;
 /// How long the cluster may take until it is as before.
 const WELL_WITHIN: Duration = Duration::from_secs(90);
 
-/// What happens to the primary.
+/// What happens to the primary, or beside it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Fault {
     /// Its PostgreSQL server is killed.
@@ -48,6 +48,10 @@ pub enum Fault {
     Deaf,
     /// Its agent stands still.
     AgentFrozen,
+    /// Another node's host stands still for three seconds, while its client holds locks on the primary.
+    OtherFrozen,
+    /// The same host is without a network instead.
+    OtherCutOff,
     /// Another node is made the primary.
     Switchover,
     /// `synapsedb update run --only-postgres` on its machine.
@@ -74,6 +78,8 @@ impl Fault {
             Self::Update => "update of the agent",
             Self::Deaf => "host cut off one way",
             Self::AgentFrozen => "agent frozen",
+            Self::OtherFrozen => "another host frozen",
+            Self::OtherCutOff => "another host cut off",
         }
     }
 }
@@ -216,9 +222,18 @@ fn once(site: &Site, writers: &Writers, fault: Fault) -> Result<Seen> {
     writers.go_home();
     std::thread::sleep(CALM);
     let (begun, errors) = (Instant::now(), writers.errors());
+    let hit = match fault {
+        Fault::OtherFrozen | Fault::OtherCutOff => {
+            let other = primary % 3 + 1;
+            writers.catch_in_transaction(other)?;
+            other
+        }
+        _ => primary,
+    };
     let for_a_while = |lose: &dyn Fn(bool) -> Result<()>| {
-        writers.lose(primary);
+        writers.lose(hit);
         lose(true)?;
+        writers.release();
         std::thread::sleep(LOST_FOR);
         lose(false)
     };
@@ -227,8 +242,10 @@ fn once(site: &Site, writers: &Writers, fault: Fault) -> Result<Seen> {
         Fault::Agent => site.send(primary, &["agent.pid"], Signal::KILL)?,
         Fault::Both => site.send(primary, &["agent.pid", "pgdata/postmaster.pid"], Signal::KILL)?,
         Fault::AgentFrozen => site.send(primary, &["agent.pid"], Signal::STOP)?,
-        Fault::Frozen => for_a_while(&|lost| site.freeze(primary, lost))?,
-        Fault::CutOff => for_a_while(&|lost| site.machines.connect(primary, !lost))?,
+        Fault::Frozen | Fault::OtherFrozen => for_a_while(&|lost| site.freeze(hit, lost))?,
+        Fault::CutOff | Fault::OtherCutOff => {
+            for_a_while(&|lost| site.machines.connect(hit, !lost))?
+        }
         Fault::Deaf => for_a_while(&|lost| site.deafen(primary, lost))?,
         Fault::Switchover => drop(site.said(primary, &["switchover"])?),
         Fault::Restart => drop(site.said(primary, &["update", "run", "--only-postgres"])?),
@@ -248,11 +265,11 @@ fn once(site: &Site, writers: &Writers, fault: Fault) -> Result<Seen> {
     let mut seen = Seen { others_ms: 0, own_ms: 0, errors: writers.errors() - errors };
     for (machine, acknowledged) in site::NODES.iter().zip(writers.times()) {
         let ms = u64::try_from(gap(&acknowledged, begun, until).as_millis())?;
-        let longest = if *machine == primary { &mut seen.own_ms } else { &mut seen.others_ms };
+        let longest = if *machine == hit { &mut seen.own_ms } else { &mut seen.others_ms };
         *longest = ms.max(*longest);
     }
     eprintln!(
-        "{} (node {primary}): others {} ms, own {} ms, {} errors",
+        "{} (node {hit}): others {} ms, own {} ms, {} errors",
         fault.words(),
         seen.others_ms,
         seen.own_ms,

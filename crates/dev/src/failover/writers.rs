@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
@@ -50,6 +50,9 @@ struct Shared {
     next: AtomicI64,
     /// The machine that nobody reaches.
     lost: AtomicU8,
+    /// The machine whose client is to wait before its next COMMIT, and whether it does.
+    caught: AtomicU8,
+    is_caught: AtomicBool,
     /// Grows when everybody is to go back to its own node.
     round: AtomicUsize,
 }
@@ -94,6 +97,25 @@ impl Writers {
     /// Nobody reaches this machine any more; 0 stands for none.
     pub(super) fn lose(&self, machine: u8) {
         self.shared.lost.store(machine, Ordering::Relaxed);
+    }
+
+    /// Returns when a client of this machine holds locks. It keeps them until [`Writers::release`].
+    pub(super) fn catch_in_transaction(&self, machine: u8) -> Result<()> {
+        self.shared.is_caught.store(false, Ordering::SeqCst);
+        self.shared.caught.store(machine, Ordering::SeqCst);
+        let begun = Instant::now();
+        while !self.shared.is_caught.load(Ordering::SeqCst) {
+            ensure!(
+                begun.elapsed() < 30 * PATIENCE,
+                "no client of machine {machine} begins a transaction"
+            );
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
+
+    pub(super) fn release(&self) {
+        self.shared.caught.store(0, Ordering::SeqCst);
     }
 
     pub(super) fn last_error(&self) -> String {
@@ -166,6 +188,10 @@ async fn follow((client, machine): (&Client, u8), shared: &Shared, log: &Mutex<L
         let (id, begun) = (shared.next.fetch_add(1, Ordering::Relaxed), Instant::now());
         let mut rows = Vec::new();
         for sql in requests(id) {
+            while sql == "commit" && shared.caught.load(Ordering::SeqCst) == machine {
+                shared.is_caught.store(true, Ordering::SeqCst);
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
             for message in ask((client, machine), &sql, shared).await? {
                 if let SimpleQueryMessage::Row(row) = message
                     && let Ok(Some(text)) = row.try_get(0)

@@ -131,7 +131,7 @@ fn agent(node: NodeId, member: &MemberView, own: NodeId) -> Agent {
 }
 
 /// Whether a majority of the active members, the node itself among them, has heard of it lately, and it of them.
-fn is_reachable(
+pub(crate) fn is_reachable(
     node: NodeId,
     state: &ClusterState,
     view: &View,

@@ -28,6 +28,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use facts::is_reachable;
 use history::History;
 use task::Task;
 

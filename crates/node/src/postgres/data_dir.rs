@@ -165,7 +165,7 @@ fn conf(config: &Config) -> String {
         ("max_wal_senders", number(32)),
         ("max_prepared_transactions", number(64)),
         ("wal_sender_timeout", "60s".to_owned()),
-        // A router that gives a transaction up during a cut is not heard. Its locks would stay for two hours.
+        // The sessions of a host that is lost would stay for two hours.
         ("tcp_keepalives_idle", number(10)),
         ("tcp_keepalives_interval", number(10)),
         ("log_line_prefix", "%m [%p] %q%u@%d %a ".to_owned()),

@@ -72,6 +72,7 @@ pub use config::{
 };
 pub use route::cluster::Local;
 pub(crate) use route::permit::Permit;
+pub(crate) use servers::backends::{Backend, Backends};
 pub use show::Handle;
 use show::stats;
 pub use wire::handover::Clients;

@@ -268,3 +268,71 @@ async fn a_primary_returns_after_hours_with_what_only_it_had() {
     );
     says(&cluster, &["status"], "HEALTHY").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_locks_of_a_lost_nodes_clients_are_given_up_and_nobody_elses() {
+    let cluster = cluster(|node| node.configure("failover.cooldown_ms", 600_000)).await;
+    let (server, lost) = (cluster.node(1), cluster.node(3));
+    let endpoint = router(&cluster, 3);
+    let (holder, queued, harmless) =
+        tokio::join!(endpoint.session(), endpoint.session(), endpoint.session());
+    let direct = server.session().await;
+    harmless.rows("begin; insert into counted values (2, 20)").await.unwrap();
+    queued.rows("begin").await.unwrap();
+    holder.rows(&format!("begin; {COUNT}")).await.unwrap();
+    direct.rows("select pg_advisory_lock(1)").await.unwrap();
+    let (answer, (), ()) =
+        tokio::join!(queued.rows(COUNT), server.sql("select pg_advisory_lock(1)"), async {
+            // While its node lives, a transaction may keep others waiting.
+            let waiting = "select count(*) from pg_locks where waitstart < now() - interval '3 s'";
+            eventually("two wait", NOTICED, async || server.shows(waiting, &["2"]).await).await;
+            lost.pause_agent();
+            assert_eq!(server.value(&format!("set lock_timeout = '60s'; {COUNT}")).await, "1");
+            lost.resume();
+            direct.rows("select pg_advisory_unlock(1)").await.unwrap();
+        });
+    // It may have got the lock before it was ended.
+    assert!(answer.is_err() || queued.rows("commit").await.is_err());
+    assert!(holder.rows("commit").await.is_err());
+    harmless.rows("commit").await.unwrap();
+    cluster.all_show("select v from counted order by n", &["1", "20"]).await;
+    says(&cluster, &["history"], "sessions that node 3 had abandoned on node 1 were ended").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_that_a_router_gives_up_during_a_cut_keeps_no_rows_from_arriving() {
+    if let Err(reason) = firewall::available() {
+        return skip(&reason.to_string());
+    }
+    let cluster = cluster(|_| {}).await;
+    let session = router(&cluster, 2).session().await;
+    // As on an attached server that has the system's default.
+    session.rows(&format!("begin; set local tcp_keepalives_idle = 7200; {COUNT}")).await.unwrap();
+    let port = session.rows("select inet_client_port()").await.unwrap()[0].parse().unwrap();
+    let _cut = Cut::port(&format!("synapsedb_abandoned_{port}"), port).unwrap();
+    cluster.command(&["node", "fence", "1"]);
+    replaced(cluster.node(2), 1).await;
+    assert_eq!(router(&cluster, 2).value(COUNT).await, "1");
+    eventually("the row arrives", NOTICED, async || {
+        cluster.node(1).shows("select v from counted", &["1"]).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_the_session_whose_lock_keeps_rows_from_arriving() {
+    let cluster = cluster(|_| {}).await;
+    let holder = cluster.node(2).session().await;
+    let pid = holder
+        .rows("begin; select pg_backend_pid() from counted for update")
+        .await
+        .unwrap()
+        .remove(0);
+    cluster.node(1).sql(COUNT).await;
+    let words = format!(
+        "rows of node 1 do not arrive (blocked): by a lock of process {pid} (idle in transaction)"
+    );
+    says(&cluster, &["status"], &words).await;
+    holder.rows("commit").await.unwrap();
+    says(&cluster, &["status"], "HEALTHY").await;
+}

@@ -3,6 +3,7 @@
 pub mod api;
 pub(crate) mod conflicts;
 pub(crate) mod lag;
+mod lock_holders;
 pub(crate) mod position;
 pub(crate) mod probe;
 pub(crate) mod status;
@@ -16,6 +17,7 @@ use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::outcome::Answer;
 use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client::Client;
 use tokio::sync::watch;
 
 use super::durability::Durability;
@@ -87,6 +89,11 @@ impl Handle {
     /// Whether commits wait for other members unless they say otherwise.
     pub(crate) fn promises_quorum(&self) -> bool {
         self.parts.recent.node.config.durability.class > Class::Local
+    }
+
+    /// The agent's session for short statements that set nothing and wait for no lock.
+    pub(crate) async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<Client>> {
+        self.parts.recent.node.shared_sql().await
     }
 
     /// Whether a disk of this node is nearly full.

@@ -6,6 +6,7 @@ use anyhow::Result;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::time::Timestamp;
 
+use super::lock_holders;
 use crate::beat;
 use crate::replication::this_node::ThisNode;
 use crate::replication::this_node::board::Probe;
@@ -29,6 +30,7 @@ pub(crate) async fn run(this: &ThisNode) -> Result<()> {
         if tokio::time::Instant::now() >= next_write {
             client.execute(&write, &[&node, &boot]).await?;
             next_write = beat::after(tokio::time::Instant::now(), written_every);
+            lock_holders::look(this, &client).await?;
         }
         let rows = client.query(&read, &[]).await?;
         let probes = rows.iter().filter_map(|row| {

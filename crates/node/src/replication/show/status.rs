@@ -1,6 +1,6 @@
 //! What every part of replication is doing, put together, and whether this node is ready.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::MemberStatus;
@@ -44,7 +44,12 @@ pub(crate) fn collect(parts: &Parts) -> StatusBody {
         let starting = NotedLane::default();
         let lane = inner.lanes.get(&origin).unwrap_or(&starting);
         let received = spools.get(&origin).map(|(_, spool)| *spool.tail_watch().borrow());
-        let (state, detail) = describe(&lane.state);
+        let (state, detail) = match &lane.lock_wait {
+            Some(wait) if wait.applied == visible.get(origin) && Instant::now() < wait.until => {
+                ("blocked", Some(format!("by a lock of {}", wait.holder)))
+            }
+            _ => describe(&lane.state),
+        };
         let member = view.members.get(&origin);
         let probe_age_ms = inner.probe_age_ms(origin);
         let rare_ms = node.config.probe_interval_ms.saturating_mul(2);
@@ -134,6 +139,11 @@ pub(crate) fn warnings(parts: &Parts) -> Vec<String> {
     warnings
 }
 
+/// Up to which age a probe row shows that its node's rows arrive.
+pub(super) fn fresh_ms(this: &ThisNode) -> u64 {
+    this.config.probe_interval_ms.saturating_mul(3) + 1000
+}
+
 /// Why this node is not ready; nothing when it is.
 pub(crate) fn not_ready(parts: &Parts) -> Option<String> {
     let this = &parts.recent.node;
@@ -157,7 +167,7 @@ pub(crate) fn not_ready(parts: &Parts) -> Option<String> {
         return Some(reason);
     }
     let gathering = this.board.started.elapsed() < GATHERING;
-    let fresh_ms = this.config.probe_interval_ms.saturating_mul(3) + 1000;
+    let fresh_ms = fresh_ms(this);
     let state = this.raft.state();
     let partial = |node: NodeId| {
         state.members.get(&node).is_some_and(|member| member.status != MemberStatus::Active)

@@ -41,10 +41,19 @@ pub enum LaneState {
     Blocked(Lsn, String),
 }
 
+/// A lane was seen to wait for a lock. That counts `until` then, while it has `applied` no more.
+pub(crate) struct LockWait {
+    /// Who has the lock, and what to do.
+    pub(crate) holder: String,
+    pub(crate) applied: Lsn,
+    pub(crate) until: Instant,
+}
+
 /// What was noted of the lane of one origin.
 #[derive(Default)]
 pub(crate) struct NotedLane {
     pub(crate) state: LaneState,
+    pub(crate) lock_wait: Option<LockWait>,
     pub(crate) source: Option<NodeId>,
     pub(crate) fetch_error: Option<String>,
     /// The transactions that are being applied, with their commit times.

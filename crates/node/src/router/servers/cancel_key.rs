@@ -32,6 +32,11 @@ pub(crate) struct CancelKey {
 }
 
 impl CancelKey {
+    /// The process id of the server's session.
+    pub(crate) fn pid(&self) -> u32 {
+        self.data.first_chunk().map_or(0, |pid| u32::from_be_bytes(*pid))
+    }
+
     pub(crate) fn new(address: Rc<Address>, data: Bytes) -> Self {
         Self {
             pending: Cell::new(0),

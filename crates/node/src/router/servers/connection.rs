@@ -14,6 +14,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
 use super::Servers;
+use super::backends::Listed;
 use super::cancel_key::CancelKey;
 use super::connect_error::ConnectError;
 use super::dial::Address;
@@ -60,6 +61,7 @@ pub(crate) struct Connection {
     pub(crate) opened: Instant,
     /// When it was last given back.
     pub(crate) used: Instant,
+    _listed: Listed,
 }
 
 impl Connection {
@@ -239,7 +241,8 @@ async fn login(
             backend::ERROR_RESPONSE => return Err(refused(address, &body)),
             backend::READY_FOR_QUERY => {
                 let cancel = Rc::new(CancelKey::new(Rc::clone(address), data));
-                let mut server = new(io, cancel, reported);
+                let listed = servers.workers.backends.list(address.node, cancel.pid());
+                let mut server = new(io, cancel, reported, listed);
                 // A session that is ended at once says so right behind.
                 server.inbox = buffer.to_vec();
                 return Ok(Opened { server, notices });
@@ -249,7 +252,7 @@ async fn login(
     }
 }
 
-fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings) -> Connection {
+fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, listed: Listed) -> Connection {
     let (now, none) = (Instant::now(), Rc::new(Settings::new()));
     let reported = Rc::new(reported);
     Connection {
@@ -271,6 +274,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings) -> Connection {
         fatal: None,
         opened: now,
         used: now,
+        _listed: listed,
     }
 }
 

@@ -24,6 +24,7 @@ use settings::Interner;
 use workers::{Order, Workers};
 
 pub(crate) mod account;
+pub(crate) mod backends;
 pub(crate) mod baseline;
 pub(crate) mod breaker;
 pub(crate) mod cancel_key;

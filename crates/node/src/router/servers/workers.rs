@@ -7,6 +7,7 @@ use bytes::Bytes;
 use synapsedb_core::ids::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
+use super::backends::Backends;
 use super::outages::Outages;
 use crate::router::wire::handover::Ticket;
 
@@ -79,13 +80,14 @@ impl Order {
 pub(crate) struct Workers {
     commands: Vec<mpsc::UnboundedSender<Command>>,
     pub(crate) outages: Outages,
+    pub(crate) backends: Backends,
 }
 
 impl Workers {
     /// So many workers, and for each what it is told.
     pub(crate) fn new(count: usize) -> (Self, Vec<mpsc::UnboundedReceiver<Command>>) {
         let (commands, told) = (0..count).map(|_| mpsc::unbounded_channel()).unzip();
-        (Self { commands, outages: Outages::default() }, told)
+        (Self { commands, outages: Outages::default(), backends: Backends::default() }, told)
     }
 
     pub(crate) fn count(&self) -> usize {

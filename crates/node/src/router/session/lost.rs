@@ -143,7 +143,7 @@ impl LostConnection {
     pub(super) fn new(session: &Session, server: &Connection) -> Self {
         Self {
             node: server.node(),
-            pid: server.cancel.data.first_chunk().map_or(0, |pid| u32::from_be_bytes(*pid)),
+            pid: server.cancel.pid(),
             status: server.status,
             cycles: server.expected.cycles(),
             is_cut: server.passing > 0,

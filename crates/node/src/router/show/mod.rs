@@ -15,6 +15,7 @@ use crate::router::login::Admission;
 use crate::router::metrics::Metrics;
 use crate::router::route::cluster::Cluster;
 use crate::router::route::permit::Permit;
+use crate::router::servers::backends::Backends;
 use crate::router::servers::workers::{Order, Workers};
 use snapshot::Snapshot;
 
@@ -164,6 +165,11 @@ impl Handle {
     /// Whether all attempts to connect to a node's server have been failing.
     pub(crate) fn cannot_reach(&self, node: NodeId) -> bool {
         self.overview.workers.outages.has(node)
+    }
+
+    /// Its sessions on servers.
+    pub(crate) fn backends(&self) -> &Backends {
+        &self.overview.workers.backends
     }
 
     /// What goes on, as of at most a second ago.

@@ -91,7 +91,7 @@ impl ServerSnapshot {
     fn of(key: &CancelKey) -> Self {
         let Address { node, tcp, unix } = &*key.address;
         let address = unix.as_ref().map_or_else(|| tcp.clone(), |path| path.display().to_string());
-        let pid = key.data.first_chunk().map_or(0, |pid| u32::from_be_bytes(*pid));
+        let pid = key.pid();
         Self { node: *node, address, pid, since: key.since, used: None, prepared: 0 }
     }
 }

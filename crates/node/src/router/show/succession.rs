@@ -29,9 +29,9 @@ impl Handle {
         }
         overview.cluster.handover.begun.cancel();
         let (begun, admission) = (Instant::now(), &overview.admission);
+        // By its answer a worker has left its listeners.
+        overview.workers.look().await;
         while begun.elapsed() < ENDED_WITHIN {
-            // By its answer a worker has left its listeners.
-            overview.workers.look().await;
             sleep(LOOKED_EVERY).await;
             if admission.clients.taken() == 0
                 && (admission.startups.taken() == 0 || begun.elapsed() > 2 * SHORT)
