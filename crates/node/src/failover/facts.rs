@@ -46,9 +46,10 @@ impl Observer {
                 self.since.remove(&node);
                 continue;
             };
+            let reachable = is_reachable(node, state, view, own, reachable_age_ms);
             let seen = Seen {
-                reachable: is_reachable(node, state, view, own, reachable_age_ms),
-                agent: agent(node, member, own),
+                reachable,
+                agent: agent(node, member, own, reachable),
                 takes_writes: member.facts.as_ref().is_some_and(Facts::takes_writes),
                 fault: member.facts.as_ref().and_then(|facts| facts.fault),
             };
@@ -118,7 +119,7 @@ impl Seen {
     }
 }
 
-fn agent(node: NodeId, member: &MemberView, own: NodeId) -> Agent {
+fn agent(node: NodeId, member: &MemberView, own: NodeId, reachable: bool) -> Agent {
     if node == own {
         // Whoever asks lives.
         return Agent::Alive;
@@ -126,6 +127,8 @@ fn agent(node: NodeId, member: &MemberView, own: NodeId) -> Agent {
     match member.state {
         MemberState::Alive => Agent::Alive,
         MemberState::Suspect => Agent::Suspect,
+        // Others must confirm it: this node may be the one that was away.
+        MemberState::Down if reachable => Agent::Suspect,
         MemberState::Down | MemberState::Left => Agent::Down,
     }
 }
@@ -217,6 +220,16 @@ mod tests {
         observer.look(&state, &view, node(1), 500, 300);
         observer.look(&state, &view, node(1), 500, 500);
         assert_eq!(observer.changed_ms(), Some(300));
+    }
+
+    #[test]
+    fn a_node_is_not_down_while_a_majority_hears_it() {
+        for (heard_by_second, expected) in [(90, Agent::Suspect), (9_000, Agent::Down)] {
+            let mut view = heard(&[[0, 90, 9_000], [90, 0, heard_by_second], [9_090, 9_090, 0]]);
+            view.members.get_mut(&node(3)).unwrap().state = MemberState::Down;
+            let facts = Observer::default().look(&cluster(3), &view, node(1), 500, 0);
+            assert_eq!(facts[&node(3)].agent, expected);
+        }
     }
 
     #[test]

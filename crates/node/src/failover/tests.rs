@@ -198,7 +198,11 @@ async fn only_the_leader_appoints_and_a_dead_primary_is_replaced() {
         next.apply(&Command::SetPrimary { node: node(2), expected: next.epoch });
         *state = Arc::new(next);
     });
-    cluster.see(|view| view.members.get_mut(&node(2)).unwrap().state = MemberState::Down);
+    cluster.see(|view| {
+        view.members.values_mut().for_each(|member| _ = member.hears.remove(&node(2)));
+        let lost = view.members.get_mut(&node(2)).unwrap();
+        (lost.state, lost.heartbeat_age_ms) = (MemberState::Down, Some(9_000));
+    });
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(cluster.primary(), Some(2), "nobody leads");
     cluster.leads.store(true, Ordering::Relaxed);

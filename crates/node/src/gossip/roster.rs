@@ -114,6 +114,8 @@ impl Roster {
                 Some((_, foca::State::Suspect)) if fresh => MemberState::Alive,
                 Some((_, foca::State::Suspect)) => MemberState::Suspect,
                 Some((life, foca::State::Down)) if other.left == Some(*life) => MemberState::Left,
+                // A node that was cut off comes back with the news that all others are down.
+                Some((_, foca::State::Down)) if fresh => MemberState::Alive,
                 Some((_, foca::State::Down)) => MemberState::Down,
             };
             if state != other.state {
@@ -186,5 +188,26 @@ impl Other {
                 .collect(),
             since_ms: ms(self.since),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_member_that_is_heard_is_not_down_by_what_others_say() {
+        let [me, node] = [1, 2].map(|number| NodeId::new(number).unwrap());
+        let (now, fresh) = (Instant::now(), Duration::from_millis(350));
+        let life = Life { node, incarnation: Incarnation(1), start: 1 };
+        let mut roster = Roster::new(me, Incarnation(1), vec![node], now);
+        roster.heard(
+            now,
+            Heartbeat { life, counter: 1, facts: Facts::default(), hears: BTreeMap::new() },
+        );
+        let said = [(node, (life, foca::State::Down))].into();
+        assert_eq!(roster.believe(&said, now, fresh), [(node, MemberState::Alive)]);
+        assert_eq!(roster.believe(&said, now + fresh, fresh), [(node, MemberState::Down)]);
     }
 }
