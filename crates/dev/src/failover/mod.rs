@@ -31,7 +31,7 @@ const SLOW_MS: u64 = 1_500;
 /// How long the cluster may take until it is as before.
 const WELL_WITHIN: Duration = Duration::from_secs(90);
 
-/// What happens to the primary, or beside it.
+/// What happens to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Fault {
     /// Its PostgreSQL server is killed.
@@ -48,10 +48,8 @@ pub enum Fault {
     Deaf,
     /// Its agent stands still.
     AgentFrozen,
-    /// Another node's host stands still for three seconds, while its client holds locks on the primary.
-    OtherFrozen,
-    /// The same host is without a network instead.
-    OtherCutOff,
+    /// Its PostgreSQL server stands still for three seconds.
+    ServerFrozen,
     /// Another node is made the primary.
     Switchover,
     /// `synapsedb update run --only-postgres` on its machine.
@@ -78,8 +76,7 @@ impl Fault {
             Self::Update => "update of the agent",
             Self::Deaf => "host cut off one way",
             Self::AgentFrozen => "agent frozen",
-            Self::OtherFrozen => "another host frozen",
-            Self::OtherCutOff => "another host cut off",
+            Self::ServerFrozen => "PostgreSQL frozen",
         }
     }
 }
@@ -97,6 +94,9 @@ pub struct Options {
     /// `failover`: in the durability class `quorum`.
     #[arg(long)]
     quorum: bool,
+    /// `failover`: the faults hit a node beside the primary, while its client holds locks on the primary.
+    #[arg(long)]
+    beside: bool,
     /// `failover`: no faults, but a busy loop on every processor for so many minutes.
     #[arg(long, value_name = "MINUTES", conflicts_with = "faults")]
     saturated: Option<u64>,
@@ -125,7 +125,7 @@ pub fn run(binary: &Binary, options: &Options) -> Result<()> {
     let faults = if options.faults.is_empty() { all } else { &options.faults };
     match options.saturated {
         Some(minutes) => saturate(&site, &writers, minutes)?,
-        None => measure(&site, &writers, options.runs, faults)?,
+        None => measure(&site, &writers, options, faults)?,
     }
     let history = writers.finish();
     check_rows(&site, &history)?;
@@ -138,6 +138,7 @@ pub fn run(binary: &Binary, options: &Options) -> Result<()> {
     );
     // In class local, a new primary does not know what the failed one had not sent yet.
     let is_promised = options.quorum
+        || options.beside
         || options.saturated.is_some()
         || faults.iter().all(|fault| fault.is_planned());
     ensure!(!is_promised || anomalies.iter().all(|(_, count)| *count == 0), "a rule was broken");
@@ -163,13 +164,14 @@ fn saturate(site: &Site, writers: &Writers, minutes: u64) -> Result<()> {
     Ok(())
 }
 
-fn measure(site: &Site, writers: &Writers, runs: u32, faults: &[Fault]) -> Result<()> {
+fn measure(site: &Site, writers: &Writers, options: &Options, faults: &[Fault]) -> Result<()> {
+    let Options { runs, beside, .. } = *options;
     println!("| fault | runs | others p50 | others max | own p50 | own max | errors |");
     println!("|---|---|---|---|---|---|---|");
-    for fault in faults {
+    for fault in faults.iter().filter(|fault| !beside || **fault != Fault::Switchover) {
         let mut seen = Vec::new();
         for _ in 0..runs {
-            seen.push(once(site, writers, *fault)?);
+            seen.push(once(site, writers, *fault, beside)?);
         }
         let of = |pick: fn(&Seen) -> u64| {
             let mut all: Vec<_> = seen.iter().map(pick).collect();
@@ -216,41 +218,45 @@ fn check_rows(site: &Site, history: &[workloads::Done]) -> Result<()> {
     Ok(())
 }
 
-/// One fault, from a healthy cluster to a healthy cluster.
-fn once(site: &Site, writers: &Writers, fault: Fault) -> Result<Seen> {
-    let primary = site.wait_well(WELL_WITHIN)?;
-    writers.go_home();
-    std::thread::sleep(CALM);
-    let (begun, errors) = (Instant::now(), writers.errors());
-    let hit = match fault {
-        Fault::OtherFrozen | Fault::OtherCutOff => {
-            let other = primary % 3 + 1;
-            writers.catch_in_transaction(other)?;
-            other
-        }
-        _ => primary,
-    };
+/// Lets a fault happen to a machine, and pass if it does not by itself.
+fn cause(site: &Site, writers: &Writers, fault: Fault, hit: u8) -> Result<()> {
     let for_a_while = |lose: &dyn Fn(bool) -> Result<()>| {
-        writers.lose(hit);
         lose(true)?;
         writers.release();
         std::thread::sleep(LOST_FOR);
         lose(false)
     };
-    match fault {
-        Fault::Server => site.send(primary, &["pgdata/postmaster.pid"], Signal::KILL)?,
-        Fault::Agent => site.send(primary, &["agent.pid"], Signal::KILL)?,
-        Fault::Both => site.send(primary, &["agent.pid", "pgdata/postmaster.pid"], Signal::KILL)?,
-        Fault::AgentFrozen => site.send(primary, &["agent.pid"], Signal::STOP)?,
-        Fault::Frozen | Fault::OtherFrozen => for_a_while(&|lost| site.freeze(hit, lost))?,
-        Fault::CutOff | Fault::OtherCutOff => {
-            for_a_while(&|lost| site.machines.connect(hit, !lost))?
-        }
-        Fault::Deaf => for_a_while(&|lost| site.deafen(primary, lost))?,
-        Fault::Switchover => drop(site.said(primary, &["switchover"])?),
-        Fault::Restart => drop(site.said(primary, &["update", "run", "--only-postgres"])?),
-        Fault::Update => drop(site.said(primary, &["update", "run"])?),
+    if matches!(fault, Fault::Frozen | Fault::CutOff | Fault::Deaf) {
+        writers.lose(hit);
     }
+    match fault {
+        Fault::Server => site.send(hit, &["pgdata/postmaster.pid"], Signal::KILL)?,
+        Fault::Agent => site.send(hit, &["agent.pid"], Signal::KILL)?,
+        Fault::Both => site.send(hit, &["agent.pid", "pgdata/postmaster.pid"], Signal::KILL)?,
+        Fault::AgentFrozen => site.send(hit, &["agent.pid"], Signal::STOP)?,
+        Fault::ServerFrozen => for_a_while(&|lost| site.freeze_server(hit, lost))?,
+        Fault::Frozen => for_a_while(&|lost| site.freeze(hit, lost))?,
+        Fault::CutOff => for_a_while(&|lost| site.machines.connect(hit, !lost))?,
+        Fault::Deaf => for_a_while(&|lost| site.deafen(hit, lost))?,
+        Fault::Switchover => drop(site.said(hit, &["switchover"])?),
+        Fault::Restart => drop(site.said(hit, &["update", "run", "--only-postgres"])?),
+        Fault::Update => drop(site.said(hit, &["update", "run"])?),
+    }
+    writers.release();
+    Ok(())
+}
+
+/// One fault, from a healthy cluster to a healthy cluster.
+fn once(site: &Site, writers: &Writers, fault: Fault, beside: bool) -> Result<Seen> {
+    let primary = site.wait_well(WELL_WITHIN)?;
+    writers.go_home();
+    std::thread::sleep(CALM);
+    let (begun, errors) = (Instant::now(), writers.errors());
+    let hit = if beside { primary % 3 + 1 } else { primary };
+    if beside && !fault.is_planned() {
+        writers.catch_in_transaction(hit)?;
+    }
+    cause(site, writers, fault, hit)?;
     std::thread::sleep(if fault.is_planned() {
         CALM
     } else if fault == Fault::Deaf {
@@ -259,7 +265,7 @@ fn once(site: &Site, writers: &Writers, fault: Fault) -> Result<Seen> {
     } else {
         LOOKED_FOR.saturating_sub(begun.elapsed())
     });
-    site.wait_well(WELL_WITHIN)?;
+    let has_moved_in_vain = site.wait_well(WELL_WITHIN)? != primary && hit != primary;
     let until = Instant::now();
     writers.lose(0);
     let mut seen = Seen { others_ms: 0, own_ms: 0, errors: writers.errors() - errors };
@@ -275,12 +281,13 @@ fn once(site: &Site, writers: &Writers, fault: Fault) -> Result<Seen> {
         seen.own_ms,
         seen.errors
     );
-    if seen.others_ms > SLOW_MS {
+    if seen.others_ms > SLOW_MS || has_moved_in_vain {
         let since = format!("{}s", begun.elapsed().as_secs() + 1);
         eprintln!("{}", site.said(primary, &["history", "--since", &since])?);
     }
     if fault.is_planned() && seen.errors > 0 {
         eprintln!("  {}", writers.last_error());
     }
+    ensure!(!has_moved_in_vain, "the primary was replaced, though nothing has happened to it");
     Ok(seen)
 }

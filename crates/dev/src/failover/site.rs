@@ -141,6 +141,15 @@ impl Site {
         signal(&processes, if frozen { Signal::STOP } else { Signal::CONT })
     }
 
+    /// The same for its PostgreSQL server alone.
+    pub(super) fn freeze_server(&self, machine: u8, frozen: bool) -> Result<()> {
+        let mut processes = self.machines.processes(machine)?;
+        processes.retain(|pid| {
+            std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"postgres\n")
+        });
+        signal(&processes, if frozen { Signal::STOP } else { Signal::CONT })
+    }
+
     /// What the writers have written, as a node shows it.
     pub(super) fn written(&self, machine: u8) -> Result<BTreeSet<i64>> {
         let text =
