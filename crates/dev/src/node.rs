@@ -18,6 +18,7 @@ use crate::process::{self, Memory};
 use crate::reaper::Reaper;
 
 mod cut;
+mod frozen;
 mod link;
 mod own_clock;
 mod slow_disk;

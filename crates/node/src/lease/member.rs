@@ -172,7 +172,7 @@ impl Member {
 
     /// What this node can hand on of these origins.
     pub(super) async fn spooled(&self, of: &[NodeId]) -> VersionVector {
-        if of.contains(&self.me) {
+        if of.contains(&self.me) && !self.router.server_has_failed(self.me) {
             // Then all its commits are in the spool. If its server has failed, there is no more to be had.
             let _ = self.replication.position_of(self.me, ENDED_WITHIN).await;
         }

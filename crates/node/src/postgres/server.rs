@@ -11,12 +11,16 @@ use rustix::process::Signal;
 use tokio::process::Child;
 
 use super::{Binaries, Config, OsUser, data_dir};
+use crate::beat;
 use crate::process::Process;
 
 /// How long an immediate shutdown may take before the process is killed.
 const IMMEDIATE: Duration = Duration::from_secs(5);
 /// How much of the log is looked through for the reason of an end.
 const LOG_TAIL_BYTES: u64 = 8 * 1024;
+/// How often the postmaster is looked at, and at how many looks in a row it must be stopped.
+const LOOKED_EVERY: Duration = Duration::from_millis(200);
+const STOPPED_LOOKS: u32 = 3;
 
 /// A running postmaster.
 pub(super) struct Server {
@@ -25,6 +29,31 @@ pub(super) struct Server {
     child: Option<Child>,
     /// Where the log ended when it was started.
     log_from: u64,
+}
+
+/// Finds a postmaster that is stopped. One that does not answer may only be busy, so probes have to wait far longer.
+pub(super) struct Standstill {
+    process: Process,
+    /// At so many in a row it was. They are counted and not timed: the whole machine may have stood still.
+    looks: u32,
+}
+
+impl Standstill {
+    /// Returns when it is stopped. Cancel safe.
+    pub(super) async fn begun(&mut self) {
+        while self.looks < STOPPED_LOOKS {
+            beat::rest(LOOKED_EVERY).await;
+            self.looks = if self.process.is_stopped() { self.looks + 1 } else { 0 };
+        }
+    }
+
+    /// Returns when it goes on, or has ended.
+    pub(super) async fn ended(&mut self) {
+        self.looks = 0;
+        while self.process.is_stopped() {
+            beat::rest(LOOKED_EVERY).await;
+        }
+    }
 }
 
 /// What `postmaster.pid` says of a process that runs on the data directory.
@@ -70,6 +99,11 @@ impl Server {
         let process = child.id().and_then(Process::find).context("postgres ended at once")?;
         tracing::info!(pid = process.pid(), "started the server");
         Ok(Self { process, child: Some(child), log_from })
+    }
+
+    /// Tells from now on whether a signal has stopped it.
+    pub(super) fn standstill(&self) -> Standstill {
+        Standstill { process: self.process, looks: 0 }
     }
 
     /// Whether an agent before this one started it.

@@ -94,6 +94,7 @@ impl Task {
             }
         };
         let mut prober = Prober::default();
+        let mut standstill = server.standstill();
         let born = Instant::now();
         let mut ready_since: Option<Instant> = None;
         let mut failures = 0;
@@ -112,6 +113,11 @@ impl Task {
                     self.metrics.exits.inc();
                     let ready = ready_since.map_or(Duration::ZERO, |since| since.elapsed());
                     return End::Failed { reason, ready };
+                }
+                () = standstill.begun() => {
+                    self.down("a signal has stopped the postmaster: send it SIGCONT".to_owned());
+                    stop.run_until_cancelled(standstill.ended()).await;
+                    continue;
                 }
                 outcome = self.ask(&mut prober, wait, ready_since.is_some()) => outcome,
             };

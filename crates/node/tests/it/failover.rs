@@ -336,3 +336,40 @@ async fn status_names_the_session_whose_lock_keeps_rows_from_arriving() {
     holder.rows("commit").await.unwrap();
     says(&cluster, &["status"], "HEALTHY").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_frozen_server_keeps_neither_its_sessions_nor_logins_beside_it_waiting() {
+    let cluster = cluster(|node| {
+        for key in [
+            "postgres.probe_timeout_ms",
+            "router.primary_change_grace_ms",
+            "router.resolve_wait_ms",
+        ] {
+            node.configure(key, 60_000);
+        }
+        // Each worker remembers roles by itself.
+        node.configure("router.workers", 1);
+        node.configure("router.pool_size", 1);
+    })
+    .await;
+    let session = router(&cluster, 1).session().await;
+    session.rows("begin; insert into counted values (2, 0)").await.unwrap();
+    // The one connection of node 2 has to get this client's settings again.
+    let (unlike, last) = (router(&cluster, 2).session().await, router(&cluster, 2).session().await);
+    unlike.rows("set work_mem = '5MB'").await.unwrap();
+    last.rows(WHERE).await.unwrap();
+    let frozen = cluster.node(1).freeze_postgres().await;
+    let served = async {
+        let (commit, setting) =
+            tokio::join!(session.rows("commit"), unlike.rows("select current_setting('work_mem')"));
+        assert_eq!(commit.unwrap_err().code().unwrap().code(), "08007");
+        assert_eq!(setting.unwrap(), ["5MB"]);
+        assert_eq!(session.rows(COUNT).await.unwrap(), ["1"]);
+        assert_eq!(router(&cluster, 1).session().await.rows(COUNT).await.unwrap(), ["2"]);
+    };
+    // None of those times is waited for.
+    tokio::time::timeout(Duration::from_secs(55), served).await.unwrap();
+    drop(frozen);
+    cluster.all_show("select v from counted where n = 1", &["2"]).await;
+    says(&cluster, &["status"], "HEALTHY").await;
+}

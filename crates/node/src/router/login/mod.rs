@@ -302,7 +302,7 @@ impl Arrival {
             .map_err(|failure| Refusal::new(Refused::Password, &failure))?;
         let until = tokio::time::Instant::now() + worker.config().node_wait(self.endpoint);
         let role = loop {
-            match self.entrance.roles.look_up(user, database).await {
+            match self.entrance.roles.look_up(&worker.routes.cluster, user, database).await {
                 // The server of a drained node is expected back.
                 Err(_)
                     if worker.routes.cluster.is_in_maintenance()

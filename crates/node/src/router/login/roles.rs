@@ -2,12 +2,19 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
 use synapsedb_pg::client::{self, Client};
+use tokio::time::timeout;
+
+use crate::router::route::cluster::Cluster;
 
 /// More roles than this are not remembered for the time when the server is down.
 const REMEMBERED_MAX: usize = 10_000;
+/// How long a server is waited for that has failed: it may just be back.
+const FAILED_ASKED_FOR: Duration = Duration::from_millis(100);
 
 /// A role, as far as its login goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,14 +62,32 @@ impl Roles {
     ///
     /// # Errors
     /// The server does not answer and the role was never seen: why.
-    pub(crate) async fn look_up(&self, user: &str, database: &str) -> Result<Option<Role>, String> {
+    pub(crate) async fn look_up(
+        &self,
+        cluster: &Cluster,
+        user: &str,
+        database: &str,
+    ) -> Result<Option<Role>, String> {
         let key = (user.to_owned(), database.to_owned());
-        let mut outcome = self.ask(user, database).await;
-        if outcome.is_err() {
+        let mut asked = pin!(async {
+            let outcome = self.ask(user, database).await;
+            if outcome.is_ok() {
+                return outcome;
+            }
             // The session may have ended with a restart of the server.
-            *self.client.borrow_mut() = None;
-            outcome = self.ask(user, database).await;
-        }
+            self.client.take();
+            self.ask(user, database).await
+        });
+        let outcome = loop {
+            match timeout(FAILED_ASKED_FOR, &mut asked).await {
+                Ok(outcome) => break outcome,
+                Err(_) if cluster.server_has_failed(cluster.own) => {
+                    self.client.take();
+                    break Err("the server does not answer".to_owned());
+                }
+                Err(_) => {}
+            }
+        };
         match outcome {
             Ok(role) => {
                 let mut remembered = self.remembered.borrow_mut();

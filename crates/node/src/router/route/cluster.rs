@@ -63,6 +63,13 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    /// Whether a node's agent says that its server has ended or does not answer.
+    pub(crate) fn server_has_failed(&self, node: NodeId) -> bool {
+        let fault =
+            self.view.borrow().members.get(&node).and_then(|member| member.facts.as_ref()?.fault);
+        fault == Some(gossip::Fault::Server)
+    }
+
     /// Whether an operator has taken this agent's node out of service.
     pub(crate) fn is_in_maintenance(&self) -> bool {
         self.state.borrow().maintenance.contains_key(&self.own)

@@ -180,7 +180,7 @@ impl Routes {
     }
 
     /// Whether a node's agent answers, as far as gossip knows.
-    pub(crate) fn answers(&self, node: NodeId) -> bool {
+    fn answers(&self, node: NodeId) -> bool {
         let view = self.cluster.view.borrow();
         let member = view.members.get(&node);
         node == self.cluster.own
@@ -189,6 +189,21 @@ impl Routes {
                 member.state == MemberState::Alive
                     && member.heartbeat_age_ms.max(hears_ms) <= Some(HEARD_WITHIN_MS)
             })
+    }
+
+    /// Whether a node's agent is silent, or says that of its server.
+    pub(crate) fn has_failed(&self, node: NodeId) -> bool {
+        !self.answers(node) || self.cluster.server_has_failed(node)
+    }
+
+    /// Returns when a node [has failed](Self::has_failed).
+    pub(crate) async fn failed(&self, node: NodeId) {
+        let mut view = self.cluster.view.clone();
+        while !self.has_failed(node) {
+            if view.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
     }
 
     /// Returns when a node is silent and another one takes the writes: nothing is gained by waiting for it any longer.
@@ -273,5 +288,7 @@ impl Routes {
             targets.iter().map(reader).collect()
         });
         *self.table.borrow_mut() = Table { primary, readers };
+        let others = view.members.keys().copied().filter(|node| Some(*node) != state.primary);
+        self.servers.give_up(others.filter(|node| self.has_failed(*node)).collect());
     }
 }

@@ -1,5 +1,6 @@
 //! A connection to a node's PostgreSQL server: opening it as a client's role, and what is known of its session.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_pg::scram::{Channel, ClientExchange, Keys};
 use synapsedb_pg::wire::{backend, frontend};
 use tokio::io::AsyncReadExt as _;
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{sleep_until, timeout};
 
 use super::Servers;
 use super::backends::Listed;
@@ -26,6 +28,8 @@ use crate::router::wire::socket::Socket;
 
 /// The longest message of a login; PostgreSQL's are far shorter.
 const LOGIN_MESSAGE_BYTES_MAX: usize = 64 * 1024;
+/// How long a node that has failed may take for a question of the router's own: only its agent may be gone.
+const FAILED_ASKED_FOR: Duration = Duration::from_millis(750);
 
 /// An open session on a server.
 pub(crate) struct Connection {
@@ -61,6 +65,9 @@ pub(crate) struct Connection {
     pub(crate) opened: Instant,
     /// When it was last given back.
     pub(crate) used: Instant,
+    /// A question of the router's own was given up: the answer must reach no client.
+    pub(super) is_cut: bool,
+    failed: watch::Receiver<BTreeSet<NodeId>>,
     _listed: Listed,
 }
 
@@ -98,6 +105,28 @@ impl Connection {
     /// # Errors
     /// The connection broke, or the server's error.
     pub(crate) async fn ask(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, AskError> {
+        let (node, mut failed, until) =
+            (self.node(), self.failed.clone(), Instant::now() + FAILED_ASKED_FOR);
+        let given_up = async {
+            while failed.wait_for(|failed| failed.contains(&node)).await.is_ok() {
+                if Instant::now() >= until {
+                    return Some(());
+                }
+                sleep_until(until.into()).await;
+            }
+            None
+        };
+        tokio::select! {
+            biased;
+            answer = self.exchange(sql) => return answer,
+            Some(()) = given_up => {}
+        }
+        self.io.cut();
+        self.is_cut = true;
+        Err(AskError::Broken(io::Error::other(format!("node {node} does not answer"))))
+    }
+
+    async fn exchange(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, AskError> {
         let mut request = BytesMut::new();
         frontend::query(&mut request, sql)
             .map_err(|error| AskError::Broken(io::Error::other(error.to_string())))?;
@@ -241,8 +270,7 @@ async fn login(
             backend::ERROR_RESPONSE => return Err(refused(address, &body)),
             backend::READY_FOR_QUERY => {
                 let cancel = Rc::new(CancelKey::new(Rc::clone(address), data));
-                let listed = servers.workers.backends.list(address.node, cancel.pid());
-                let mut server = new(io, cancel, reported, listed);
+                let mut server = new(io, cancel, reported, servers);
                 // A session that is ended at once says so right behind.
                 server.inbox = buffer.to_vec();
                 return Ok(Opened { server, notices });
@@ -252,7 +280,8 @@ async fn login(
     }
 }
 
-fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, listed: Listed) -> Connection {
+fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers) -> Connection {
+    let listed = servers.workers.backends.list(cancel.address.node, cancel.pid());
     let (now, none) = (Instant::now(), Rc::new(Settings::new()));
     let reported = Rc::new(reported);
     Connection {
@@ -274,6 +303,8 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, listed: Listed) ->
         fatal: None,
         opened: now,
         used: now,
+        is_cut: false,
+        failed: servers.failed.subscribe(),
         _listed: listed,
     }
 }

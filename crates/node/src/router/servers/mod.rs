@@ -1,7 +1,7 @@
 //! Server connections: how they are opened, pooled by role and database, and lent to clients.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::Guard;
 use synapsedb_core::ids::NodeId;
+use tokio::sync::watch;
 
 use crate::router::config::Config;
 use crate::router::config::reload::Current;
@@ -56,6 +57,8 @@ pub(crate) struct Servers {
     /// All workers of this agent.
     pub(crate) workers: Arc<Workers>,
     dialer: Arc<Dialer>,
+    /// The nodes that have failed and are not the primary.
+    failed: watch::Sender<BTreeSet<NodeId>>,
     breakers: RefCell<Breakers>,
     accounts: RefCell<HashMap<(String, String), Rc<Account>>>,
     /// What operators hold back.
@@ -79,6 +82,7 @@ impl Servers {
             settings: Interner::default(),
             workers,
             dialer,
+            failed: watch::Sender::default(),
             breakers: RefCell::default(),
             accounts: RefCell::default(),
             holds: RefCell::default(),
@@ -171,6 +175,13 @@ impl Servers {
     /// The number of this worker's transactions on a node.
     pub(crate) fn lent(&self, node: NodeId) -> Rc<Cell<u64>> {
         Rc::clone(self.lent.borrow_mut().entry(node).or_default())
+    }
+
+    /// These nodes are not waited for any more.
+    pub(crate) fn give_up(&self, nodes: BTreeSet<NodeId>) {
+        if *self.failed.borrow() != nodes {
+            self.failed.send_replace(nodes);
+        }
     }
 
     /// What the node's breaker lets through.

@@ -148,7 +148,7 @@ impl Pool {
             return;
         }
         server.used = now;
-        if self.is_worn_out(&server, now) || self.is_one_too_many() {
+        if server.is_cut || self.is_worn_out(&server, now) || self.is_one_too_many() {
             self.lost();
             self.serve_waiting();
             return;

@@ -5,7 +5,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use synapsedb_pg::sql::traits::Flags;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 use super::exchange::Stop;
 use super::lost::LostConnection;
@@ -69,10 +69,8 @@ impl Session {
         mut lent: Lent,
     ) -> Result<Option<Lent>, Ended> {
         let config = &self.worker.config();
-        // Nothing more comes from a node that has failed.
-        let answers = self.worker.routes.answers(lent.server.node());
+        let (routes, node) = (Rc::clone(&self.worker.routes), lent.server.node());
         let grace = match end {
-            End::PrimaryChanged(_) if !answers => Some(0),
             End::PrimaryChanged(_) | End::Deaf => Some(config.primary_change_grace_ms),
             End::Draining => Some(config.drain_ms),
             End::Killed => Some(0),
@@ -83,45 +81,57 @@ impl Session {
             Some(sooner) if end == End::Missed && sooner != end => Poll::Ready(Stop::Told(sooner)),
             _ => self.poll_exchange(cx, &mut lent),
         });
-        let turn = match grace {
-            Some(grace) => timeout(Duration::from_millis(grace), ends).await,
-            None => Ok(ends.await),
+        let turn = tokio::select! {
+            biased;
+            stop = ends => Some(stop),
+            () = sleep(Duration::from_millis(grace.unwrap_or(0))), if grace.is_some() => None,
+            // Nothing more comes from a node that has failed. That may be heard later than of its successor.
+            () = routes.failed(node), if matches!(end, End::PrimaryChanged(_)) => None,
         };
         self.ending = false;
-        if turn.is_err() {
+        if turn.is_none() {
             lent.server.io.discard_unsent();
         }
         match (turn, end) {
-            (Ok(Stop::Quiet), End::PrimaryChanged(_)) if !self.keeps_server() => {
+            (Some(Stop::Quiet), End::PrimaryChanged(_)) if !self.keeps_server() => {
                 self.entry.settled();
                 self.end_lent(lent);
                 Ok(None)
             }
-            (Ok(Stop::Quiet), _) => {
+            (Some(Stop::Quiet), _) => {
                 self.end_lent(lent);
                 Err(self.told(end))
             }
-            (Ok(other), _) => Box::pin(self.stopped(other, lent)).await,
-            (Err(_), End::PrimaryChanged(primary)) if !self.keeps_server() => {
+            (Some(other), _) => Box::pin(self.stopped(other, lent)).await,
+            (None, End::PrimaryChanged(primary)) if !self.keeps_server() => {
                 self.entry.settled();
-                let node = lent.server.node();
-                if answers {
-                    cancel_if_busy(&lent.server, &self.worker.servers).await;
-                }
-                let lost = LostConnection::new(self, &lent.server);
+                self.cancel_at(&lent.server).await;
+                let mut lost = LostConnection::new(self, &lent.server);
+                // A server that had ended would have closed the connection.
+                lost.hangs = routes.cluster.server_has_failed(node);
                 self.end_lent(lent);
                 let known = Box::pin(self.resolve(&lost)).await;
                 let why = super::lost::moved(node, primary);
                 self.transaction_lost(&lost, &why, known).map_or(Ok(None), Err)
             }
-            (Err(_), _) => {
-                cancel_if_busy(&lent.server, &self.worker.servers).await;
+            (None, _) => {
+                self.cancel_at(&lent.server).await;
                 let cut = lent.server.passing > 0;
                 self.end_lent(lent);
                 let ended = self.told(end);
                 // In the middle of a message there is no way to say anything.
                 Err(if cut { Ended::quietly(ended.by) } else { ended })
             }
+        }
+    }
+
+    /// Cancels what a server still works on. The client does not wait for one that has failed.
+    async fn cancel_at(&self, server: &Connection) {
+        if !self.worker.routes.has_failed(server.node()) {
+            cancel_if_busy(server, &self.worker.servers).await;
+        } else if server.expected.cycles() > 0 {
+            let (cancel, servers) = (Rc::clone(&server.cancel), Rc::clone(&self.worker.servers));
+            self.worker.servers.events.spawn(async move { _ = cancel.send(&servers).await });
         }
     }
 

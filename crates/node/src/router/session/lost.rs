@@ -124,6 +124,8 @@ pub(super) struct LostConnection {
     pub(super) node: NodeId,
     /// The process id of the server's session.
     pub(super) pid: u32,
+    /// It was given up since its server hangs, which will not tell what became of anything.
+    pub(super) hangs: bool,
     /// As in the last ReadyForQuery.
     status: u8,
     /// How many ReadyForQuery the client waits for.
@@ -144,6 +146,7 @@ impl LostConnection {
         Self {
             node: server.node(),
             pid: server.cancel.pid(),
+            hangs: false,
             status: server.status,
             cycles: server.expected.cycles(),
             is_cut: server.passing > 0,

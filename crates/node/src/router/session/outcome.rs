@@ -392,7 +392,9 @@ impl Session {
             }
             // Only its own node could say that it has not committed. The others are asked for a moment longer.
             () = async {
-                self.worker.routes.given_up(origin).await;
+                if !lost.hangs {
+                    self.worker.routes.given_up(origin).await;
+                }
                 tokio::time::sleep(LAST_ASKED_FOR).await;
             } => Answer::Unknown,
             () = cluster.draining.cancelled() => Answer::Unknown,

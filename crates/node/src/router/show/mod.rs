@@ -167,6 +167,11 @@ impl Handle {
         self.overview.workers.outages.has(node)
     }
 
+    /// Whether a node's agent says that its server has ended or does not answer.
+    pub(crate) fn server_has_failed(&self, node: NodeId) -> bool {
+        self.overview.cluster.server_has_failed(node)
+    }
+
     /// Its sessions on servers.
     pub(crate) fn backends(&self) -> &Backends {
         &self.overview.workers.backends

@@ -45,6 +45,16 @@ impl Socket {
         let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
     }
 
+    /// From now on it behaves as one that has broken.
+    pub(crate) fn cut(&self) {
+        let socket = match self {
+            Self::Tcp(stream) => socket2::SockRef::from(stream),
+            Self::Tls(stream) => socket2::SockRef::from(stream.get_ref().0),
+            Self::Unix(stream) => socket2::SockRef::from(stream),
+        };
+        let _ = socket.shutdown(std::net::Shutdown::Both);
+    }
+
     /// Reads what is there into `buffer`: how many bytes, zero at the end of the stream.
     pub(crate) fn poll_take(
         &mut self,
