@@ -20,7 +20,7 @@ pub struct Config {
     /// How long a primary may be unable to serve, without being known to be down, before it is replaced, in
     /// milliseconds.
     pub unready_ms: u64,
-    /// How long after a change of the primary the next one waits, in milliseconds, unless the primary is down.
+    /// How long after a change of the primary the next one waits, in milliseconds, unless it is down or cut off.
     pub cooldown_ms: u64,
 }
 
@@ -141,8 +141,10 @@ fn must_replace(facts: &Facts<'_>, config: &Config) -> bool {
         // A mere suspicion, while a majority hears the node and its server answers, is refuted or becomes `Down` soon.
         (Agent::Alive | Agent::Suspect, true, true) => false,
         // Two witnesses that do not depend on each other: the failure detector and the reachability matrix.
-        (Agent::Suspect, false, _) => !cooling,
-        (Agent::Alive, false, _) | (Agent::Alive | Agent::Suspect, true, false) => {
+        (Agent::Suspect, false, _) if !cooling => true,
+        // Without a majority it has no lease: nobody could write until the cooldown is over.
+        (Agent::Alive | Agent::Suspect, false, _) => since(node.since_ms) >= config.unready_ms,
+        (Agent::Alive | Agent::Suspect, true, false) => {
             !cooling && since(node.since_ms) >= config.unready_ms
         }
     }
@@ -239,6 +241,15 @@ mod tests {
         nodes.get_mut(&node(1)).unwrap().takes_writes = false;
         assert_eq!(at(0, &state, &nodes, None), Decision::Appoint(node(2)));
         assert_eq!(at(0, &state, &BTreeMap::new(), None), Decision::NobodyEligible);
+    }
+
+    #[test]
+    fn a_primary_without_a_majority_is_replaced_also_soon_after_a_change() {
+        let (state, mut nodes) = (cluster(Some(2)), all_well());
+        let primary = nodes.get_mut(&node(2)).unwrap();
+        (primary.reachable, primary.since_ms) = (false, 9_000);
+        assert_eq!(at(9_100, &state, &nodes, Some(8_900)), Decision::Keep);
+        assert_eq!(at(12_000, &state, &nodes, Some(8_900)), Decision::Appoint(node(1)));
     }
 
     #[test]

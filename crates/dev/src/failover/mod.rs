@@ -259,9 +259,6 @@ fn once(site: &Site, writers: &Writers, fault: Fault, beside: bool) -> Result<Se
     cause(site, writers, fault, hit)?;
     std::thread::sleep(if fault.is_planned() {
         CALM
-    } else if fault == Fault::Deaf {
-        // It is never found to be down, so the cooldown holds, which begins there when it hears again.
-        LOOKED_FOR
     } else {
         LOOKED_FOR.saturating_sub(begun.elapsed())
     });

@@ -40,7 +40,7 @@ pub struct Config {
     pub round_ms: u64,
     /// How long a primary whose agent lives may be unable to serve before it is replaced.
     pub unready_ms: u64,
-    /// How long after a change of the primary the next one waits, unless the primary is down.
+    /// How long after a change of the primary the next one waits, unless the primary is down or cut off.
     pub cooldown_ms: u64,
     /// A node is reachable by another if its last heartbeat there is no older than this.
     pub reachable_age_ms: u64,

@@ -10,7 +10,7 @@ use synapsedb_core::state::{Command, Outcome, Refusal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::facts::Observer;
+use super::facts::{Observer, is_reachable};
 use super::metrics::Metrics;
 use super::{Config, World, api, registration};
 use crate::beat;
@@ -134,6 +134,16 @@ impl Task {
         };
         let knows_all = state.active_nodes().all(is_heard);
         if state.primary.is_some() && now_ms < self.config.settle_ms && !knows_all {
+            return self.decided(true, false);
+        }
+        // A leader that is cut off misses one node after the other, perhaps the primary first. What it proposed then
+        // would stay in its log, and might take effect when it is back.
+        let is_missed = state
+            .primary
+            .and_then(|primary| nodes.get(&primary))
+            .is_some_and(|facts| !facts.reachable);
+        let me = self.identity.node;
+        if is_missed && !is_reachable(me, &state, &view, me, age / 2) {
             return self.decided(true, false);
         }
         let facts =
