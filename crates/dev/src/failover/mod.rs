@@ -22,7 +22,7 @@ use writers::{Writers, gap};
 const CLIENTS: u8 = 4;
 /// How long a host stays frozen or cut off.
 const LOST_FOR: Duration = Duration::from_secs(3);
-/// How long is looked at after a failure. The next one comes later than `failover.cooldown_ms` after it.
+/// How long is looked at after a failure.
 const LOOKED_FOR: Duration = Duration::from_millis(5_500);
 /// How long the clients write undisturbed before and after a fault.
 const CALM: Duration = Duration::from_millis(400);

@@ -137,13 +137,13 @@ impl Task {
             return self.decided(true, false);
         }
         // A leader that is cut off misses one node after the other, perhaps the primary first. What it proposed then
-        // would stay in its log, and might take effect when it is back.
-        let is_missed = state
+        // would stay in its log, and might take effect when it is back. The doubt must end: heartbeats may be rare.
+        let is_just_missed = state
             .primary
             .and_then(|primary| nodes.get(&primary))
-            .is_some_and(|facts| !facts.reachable);
+            .is_some_and(|facts| !facts.reachable && now_ms - facts.since_ms < age);
         let me = self.identity.node;
-        if is_missed && !is_reachable(me, &state, &view, me, age / 2) {
+        if is_just_missed && !is_reachable(me, &state, &view, me, age / 2) {
             return self.decided(true, false);
         }
         let facts =

@@ -220,14 +220,12 @@ async fn only_the_leader_appoints_and_a_dead_primary_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_losing_everybody_replaces_nobody() {
+async fn a_leader_that_may_be_losing_everybody_waits_before_it_replaces_the_primary() {
     let mut state = cluster(3);
     state.apply(&Command::SetPrimary { node: node(2), expected: state.epoch });
-    let cluster = start(state);
+    let (begun, cluster) = (std::time::Instant::now(), start(state));
     cluster.see(|view| *view = heard(&[[0, 510, 420], [520, 0, 520], [430, 510, 0]]));
     cluster.leads.store(true, Ordering::Relaxed);
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    assert_eq!(cluster.primary(), Some(2));
-    cluster.see(|view| *view = heard(&[[0, 510, 90], [520, 0, 520], [180, 510, 0]]));
     cluster.eventually("replaced", |cluster| cluster.primary() == Some(1)).await;
+    assert!(begun.elapsed() >= Duration::from_millis(Config::default().reachable_age_ms));
 }
