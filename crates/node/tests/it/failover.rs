@@ -373,3 +373,17 @@ async fn a_frozen_server_keeps_neither_its_sessions_nor_logins_beside_it_waiting
     cluster.all_show("select v from counted where n = 1", &["2"]).await;
     says(&cluster, &["status"], "HEALTHY").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_without_a_majority_goes_on_writing_where_that_is_set() {
+    let cluster = cluster(|node| node.configure("router.without_majority", "write")).await;
+    let session = router(&cluster, 1).session().await;
+    assert_eq!(session.rows(COUNT).await.unwrap(), ["1"]);
+    let others = &cluster.nodes()[1..];
+    others.iter().for_each(Node::pause_agent);
+    // Far longer than a lease lasts.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(session.rows(COUNT).await.unwrap(), ["2"]);
+    others.iter().for_each(Node::resume);
+    cluster.all_show("select v from counted", &["2"]).await;
+}
