@@ -387,3 +387,22 @@ async fn a_primary_without_a_majority_goes_on_writing_where_that_is_set() {
     others.iter().for_each(Node::resume);
     cluster.all_show("select v from counted", &["2"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_starts_alone_is_read_directly_and_serves_when_others_follow() {
+    let cluster = cluster(|_| {}).await;
+    cluster.nodes().iter().for_each(Node::stop);
+    let (alone, endpoint) = (cluster.node(1), router(&cluster, 1));
+    alone.configure("router.write_wait_ms", 2_000);
+    alone.start();
+    eventually("its server answers", NOTICED, async || {
+        alone.shows("select v from counted", &["0"]).await
+    })
+    .await;
+    endpoint.shows(COUNT, &["1"]).await.unwrap_err();
+    cluster.start().await;
+    eventually("it serves", NOTICED, async || {
+        endpoint.shows("select v from counted", &["0"]).await
+    })
+    .await;
+}
