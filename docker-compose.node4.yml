@@ -3,10 +3,19 @@
 # Agent and server run in one container. To take it out: docker exec synapsedb-manager1 synapsedb node part 4
 version: "3.8"
 
+x-build: &build
+  context: .
+  args:
+    BASE_IMAGE: ${BASE_IMAGE:-debian:trixie-slim}
+    BUILD_IMAGE: ${BUILD_IMAGE:-rust:1-slim-trixie}
+    BINARY: ${BINARY:-}
+    GRAFANA_IMAGE: ${GRAFANA_IMAGE:-grafana/grafana:12.0.2}
+
 services:
   # Makes the token, where the cluster's authority is, and ends.
   node4-token:
-    image: synapsedb-manager
+    image: synapsedb-node4-token
+    build: {<<: *build, target: manager}
     container_name: synapsedb-node4-token
     restart: "no"
     init: true
@@ -20,14 +29,7 @@ services:
 
   node4:
     image: synapsedb-node
-    build:
-      context: .
-      target: node
-      args:
-        BASE_IMAGE: ${BASE_IMAGE:-debian:trixie-slim}
-        BUILD_IMAGE: ${BUILD_IMAGE:-rust:1-slim-trixie}
-        BINARY: ${BINARY:-}
-        GRAFANA_IMAGE: ${GRAFANA_IMAGE:-grafana/grafana:12.0.2}
+    build: {<<: *build, target: node}
     container_name: synapsedb-node4
     restart: unless-stopped
     init: true

@@ -4,6 +4,7 @@
 # whoever reaches the HTTP ports may do everything. In production set SYNAPSEDB_MODE=production and POSTGRES_PASSWORD.
 version: "3.8"
 
+# Every service has its own image tag, because concurrent builds of one tag can fail. The images share their layers.
 x-build: &build
   context: .
   args:
@@ -22,7 +23,6 @@ x-common: &common
 
 x-postgres: &postgres
   <<: *common
-  image: synapsedb-postgres
   build: {<<: *build, target: postgres}
   shm_size: 256m
   stop_grace_period: 60s
@@ -33,7 +33,6 @@ x-postgres: &postgres
 
 x-manager: &manager
   <<: *common
-  image: synapsedb-manager
   build: {<<: *build, target: manager}
   stop_grace_period: 60s
   environment:
@@ -49,6 +48,7 @@ x-manager: &manager
 services:
   postgres1:
     <<: *postgres
+    image: synapsedb-postgres1
     container_name: synapsedb-postgres1
     ports: ["127.0.0.1:5432:5432"]
     volumes:
@@ -57,6 +57,7 @@ services:
       - ./config/pg_config.conf:/etc/synapsedb/pg_config.conf:ro
   postgres2:
     <<: *postgres
+    image: synapsedb-postgres2
     container_name: synapsedb-postgres2
     ports: ["127.0.0.1:5433:5432"]
     volumes:
@@ -65,6 +66,7 @@ services:
       - ./config/pg_config.conf:/etc/synapsedb/pg_config.conf:ro
   postgres3:
     <<: *postgres
+    image: synapsedb-postgres3
     container_name: synapsedb-postgres3
     ports: ["127.0.0.1:5434:5432"]
     volumes:
@@ -74,6 +76,7 @@ services:
 
   cluster-manager1:
     <<: *manager
+    image: synapsedb-manager1
     container_name: synapsedb-manager1
     command: ["1"]
     ports: ["127.0.0.1:8080-8083:8080-8083"]
@@ -81,6 +84,7 @@ services:
     depends_on: [postgres1, cluster-init]
   cluster-manager2:
     <<: *manager
+    image: synapsedb-manager2
     container_name: synapsedb-manager2
     command: ["2"]
     ports: ["127.0.0.1:8084-8087:8080-8083"]
@@ -88,6 +92,7 @@ services:
     depends_on: [postgres2, cluster-init]
   cluster-manager3:
     <<: *manager
+    image: synapsedb-manager3
     container_name: synapsedb-manager3
     command: ["3"]
     ports: ["127.0.0.1:8088-8091:8080-8083"]
@@ -97,17 +102,21 @@ services:
   # Makes identity, certificates and passwords once, and ends when all nodes are ready.
   cluster-init:
     <<: *common
-    image: synapsedb-manager
+    image: synapsedb-init
     build: {<<: *build, target: manager}
     container_name: synapsedb-init
     restart: "no"
+    # Secret files keep their owner and mode from the host. init.sh reads them as root, then continues as postgres.
+    user: root
+    cap_add: [DAC_OVERRIDE, KILL, SETGID, SETUID]
     entrypoint: [init.sh, cluster-manager1=postgres1, cluster-manager2=postgres2, cluster-manager3=postgres3]
     environment:
       SYNAPSEDB_MODE: ${SYNAPSEDB_MODE:-development}
       POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:-}
       POSTGRES_PASSWORD_FILE: /run/secrets/postgres_password
-    secrets: [postgres_password]
+    secrets: [postgres_password, grafana_password]
     volumes:
+      - grafana_secrets:/grafana
       - cluster:/var/lib/synapsedb
       - manager1_data:/nodes/1
       - manager2_data:/nodes/2
@@ -141,13 +150,14 @@ services:
     build: {<<: *build, target: grafana}
     container_name: synapsedb-grafana
     ports: ["127.0.0.1:3000:3000"]
+    # Without the password file, Grafana would start with its default password.
+    entrypoint: [sh, -c, "until [ -e /run/synapsedb/grafana.password ]; do sleep 1; done; exec /run.sh"]
     environment:
-      GF_SECURITY_ADMIN_PASSWORD__FILE: /run/secrets/grafana_password
+      GF_SECURITY_ADMIN_PASSWORD__FILE: /run/synapsedb/grafana.password
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
-    secrets: [grafana_password]
-    volumes: [grafana_data:/var/lib/grafana]
-    depends_on: [prometheus]
+    volumes: [grafana_data:/var/lib/grafana, grafana_secrets:/run/synapsedb:ro]
+    depends_on: [prometheus, cluster-init]
 
 secrets:
   postgres_password:
@@ -173,3 +183,4 @@ volumes:
   manager3_data: {name: synapsedb.com_manager3_data}
   prometheus_data: {name: synapsedb.com_prometheus_data}
   grafana_data: {name: synapsedb.com_grafana_data}
+  grafana_secrets: {name: synapsedb.com_grafana_secrets}

@@ -65,7 +65,7 @@ start_containers() {
     docker info >/dev/null 2>&1 || die 'Docker does not answer; is it running, and may this user use it? (docker info)'
     check_engine
     cd "$ROOT"
-    "${compose[@]}" up -d || die 'the containers could not be started; see the messages above and docs/docker.md#data'
+    "${compose[@]}" up -d || die 'the containers could not be started; see the messages above and docs/docker.md#troubleshooting'
     "${compose[@]}" logs -f --no-log-prefix cluster-init || true
     exit_code=$(docker wait synapsedb-init)
     [ "$exit_code" = 0 ] || exit 1

@@ -18,6 +18,16 @@ given=${POSTGRES_PASSWORD:-}
 if [ -z "$given" ] && [ -s "${POSTGRES_PASSWORD_FILE:-}" ]; then given=$(tr -d '\r\n' <"$POSTGRES_PASSWORD_FILE"); fi
 unset POSTGRES_PASSWORD POSTGRES_PASSWORD_FILE
 
+# Only reading the secret files needs root: their mode may be 0600, and their owner is a user of the host.
+if [ "$(id -u)" -eq 0 ]; then
+    if [ -e /run/secrets/grafana_password ]; then
+        cat /run/secrets/grafana_password >/grafana/grafana.partial
+        mv /grafana/grafana.partial /grafana/grafana.password
+    fi
+    HOME=/var/lib/postgresql POSTGRES_PASSWORD=$given \
+        exec setpriv --reuid postgres --regid postgres --clear-groups "$0" "$@"
+fi
+
 choose_password() {
     if [ "${SYNAPSEDB_MODE:-development}" != development ] && { [ -z "$given" ] || [ "$given" = "$default" ]; }; then
         die 'there is no password, and this is no development cluster (SYNAPSEDB_MODE): nothing was made.
@@ -31,7 +41,7 @@ compare_password() {
     if [ -z "$given" ] || [ "$given" = "$default" ]; then return; fi
     PGPASSWORD=$given psql -h "${1#*=}" -U synapsedb synapsedb -c '' >/dev/null 2>&1 ||
         say 'the password that POSTGRES_PASSWORD names is not that of this cluster, which stays as it was: only a new cluster
-takes it from there. How to change it: docs/operations.md#roles-and-passwords'
+takes it from there. How to change it: docs/authentication.md#roles-and-passwords'
 }
 
 # Hands a node its files; agent.toml comes last, which its manager waits for.

@@ -59,7 +59,7 @@ if [ ! -f "$PGDATA/PG_VERSION" ]; then
 fi
 version=$(cat "$PGDATA/PG_VERSION")
 [ "$version" = 17 ] || die "the volume holds data of PostgreSQL $version, and this image has 17; nothing was changed.
-Use an image with PostgreSQL $version, or dump the data and load it into a new cluster (docs/operations.md#updates)"
+Use an image with PostgreSQL $version, or dump the data and load it into a new cluster (docs/backup.md#logical-dumps)"
 mkdir -p "$PGDATA/log"
 # In a process that is no child of the server's.
 (follow_log &)

@@ -38,7 +38,7 @@ groups:
           summary: "No majority of the nodes agrees: nobody can be appointed, and no member changes"
           manual: docs/monitoring.md#nomajority
       - alert: RowsAreLate
-        expr: "max by (node, origin) (synapsedb_replication_lag_ms) > 10000"
+        expr: "max by (node, origin) (synapsedb_replication_lag_ms and synapsedb_replication_lag_bytes) > 10000"
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -73,7 +73,7 @@ groups:
           summary: "The newest backup is older than two days"
           manual: docs/monitoring.md#backupold
       - alert: BackupUseless
-        expr: "synapsedb_backup_drill_timestamp_seconds unless synapsedb_backup_drill_succeeded == 1 > 0"
+        expr: "(synapsedb_backup_drill_timestamp_seconds unless synapsedb_backup_drill_succeeded == 1) > 0"
         for: 0s
         labels: {severity: critical}
         annotations:
@@ -86,6 +86,13 @@ groups:
         annotations:
           summary: "A comparison found rows that differ between the nodes"
           manual: docs/monitoring.md#nodesdiffer
+      - alert: UnresolvedOrphans
+        expr: "synapsedb_orphans_unresolved > 0"
+        for: 0s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} has discarded transactions that may have been acknowledged"
+          manual: docs/monitoring.md#unresolvedorphans
       - alert: ClockIsOff
         expr: "increase(synapsedb_replication_clock_skew_waits_total[5m]) > 0"
         for: 1m

@@ -86,8 +86,8 @@ impl History {
     /// stamp, or when none of this time is remembered: everybody has seen it.
     pub fn stamped(&self, origin: NodeId, stamp: Timestamp) -> Option<Stamped> {
         let commits = self.commits_of(origin)?;
-        let last = commits.iter().rposition(|commit| commit.time == stamp && !commit.alone)?;
-        let before = commits.range(..last).rev().take(MAX - 1);
+        let (last, _) = commits.between(stamp, stamp).rfind(|(_, commit)| !commit.alone)?;
+        let before = commits.range(last.saturating_sub(MAX - 1)..last).rev();
         let first = last - before.take_while(|commit| !commit.alone).count();
         let after = Lsn(commits.get(first)?.lsn.0.saturating_sub(1));
         let span = Span { after, through: commits.get(last)?.lsn };

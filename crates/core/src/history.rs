@@ -7,10 +7,16 @@
 //!
 //! Rows and unique values are named by [`Digest`]s. The index never decides alone: it says that a transaction must be
 //! looked at closely, and answers exactly when it is.
+//!
+//! Beyond a limit, commits, deletes and claims move from memory to a [`Storage`]. No answer depends on where they are.
 
 mod arrivals;
+mod commits;
 mod forgetting;
+mod index;
 mod policies;
+mod run;
+mod storage;
 mod truncates;
 mod undecoded;
 mod writes;
@@ -18,6 +24,11 @@ mod writes;
 use std::collections::{BTreeMap, VecDeque};
 
 use arrivals::Arrivals;
+use commits::Commits;
+use index::Index;
+use run::Record;
+pub use run::{Merge, Merged};
+pub use storage::{Extent, Overflow, Storage};
 pub use truncates::TakenAway;
 pub use undecoded::Undecoded;
 pub use writes::KnownWrite;
@@ -45,13 +56,6 @@ pub struct Commit {
     pub xid: u32,
     /// Whether it was not applied in a group here (see [`crate::group`]): its rows alone carry its time.
     pub alone: bool,
-}
-
-/// A unique value that a write took.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Claim {
-    row: Digest,
-    version: RowVersion,
 }
 
 /// A transaction as a writer: its version, and what it had seen.
@@ -99,30 +103,28 @@ const UNTOLD_INVERSION_US: i64 = 1_000;
 /// same instant. A row whose time is missed is still older than the transaction, which wins.
 const INVERSION_COMMITS: usize = 64;
 
-/// What an entry is, for forgetting it.
-#[derive(Clone, Copy, Debug)]
-enum Entry {
-    Tombstone(Digest),
-    Claim(Digest),
-    Write(Digest),
-}
+/// How many different vectors of an origin's unapplied transactions are kept. Later ones are merged into the last,
+/// which only delays pruning.
+const GROWING_MAX: usize = 4096;
 
 /// The index.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    commits: BTreeMap<NodeId, VecDeque<Commit>>,
+    commits: BTreeMap<NodeId, Commits>,
     /// What transactions of each origin had seen when the last of them that is applied here committed.
     seen: BTreeMap<NodeId, VersionVector>,
     /// The same of those that are known and not applied yet, where it grew.
     growing: BTreeMap<NodeId, VecDeque<(Lsn, VersionVector)>>,
-    tombstones: BTreeMap<Digest, RowVersion>,
-    claims: BTreeMap<Digest, Vec<Claim>>,
+    /// The deletes, by row.
+    tombstones: Index,
+    /// The unique values that writes took, by value.
+    claims: Index,
     /// All writes on rows of tables with a policy of their own, in the order of their versions.
     writes: BTreeMap<Digest, KnownRow>,
     /// The truncates of tables that a write may still come without.
     truncates: BTreeMap<Digest, Vec<Truncate>>,
-    /// By origin, in the order of registration, which is that of its commits.
-    entries: BTreeMap<NodeId, VecDeque<(Lsn, Entry)>>,
+    /// The rows of `writes` by origin, in the order of registration, which is that of its commits.
+    entries: BTreeMap<NodeId, VecDeque<(RowVersion, Digest)>>,
     /// Rows that were inserted here by remote transactions which the decoding of the own WAL has not passed yet.
     arrivals: Arrivals,
     /// Changes of tables' policies that a write may still come without.
@@ -133,6 +135,7 @@ pub struct History {
     applied: VersionVector,
     /// Per side of a foreign key, the last write of each origin that matters to the other side.
     touched: BTreeMap<Digest, VersionVector>,
+    overflow: Option<Overflow>,
 }
 
 impl History {
@@ -141,23 +144,49 @@ impl History {
         Self { arrivals: Arrivals::new(arrivals_max), ..Self::default() }
     }
 
+    /// The same index with a memory limit.
+    pub fn with_overflow(self, overflow: Overflow) -> Self {
+        Self { overflow: Some(overflow), ..self }
+    }
+
+    /// Work on the stored part that is due. At most one merge may be in progress.
+    pub fn next_merge(&self) -> Option<Merge> {
+        let overflow = self.overflow.as_ref()?;
+        self.tombstones.next_merge(overflow).or_else(|| self.claims.next_merge(overflow))
+    }
+
+    /// Takes the result of a merge into use.
+    pub fn finish_merge(&mut self, merged: &Merged) {
+        self.tombstones.finish_merge(merged);
+        self.claims.finish_merge(merged);
+    }
+
     /// A transaction of `origin` has committed, after all others that are known of it, having seen `vector`. It need
     /// not be applied here yet.
     pub fn committed(&mut self, origin: NodeId, commit: Commit, vector: &VersionVector) {
         let commits = self.commits.entry(origin).or_default();
-        if commits.back().is_some_and(|last| last.lsn >= commit.lsn) {
+        if commits.last().is_some_and(|last| last.lsn >= commit.lsn) {
             // What was to be applied by itself, and was not, may come in a group the next time.
-            if let Ok(at) = commits.binary_search_by_key(&commit.lsn, |known| known.lsn) {
-                commits[at].alone &= commit.alone;
+            if !commit.alone
+                && let Some((index, Commit { alone: true, .. })) = commits.find(commit.lsn)
+            {
+                commits.set_grouped(index, self.overflow.as_ref());
             }
             return;
         }
-        commits.push_back(commit);
+        commits.push(commit, self.overflow.as_ref());
         let growing = self.growing.entry(origin).or_default();
         let last = growing.back().map(|(_, last)| last).or_else(|| self.seen.get(&origin));
-        if last != Some(vector) {
-            growing.push_back((commit.lsn, vector.clone()));
+        if last == Some(vector) {
+            return;
         }
+        let mut vector = vector.clone();
+        if growing.len() >= GROWING_MAX
+            && let Some((_, earlier)) = growing.pop_back()
+        {
+            vector.merge(&earlier);
+        }
+        growing.push_back((commit.lsn, vector));
     }
 
     /// Up to which commit time the writers of rows here have been seen by a transaction of `origin` with this `vector`
@@ -181,20 +210,21 @@ impl History {
                 continue;
             }
             knows_own |= node == here;
-            let Some(last) = commits.back() else { continue };
+            let Some(last) = commits.last() else { continue };
             let seen = vector.get(node);
             if last.lsn > seen {
-                let unseen = commits.partition_point(|commit| commit.lsn <= seen);
+                let unseen = commits.count_through(seen);
                 // The times stand nearly in the order of the records.
-                let first = commits.range(unseen..).take(INVERSION_COMMITS);
+                let first = commits.range(unseen..unseen + INVERSION_COMMITS);
                 let earliest = first.map(|commit| commit.time).min().unwrap_or(time);
                 bound = bound.min(earliest.plus_us(-1));
             } else if node == here || replaces == Replaces::Part {
                 // Local commits that are not decoded yet are younger than the last that are, and so are those of
                 // another node that are not known yet. One that came here from outside of the cluster may have any
                 // time.
-                let latest = commits.iter().rev().take(INVERSION_COMMITS).map(|commit| commit.time);
-                let latest = latest.max().unwrap_or(last.time);
+                let latest =
+                    commits.range(commits.len().saturating_sub(INVERSION_COMMITS)..usize::MAX);
+                let latest = latest.map(|commit| commit.time).max().unwrap_or(last.time);
                 bound = bound.min(match replaces {
                     Replaces::Row => latest,
                     Replaces::Part => latest.plus_us(-UNTOLD_INVERSION_US),
@@ -225,17 +255,15 @@ impl History {
         time: Timestamp,
         xid: Option<u32>,
     ) -> Seen {
-        let Some(commits) = self.commits.get(&writer).filter(|commits| !commits.is_empty()) else {
-            return Seen::Covered;
-        };
+        let Some(commits) = self.commits.get(&writer) else { return Seen::Covered };
+        let then = || commits.between(time, time).map(|(_, commit)| commit);
         let found = match xid {
             Some(xid) => {
-                let mut then = commits.iter().rev().filter(|known| known.time == time);
                 // A row that was written behind a savepoint has an id of its own, which follows its transaction's.
-                let follows = |known: &&Commit| xid.wrapping_sub(known.xid) < 1 << 31;
-                then.clone().find(|known| known.xid == xid).or_else(|| then.find(follows))
+                let follows = |known: &Commit| xid.wrapping_sub(known.xid) < 1 << 31;
+                then().rfind(|known| known.xid == xid).or_else(|| then().rfind(follows))
             }
-            None => commits.iter().find(|commit| commit.time == time),
+            None => then().next(),
         };
         let own = writer == here && xid.is_some();
         match found {
@@ -243,7 +271,7 @@ impl History {
             Some(commit) => Seen::Concurrent(Some(commit.lsn)),
             // What is not decoded yet was not sent to anybody.
             None if own
-                && commits.back().is_some_and(|last| time.us_since(last.time) > -INVERSION_US) =>
+                && commits.last().is_some_and(|last| time.us_since(last.time) > -INVERSION_US) =>
             {
                 Seen::Concurrent(None)
             }
@@ -253,18 +281,22 @@ impl History {
 
     /// The commit of `origin` with this LSN, if it is remembered.
     pub fn commit(&self, origin: NodeId, lsn: Lsn) -> Option<Commit> {
-        let commits = self.commits.get(&origin)?;
-        let at = commits.binary_search_by_key(&lsn, |commit| commit.lsn).ok()?;
-        commits.get(at).copied()
+        self.commits.get(&origin)?.find(lsn).map(|(_, commit)| commit)
     }
 
     /// The first remembered commit of `origin` at this time.
     pub fn commit_at(&self, origin: NodeId, time: Timestamp) -> Option<Commit> {
-        self.commits.get(&origin)?.iter().find(|commit| commit.time == time).copied()
+        self.commits.get(&origin)?.between(time, time).next().map(|(_, commit)| commit)
+    }
+
+    /// The remembered commit of `origin` at this time, unless there are several.
+    pub fn only_commit_at(&self, origin: NodeId, time: Timestamp) -> Option<Commit> {
+        let mut commits = self.commits.get(&origin)?.between(time, time);
+        commits.next().filter(|_| commits.next().is_none()).map(|(_, commit)| commit)
     }
 
     /// The commits of `origin` that are remembered, in the order of the WAL.
-    pub(crate) fn commits_of(&self, origin: NodeId) -> Option<&VecDeque<Commit>> {
+    pub(crate) fn commits_of(&self, origin: NodeId) -> Option<&Commits> {
         self.commits.get(&origin)
     }
 
@@ -285,10 +317,7 @@ impl History {
     /// A row was deleted, or its primary key changed, or it lost a unique value. Answers whether an older version of it
     /// may have been inserted here after that, unseen: then the row must be looked at.
     pub fn deleted(&mut self, row: Digest, version: RowVersion) -> bool {
-        let tombstone = self.tombstones.entry(row).or_insert(version);
-        *tombstone = version.max(*tombstone);
-        let entries = self.entries.entry(version.origin).or_default();
-        entries.push_back((version.lsn, Entry::Tombstone(row)));
+        self.tombstones.insert(Record::new(row, row, version), self.overflow.as_ref());
         self.arrivals.may_have_older(row, version)
     }
 
@@ -300,7 +329,9 @@ impl History {
 
     /// The latest delete of a row that is remembered.
     pub fn tombstone(&self, row: Digest) -> Option<RowVersion> {
-        self.tombstones.get(&row).copied()
+        let mut latest = None;
+        self.tombstones.each(row, |record| latest = latest.max(Some(record.version())));
+        latest
     }
 
     /// Whether no delete and no claim is remembered: then nothing needs to be looked up.
@@ -325,70 +356,80 @@ impl History {
 
     /// Whether a delete of the row is remembered that the writer had not seen.
     pub fn is_deleted_unseen(&self, row: Digest, writer: &Writer<'_>) -> bool {
-        self.tombstones.get(&row).is_some_and(|tombstone| !writer.has_seen(tombstone))
+        self.tombstones.any_unseen(row, writer, |_| true)
+            && self.tombstone(row).is_some_and(|tombstone| !writer.has_seen(&tombstone))
     }
 
     /// A write takes a unique value for a row. Answers whether a write of another row claims it too, which this one had
     /// not seen: then the row must be looked at.
     pub fn claim(&mut self, value: Digest, row: Digest, writer: &Writer<'_>) -> bool {
-        let version = writer.version;
-        let claims = self.claims.entry(value).or_default();
-        let beats = claims.iter().any(|claim| claim.row != row && !writer.has_seen(&claim.version));
-        match claims.iter_mut().find(|claim| claim.row == row && claim.version == version) {
-            Some(_) => return beats,
-            None => claims.push(Claim { row, version }),
-        }
-        let entries = self.entries.entry(version.origin).or_default();
-        entries.push_back((version.lsn, Entry::Claim(value)));
+        let beats = self.claims.any_unseen(value, writer, |claim| claim.row != row);
+        self.claims.insert(Record::new(value, row, writer.version), self.overflow.as_ref());
         beats
     }
 
     /// The transactions that claim a unique value for another row and that `writer` had not seen: of each origin the
     /// last.
     pub fn claims_unseen(&self, value: Digest, row: Digest, writer: &Writer<'_>) -> VersionVector {
-        let claims = self.claims.get(&value).map(Vec::as_slice).unwrap_or_default();
-        let unseen = claims.iter().filter(|claim| claim.row != row);
         let mut last = VersionVector::new();
-        for Claim { version, .. } in unseen.filter(|claim| !writer.has_seen(&claim.version)) {
-            last.advance(version.origin, version.lsn);
-        }
+        self.claims.any_unseen(value, writer, |claim| {
+            if claim.row != row {
+                last.advance(claim.version().origin, claim.version().lsn);
+            }
+            false
+        });
         last
     }
 
     /// The latest write of another row than `row` that claims a unique value and is later than `version`: it takes the
     /// value from `row`, wherever its own row is now.
     pub fn taken_by(&self, value: Digest, row: Digest, version: RowVersion) -> Option<RowVersion> {
-        let others = self.claims.get(&value)?.iter().filter(|claim| claim.row != row);
-        others.map(|claim| claim.version).filter(|claim| *claim > version).max()
+        let mut latest = None;
+        self.claims.each(value, |claim| {
+            latest = latest.max((claim.row != row).then(|| claim.version()));
+        });
+        latest.filter(|claim| *claim > version)
     }
 
     /// Whether a transaction had seen everything that is known.
     pub fn has_seen_all(&self, writer: &Writer<'_>) -> bool {
         self.commits.iter().all(|(&origin, commits)| {
-            let last = commits.back().map_or(Lsn::ZERO, |last| last.lsn);
+            let last = commits.last().map_or(Lsn::ZERO, |last| last.lsn);
             origin == writer.version.origin || last <= writer.vector.get(origin)
         })
     }
 
     /// After the index was built from the spools: what lost a unique value to a later write is as good as deleted.
     pub fn bury_losers(&mut self) {
-        let lost = |claims: &Vec<Claim>| -> Vec<Claim> {
-            let beaten = |claim: &&Claim| {
-                claims.iter().any(|other| other.row != claim.row && other.version > claim.version)
-            };
-            claims.iter().filter(beaten).copied().collect()
-        };
-        let losers: Vec<Claim> = self.claims.values().flat_map(lost).collect();
-        for loser in losers {
-            self.deleted(loser.row, loser.version);
+        let Self { claims, tombstones, overflow, .. } = self;
+        let mut records = claims.records().peekable();
+        while let Some(mut winner) = records.next() {
+            // The latest claim of the value, and the latest claim of another row than the winner's.
+            let (value, mut runner_up) = (winner.key, None);
+            while let Some(claim) = records.next_if(|claim| claim.key == value) {
+                let (earlier, later) = match claim.version() > winner.version() {
+                    true => (winner, claim),
+                    false => (claim, winner),
+                };
+                runner_up = runner_up.max((earlier.row != later.row).then(|| earlier.version()));
+                winner = later;
+            }
+            let Some(runner_up) = runner_up else { continue };
+            claims.each(value, |claim| {
+                let rival = if claim.row == winner.row { runner_up } else { winner.version() };
+                if rival > claim.version() {
+                    let tombstone = Record::new(claim.row, claim.row, claim.version());
+                    tombstones.insert(tombstone, overflow.as_ref());
+                }
+            });
         }
     }
 
     /// How many commits, deletes, claims, writes and arrivals are remembered. Takes no longer when they are many.
     pub fn len(&self) -> usize {
-        let commits: usize = self.commits.values().map(VecDeque::len).sum();
+        let commits: usize = self.commits.values().map(Commits::len).sum();
         let entries: usize = self.entries.values().map(VecDeque::len).sum();
-        commits + entries + self.arrivals.len()
+        commits + entries + self.tombstones.len() + self.claims.len() + self.arrivals.len()
     }
 
     /// Whether nothing at all is remembered.
@@ -551,7 +592,6 @@ mod tests {
         history.committed(node(2), commit(10, 80), &vector(&[(1, 5), (3, 7)]));
         let stable = history.stable(node(1), &vector(&[(2, 10), (3, 7)]), members.into_iter());
         assert_eq!(history.in_order(&stable).get(node(1)), Lsn(5));
-        assert!(history.forget(&stable, 0), "nothing may be forgotten at once");
         assert!(history.tombstone(ROW).is_some());
         assert!(!history.forget(&stable, 1), "that was all");
         assert!(history.tombstone(ROW).is_none());

@@ -8,7 +8,7 @@
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`] |
 //! | **plan** | `(intent, reality) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`delivery`], [`conflict`], [`policy`] |
-//! | | | [`failover`], [`guard`], [`outcome`], [`source`], [`verify`] |
+//! | | | [`failover`], [`guard`], [`outcome`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`state`] |
 //!
 //! The rest are the words they share: [`ids`], [`lsn`], [`time`], [`version`], [`change`], and what is
@@ -28,10 +28,12 @@ pub mod lease;
 pub mod lsn;
 pub mod outcome;
 pub mod policy;
+pub mod readiness;
 pub mod rewrite;
 pub mod sequence;
 pub mod source;
 pub mod state;
+pub mod term;
 pub mod time;
 pub mod verify;
 pub mod version;

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Epoch, Incarnation, NodeId};
+use crate::lsn::Lsn;
+use crate::term::Terms;
 
 /// What an agent can do with others: which services it answers, and which commands it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -15,8 +17,10 @@ impl Level {
     pub const FIRST: Self = Self(1);
     /// The primary has a lease; failover is paused; nodes are drained, fenced, and get another major version.
     pub const LEASES: Self = Self(2);
+    /// Failover is atomic: terms are recorded, and endpoint transactions are stamped with them.
+    pub const TERMS: Self = Self(3);
     /// That of this version.
-    pub const OWN: Self = Self::LEASES;
+    pub const OWN: Self = Self::TERMS;
 }
 
 impl Default for Level {
@@ -63,6 +67,9 @@ pub struct ClusterState {
     /// The members that an operator has taken out of service.
     #[serde(default)]
     pub maintenance: BTreeMap<NodeId, Maintenance>,
+    /// The terms of the primary and of former primaries.
+    #[serde(default, skip_serializing_if = "Terms::is_unused")]
+    pub terms: Terms,
 }
 
 /// A node as it registered last.
@@ -172,6 +179,22 @@ pub enum Command {
         /// How; `None` puts it back.
         maintenance: Option<Maintenance>,
     },
+    /// The primary begins to take writes, and ends the term of the previous primary.
+    BeginTerm {
+        /// The primary.
+        node: NodeId,
+        /// Its epoch; if that has passed, the command is refused.
+        epoch: Epoch,
+        /// Where the previous primary's term ends in that node's stream.
+        ends: BTreeMap<NodeId, Lsn>,
+    },
+    /// A term is no longer needed.
+    PruneTerm {
+        /// The term.
+        id: Epoch,
+        /// Its end as the proposer knew it; if the term has ended since, it is kept.
+        end: Option<Lsn>,
+    },
 }
 
 impl Command {
@@ -184,6 +207,7 @@ impl Command {
             | Self::SetPrimary { .. }
             | Self::RemoveMember { .. } => Level::FIRST,
             Self::Pause { .. } | Self::SetMaintenance { .. } => Level::LEASES,
+            Self::BeginTerm { .. } | Self::PruneTerm { .. } => Level::TERMS,
             Self::RaiseLevel { level } => *level,
         }
     }
@@ -352,6 +376,8 @@ impl ClusterState {
             Command::SetMaintenance { node, maintenance } => {
                 self.set_maintenance(*node, *maintenance)
             }
+            Command::BeginTerm { node, epoch, ends } => self.begin_term(*node, *epoch, ends),
+            Command::PruneTerm { id, end } => Ok(changed(self.terms.prune(*id, *end))),
         };
         outcome.unwrap_or_else(Outcome::Refused)
     }
@@ -379,6 +405,25 @@ impl ClusterState {
     /// Whether the endpoints must not lead to a node, whatever happens.
     pub fn is_fenced(&self, node: NodeId) -> bool {
         self.maintenance.get(&node) == Some(&Maintenance::Fenced)
+    }
+
+    /// Whether the two states differ in nothing but their terms.
+    pub fn equals_but_for_terms(&self, other: &Self) -> bool {
+        *self == Self { terms: self.terms.clone(), ..other.clone() }
+    }
+
+    fn begin_term(
+        &mut self,
+        node: NodeId,
+        epoch: Epoch,
+        ends: &BTreeMap<NodeId, Lsn>,
+    ) -> Result<Outcome, Refusal> {
+        let primary =
+            self.active(node).filter(|_| (self.primary, self.epoch) == (Some(node), epoch));
+        let Some(incarnation) = primary.map(|member| member.incarnation) else {
+            return Err(Refusal::StaleEpoch { expected: epoch, current: self.epoch });
+        };
+        Ok(changed(self.terms.begin((node, incarnation), epoch, ends)))
     }
 
     fn set_maintenance(

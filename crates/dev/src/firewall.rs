@@ -100,6 +100,40 @@ impl Cut {
         Self::by(table, &rules)
     }
 
+    /// Drops the packets of one TCP connection. Other connections may have the same client port.
+    ///
+    /// # Errors
+    /// When nft refuses the rules.
+    pub fn connection(table: &str, client_port: u16, server_port: u16) -> Result<Self> {
+        let rules = format!(
+            "table inet {table} {{
+                chain sent {{
+                    type filter hook output priority 0; policy accept;
+                    tcp sport {client_port} tcp dport {server_port} drop
+                    tcp sport {server_port} tcp dport {client_port} drop
+                }}
+            }}"
+        );
+        Self::by(table, &rules)
+    }
+
+    /// Drops the packets longer than `bytes` that a TCP port of this machine sends: short messages still pass, while a
+    /// connection that carries a long one stalls.
+    ///
+    /// # Errors
+    /// When nft refuses the rules.
+    pub fn large_packets(table: &str, port: u16, bytes: u16) -> Result<Self> {
+        let rules = format!(
+            "table inet {table} {{
+                chain sent {{
+                    type filter hook output priority 0; policy accept;
+                    tcp sport {port} meta length > {bytes} drop
+                }}
+            }}"
+        );
+        Self::by(table, &rules)
+    }
+
     /// Drops everything between two agents, each with the port on which it listens, and nothing else.
     ///
     /// # Errors

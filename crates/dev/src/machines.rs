@@ -2,10 +2,14 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
+use self::delay::DelayedCable;
 use crate::turns;
+
+mod delay;
 
 /// Machines 1 to n with the addresses 10.77.0.1 and so on, which only they reach. They are gone when this is dropped.
 pub struct Machines {
@@ -13,6 +17,7 @@ pub struct Machines {
     prefix: String,
     count: u8,
     folder: tempfile::TempDir,
+    cables: Vec<DelayedCable>,
 }
 
 impl Machines {
@@ -21,6 +26,18 @@ impl Machines {
     /// # Errors
     /// A command of `ip` fails.
     pub fn new(count: u8) -> Result<Option<Self>> {
+        Self::with_delay(count, Duration::ZERO)
+    }
+
+    /// As [`Machines::new`], and every packet that a machine sends arrives `delay` later.
+    ///
+    /// # Errors
+    /// A command of `ip` fails, or a delay is requested and `vde_plug` is not installed.
+    pub fn with_delay(count: u8, delay: Duration) -> Result<Option<Self>> {
+        ensure!(
+            delay.is_zero() || Command::new("vde_plug").arg("--help").output().is_ok(),
+            "a link delay needs the program vde_plug: install the package vdeplug"
+        );
         let has_ip =
             Command::new("ip").arg("-V").output().is_ok_and(|output| output.status.success());
         if !rustix::process::geteuid().is_root() || !has_ip {
@@ -36,7 +53,8 @@ impl Machines {
         std::fs::create_dir(&shared)?;
         let for_all = <std::fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode(0o777);
         std::fs::set_permissions(&shared, for_all)?;
-        let machines = Self { prefix: format!("synapsedb-{}", std::process::id()), count, folder };
+        let prefix = format!("synapsedb-{}", std::process::id());
+        let mut machines = Self { prefix, count, folder, cables: Vec::new() };
         let switch = machines.name(0);
         ip(&format!("netns add {switch}"))?;
         ip(&format!("-n {switch} link add switch type bridge"))?;
@@ -45,9 +63,16 @@ impl Machines {
             let name = machines.name(number);
             ip(&format!("netns add {name}"))?;
             // Both ends are made where they belong, so no name of this machine is taken.
-            ip(&format!(
-                "-n {name} link add cable type veth peer name port{number} netns {switch}"
-            ))?;
+            let port = format!("port{number}");
+            if delay.is_zero() {
+                ip(&format!("-n {name} link add cable type veth peer name {port} netns {switch}"))?;
+            } else {
+                let ends = [(name.as_str(), "cable"), (switch.as_str(), port.as_str())];
+                for (namespace, device) in ends {
+                    ip(&format!("-n {namespace} tuntap add {device} mode tap"))?;
+                }
+                machines.cables.push(DelayedCable::connect(ends, delay)?);
+            }
             ip(&format!("-n {switch} link set port{number} master switch up"))?;
             ip(&format!("-n {name} addr add {}/24 dev cable", address(number)))?;
             ip(&format!("-n {name} link set lo up"))?;

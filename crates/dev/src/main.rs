@@ -114,6 +114,10 @@ enum Subject {
 enum Measured {
     /// The rows on their way between the nodes, beside pglogical.
     Replication(bench::Options),
+    /// Tables and transactions of various shapes and sizes, compared with PostgreSQL's logical replication.
+    Shapes(bench::shapes::Options),
+    /// Commits through the write endpoint, compared with PgBouncer and streaming replication.
+    Commit(bench::commit::Options),
     /// The statements on their way through the router, beside PgBouncer and HAProxy.
     Router(bench::router::Options),
     /// Migrations that make many tables, beside a plain server.
@@ -125,7 +129,8 @@ enum Measured {
 fn main() -> ExitCode {
     tracing_subscriber::fmt()
         .with_env_filter(
-            tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()),
+            tracing_subscriber::EnvFilter::try_from_default_env()
+                .unwrap_or_else(|_| "info,tokio_postgres=warn".into()),
         )
         .with_writer(std::io::stderr)
         .init();
@@ -213,6 +218,8 @@ fn bench(subject: Measured) -> Result<()> {
     let binary = release_binary()?;
     match subject {
         Measured::Replication(options) => async_run(bench::run(binary, options)),
+        Measured::Shapes(options) => async_run(bench::shapes::run(binary, options)),
+        Measured::Commit(options) => async_run(bench::commit::run(binary, options)),
         Measured::Router(options) => async_run(bench::router::run(binary, options)),
         Measured::Schema(options) => async_run(bench::schema::run(binary, options)),
         Measured::Backup(options) => async_run(bench::backup::run(binary, options)),

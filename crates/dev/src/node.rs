@@ -30,6 +30,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an HTTP answer may take.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a request whose answer is required is sent. One can time out while other tests saturate the machine.
+const HTTP_ATTEMPTS: usize = 3;
 /// How many lines of a log are shown in a failure.
 const LOG_LINES: usize = 30;
 
@@ -358,12 +360,22 @@ impl Node {
         tokio::task::spawn_blocking(move || get(&url)).await.context("ask over HTTP")?
     }
 
+    async fn persistent_http(&self, port: HttpPort, path: &str) -> Result<(u16, String)> {
+        for _ in 1..HTTP_ATTEMPTS {
+            match self.try_http(port, path).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => eprintln!("retrying: {error:#}"),
+            }
+        }
+        self.try_http(port, path).await
+    }
+
     /// Asks an HTTP port for JSON.
     ///
     /// # Panics
     /// When the answer is not a JSON document with status 200.
     pub async fn http(&self, port: HttpPort, path: &str) -> serde_json::Value {
-        let answer = self.try_http(port, path).await.and_then(|(status, text)| {
+        let answer = self.persistent_http(port, path).await.and_then(|(status, text)| {
             if status != 200 {
                 bail!("status {status}: {text}");
             }
@@ -380,7 +392,7 @@ impl Node {
     /// # Panics
     /// When there is no answer.
     pub async fn metric(&self, name: &str, labels: &str) -> f64 {
-        let text = match self.try_http(HttpPort::Raft, "/metrics").await {
+        let text = match self.persistent_http(HttpPort::Raft, "/metrics").await {
             Ok((_, text)) => text,
             Err(error) => panic!("the metrics of node {}: {error:#}", self.number),
         };
@@ -393,7 +405,7 @@ impl Node {
         values.sum()
     }
 
-    /// Whether the agent says that it is ready.
+    /// Whether the agent reports that it is ready and has caught up with the other nodes.
     ///
     /// # Errors
     /// Why not, with the end of its log when it has ended.
@@ -403,7 +415,7 @@ impl Node {
             return Err(format!("the agent of node {} ended ({status}):\n{log}", self.number));
         }
         match self.try_http(HttpPort::Raft, "/ready").await {
-            Ok((200, _)) => Ok(()),
+            Ok((200, text)) if !text.contains("\"replication_lag\"") => Ok(()),
             Ok((status, text)) => {
                 Err(format!("node {} is not ready: {status} {text}", self.number))
             }
@@ -416,26 +428,9 @@ impl Node {
     /// # Panics
     /// When the file cannot be read or written.
     pub fn configure(&self, key: &str, value: impl Into<toml::Value>) {
-        if let Err(error) = self.try_configure(key, value.into()) {
+        if let Err(error) = configure_file(&self.folder.join("agent.toml"), key, value.into()) {
             panic!("node {}: set {key}: {error:#}", self.number);
         }
-    }
-
-    fn try_configure(&self, key: &str, value: toml::Value) -> Result<()> {
-        let path = self.folder.join("agent.toml");
-        let mut document: toml::Table = fs::read_to_string(&path)?.parse()?;
-        let (sections, last) = key.rsplit_once('.').unwrap_or(("", key));
-        let mut table = &mut document;
-        for section in sections.split('.').filter(|section| !section.is_empty()) {
-            table = table
-                .entry(section)
-                .or_insert_with(|| toml::Table::new().into())
-                .as_table_mut()
-                .with_context(|| format!("{section} is not a table"))?;
-        }
-        table.insert(last.to_owned(), value);
-        fs::write(&path, toml::to_string(&document)?)?;
-        Ok(())
     }
 
     /// The agent's log so far.
@@ -510,6 +505,23 @@ impl Node {
     fn agent(&self) -> MutexGuard<'_, Option<Child>> {
         self.agent.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Sets one key of an `agent.toml`, named as `section.key`.
+pub(crate) fn configure_file(path: &Path, key: &str, value: toml::Value) -> Result<()> {
+    let mut document: toml::Table = fs::read_to_string(path)?.parse()?;
+    let (sections, last) = key.rsplit_once('.').unwrap_or(("", key));
+    let mut table = &mut document;
+    for section in sections.split('.').filter(|section| !section.is_empty()) {
+        table = table
+            .entry(section)
+            .or_insert_with(|| toml::Table::new().into())
+            .as_table_mut()
+            .with_context(|| format!("{section} is not a table"))?;
+    }
+    table.insert(last.to_owned(), value);
+    fs::write(path, toml::to_string(&document)?)?;
+    Ok(())
 }
 
 /// The control group of the node's agent, or why there is none.

@@ -57,6 +57,40 @@ impl Postgres {
         settings: &str,
         password: &str,
     ) -> Result<Self> {
+        let create = |pgdata: &Path, password_file: &Path| {
+            let mut initdb = as_user(&programs.join("initdb"));
+            initdb.arg("-D").arg(pgdata).args(["-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8"]);
+            run(initdb
+                .args(["-A", "scram-sha-256", "--no-sync"])
+                .arg("--pwfile")
+                .arg(password_file))
+        };
+        Self::create_and_start(name, programs, settings, password, create).await
+    }
+
+    /// Starts a streaming standby of this server.
+    ///
+    /// # Errors
+    /// As for [`Postgres::start`].
+    pub async fn start_standby(&self, name: &str, programs: &Path, settings: &str) -> Result<Self> {
+        let Server { port, password, .. } = &self.server;
+        let primary = format!("host=127.0.0.1 port={port} user=postgres password={password}");
+        let create = |pgdata: &Path, _: &Path| {
+            let mut copy = as_user(&programs.join("pg_basebackup"));
+            run(copy.arg("-D").arg(pgdata).args(["-R", "-c", "fast", "-d", &primary]))
+        };
+        let settings = format!("{settings}\nprimary_conninfo = '{primary}'");
+        Self::create_and_start(name, programs, &settings, password, create).await
+    }
+
+    /// `create` gets the data directory and a file with the password.
+    async fn create_and_start(
+        name: &str,
+        programs: &Path,
+        settings: &str,
+        password: &str,
+        create: impl FnOnce(&Path, &Path) -> Result<()>,
+    ) -> Result<Self> {
         turns::take();
         let folder = tempfile::Builder::new().prefix("synapsedb-server-").tempdir()?;
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755))?;
@@ -69,9 +103,7 @@ impl Postgres {
         if rustix::process::getuid().is_root() {
             run(Command::new("chown").arg("-R").arg(OS_USER).arg(&home))?;
         }
-        let mut initdb = as_user(&programs.join("initdb"));
-        initdb.arg("-D").arg(&pgdata).args(["-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8"]);
-        run(initdb.args(["-A", "scram-sha-256", "--no-sync"]).arg("--pwfile").arg(&secret))?;
+        create(&pgdata, &secret)?;
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let configuration = format!(
             "listen_addresses = '127.0.0.1'\nport = {port}\nunix_socket_directories = ''\n{settings}\n"

@@ -9,6 +9,12 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// The moments are so far apart.
 const STEP: Duration = Duration::from_millis(50);
 
+/// The clock of leases, in milliseconds. It is never set, and keeps running while the machine is suspended.
+pub fn lease_clock_ms() -> u64 {
+    let now = clock_gettime(ClockId::Boottime);
+    now.tv_sec.unsigned_abs() * 1_000 + now.tv_nsec.unsigned_abs() / 1_000_000
+}
+
 /// Waits for about `pause`: until the shared moment that is nearest, and exactly if it is shorter than a step.
 pub fn rest(pause: Duration) -> Sleep {
     sleep_until(after(Instant::now(), pause))

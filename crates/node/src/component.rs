@@ -10,6 +10,9 @@ use utoipa::openapi::OpenApi;
 
 use crate::tasks::{BoxedTask, Shutdown, Tasks};
 
+/// The name of the `/ready` warnings of a node that has not caught up with a running member.
+pub const LAG_WARNING: &str = "replication_lag";
+
 /// A component that is ready to run. Nothing of it runs before it is added to [`Components`].
 pub struct Component<H> {
     /// How later components know it.

@@ -4,8 +4,9 @@
 //! `Status`, `Handle`, `new`), `task.rs` (its loop), `api.rs` (its routes and their JSON). [`node`] wires them all on
 //! one page, in the order in which they may know each other.
 //!
-//! **Layers:** `beat` · `files` · `identity` · `metrics` · `process` · `section` · `tasks` · `tcp` ← `component` ·
-//! `pid_file` · `watchdog` ← `http` ← `planned` · `postgres` · `tls` ← `peers` ← `gossip` · `raft` · `twin` ←
+//! **Layers:** `beat` · `data_runtime` · `files` · `identity` · `metrics` · `process` · `section` · `tasks` · `tcp` ←
+//! `component` · `pid_file` · `watchdog` ←
+//! `http` ← `planned` · `postgres` · `tls` ← `peers` ← `gossip` · `raft` · `twin` ←
 //! `members` · `replication` ← `backup` · `failover` · `router` ← `abandoned` · `layout` · `lease` · `switchover` ←
 //! `config` · `supervisor` ← `remote_seed` · `restore` · `upgrade` ← `seed` ← `node` ← `vote` ← `cli`
 
@@ -15,6 +16,7 @@ pub mod beat;
 pub mod cli;
 pub mod component;
 pub mod config;
+mod data_runtime;
 pub mod failover;
 mod files;
 pub mod gossip;

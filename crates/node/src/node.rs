@@ -4,10 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use synapsedb_core::durability::Class;
 use synapsedb_core::state::Addresses;
 
 use crate::component::Components;
 use crate::config::AgentConfig;
+use crate::data_runtime::DataRuntime;
 use crate::identity::Identity;
 use crate::tasks::Shutdown;
 use crate::{
@@ -22,15 +24,20 @@ use crate::{
 /// What kept a component from starting, or the error of the first one that failed. The data is untouched by either:
 /// the next start is the recovery.
 pub async fn run(
-    config: AgentConfig,
+    mut config: AgentConfig,
     file: &Path,
     stop: Shutdown,
 ) -> Result<Option<router::Clients>> {
+    if config.router.without_majority == router::WithoutMajority::Write {
+        // Commits that wait for a quorum would defeat that setting.
+        config.replication.durability.endpoint_class = Class::Local;
+    }
     let grace = Duration::from_millis(config.node.stop_timeout_ms);
     let (dir, end) = (config.node.data_dir.clone(), Shutdown::new());
     let _end = end.clone().drop_guard();
     let mut agent = Components::new(end.clone());
-    let (postgres, router) = start(config, file, &mut agent).await?;
+    let data = DataRuntime::start()?;
+    let (postgres, router) = start(config, file, &mut agent, &data).await?;
     let ending = async {
         stop.cancelled().await;
         // Open transactions need the rest of the agent, so the router ends first.
@@ -48,11 +55,15 @@ pub async fn run(
 /// What goes on when the agent is exchanged.
 type Lasting = (postgres::Handle, router::Handle);
 
-async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Result<Lasting> {
+async fn start(
+    config: AgentConfig,
+    file: &Path,
+    agent: &mut Components,
+    data: &DataRuntime,
+) -> Result<Lasting> {
     let identity = config.identity()?;
     let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
-    let development = config.node.development;
-    let read_again = config.read_again(file.to_owned());
+    let (development, read_again) = (config.node.development, config.read_again(file.to_owned()));
 
     // The server beside this agent. It needs nobody, and starting it takes longest.
     let postgres = agent.add(postgres::new(config.postgres.clone())?);
@@ -63,17 +74,13 @@ async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Resu
 
     // The rows.
     let spools = config.replication.spool_dir.clone();
-    let replication = agent.add(replication::new(
-        config.replication,
-        identity.clone(),
-        peers.clone(),
-        gossip.clone(),
-        raft.clone(),
-        postgres.clone(),
-    )?);
-
+    let admin = postgres.with_admin(&config.node.data_dir, &config.tls.gossip_key);
+    let (rows, agreed) = (config.replication, (peers.clone(), gossip.clone(), raft.clone()));
+    let create = || replication::new(rows, identity.clone(), agreed.0, agreed.1, agreed.2, admin);
+    let replication = data.within(|| create().map(|replication| agent.add(replication)))?;
     // A node that joins begins as a copy of another.
-    remote_seed::offer(&peers, raft.watch(), postgres.local(), spools);
+    data.within(|| remote_seed::offer(&peers, raft.watch(), postgres.local(), spools));
+
     // This node's entry among the members, and which node takes the writes.
     let addresses = Addresses { peers: own.peers, postgres: own.postgres, http: own.http };
     let failover = agent.add(failover::new(
@@ -86,16 +93,9 @@ async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Resu
     ));
 
     // Where applications connect.
-    let seen = (&gossip, &peers, &replication);
-    let world = router::World::new(
-        &config.router,
-        &identity,
-        &raft,
-        seen,
-        &postgres,
-        &tls,
-        (read_again, development),
-    );
+    let (seen, settings) = ((&gossip, &peers, &replication), (read_again, development));
+    let world =
+        router::World::new(&config.router, &identity, &raft, seen, &postgres, &tls, settings);
     let router = agent.add(router::new(config.router, world)?);
     // Until when writes pass to the primary; and another one, when somebody wants it.
     let (agreed, served) = ((&peers, &gossip, &raft), (&replication, &failover, &router));
@@ -106,7 +106,9 @@ async fn start(config: AgentConfig, file: &Path, agent: &mut Components) -> Resu
 
     // What a cluster can be made of again.
     let (dir, others) = (&config.node.data_dir, (&peers, &raft));
-    agent.add(backup::new(config.backup, identity.clone(), dir, others, &postgres, &replication));
+    let backup =
+        || backup::new(config.backup, identity.clone(), dir, others, &postgres, &replication);
+    data.within(|| agent.add(backup()));
 
     // What is still to come.
     agent.add(planned::deadlock());

@@ -4,6 +4,8 @@
 //! PostgreSQL would not send: cut off or too long messages are errors, and no length is believed before its bytes
 //! are there.
 
+pub mod streamed;
+
 use synapsedb_core::change::{Change, Column, OldTuple, Relation, ReplicaIdentity, Tuple, Value};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
@@ -127,6 +129,22 @@ pub fn decode(message: &[u8]) -> Result<Message<'_>, DecodeError> {
         Ok(decoded) => Ok(decoded),
         Err(what) => Err(input.error(what)),
     }
+}
+
+/// The content of a transactional logical message with this prefix; `None` for any other message.
+pub fn logical_content<'a>(message: &'a [u8], wanted: &str) -> Option<&'a [u8]> {
+    match message.starts_with(b"M").then(|| decode(message))? {
+        Ok(Message::LogicalMessage { transactional: true, prefix, content, .. }) => {
+            (prefix == wanted).then_some(content)
+        }
+        _ => None,
+    }
+}
+
+/// Encodes a transactional logical message. Like any value, the content is shorter than 4 GiB.
+pub fn logical_message(prefix: &str, content: &[u8]) -> Vec<u8> {
+    let length = (content.len() as u32).to_be_bytes();
+    [b"M\x01", &[0; 8][..], prefix.as_bytes(), &[0], &length, content].concat()
 }
 
 /// Whether [`decode`] would read a message, told without keeping anything of it.

@@ -26,7 +26,7 @@ const VALUE_SETTINGS: [(&str, &str); 8] = [
     ("lc_monetary", "C"),
     ("quote_all_identifiers", "off"),
     // So that a value which is the name of an object, such as a `regclass`, has its schema.
-    ("search_path", "pg_catalog"),
+    ("search_path", "pg_catalog, pg_temp"),
 ];
 
 /// Who a server is (`IDENTIFY_SYSTEM`).
@@ -125,6 +125,8 @@ pub struct Told {
     pub messages: bool,
     /// Values in binary form.
     pub binary: bool,
+    /// Large transactions before they commit; see [`crate::pgoutput::streamed`].
+    pub streaming: bool,
 }
 
 /// The same with the settings by which values have one text form.
@@ -169,8 +171,8 @@ pub struct Stream {
 
 impl Stream {
     /// Starts streaming a slot after `from` (or after what the slot has confirmed, if that is later; zero means the
-    /// latter), for a publication, with logical messages if `messages`. Protocol version 1, values in text form or, if
-    /// `binary`, in binary form where their types have one, transactions of all origins.
+    /// latter), for a publication, with logical messages if `messages`. Protocol version 1, or 2 if `streaming`;
+    /// values in text form or, if `binary`, in binary form where their types have one; transactions of all origins.
     ///
     /// Errors with 42704 when there is no such slot, 55006 (transient) while another session streams it and
     /// 55000 when the server has removed WAL that the slot needs.
@@ -179,13 +181,14 @@ impl Stream {
         slot: &str,
         from: Lsn,
         publication: &str,
-        Told { messages, binary }: Told,
+        Told { messages, binary, streaming }: Told,
     ) -> Result<Self> {
         let mut connection = Connection::connect(&with_value_settings(config), true).await?;
         let identity = identify_on(&mut connection).await?;
         let sql = format!(
-            "START_REPLICATION SLOT {} LOGICAL {from} (proto_version '1', publication_names {}{}{})",
+            "START_REPLICATION SLOT {} LOGICAL {from} (proto_version {}, publication_names {}{}{})",
             quote::ident(slot),
+            if streaming { "'2', streaming 'on'" } else { "'1'" },
             // The replication grammar knows plain literals only.
             format_args!("'{}'", quote::ident(publication).replace('\'', "''")),
             if messages { ", messages 'true'" } else { "" },

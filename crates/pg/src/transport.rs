@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp};
@@ -207,7 +207,7 @@ impl ReadHalf {
 
 impl WriteHalf {
     /// Writes and removes a prefix of `buffer`; zero when the connection takes no more. Cancel safe.
-    pub(crate) async fn write(&mut self, buffer: &mut BytesMut) -> io::Result<usize> {
+    pub(crate) async fn write(&mut self, buffer: &mut impl Buf) -> io::Result<usize> {
         match self {
             Self::Tcp(half) => half.write_buf(buffer).await,
             Self::Unix(half) => half.write(buffer).await,

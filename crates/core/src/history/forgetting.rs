@@ -1,11 +1,12 @@
 //! What is forgotten, and when: everything that each member is known to have seen.
 
-use std::collections::{BTreeSet, VecDeque, btree_map};
+use std::collections::BTreeSet;
 
-use super::{Commit, Entry, History, KnownWrite};
+use super::{Commits, History};
 use crate::group;
 use crate::ids::NodeId;
 use crate::lsn::Lsn;
+use crate::time::Timestamp;
 use crate::version::{RowVersion, VersionVector};
 
 impl History {
@@ -47,28 +48,28 @@ impl History {
 
     /// The last commit of `origin` that is known.
     fn known_through(&self, origin: NodeId) -> Lsn {
-        self.commits.get(&origin).and_then(VecDeque::back).map_or(Lsn::ZERO, |last| last.lsn)
+        self.commits.get(&origin).and_then(Commits::last).map_or(Lsn::ZERO, |last| last.lsn)
     }
 
     /// What of `stable` may be forgotten: everything that committed before the first transaction which is not stable.
     /// So what takes a unique value is remembered as long as what loses it.
     pub fn in_order(&self, stable: &VersionVector) -> VersionVector {
-        let first_unstable = |(origin, commits): (&NodeId, &VecDeque<Commit>)| {
-            let at = commits.partition_point(|commit| commit.lsn <= stable.get(*origin));
-            commits.get(at).map(|commit| commit.time)
+        let first_unstable = |(origin, commits): (&NodeId, &Commits)| {
+            commits.get(commits.count_through(stable.get(*origin))).map(|commit| commit.time)
         };
         let Some(before) = self.commits.iter().filter_map(first_unstable).min() else {
             return stable.clone();
         };
         let through = |(origin, lsn): (NodeId, Lsn)| {
             let Some(commits) = self.commits.get(&origin) else { return (origin, lsn) };
-            let late = commits.iter().find(|commit| commit.lsn <= lsn && commit.time >= before);
+            let late = commits.between(before, Timestamp(i64::MAX)).next();
+            let late = late.map(|(_, commit)| commit).filter(|commit| commit.lsn <= lsn);
             (origin, late.map_or(lsn, |late| Lsn(late.lsn.0.saturating_sub(1))))
         };
         stable.iter().map(through).collect()
     }
 
-    /// Forgets what is stable, but at most `max` deletes, claims and writes: a transaction may have had very many. The
+    /// Forgets what is stable, but at most `max` writes under a policy: a transaction may have had very many. The
     /// last stable commits of each origin stay, as many as one group may have, and so does a write on a row that others
     /// have met which are not stable yet, with all of its origin behind it. Whether there is more.
     pub fn forget(&mut self, stable: &VersionVector, max: usize) -> bool {
@@ -79,53 +80,28 @@ impl History {
         }
         self.truncates.retain(|_, truncates| !truncates.is_empty());
         for (origin, commits) in &mut self.commits {
-            let through = stable.get(*origin);
-            while commits.get(group::MAX).is_some_and(|next| next.lsn <= through) {
-                commits.pop_front();
-            }
+            let stable_commits = commits.count_through(stable.get(*origin));
+            commits.remove_oldest(stable_commits.saturating_sub(group::MAX));
         }
+        self.tombstones.prune(stable);
+        self.claims.prune(stable);
         for (origin, entries) in &mut self.entries {
             let through = stable.get(*origin);
-            while let Some(&(lsn, entry)) = entries.front().filter(|(lsn, _)| *lsn <= through) {
+            while let Some(&(version, row)) = entries.front().filter(|(it, _)| it.lsn <= through) {
                 if left == 0 {
                     return true;
                 }
                 left -= 1;
-                let is_stable = |version: &RowVersion| version.lsn <= stable.get(version.origin);
-                match entry {
-                    Entry::Tombstone(row) => {
-                        // Found once: a large delete leaves as many of them as it had rows.
-                        if let btree_map::Entry::Occupied(tombstone) = self.tombstones.entry(row)
-                            && is_stable(tombstone.get())
-                        {
-                            tombstone.remove();
-                        }
+                if let Some(known) = self.writes.get_mut(&row).filter(|known| known.has(version)) {
+                    let is_stable = |version: RowVersion| version.lsn <= stable.get(version.origin);
+                    let is_applied =
+                        |version: RowVersion| version.lsn <= self.applied.get(version.origin);
+                    known.forget(is_stable, is_applied, !self.policies.is_empty());
+                    if known.has(version) {
+                        break;
                     }
-                    Entry::Write(row) => {
-                        if let Some(known) = self.writes.get_mut(&row) {
-                            let is_stable = |version: RowVersion| is_stable(&version);
-                            let is_applied = |version: RowVersion| {
-                                version.lsn <= self.applied.get(version.origin)
-                            };
-                            known.forget(is_stable, is_applied, !self.policies.is_empty());
-                            let is_it = |write: &KnownWrite| {
-                                (write.version.origin, write.version.lsn) == (*origin, lsn)
-                            };
-                            if known.writes.iter().any(is_it) {
-                                break;
-                            }
-                            if known.writes.is_empty() {
-                                self.writes.remove(&row);
-                            }
-                        }
-                    }
-                    Entry::Claim(value) => {
-                        if let btree_map::Entry::Occupied(mut claims) = self.claims.entry(value) {
-                            claims.get_mut().retain(|claim| !is_stable(&claim.version));
-                            if claims.get().is_empty() {
-                                claims.remove();
-                            }
-                        }
+                    if known.writes.is_empty() {
+                        self.writes.remove(&row);
                     }
                 }
                 entries.pop_front();

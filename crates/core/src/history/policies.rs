@@ -45,7 +45,7 @@ impl History {
         let before = |(origin, lsn): (_, Lsn)| {
             let policies = self.policies.values().filter_map(|epochs| epochs.first_of(origin));
             let written = self.entries.get(&origin).and_then(|entries| entries.front());
-            let first = policies.chain(written.map(|(lsn, _)| *lsn)).min();
+            let first = policies.chain(written.map(|(version, _)| version.lsn)).min();
             (origin, first.map_or(lsn, |first| lsn.min(Lsn(first.0.saturating_sub(1)))))
         };
         stable.iter().map(before).collect()

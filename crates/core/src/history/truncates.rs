@@ -5,9 +5,9 @@
 //! not bring the row back on this node alone. Who had written it is read from the spools, which is seldom needed: only
 //! between a truncate and the moment at which everybody has seen it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
-use super::{Commit, Digest, History, INVERSION_US, Writer};
+use super::{Commits, Digest, History, INVERSION_US, Writer};
 use crate::group::{self, Span};
 use crate::ids::NodeId;
 use crate::lsn::Lsn;
@@ -51,8 +51,8 @@ impl History {
             true => Lsn(by.lsn.0.saturating_sub(1)),
             false => vector.get(origin),
         };
-        let last_seen = |(origin, commits): (&NodeId, &VecDeque<Commit>)| {
-            let seen = commits.partition_point(|commit| commit.lsn <= through(*origin));
+        let last_seen = |(origin, commits): (&NodeId, &Commits)| {
+            let seen = commits.count_through(through(*origin));
             Some(commits.get(seen.checked_sub(1)?)?.time)
         };
         let others = self.commits.iter().filter(|(origin, _)| **origin != by.origin);
@@ -60,8 +60,8 @@ impl History {
             .filter_map(last_seen)
             .min()
             .map_or(Timestamp(i64::MIN), |time| time.plus_us(-INVERSION_US));
-        let span = |(origin, commits): (&NodeId, &VecDeque<Commit>)| {
-            let first = commits.iter().find(|commit| commit.time > since)?;
+        let span = |(origin, commits): (&NodeId, &Commits)| {
+            let (_, first) = commits.between(since.plus_us(1), Timestamp(i64::MAX)).next()?;
             let (after, through) = (Lsn(first.lsn.0.saturating_sub(1)), through(*origin));
             (after < through).then_some((*origin, Span { after, through }))
         };
@@ -73,7 +73,7 @@ impl History {
         let last = self
             .commits
             .iter()
-            .filter_map(|(origin, commits)| Some((*origin, commits.back()?.lsn)));
+            .filter_map(|(origin, commits)| Some((*origin, commits.last()?.lsn)));
         let unseen = |(origin, lsn): &(NodeId, Lsn)| {
             *origin != writer.version.origin && *lsn > writer.vector.get(*origin)
         };
@@ -82,9 +82,9 @@ impl History {
 
     /// Up to which commit time rows may be stamped whose writer committed before `time`: they may have come in a group.
     pub fn stamped_until(&self, time: Timestamp) -> Timestamp {
-        let until = |commits: &VecDeque<Commit>| {
-            let before = commits.iter().rposition(|commit| commit.time <= time)?;
-            Some(commits.get(before + group::MAX).or(commits.back())?.time)
+        let until = |commits: &Commits| {
+            let (before, _) = commits.between(Timestamp(i64::MIN), time).next_back()?;
+            Some(commits.get(before + group::MAX).or(commits.last())?.time)
         };
         self.commits.values().filter_map(until).max().map_or(time, |until| until.max(time))
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Digest, Entry, History, Writer};
+use super::{Digest, History, Writer};
 use crate::policy::{self, Effect, Write};
 use crate::version::{RowVersion, VersionVector};
 
@@ -12,6 +12,8 @@ pub(super) struct KnownRow {
     /// Whose row it is.
     pub(super) table: Digest,
     pub(super) writes: Vec<KnownWrite>,
+    /// No write is later than this. A writer that has seen as much need not search a frequently written row.
+    newest: VersionVector,
 }
 
 /// A truncate of a table, which removed what it had seen.
@@ -75,9 +77,12 @@ impl History {
         let version = write.version;
         let truncates = self.truncates.get(&table).map(Vec::as_slice).unwrap_or_default();
         write.truncated |= truncates.iter().any(|truncate| truncate.removes(version));
-        let known = || KnownRow { table, writes: Vec::new() };
-        let writes = &mut self.writes.entry(row).or_insert_with(known).writes;
-        let unseen = writes.iter().any(|known| !write.as_write().covers(known.version));
+        let known = || KnownRow { table, writes: Vec::new(), newest: VersionVector::new() };
+        let KnownRow { writes, newest, .. } = self.writes.entry(row).or_insert_with(known);
+        let covers = |(origin, lsn)| write.as_write().covers(RowVersion { origin, lsn, ..version });
+        let unseen = !newest.iter().all(covers)
+            && writes.iter().rev().any(|known| !write.as_write().covers(known.version));
+        newest.advance(version.origin, version.lsn);
         match writes.binary_search_by_key(&version, |known| known.version) {
             Ok(at) if writes[at].effect == Effect::Insert && write.effect == Effect::Update => {}
             Ok(at) => {
@@ -88,7 +93,7 @@ impl History {
             Err(at) => {
                 writes.insert(at, write);
                 let entries = self.entries.entry(version.origin).or_default();
-                entries.push_back((version.lsn, Entry::Write(row)));
+                entries.push_back((version, row));
             }
         }
         unseen
@@ -105,8 +110,12 @@ impl History {
     /// Whether a write on a row of a table with a policy of its own was decided upon without this one, which had not
     /// seen it.
     pub fn missed(&self, row: Digest, writer: &Writer<'_>) -> bool {
-        let mut writes = self.writes(row).iter();
-        writes.any(|known| known.settled && !writer.has_seen(&known.version))
+        let has_seen =
+            |(origin, lsn)| writer.has_seen(&RowVersion { origin, lsn, ..writer.version });
+        let is_missed = |known: &KnownWrite| known.settled && !writer.has_seen(&known.version);
+        self.writes.get(&row).is_some_and(|known| {
+            !known.newest.iter().all(has_seen) && known.writes.iter().rev().any(is_missed)
+        })
     }
 
     /// The writes on a row of a table with a policy of its own that are remembered, earliest first.
@@ -149,6 +158,11 @@ impl History {
 }
 
 impl KnownRow {
+    /// Whether the write of this version is retained.
+    pub(super) fn has(&self, version: RowVersion) -> bool {
+        self.writes.binary_search_by_key(&version, |known| known.version).is_ok()
+    }
+
     /// Forgets the writes that nothing can come without any more: see [`policy::forgettable`]. While the policy
     /// changes, not all of them count, so that they go together.
     pub(super) fn forget(

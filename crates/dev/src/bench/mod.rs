@@ -5,6 +5,7 @@
 //! are printed as a table and, if asked for, written as JSON; `docs/benchmarks.md` says what each figure means.
 
 pub mod backup;
+pub mod commit;
 mod cpu;
 mod durability;
 mod endurance;
@@ -13,6 +14,7 @@ pub(crate) mod pglogical;
 mod report;
 pub mod router;
 pub mod schema;
+pub mod shapes;
 mod system;
 mod writer;
 

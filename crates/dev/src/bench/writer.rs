@@ -10,6 +10,7 @@ use super::Options;
 use super::cpu::Usage;
 use super::measure;
 use super::system::System;
+use crate::client::Server;
 use crate::postgres::programs;
 
 /// How long the receivers may take to catch up.
@@ -49,22 +50,8 @@ pub(super) async fn measure(system: &System, options: &Options) -> Result<Writte
     let session = origin.try_session().await?;
     measure::rest(system, &session).await?;
     vacuum(system).await?;
-    let mut pgbench = Command::new(programs(Some(system.major().await?))?.join("pgbench"));
-    pgbench
-        .args(["-n", "-b", "tpcb-like", "-h", "127.0.0.1", "-U", &origin.user])
-        .args(["-p", &origin.port.to_string(), "-T", &options.seconds.to_string()])
-        .args(["-c", &options.clients.to_string(), "-j", "2", &origin.database])
-        .env("PGPASSWORD", &origin.password);
     let before = Usage::of(system).await?;
-    let output = tokio::task::spawn_blocking(move || pgbench.output()).await??;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    if !output.status.success() {
-        bail!("pgbench: {text}{}", String::from_utf8_lossy(&output.stderr));
-    }
-    let said = |what| text.lines().find_map(|line| line.strip_prefix(what)?.split(' ').next());
-    let per_second = said("tps = ").context("pgbench says no tps")?.parse()?;
-    let transactions = said("number of transactions actually processed: ");
-    let transactions = transactions.context("pgbench says no number of transactions")?.parse()?;
+    let (per_second, transactions) = tpcb(origin, "", options.clients, options.seconds).await?;
     let end = Instant::now();
     for receiver in system.receivers() {
         tokio::time::timeout(CATCH_UP, measure::settle(receiver, &session)).await??;
@@ -77,4 +64,40 @@ pub(super) async fn measure(system: &System, options: &Options) -> Result<Writte
         measure::same(system, &format!("select count(*), sum({sum}) from {table}")).await?;
     }
     Ok(Written { per_second, parts, transactions, behind_s })
+}
+
+/// Runs pgbench's TPC-B-like script with these `PGOPTIONS`. Returns the transactions per second and in total.
+pub(super) async fn tpcb(
+    server: &Server,
+    settings: &str,
+    clients: u32,
+    seconds: u32,
+) -> Result<(f64, u64)> {
+    let (clients, seconds) = (clients.to_string(), seconds.to_string());
+    let arguments = ["-n", "-b", "tpcb-like", "-T", &seconds, "-c", &clients, "-j", "2"];
+    let text = run_pgbench(server, settings, &arguments).await?;
+    let field = |name| text.lines().find_map(|line| line.strip_prefix(name)?.split(' ').next());
+    let per_second = field("tps = ").context("pgbench printed no tps")?.parse()?;
+    let transactions = field("number of transactions actually processed: ");
+    Ok((per_second, transactions.context("pgbench printed no number of transactions")?.parse()?))
+}
+
+/// Runs pgbench and returns its output.
+pub(super) async fn run_pgbench(
+    server: &Server,
+    settings: &str,
+    arguments: &[&str],
+) -> Result<String> {
+    let mut pgbench = Command::new(programs(None)?.join("pgbench"));
+    pgbench
+        .args(["-h", "127.0.0.1", "-U", &server.user, "-p", &server.port.to_string()])
+        .args(arguments)
+        .arg(&server.database)
+        .envs([("PGPASSWORD", server.password.as_str()), ("PGOPTIONS", settings)]);
+    let output = tokio::task::spawn_blocking(move || pgbench.output()).await??;
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    if !output.status.success() {
+        bail!("pgbench: {text}{}", String::from_utf8_lossy(&output.stderr));
+    }
+    Ok(text)
 }

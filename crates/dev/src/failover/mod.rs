@@ -1,13 +1,17 @@
-//! How long clients cannot write when something happens to the primary, and whether all that was acknowledged is there
-//! afterwards.
+//! How long clients cannot write when something happens to the primary, whether every transaction took effect
+//! completely or not at all, and whether all that was acknowledged is there afterwards.
 //!
 //! The nodes and the clients are machines of their own (network namespaces), so a frozen or lost host cannot answer for
 //! the others, as it could where all share one address.
 
+mod ledger;
 mod site;
 mod workloads;
 mod writers;
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -18,8 +22,6 @@ use crate::machines::Machines;
 use site::Site;
 use writers::{Writers, gap};
 
-/// The machine of the clients.
-const CLIENTS: u8 = 4;
 /// How long a host stays frozen or cut off.
 const LOST_FOR: Duration = Duration::from_secs(3);
 /// How long is looked at after a failure.
@@ -32,7 +34,7 @@ const SLOW_MS: u64 = 1_500;
 const WELL_WITHIN: Duration = Duration::from_secs(90);
 
 /// What happens to a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Fault {
     /// Its PostgreSQL server is killed.
     Server,
@@ -91,9 +93,29 @@ pub struct Options {
     /// `failover`: which faults; without it all.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
-    /// `failover`: in the durability class `quorum`.
+    /// `failover`: so many failovers. The primary's agent and server are killed, then stopped for three seconds, then
+    /// hit by one of the other faults in turn, and so on.
+    #[arg(long, value_name = "N", conflicts_with_all = ["runs", "faults", "beside", "saturated"])]
+    mixed: Option<u32>,
+    /// `failover`: in the durability class `quorum` for all sessions, not only at the endpoints.
     #[arg(long)]
     quorum: bool,
+    /// `failover`: in the durability class `local`, where an acknowledged transaction may be listed as discarded.
+    #[arg(long, conflicts_with = "quorum")]
+    local: bool,
+    /// `failover`: with a busy loop on every processor.
+    #[arg(long)]
+    busy: bool,
+    /// `failover`: the number of nodes.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
+    nodes: u8,
+    /// `failover`: the one-way delay of every network link. Needs the package vdeplug.
+    #[arg(long, value_name = "MS", default_value_t = 0)]
+    delay_ms: u64,
+    /// `failover`: creates the cluster with this older binary, and updates it node by node with a failover before
+    /// each step. The requested faults follow the update.
+    #[arg(long, value_name = "BINARY")]
+    update_from: Option<PathBuf>,
     /// `failover`: the faults hit a node beside the primary, while its client holds locks on the primary.
     #[arg(long)]
     beside: bool,
@@ -110,49 +132,110 @@ struct Seen {
     errors: usize,
 }
 
-/// Breaks the primary `runs` times by each fault, or by all if none is named, and prints a table.
+/// Keeps every processor busy until it is dropped.
+struct BusyLoops {
+    _running: Arc<()>,
+}
+
+impl BusyLoops {
+    fn start() -> Self {
+        let running = Arc::new(());
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            let running = Arc::downgrade(&running);
+            std::thread::spawn(move || while running.strong_count() > 0 {});
+        }
+        Self { _running: running }
+    }
+}
+
+/// Breaks the primary as the options specify, prints a table of the write pauses, and checks the data.
 ///
 /// # Errors
-/// The machines cannot be made, the cluster does not recover, or something that was acknowledged is not there.
+/// The machines cannot be made, the cluster does not recover, a transaction took effect in part, or something that was
+/// acknowledged is not there.
 pub fn run(binary: &Binary, options: &Options) -> Result<()> {
-    let Some(machines) = Machines::new(CLIENTS)? else { bail!("network namespaces are needed") };
-    let site = Site::make(machines, binary)?;
-    if options.quorum {
-        site.promise_quorum()?;
+    // The last machine is that of the clients.
+    let machines =
+        Machines::with_delay(options.nodes + 1, Duration::from_millis(options.delay_ms))?;
+    let Some(machines) = machines else { bail!("network namespaces are needed") };
+    let program = options.update_from.as_deref().unwrap_or(binary.path());
+    let mut site = Site::make(machines, options.nodes, program)?;
+    let result = soak(&mut site, binary, options);
+    if result.is_err() {
+        match site.keep_logs() {
+            Ok(kept) => eprintln!("the logs are kept in {}", kept.display()),
+            Err(error) => eprintln!("could not keep the logs: {error:#}"),
+        }
     }
-    let writers = Writers::start(&site)?;
+    result
+}
+
+fn soak(site: &mut Site, binary: &Binary, options: &Options) -> Result<()> {
+    if options.quorum {
+        site.set_durability("class", "quorum")?;
+    } else if options.local && options.update_from.is_none() {
+        site.set_durability("endpoint_class", "local")?;
+    }
+    // An update does not change the class of an existing cluster.
+    let is_local = options.local || (options.update_from.is_some() && !options.quorum);
+    let busy = options.busy.then(BusyLoops::start);
+    if options.update_from.is_some() {
+        update(site, binary)?;
+    }
     let all = <Fault as clap::ValueEnum>::value_variants();
     let faults = if options.faults.is_empty() { all } else { &options.faults };
-    match options.saturated {
-        Some(minutes) => saturate(&site, &writers, minutes)?,
-        None => measure(&site, &writers, options, faults)?,
+    // In class local, a new primary does not know what the failed one had not sent yet.
+    let may_lose = is_local
+        && !options.beside
+        && options.saturated.is_none()
+        && !faults.iter().all(|fault| fault.is_planned());
+    if may_lose {
+        site.expect_discarded();
     }
+    let writers = Writers::start(site)?;
+    let done = match (options.saturated, options.mixed) {
+        (Some(minutes), _) => saturate(site, &writers, minutes),
+        (None, Some(failovers)) => mix(site, &writers, failovers),
+        (None, None) => measure(site, &writers, options, faults),
+    };
     let history = writers.finish();
-    check_rows(&site, &history)?;
+    drop(busy);
+    done?;
+    check_rows(site, &history)?;
+    check_ledger(site)?;
+    println!("Every balance equals what the ledger implies, on every node.");
     let anomalies = workloads::anomalies(&history);
     anomalies.iter().for_each(|(rule, count)| println!("{count} {rule}"));
-    // No class prevents that.
-    println!(
-        "{} transfers without an answer have arrived in part",
-        workloads::sum_changes(&history).0
-    );
-    // In class local, a new primary does not know what the failed one had not sent yet.
-    let is_promised = options.quorum
-        || options.beside
-        || options.saturated.is_some()
-        || faults.iter().all(|fault| fault.is_planned());
-    ensure!(!is_promised || anomalies.iter().all(|(_, count)| *count == 0), "a rule was broken");
+    ensure!(workloads::wrong_sums(&history) == 0, "a client saw a part of a transaction");
+    ensure!(may_lose || anomalies.iter().all(|(_, count)| *count == 0), "a rule was broken");
     Ok(())
+}
+
+/// A rolling update with a failover before each step. While an older agent is a member, failover is not atomic: only
+/// the older release's guarantees are checked, and the tables are reset afterwards.
+fn update(site: &Site, binary: &Binary) -> Result<()> {
+    let writers = Writers::start(site)?;
+    let done = site.nodes().try_for_each(|machine| {
+        once(site, &writers, mixed_fault(usize::from(machine - 1) % 2), false)?;
+        site.install(machine, binary.path())?;
+        eprintln!("{}", site.said(machine, &["update", "run"])?);
+        anyhow::Ok(())
+    });
+    let history = writers.finish();
+    done?;
+    check_rows(site, &history)?;
+    let wrong = ledger::wrong_balances(&site.query(1, ledger::BOOKS)?)?.len();
+    println!("{wrong} balances contradict the ledger after the failovers with older agents.\n");
+    site.query(1, include_str!("reset.sql"))?;
+    site.said(1, &["verify"]).map(drop)
 }
 
 /// Keeps all processors busy: that is no reason for another primary.
 fn saturate(site: &Site, writers: &Writers, minutes: u64) -> Result<()> {
     let (epoch, begun) = (site.epoch()?, Instant::now());
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(|| while begun.elapsed().as_secs() / 60 < minutes {});
-        }
-    });
+    let busy = BusyLoops::start();
+    std::thread::sleep(Duration::from_secs(minutes * 60));
+    drop(busy);
     let until = Instant::now();
     let longest =
         writers.times().iter().map(|times| gap(times, begun, until)).max().unwrap_or_default();
@@ -166,13 +249,50 @@ fn saturate(site: &Site, writers: &Writers, minutes: u64) -> Result<()> {
 
 fn measure(site: &Site, writers: &Writers, options: &Options, faults: &[Fault]) -> Result<()> {
     let Options { runs, beside, .. } = *options;
+    let mut seen = BTreeMap::<_, Vec<_>>::new();
+    for fault in faults.iter().filter(|fault| !beside || **fault != Fault::Switchover) {
+        for _ in 0..runs {
+            seen.entry(*fault).or_default().push(once(site, writers, *fault, beside)?);
+            check_ledger(site)?;
+        }
+    }
+    print_pauses(&seen);
+    Ok(())
+}
+
+/// The fault of step `step` of a mixed run.
+fn mixed_fault(step: usize) -> Fault {
+    const MAIN: [Fault; 2] = [Fault::Both, Fault::Frozen];
+    let all = <Fault as clap::ValueEnum>::value_variants();
+    let others: Vec<_> = all.iter().filter(|fault| !MAIN.contains(fault)).collect();
+    *MAIN.get(step % 3).unwrap_or(others[step / 3 % others.len()])
+}
+
+/// Causes mixed faults until so many of them have changed the primary.
+fn mix(site: &Site, writers: &Writers, failovers: u32) -> Result<()> {
+    let mut seen = BTreeMap::<_, Vec<_>>::new();
+    let (mut step, mut count) = (0, 0);
+    while count < failovers {
+        ensure!(
+            step < 3 * (count as usize + 3),
+            "{step} faults have caused only {count} failovers"
+        );
+        let (fault, epoch) = (mixed_fault(step), site.epoch()?);
+        seen.entry(fault).or_default().push(once(site, writers, fault, false)?);
+        check_ledger(site)?;
+        count += u32::from(site.epoch()? > epoch);
+        step += 1;
+    }
+    print_pauses(&seen);
+    println!("\n{step} faults have caused {count} failovers.");
+    Ok(())
+}
+
+fn print_pauses(faults: &BTreeMap<Fault, Vec<Seen>>) {
     println!("| fault | runs | others p50 | others max | own p50 | own max | errors |");
     println!("|---|---|---|---|---|---|---|");
-    for fault in faults.iter().filter(|fault| !beside || **fault != Fault::Switchover) {
-        let mut seen = Vec::new();
-        for _ in 0..runs {
-            seen.push(once(site, writers, *fault, beside)?);
-        }
+    for (fault, seen) in faults {
+        let runs = seen.len();
         let of = |pick: fn(&Seen) -> u64| {
             let mut all: Vec<_> = seen.iter().map(pick).collect();
             all.sort_unstable();
@@ -189,16 +309,31 @@ fn measure(site: &Site, writers: &Writers, options: &Options, faults: &[Fault]) 
             own.1
         );
     }
+}
+
+/// Fails if a transaction has taken effect in part on any node.
+fn check_ledger(site: &Site) -> Result<()> {
+    for machine in site.nodes() {
+        let wrong = ledger::wrong_balances(&site.query(machine, ledger::BOOKS)?)?;
+        ensure!(
+            wrong.is_empty(),
+            "{} balances on node {machine} contradict the ledger: {wrong:?}",
+            wrong.len()
+        );
+    }
     Ok(())
 }
 
-/// All nodes must have every acknowledged insert, and the same rows.
+/// All nodes must have the same rows: every acknowledged one, except those of transactions listed as discarded.
 fn check_rows(site: &Site, history: &[workloads::Done]) -> Result<()> {
-    site.wait_well(WELL_WITHIN)?;
-    for machine in site::NODES {
+    for machine in site.nodes() {
         let deadline = Instant::now() + WELL_WITHIN;
         loop {
-            let missing = workloads::lost_inserts(history, &site.written(machine)?);
+            site.wait_well(WELL_WITHIN)?;
+            let (written, discarded) = (site.written(machine)?, site.discarded());
+            let kept: Vec<_> = discarded.intersection(&written).collect();
+            ensure!(kept.is_empty(), "node {machine} has rows of discarded transactions: {kept:?}");
+            let missing = workloads::lost_rows(history, &written, &discarded);
             if missing.is_empty() {
                 break;
             }
@@ -212,8 +347,10 @@ fn check_rows(site: &Site, history: &[workloads::Done]) -> Result<()> {
     }
     site.said(1, &["verify"])?;
     println!(
-        "\n{} acknowledged transactions; no insert is lost, and all nodes are equal.",
-        history.len()
+        "\n{} acknowledged transactions; {} inserts and transfers are listed as discarded, no other one is lost, \
+         and all nodes are equal.",
+        history.len(),
+        site.discarded().len()
     );
     Ok(())
 }
@@ -252,7 +389,7 @@ fn once(site: &Site, writers: &Writers, fault: Fault, beside: bool) -> Result<Se
     writers.go_home();
     std::thread::sleep(CALM);
     let (begun, errors) = (Instant::now(), writers.errors());
-    let hit = if beside { primary % 3 + 1 } else { primary };
+    let hit = if beside { primary % site.node_count() + 1 } else { primary };
     if beside && !fault.is_planned() {
         writers.catch_in_transaction(hit)?;
     }
@@ -266,9 +403,9 @@ fn once(site: &Site, writers: &Writers, fault: Fault, beside: bool) -> Result<Se
     let until = Instant::now();
     writers.lose(0);
     let mut seen = Seen { others_ms: 0, own_ms: 0, errors: writers.errors() - errors };
-    for (machine, acknowledged) in site::NODES.iter().zip(writers.times()) {
+    for (machine, acknowledged) in site.nodes().zip(writers.times()) {
         let ms = u64::try_from(gap(&acknowledged, begun, until).as_millis())?;
-        let longest = if *machine == hit { &mut seen.own_ms } else { &mut seen.others_ms };
+        let longest = if machine == hit { &mut seen.own_ms } else { &mut seen.others_ms };
         *longest = ms.max(*longest);
     }
     eprintln!(

@@ -3,8 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use super::ledger;
+
 /// A pair of lists is appended to for so many operations, so that lists stay short.
 const LISTS_LAST: i64 = 400;
+/// The operations of the banking clients have numbers from here on.
+const BANKING_FROM: i64 = 1 << 40;
 
 /// What an operation does. Its number decides that, and is the value that it writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +26,11 @@ fn kind(id: i64) -> Kind {
     [Kind::Insert, Kind::Transfer, Kind::Register, Kind::Append][id.rem_euclid(4) as usize]
 }
 
+/// The number of the banking clients' transfer `count`.
+pub(super) fn banking_id(count: i64) -> i64 {
+    BANKING_FROM + 4 * count + 1
+}
+
 /// The list that an operation appends to, and the one that it only reads.
 fn keys(id: i64) -> [i64; 2] {
     let own = id / LISTS_LAST * 2 + id / 4 % 2;
@@ -32,16 +41,13 @@ fn keys(id: i64) -> [i64; 2] {
 pub(super) fn requests(id: i64) -> Vec<String> {
     let [own, other] = keys(id);
     match kind(id) {
-        Kind::Insert => vec![format!("insert into written values ({id})")],
-        Kind::Transfer => vec![
-            format!(
-                "begin; select from pg_advisory_xact_lock(1); \
-                 update accounts set balance = balance - {id} where id = {id} % 3; \
-                 update accounts set balance = balance + {id} where id = ({id} + 1) % 3; \
-                 select sum(balance) from accounts"
-            ),
-            "commit".to_owned(),
-        ],
+        Kind::Insert => vec![format!("insert into written values ({id}, '{}')", ledger::tag(id))],
+        // The banking clients take no advisory lock, and half of their transactions are implicit.
+        Kind::Transfer if id >= BANKING_FROM && id / 4 % 2 == 0 => vec![ledger::transfer(id)],
+        Kind::Transfer => {
+            let lock = if id < BANKING_FROM { "select from pg_advisory_xact_lock(1);" } else { "" };
+            vec![format!("begin; {lock} {}", ledger::transfer(id)), "commit".to_owned()]
+        }
         Kind::Register => vec!["update register set value = value + 1 returning value".to_owned()],
         Kind::Append => vec![format!(
             "select from pg_advisory_xact_lock(2); insert into lists values ({own}, '{id}') \
@@ -65,40 +71,33 @@ fn of(history: &[Done], wanted: Kind) -> impl Iterator<Item = &Done> {
     history.iter().filter(move |done| kind(done.id) == wanted)
 }
 
-/// The acknowledged inserts that are not `there`.
-pub(super) fn lost_inserts(history: &[Done], there: &BTreeSet<i64>) -> Vec<i64> {
-    of(history, Kind::Insert).map(|done| done.id).filter(|id| !there.contains(id)).collect()
+/// The acknowledged inserts and transfers whose rows are neither `present` nor in a `discarded` transaction.
+pub(super) fn lost_rows(
+    history: &[Done],
+    present: &BTreeSet<i64>,
+    discarded: &BTreeSet<i64>,
+) -> Vec<i64> {
+    let inserting = of(history, Kind::Insert).chain(of(history, Kind::Transfer));
+    inserting
+        .map(|done| done.id)
+        .filter(|id| !present.contains(id) && !discarded.contains(id))
+        .collect()
 }
 
-/// How often each rule was broken.
+/// How many transfers saw a sum of all balances other than 0, and therefore a part of another transfer.
+pub(super) fn wrong_sums(history: &[Done]) -> usize {
+    of(history, Kind::Transfer).filter(|done| done.rows[0][0] != 0).count()
+}
+
+/// How often each rule was broken that holds when no acknowledged transaction is lost.
 pub(super) fn anomalies(history: &[Done]) -> [(&'static str, usize); 4] {
     let (forks, in_cycles) = check_lists(history);
     [
-        ("changes of the sum of all accounts", sum_changes(history).1),
+        ("transfers that saw a wrong sum of all accounts", wrong_sums(history)),
         ("register values given twice or too late", stale_registers(history)),
         ("lists that have lost an append", forks),
         ("appends in or behind a cycle", in_cycles),
     ]
-}
-
-/// How often the sum has changed by half of a transfer that was never acknowledged, and how often otherwise. The amount
-/// of a transfer is its number.
-pub(super) fn sum_changes(history: &[Done]) -> (usize, usize) {
-    let mut transfers: Vec<_> = of(history, Kind::Transfer).collect();
-    transfers.sort_by_key(|done| done.ended);
-    let acknowledged: BTreeSet<_> = transfers.iter().map(|done| done.id).collect();
-    let (mut sums, mut halves) = (vec![0], 0);
-    for done in transfers {
-        let sum = done.rows[0][0];
-        if !sums.contains(&sum) {
-            let id = (sum - sums[sums.len() - 1]).abs();
-            halves += usize::from(
-                kind(id) == Kind::Transfer && id < done.id && !acknowledged.contains(&id),
-            );
-            sums.push(sum);
-        }
-    }
-    (halves, sums.len() - 1 - halves)
 }
 
 /// In the order of their values, no operation has the value of the last, or has ended before an earlier one began.
@@ -194,13 +193,19 @@ mod tests {
             [0; 4]
         );
         assert_eq!(found(&[(1, &[&[0]]), (5, &[&[-1]])]), [1, 0, 0, 0]);
-        assert_eq!(sum_changes(&history(&[(1, &[&[0]]), (9, &[&[-5]]), (13, &[&[4]])])), (1, 1));
         assert_eq!(found(&[(2, &[&[1]]), (6, &[&[1]])]), [0, 1, 0, 0]);
         assert_eq!(found(&[(2, &[&[2]]), (6, &[&[1]])]), [0, 1, 0, 0]);
         assert_eq!(found(&[(3, &[&[3], &[]]), (11, &[&[11], &[]])]), [0, 0, 1, 0]);
         // Neither has seen the other; each has seen the other.
         assert_eq!(found(&[(3, &[&[3], &[]]), (7, &[&[7], &[]])]), [0, 0, 0, 2]);
         assert_eq!(found(&[(3, &[&[3], &[7]]), (7, &[&[7], &[3]])]), [0, 0, 0, 2]);
-        assert_eq!(lost_inserts(&history(&[(0, &[]), (1, &[]), (4, &[])]), &[0].into()), [4]);
+    }
+
+    #[test]
+    fn acknowledged_row_may_be_missing_only_if_its_transaction_is_listed_as_discarded() {
+        let transfer = banking_id(0);
+        let history = history(&[(0, &[]), (1, &[]), (2, &[]), (4, &[]), (transfer, &[])]);
+        assert_eq!(lost_rows(&history, &[0].into(), &[].into()), [4, 1, transfer]);
+        assert_eq!(lost_rows(&history, &[0, 1].into(), &[4].into()), [transfer]);
     }
 }

@@ -11,9 +11,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-use super::CLIENTS;
-use super::site::{NODES, PASSWORD, Site};
-use super::workloads::{Done, requests};
+use super::site::{PASSWORD, Site};
+use super::workloads::{Done, banking_id, requests};
 use crate::machines::address;
 
 /// How long a client waits for a new connection, and for a host that is gone, as with `tcp_user_timeout`.
@@ -22,6 +21,17 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const WAITS_MAX: usize = 30;
 /// Between two writes.
 const PAUSE: Duration = Duration::from_millis(20);
+/// The number of clients that only transfer money, in addition to one client per node that runs every workload.
+const BANKING_CLIENTS: u8 = 4;
+
+/// One of the clients.
+#[derive(Clone, Copy)]
+struct Writer {
+    /// The machine that it connects to first.
+    home: u8,
+    nodes: u8,
+    is_banking: bool,
+}
 
 /// An error that the node has answered.
 #[derive(Debug)]
@@ -48,6 +58,8 @@ struct Shared {
     errors: AtomicUsize,
     /// The number of the next operation.
     next: AtomicI64,
+    /// How many transfers the banking clients have started.
+    transfers: AtomicI64,
     /// The machine that nobody reaches.
     lost: AtomicU8,
     /// The machine whose client is to wait before its next COMMIT, and whether it does.
@@ -68,9 +80,11 @@ impl Writers {
     pub(super) fn start(site: &Site) -> Result<Self> {
         let shared = Arc::new(Shared::default());
         let (mut logs, mut threads) = (Vec::new(), Vec::new());
-        for writer in 0..NODES.len() {
+        let nodes = site.node_count();
+        for number in 0..nodes + BANKING_CLIENTS {
+            let writer = Writer { home: number % nodes + 1, nodes, is_banking: number >= nodes };
             let log = Arc::new(Mutex::new(Log::default()));
-            let network = File::open(site.machines.network(CLIENTS))?;
+            let network = File::open(site.machines.network(nodes + 1))?;
             let (all, own) = (shared.clone(), log.clone());
             threads.push(std::thread::spawn(move || {
                 // Only this thread's connections begin there.
@@ -126,7 +140,7 @@ impl Writers {
             .join("; ")
     }
 
-    /// When each had its writes acknowledged.
+    /// When each had its writes acknowledged: the clients of the nodes in order, then the banking clients.
     pub(super) fn times(&self) -> Vec<Vec<Instant>> {
         let times =
             |log: &Arc<Mutex<Log>>| lock(log).acknowledged.iter().map(|done| done.ended).collect();
@@ -159,36 +173,49 @@ fn lock(log: &Mutex<Log>) -> std::sync::MutexGuard<'_, Log> {
     log.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn write(writer: usize, shared: &Shared, log: &Mutex<Log>) {
-    let (mut host, mut round) = (writer, 0);
+async fn write(writer: Writer, shared: &Shared, log: &Mutex<Log>) {
+    let (mut machine, mut round) = (writer.home, 0);
     while !shared.stop.load(Ordering::Relaxed) {
         let now = shared.round.load(Ordering::Relaxed);
         if now != round {
-            (host, round) = (writer, now);
+            (machine, round) = (writer.home, now);
         }
-        let machine = NODES[host % NODES.len()];
+        let next = machine % writer.nodes + 1;
         // As with several hosts in libpq, it goes to the next one without an error.
         let Ok(client) = connect(machine).await else {
-            host += 1;
+            machine = next;
             continue;
         };
-        if let Err(error) = follow((&client, machine), shared, log).await {
+        if let Err(error) = follow(writer, (&client, machine), shared, log).await {
             shared.errors.fetch_add(1, Ordering::Relaxed);
             // Who is told of an error by its node stays there; else it goes to the next.
-            host += usize::from(!error.is::<Told>());
+            if !error.is::<Told>() {
+                machine = next;
+            }
             lock(log).error = format!("{error:#}");
         }
     }
 }
 
 /// Writes until something fails, or it is to go home.
-async fn follow((client, machine): (&Client, u8), shared: &Shared, log: &Mutex<Log>) -> Result<()> {
+async fn follow(
+    writer: Writer,
+    (client, machine): (&Client, u8),
+    shared: &Shared,
+    log: &Mutex<Log>,
+) -> Result<()> {
     let round = shared.round.load(Ordering::Relaxed);
     while !shared.stop.load(Ordering::Relaxed) && shared.round.load(Ordering::Relaxed) == round {
-        let (id, begun) = (shared.next.fetch_add(1, Ordering::Relaxed), Instant::now());
-        let mut rows = Vec::new();
+        let id = match writer.is_banking {
+            true => banking_id(shared.transfers.fetch_add(1, Ordering::Relaxed)),
+            false => shared.next.fetch_add(1, Ordering::Relaxed),
+        };
+        let (mut rows, begun) = (Vec::new(), Instant::now());
         for sql in requests(id) {
-            while sql == "commit" && shared.caught.load(Ordering::SeqCst) == machine {
+            while sql == "commit"
+                && !writer.is_banking
+                && shared.caught.load(Ordering::SeqCst) == machine
+            {
                 shared.is_caught.store(true, Ordering::SeqCst);
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }

@@ -54,7 +54,10 @@ const CLUSTER: Dashboard = Dashboard {
         Panel {
             title: "Rows behind, worst of all origins",
             unit: "ms",
-            queries: &[always("max by (node) (synapsedb_replication_lag_ms)", "{{node}}")],
+            queries: &[always(
+                "max by (node) (synapsedb_replication_lag_ms and synapsedb_replication_lag_bytes)",
+                "{{node}}",
+            )],
         },
         Panel {
             title: "Memory of the agents",

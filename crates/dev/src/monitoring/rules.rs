@@ -51,7 +51,8 @@ pub const ALERTS: &[Alert] = &[
     },
     Alert {
         name: "RowsAreLate",
-        watched: "max by (node, origin) (synapsedb_replication_lag_ms)",
+        // `lag_bytes` is absent while the origin is down, when `lag_ms` measures its downtime.
+        watched: "max by (node, origin) (synapsedb_replication_lag_ms and synapsedb_replication_lag_bytes)",
         condition: "> 10000",
         lasting: "2m",
         severity: "warning",
@@ -96,7 +97,7 @@ pub const ALERTS: &[Alert] = &[
     },
     Alert {
         name: "BackupUseless",
-        watched: "synapsedb_backup_drill_timestamp_seconds unless synapsedb_backup_drill_succeeded == 1",
+        watched: "(synapsedb_backup_drill_timestamp_seconds unless synapsedb_backup_drill_succeeded == 1)",
         condition: "> 0",
         lasting: "0s",
         severity: "critical",
@@ -110,6 +111,15 @@ pub const ALERTS: &[Alert] = &[
         lasting: "0s",
         severity: "critical",
         summary: "A comparison found rows that differ between the nodes",
+        quiet: "",
+    },
+    Alert {
+        name: "UnresolvedOrphans",
+        watched: "synapsedb_orphans_unresolved",
+        condition: "> 0",
+        lasting: "0s",
+        severity: "critical",
+        summary: "{{ $labels.node }} has discarded transactions that may have been acknowledged",
         quiet: "",
     },
     Alert {

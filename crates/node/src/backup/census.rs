@@ -9,8 +9,12 @@ use synapsedb_pg::client::{self, Client};
 use synapsedb_pg::{Config as PgConfig, replication};
 use utoipa::ToSchema;
 
+use crate::postgres::as_owner::{self, OwnerStatement};
+
 /// How many tables that differ are named.
 const NAMED_MAX: usize = 10;
+/// The result columns of the query that counts a table.
+const COLUMNS: [&str; 2] = ["bigint", "text"];
 /// It is one process of load, and takes as long as it needs, but does not wait for ever for others.
 const SETTINGS: [(&str, &str); 5] = [
     ("max_parallel_workers_per_gather", "0"),
@@ -62,6 +66,7 @@ impl Census {
         server: &PgConfig,
         tell: impl FnMut(usize, usize),
     ) -> Result<Self> {
+        client::connect(&session(server)).await?.batch_execute(as_owner::PREPARE).await?;
         let begun = replication::snapshot(&session(server), "synapsedb_census").await;
         let (client, lsn) = begun
             .context("it begins when the transactions that write at this moment have ended")?;
@@ -123,11 +128,16 @@ async fn count(
     for table in &listed {
         tell(tables.len(), listed.len());
         let name: String = table.get(0);
-        let row = match client.query_opt(table.get::<_, &str>(1), &[]).await {
-            // Locked; no such table, column or schema any more.
+        let sql = match table.get::<_, Option<bool>>(2) {
+            Some(true) => OwnerStatement::new(&name, table.get(1), &[]).always().rows(&COLUMNS),
+            Some(false) => OwnerStatement::new(&name, table.get(1), &[]).rows(&COLUMNS),
+            None => table.get(1),
+        };
+        let row = match client.query_opt(&sql, &[]).await {
+            // Locked; no such table, column or schema any more; given to a new owner.
             Err(error)
                 if error.code().is_some_and(|code| {
-                    matches!(code.code(), "55P03" | "42P01" | "42703" | "3F000")
+                    matches!(code.code(), "55P03" | "42P01" | "42703" | "3F000" | "25006")
                 }) =>
             {
                 None

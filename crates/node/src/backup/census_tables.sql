@@ -3,7 +3,11 @@
 select name, format(
     'select count(*), coalesce(sum(hashtextextended(row(%s)::text collate "C", 0)), 0)::text from only %s t
      having pg_relation_filenode(%L) = %s and %s',
-    columns, name, name, c.relfilenode, coalesce(unchanged, 'true'))
+    columns, name, name, c.relfilenode, coalesce(unchanged, 'true')),
+    -- Whether the owner can count the rows; the snapshot would not show user code that is added later. Null in a backup of a
+    -- release that cannot run statements as owners.
+    case when to_regproc('synapsedb.as_owner') is not null then c.relkind = 'm' or not c.relforcerowsecurity
+        and has_table_privilege(c.relowner, c.oid, 'select') and has_schema_privilege(c.relowner, n.oid, 'usage') end
 from pg_class c
 join pg_namespace n on n.oid = c.relnamespace
 cross join format('%I.%I', n.nspname, c.relname) name

@@ -114,10 +114,16 @@ pub(super) fn delete(node: &Node, path: &str) -> Result<Value> {
     read(node, request.call())
 }
 
-/// Gets a route of the first node that answers.
+/// Gets a route of the first node that responds, starting with a ready node: an agent whose server is down responds,
+/// but cannot take a backup or compare tables.
 pub(super) fn get_first<'c>(cluster: &'c Cluster, path: &str) -> Result<(&'c Node, Value)> {
     let mut failed = anyhow!("the cluster has no nodes");
-    for node in &cluster.nodes {
+    let is_ready = |node: &Node| {
+        agent(BRIEF).get(url(node, "/ready")).call().is_ok_and(|response| response.status() == 200)
+    };
+    let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
+    nodes.rotate_left(cluster.nodes.iter().position(is_ready).unwrap_or(0));
+    for node in nodes {
         match get(node, path, &[]) {
             Ok(body) => return Ok((node, body)),
             Err(error) => failed = error,

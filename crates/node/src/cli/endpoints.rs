@@ -3,10 +3,9 @@
 use crate::config::AgentConfig;
 use crate::layout::Cluster;
 
-/// An URL of the database.
-pub(super) fn url(cluster: &Cluster, host: &str, port: u16) -> String {
-    let password = if cluster.default_password { ":synapsedb" } else { "" };
-    format!("postgresql://synapsedb{password}@{host}:{port}/synapsedb")
+/// A URL of the database; `login` is a role, or `role:password`.
+pub(super) fn url(login: &str, host: &str, port: u16) -> String {
+    format!("postgresql://{login}@{host}:{port}/synapsedb")
 }
 
 /// The list that `up` ends with.
@@ -14,7 +13,9 @@ pub(super) fn list(cluster: &Cluster) -> String {
     let mut lines = Vec::new();
     let mut row = |what: &str, command: String| lines.push(format!("  {what:<22}{command}"));
     let Some(first) = cluster.nodes.first() else { return String::new() };
-    let psql = |host, port| format!("psql \"{}\"", url(cluster, host, port));
+    let default_password = super::login::has_default_password(cluster);
+    let login = if default_password { "synapsedb:synapsedb" } else { "synapsedb" };
+    let psql = |host, port| format!("psql \"{}\"", url(login, host, port));
     // The agents of one machine share the endpoints; those of several have them on each.
     let any = first.host_name();
     row("read (any node)", psql(any, cluster.read_port));
@@ -36,7 +37,7 @@ pub(super) fn list(cluster: &Cluster) -> String {
     }
     let stats = crate::layout::ports::stats(cluster.port_base);
     row("router", format!("curl 'http://{}/stats;csv'", first.at(stats)));
-    if cluster.default_password && !cluster.is_spread() {
+    if default_password && !cluster.is_spread() {
         lines.push(
             "  The password is the development default; nothing listens beyond this machine. POSTGRES_PASSWORD sets \
              another for a new cluster."

@@ -8,11 +8,14 @@ mod cert;
 mod conflicts;
 mod down;
 mod endpoints;
+mod hints;
 mod history;
 mod init;
+mod login;
 mod logs;
 mod maintenance;
 mod node;
+mod orphans;
 mod owner;
 mod progress;
 mod psql;
@@ -72,6 +75,9 @@ enum Command {
     /// Shows conflicts and how they were settled
     #[command(subcommand)]
     Conflicts(conflicts::Command),
+    /// List, export or dismiss the transactions that a former primary committed too late
+    #[command(subcommand)]
+    Orphans(orphans::Command),
     /// Compares the rows of all nodes
     Verify(verify::Arguments),
     /// Makes, shows, checks and removes backups
@@ -182,6 +188,7 @@ pub fn main() -> ExitCode {
         Command::Psql(arguments) => psql::run(&arguments),
         Command::Repl(arguments) => repl::run(&arguments),
         Command::Conflicts(command) => conflicts::run(&command),
+        Command::Orphans(command) => orphans::run(&command),
         Command::Verify(arguments) => verify::run(&arguments),
         Command::Backup(command) => backup::run(&command),
         Command::Restore(arguments) => restore::run(&arguments),

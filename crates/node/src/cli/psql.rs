@@ -3,10 +3,11 @@
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 
-use super::{Data, endpoints};
-use crate::postgres::{Binaries, DEFAULT_PASSWORD};
+use super::{Data, endpoints, login};
+use crate::layout::Cluster;
+use crate::postgres::{Binaries, DEFAULT_PASSWORD, admin};
 
 /// The arguments of `psql`.
 #[derive(clap::Args)]
@@ -19,6 +20,9 @@ pub(super) struct Arguments {
     /// The write endpoint
     #[arg(long)]
     write: bool,
+    /// Connect as the superuser synapsedb_admin, with the password from the node's secrets/admin.password
+    #[arg(long)]
+    admin: bool,
     /// The node, 1 to 16 [default: the write endpoint]; all else is given to psql, such as -c 'select 1'
     #[arg(
         value_name = "NODE | PSQL ARGUMENTS",
@@ -30,11 +34,16 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
-    let (node, given) = split(&arguments.words);
+    // After the node number, the parser leaves every option to psql.
+    let (admin_flags, words): (Vec<_>, Vec<_>) =
+        arguments.words.iter().cloned().partition(|word| word == "--admin");
+    let (node, given) = split(&words);
     if node.is_some() && (arguments.read || arguments.write) {
         bail!("a node and an endpoint cannot both be meant: give one of them");
     }
-    let first = cluster.node(cluster.nodes.first().map_or(1, |node| node.id.get()))?;
+    // A local node's endpoints are reachable even while other hosts are down.
+    let first = cluster.here().first().copied().or(cluster.nodes.first());
+    let first = first.context("the cluster has no nodes")?;
     let (host, port) = match node {
         Some(number) => cluster.node(number)?.server(),
         None if arguments.read => (first.host_name(), cluster.read_port),
@@ -44,16 +53,41 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Binaries::find(cluster.bin_dir.as_deref(), None).map(|found| found.program("psql"));
     let program = beside.ok().filter(|path| path.is_file()).unwrap_or_else(|| "psql".into());
     let mut command = Command::new(&program);
-    command.arg(endpoints::url(&cluster, host, port)).args(given);
-    if std::env::var_os("PGPASSWORD").is_none() {
-        let password = super::password_from_environment()?;
-        if let Some(password) =
-            password.or(cluster.default_password.then(|| DEFAULT_PASSWORD.to_owned()))
-        {
-            command.env("PGPASSWORD", password);
-        }
+    let (role, password) = match arguments.admin || !admin_flags.is_empty() {
+        true => (admin::ROLE, admin_password(&cluster)?),
+        false => ("synapsedb", owner_password(&cluster)?),
+    };
+    command.arg(endpoints::url(role, host, port)).args(given);
+    if let Some(password) = password {
+        command.env("PGPASSWORD", password);
     }
     Err(anyhow!("cannot run {}: {}", program.display(), command.exec()))
+}
+
+/// The password of the database's owner; `None` leaves it to psql (`PGPASSWORD`, `.pgpass` or a prompt).
+fn owner_password(cluster: &Cluster) -> Result<Option<String>> {
+    if std::env::var_os("PGPASSWORD").is_some() {
+        return Ok(None);
+    }
+    let default = || login::has_default_password(cluster).then(|| DEFAULT_PASSWORD.to_owned());
+    Ok(super::password_from_environment()?.or_else(default))
+}
+
+/// The administrator's generated password, unless it has been changed by SQL.
+fn admin_password(cluster: &Cluster) -> Result<Option<String>> {
+    let mut files =
+        cluster.nodes.iter().map(|node| admin::password_file(&cluster.node_dir(node.id)));
+    let file = files.find(|file| file.exists()).with_context(|| {
+        format!(
+            "could not find secrets/admin.password in a node directory of {}. The agent creates the file when it \
+             starts: run this command on a node's host as the agent's user, after updating the agent",
+            cluster.data.display()
+        )
+    })?;
+    let password = std::fs::read_to_string(&file)
+        .with_context(|| format!("could not read {}", file.display()))?;
+    let password = password.trim_end_matches(['\r', '\n']);
+    Ok((!login::is_rejected(cluster, admin::ROLE, password)).then(|| password.to_owned()))
 }
 
 /// The node, if the first word is a number, and what is left for psql; a `--` between them is not needed.

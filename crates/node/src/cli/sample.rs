@@ -10,6 +10,7 @@ use synapsedb_pg::{Config, Host, client};
 use super::Data;
 use crate::files::write_atomic;
 use crate::layout::{Cluster, Node};
+use crate::postgres::as_owner::OwnerStatement;
 
 /// How long the tables may take to reach every node.
 const ARRIVAL: Duration = Duration::from_secs(60);
@@ -55,9 +56,11 @@ async fn remove(cluster: &Cluster, with_rows: bool) -> Result<()> {
              Drop them by SQL if you want to"
         );
     }
-    let rows = client
-        .query_one("select (select count(*) from users) + (select count(*) from orders)", &[]);
-    let rows: i64 = rows.await?.get(0);
+    let mut rows = 0;
+    for table in ["public.users", "public.orders"] {
+        let count = OwnerStatement::new(table, &format!("select count(*) from only {table}"), &[]);
+        rows += client.query_one(&count.rows(&["bigint"]), &[]).await?.get::<_, i64>(0);
+    }
     if rows > 0 && !with_rows {
         bail!(
             "the sample tables hold {rows} rows: nothing was dropped. `synapsedb drop-sample --yes` drops them"
@@ -117,7 +120,7 @@ fn agent(cluster: &Cluster, node: &Node) -> Result<Config> {
     let password = std::fs::read_to_string(&file)
         .with_context(|| format!("{} cannot be read", file.display()))?;
     let (host, port) = node.server();
-    Ok(Config {
+    Ok(crate::postgres::settings::pinned(&Config {
         host: Host::Tcp(host.to_owned()),
         port,
         user: "synapsedb_agent".to_owned(),
@@ -125,5 +128,5 @@ fn agent(cluster: &Cluster, node: &Node) -> Result<Config> {
         database: "synapsedb".to_owned(),
         application_name: "synapsedb up".to_owned(),
         ..Config::default()
-    })
+    }))
 }

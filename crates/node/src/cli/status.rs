@@ -7,7 +7,8 @@ use anyhow::Result;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{DEGRADED, Data, FAILURE, ask, table};
+use super::{DEGRADED, Data, FAILURE, ask, hints, table};
+use crate::component::LAG_WARNING;
 use crate::layout::{Cluster, Node};
 use crate::supervisor;
 
@@ -37,11 +38,11 @@ enum Output {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Verdict {
-    /// Every node is ready.
+    /// Every node is ready and has no warnings.
     Healthy,
-    /// A majority is ready and there is a primary.
+    /// There is a problem, but the primary accepts writes.
     Degraded,
-    /// Less than that.
+    /// No node accepts writes from the write endpoint.
     Down,
 }
 
@@ -51,6 +52,8 @@ pub(super) struct Report {
     pub(super) verdict: Verdict,
     /// What is wrong, a sentence each.
     pub(super) reasons: Vec<String>,
+    /// What the operator can do about the problems.
+    pub(super) hints: Vec<String>,
     pub(super) data: String,
     pub(super) cluster_id: String,
     pub(super) leader: Option<u64>,
@@ -81,8 +84,11 @@ pub(super) struct NodeReport {
     pub(super) http_port: u16,
     /// How the other nodes see it.
     pub(super) gossip: Option<String>,
-    /// How far the node is behind the other nodes, in milliseconds: the worst of all origins.
+    /// How far the node is behind the other nodes, in milliseconds: the worst of all origins that are running.
     pub(super) lag_ms: Option<u64>,
+    /// Whether the node has not caught up with a running member.
+    #[serde(skip)]
+    pub(super) lags: bool,
     /// What keeps rows from arriving, a sentence per origin.
     pub(super) stuck: Vec<String>,
     /// What is wrong though it is ready.
@@ -133,11 +139,15 @@ fn ask_node(cluster: &Cluster, node: &Node) -> NodeReport {
     let process = supervisor::running_agent(cluster, node);
     let postgres = status.as_ref().and_then(|status| component(status, "postgres"));
     let lanes = status.as_ref().map(lanes).unwrap_or_default();
+    // The figure for an origin that is down measures its downtime. Such a stream has no `lag_bytes`.
+    let running = lanes.iter().filter(|lane| number(lane, &["lag_bytes"]).is_some());
+    let body = ready.as_ref().map_or("", |(_, body)| body);
+    let is_ready = matches!(ready, Ok((200, _)));
     NodeReport {
         id: node.id.get(),
         agent_pid: process.map(|process| process.pid()),
         answers,
-        ready: matches!(ready, Ok((200, _))),
+        ready: is_ready,
         reason: match &ready {
             Ok((200, _)) => None,
             Ok((_, body)) => Some(reason(body)),
@@ -152,10 +162,16 @@ fn ask_node(cluster: &Cluster, node: &Node) -> NodeReport {
         postgres_port: node.server().1,
         http_port: node.ports.raft,
         gossip: None,
-        lag_ms: lanes.iter().filter_map(|lane| number(lane, &["lag_ms"])).max(),
+        lag_ms: running.filter_map(|lane| number(lane, &["lag_ms"])).max(),
+        lags: lag_warning(body).is_some(),
         stuck: lanes.iter().filter_map(stuck).collect(),
         other_databases: status.as_ref().map(other_databases).unwrap_or_default(),
-        warnings: ready.as_ref().map(|(_, body)| warnings(body)).unwrap_or_default(),
+        warnings: warnings(body)
+            .into_iter()
+            // On an unready node, lag is either the reason or a consequence of it.
+            .filter(|(name, _)| is_ready || name != LAG_WARNING)
+            .map(|(_, text)| text)
+            .collect(),
         status,
         raft,
         members,
@@ -217,7 +233,6 @@ fn judge(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
         let wrong = node.stuck.iter().chain(&node.warnings);
         reasons.extend(wrong.map(|wrong| format!("node {}: {wrong}", node.id)));
     }
-    let ready = nodes.iter().filter(|node| node.ready).count();
     if leader.is_none() {
         reasons.push("there is no raft leader".to_owned());
     }
@@ -226,14 +241,17 @@ fn judge(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
     }
     let verdict = if reasons.is_empty() {
         Verdict::Healthy
-    } else if ready * 2 > nodes.len() && primary.is_some() {
+    } else if primary.is_some_and(|primary| accepts_writes(cluster, &nodes, primary)) {
         Verdict::Degraded
     } else {
+        let refusal = primary.map(|id| format!("the primary, node {id}, does not accept writes"));
+        reasons.splice(..0, refusal);
         Verdict::Down
     };
     Report {
         verdict,
         reasons,
+        hints: hints::collect(cluster, &nodes),
         data: cluster.data.display().to_string(),
         cluster_id: cluster.cluster_id.to_string(),
         leader,
@@ -244,6 +262,26 @@ fn judge(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
         write_port: cluster.write_port,
         split_port: super::endpoints::split_port(cluster),
         nodes,
+    }
+}
+
+/// Whether the primary has a running server, its lease, and the quorum that its commits wait for.
+fn accepts_writes(cluster: &Cluster, reports: &[NodeReport], primary: u64) -> bool {
+    let mut nodes = cluster.nodes.iter().zip(reports);
+    let Some((node, report)) = nodes.find(|(_, report)| u64::from(report.id) == primary) else {
+        return false;
+    };
+    let replication = report.status.as_ref().and_then(|status| component(status, "replication"));
+    if replication.is_some_and(|status| status["durability"]["state"] == "lost") {
+        return false;
+    }
+    match report.answers.then(|| get(node, node.ports.raft, "/primary")) {
+        Some(Ok((200, _))) => true,
+        Some(Ok((503, _))) => false,
+        // Agents of the first release do not have this route.
+        Some(Ok(_)) => report.ready,
+        // The agent may be unreachable from this host only.
+        Some(Err(_)) | None => report.gossip.as_deref() == Some("alive"),
     }
 }
 
@@ -281,10 +319,10 @@ pub(super) fn runs(node: &Node) -> bool {
     matches!(get(node, node.ports.raft, "/health"), Ok((200, _)))
 }
 
-/// Asks a node whether it is ready; the error is what it waits for.
+/// Checks that a node is ready and has caught up with every running member; the error is what it waits for.
 pub(super) fn ready(node: &Node) -> Result<(), String> {
     match get(node, node.ports.raft, "/ready") {
-        Ok((200, _)) => Ok(()),
+        Ok((200, body)) => lag_warning(&body).map_or(Ok(()), Err),
         Ok((_, body)) => Err(reason(&body)),
         Err(_) => Err("its agent does not answer yet".to_owned()),
     }
@@ -302,11 +340,16 @@ fn reason(body: &str) -> String {
     failed.or_else(told).unwrap_or_else(|| "it is not ready".to_owned())
 }
 
-/// What is wrong on a node though it is ready.
-fn warnings(body: &str) -> Vec<String> {
+/// The first warning about replication lag in a response from `/ready`.
+fn lag_warning(body: &str) -> Option<String> {
+    warnings(body).into_iter().find(|(name, _)| name == LAG_WARNING).map(|(_, text)| text)
+}
+
+/// The name and text of each warning in a response from `/ready`.
+fn warnings(body: &str) -> Vec<(String, String)> {
     let json: Value = serde_json::from_str(body).unwrap_or_default();
     let warnings = json.get("warnings").and_then(Value::as_array).into_iter().flatten();
-    warnings.filter_map(|warning| Some(warning.get("text")?.as_str()?.to_owned())).collect()
+    warnings.map(|warning| (ask::field(warning, "name"), ask::field(warning, "text"))).collect()
 }
 
 /// Sends a JSON document to a port of a node: status and body.

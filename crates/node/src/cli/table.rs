@@ -36,9 +36,7 @@ pub(super) fn render(report: &Report) -> String {
         let names = node.other_databases.join(", ");
         lines.push(format!("node {} alone has the databases: {names} (not replicated)", node.id));
     }
-    if report.verdict != Verdict::Healthy {
-        lines.push("next: synapsedb logs, synapsedb up".to_owned());
-    }
+    lines.extend(report.hints.iter().take(REASONS_MAX).map(|hint| format!("next: {hint}")));
     lines.join("\n")
 }
 

@@ -43,7 +43,7 @@ pub(super) fn ranges(config: &AgentConfig, document: &Document<'_>, problems: &m
     check.members(config);
     check.postgres(&config.postgres);
     check.apply_limits(&config.replication);
-    check.decode_memory(&config.replication);
+    check.replication_memory(&config.replication);
     check.outcomes(config);
     check.durability(&config.replication.durability);
     check.peers(&config.peers);
@@ -116,12 +116,18 @@ impl Check<'_, '_> {
         self.within("replication.apply_group_lock_timeout_ms", group_ms, 1, lock_ms);
     }
 
-    /// What the server accepts as `logical_decoding_work_mem`, or nothing.
-    fn decode_memory(&mut self, config: &replication::Config) {
-        let bytes = config.decode_memory_bytes;
-        if bytes > 0 {
-            self.within("replication.decode_memory_bytes", bytes, 64 << 10, 16 << 30);
+    /// The first two become `logical_decoding_work_mem` unless they are zero, and must be what the server accepts.
+    fn replication_memory(&mut self, config: &replication::Config) {
+        for (key, bytes) in [
+            ("replication.decode_memory_bytes", config.decode_memory_bytes),
+            ("replication.streaming_threshold_bytes", config.streaming_threshold_bytes),
+        ] {
+            if bytes > 0 {
+                self.within(key, bytes, 64 << 10, 16 << 30);
+            }
         }
+        let bytes = config.history_memory_bytes as u64;
+        self.within("replication.history_memory_bytes", bytes, 16 << 10, 64 << 30);
     }
 
     /// An interrupted commit is asked for as long as it may be remembered.

@@ -85,7 +85,7 @@ impl Task {
     fn is_behind(&self) -> bool {
         let joining = |me: &Member| me.status == MemberStatus::Joining;
         let joining = self.raft.state().members.get(&self.me).is_some_and(joining);
-        self.raft.leader().is_none() || (joining && self.replication.not_ready().is_some())
+        self.raft.leader().is_none() || (joining && !self.replication.has_caught_up())
     }
 
     pub(super) async fn run(mut self, stop: Shutdown) -> Result<()> {

@@ -136,6 +136,11 @@ pub struct Facts {
 }
 
 impl Facts {
+    /// Whether the node's server responds. A server that hangs leaves `postgres_ready` unchanged.
+    pub fn server_is_up(&self) -> bool {
+        self.postgres_ready && self.fault != Some(Fault::Server)
+    }
+
     /// Whether the node could be the primary.
     pub fn takes_writes(&self) -> bool {
         self.postgres_ready && !self.clock_set_back && self.fault.is_none()

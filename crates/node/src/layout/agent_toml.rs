@@ -39,6 +39,9 @@ pub(super) fn text(cluster: &Cluster, node: &Node) -> String {
         backup = ports.backup,
         stats = super::ports::stats(cluster.port_base),
     );
+    if cluster.quorum_by_default {
+        text.push_str("\n[replication.durability]\nendpoint_class = \"quorum\"\n");
+    }
     members(&mut text, cluster);
     text
 }

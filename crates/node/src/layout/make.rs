@@ -161,6 +161,7 @@ fn keep_intent(
         role_verifier: postgres::verifier(password),
         nodes: nodes.collect(),
         http_token,
+        quorum_by_default: true,
         data: options.data.clone(),
     };
     write_json(&cluster.data.join(CLUSTER_FILE), &cluster, 0o600)?;

@@ -85,6 +85,9 @@ pub struct Cluster {
     /// What the agents' HTTP API asks for before it changes something. Clusters of earlier versions have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     http_token: Option<String>,
+    /// Whether the configuration of new nodes sets `endpoint_class = "quorum"`. False in clusters of earlier versions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    quorum_by_default: bool,
     /// The nodes, node 1 first.
     pub nodes: Vec<Node>,
     /// The cluster's directory: where the file was found.

@@ -124,6 +124,10 @@ impl Member {
         let mut memory = self.memory();
         if memory.promises.make(epoch, self.me, until_ms) {
             memory.last = Some((epoch, primary));
+            // Where no term is open and writes need no majority, no takeover depends on the end of this permit.
+            let is_bounded = self.needs_majority() || self.raft.state().terms.open().is_some();
+            self.replication
+                .set_permit(epoch, if is_bounded { until_ms } else { Permit::NEVER_MS });
             match (self.has_older_peer(), self.needs_majority()) {
                 (true, _) => self.router.permit().give_unlimited(),
                 (false, true) => self.router.permit().give(primary, until_ms),
@@ -165,6 +169,7 @@ impl Member {
         let mut memory = self.memory();
         if memory.last.is_none_or(|(last, _)| last < epoch) {
             self.router.permit().revoke();
+            self.replication.set_permit(epoch, 0);
         }
         memory.promises.close_before(epoch);
         Ok(Closed { left_ms: memory.promises.left_ms(Permit::now_ms()), last: memory.last })

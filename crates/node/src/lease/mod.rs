@@ -2,13 +2,14 @@
 //! that has ended. [`synapsedb_core::lease`] has the rules.
 //!
 //! **Runs on:** every node grants; the primary takes over and renews. **Invariant:** the routers never pass writes to
-//! two nodes at once, and a primary begins with all that a majority has received of the last one.
+//! two nodes at once, and a primary takes no write before it has applied the previous term to its recorded end.
 //!
-//! **Layers:** `member` ← `takeover` ← `task`
+//! **Layers:** `member` ← `term` ← `takeover` ← `task`
 
 mod member;
 mod takeover;
 mod task;
+mod term;
 
 use synapsedb_core::ids::NodeId;
 

@@ -12,7 +12,7 @@ use synapsedb_core::state::ClusterState;
 use tokio::sync::watch;
 
 use super::member::{Granted, Member, RENEW, Renewal};
-use super::takeover;
+use super::{takeover, term};
 use crate::gossip::Fault;
 use crate::router::Permit;
 use crate::tasks::Shutdown;
@@ -53,11 +53,18 @@ pub(super) async fn run(
                 taken = Some(state.epoch);
                 member.held_up.send_replace(None);
             }
-            tokio::join!(hold(&member, &state, &gossip), member.replication.outlast_stragglers());
+            tokio::join!(
+                hold(&member, &state, &gossip),
+                member.replication.outlast_stragglers(),
+                term::maintain(&member, state.epoch),
+            );
         };
+        // The work itself changes the terms, and must not be restarted for that.
+        let changed =
+            async { states.wait_for(|new| !new.equals_but_for_terms(&state)).await.is_ok() };
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            Ok(()) = states.changed() => {}
+            true = changed => {}
             () = work => {}
         }
     }

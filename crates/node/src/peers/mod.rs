@@ -179,8 +179,10 @@ pub enum CallError {
 /// A boxed future.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + 'static>>;
 
-type CallHandler = Arc<dyn Fn(NodeId, Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync>;
-type StreamHandler = Arc<dyn Fn(PeerStream) -> BoxFuture<()> + Send + Sync>;
+/// A handler runs on the runtime on which it was registered.
+type Service<H> = (Arc<H>, tokio::runtime::Handle);
+type CallHandler = Service<dyn Fn(NodeId, Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync>;
+type StreamHandler = Service<dyn Fn(PeerStream) -> BoxFuture<()> + Send + Sync>;
 
 /// What the agents can do with each other.
 #[derive(Default)]
@@ -340,7 +342,7 @@ impl Handle {
         handler: impl Fn(NodeId, Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync + 'static,
     ) {
         let mut calls = self.shared.calls.write().unwrap_or_else(PoisonError::into_inner);
-        calls.insert(service, Arc::new(handler));
+        calls.insert(service, (Arc::new(handler), tokio::runtime::Handle::current()));
     }
 
     /// Gives the streams that peers open for `service` to `handler`; when the agent stops, its future is dropped.
@@ -350,7 +352,7 @@ impl Handle {
         handler: impl Fn(PeerStream) -> BoxFuture<()> + Send + Sync + 'static,
     ) {
         let mut streams = self.shared.streams.write().unwrap_or_else(PoisonError::into_inner);
-        streams.insert(service, Arc::new(handler));
+        streams.insert(service, (Arc::new(handler), tokio::runtime::Handle::current()));
     }
 
     /// Calls `service` of `node` and waits for its answer, at most `peers.call_timeout_ms`.

@@ -1,6 +1,7 @@
 //! Accepts the connections of peers, checks them, answers their calls and hands out their streams.
 
 use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_rustls::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::frame::Frame;
 use super::hello::{self, Answer, Hello};
@@ -106,13 +108,27 @@ async fn receive(
         let _accepted = shared.metrics.accepted();
         match wanted {
             Wanted::Calls => answer_calls(&shared, peer, stream.io).await,
-            Wanted::Stream(handler) => handler(stream).await,
+            Wanted::Stream(handler) => serve_stream(handler, stream).await,
         }
     };
     tokio::select! {
         () = work => {}
         () = shared.closed.cancelled() => {}
     }
+}
+
+/// Moves the connection to the handler's runtime, whose threads then wait for it, and runs the handler there.
+async fn serve_stream((handler, runtime): StreamHandler, mut stream: PeerStream) {
+    let serving = runtime.spawn(async move {
+        let (tcp, _) = stream.io.get_mut();
+        match tcp.as_fd().try_clone_to_owned().and_then(|fd| TcpStream::from_std(fd.into())) {
+            Ok(moved) => *tcp = moved,
+            Err(error) => return tracing::warn!("could not serve a peer's stream: {error}"),
+        }
+        handler(stream).await;
+    });
+    // A panic has been logged, and ends only this stream.
+    let _ = AbortOnDropHandle::new(serving).await;
 }
 
 /// The handshake and the greeting; a refusal has been told to the peer as far as it can be.
@@ -255,10 +271,10 @@ async fn work(
     body: Bytes,
 ) -> Result<Bytes, String> {
     let service = String::from_utf8_lossy(service);
-    let Some(handler) = shared.call_handler(&service) else {
+    let Some((handler, runtime)) = shared.call_handler(&service) else {
         return Err(format!("node {} serves no calls of \"{service}\"", shared.identity.node));
     };
-    let done = tokio::spawn(async move { handler(peer, body).await }).await;
+    let done = runtime.spawn(async move { handler(peer, body).await }).await;
     let answer = done.unwrap_or_else(|error| Err(format!("the service failed: {error}")))?;
     let max = shared.config.frame_bytes_max;
     if answer.len() > max {

@@ -4,6 +4,8 @@
 //! **Runs on:** every node. **Invariant:** at most one server runs on a data directory, and it survives the agent: a
 //! new agent adopts the server that a killed one left.
 
+pub(crate) mod admin;
+pub(crate) mod as_owner;
 mod attached;
 mod binaries;
 mod bootstrap;
@@ -13,10 +15,11 @@ mod os_user;
 mod password;
 mod probe;
 mod server;
+pub(crate) mod settings;
 mod task;
 pub(crate) mod upgrade;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -250,9 +253,24 @@ pub struct Handle {
     health: watch::Receiver<Health>,
     local: Arc<synapsedb_pg::Config>,
     outlives: Arc<AtomicBool>,
+    admin_verifier: Option<Arc<str>>,
 }
 
 impl Handle {
+    /// The handle with the administrator's verifier; the password file is generated if it is missing. A node whose
+    /// password file is unusable runs without creating the role.
+    pub(crate) fn with_admin(&self, node_dir: &Path, cluster_key_file: &Path) -> Self {
+        let verifier = admin::verifier(node_dir, cluster_key_file).inspect_err(|error| {
+            tracing::warn!("this node does not create role {}: {error:#}", admin::ROLE);
+        });
+        Self { admin_verifier: verifier.ok().map(Arc::from), ..self.clone() }
+    }
+
+    /// The SCRAM verifier of the administrator's password.
+    pub(crate) fn admin_verifier(&self) -> Option<&str> {
+        self.admin_verifier.as_deref()
+    }
+
     /// The server is not stopped with this agent: the next one adopts it.
     pub(crate) fn leave_running(&self) {
         self.outlives.store(true, Ordering::Release);
@@ -320,6 +338,7 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
         health,
         local: Arc::clone(&local),
         outlives: Arc::default(),
+        admin_verifier: None,
     };
     let task = Task::new(config, local, sender, metrics, handle.outlives.clone());
     let (told, needed) = (handle.clone(), handle.health());
@@ -330,15 +349,9 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
         .needs("postgres", move || needed.borrow().not_ready()))
 }
 
-/// How the agent's superuser reaches the replicated database. Its sessions never wait for other nodes, whatever the
-/// durability class of the server: two agents would wait for each other.
+/// How the agent's superuser reaches the replicated database.
 fn target(config: &Config) -> Result<synapsedb_pg::Config> {
-    let mut target = login(config)?;
-    target.options.retain(|(name, _)| !name.eq_ignore_ascii_case("synchronous_commit"));
-    target.options.push(("synchronous_commit".to_owned(), "local".to_owned()));
-    // With thousands of tables the server would compile questions to its catalogs, for 100 ms each time.
-    target.options.push(("jit".to_owned(), "off".to_owned()));
-    Ok(target)
+    Ok(settings::pinned(&login(config)?))
 }
 
 fn login(config: &Config) -> Result<synapsedb_pg::Config> {

@@ -124,7 +124,7 @@ async fn a_managed_server_is_made_killed_adopted_and_stopped() {
         ..local.clone()
     };
     let client = connect(&tcp).await.unwrap();
-    client.batch_execute("CREATE TABLE kept (x int); INSERT INTO kept VALUES (7)").await.unwrap();
+    client.batch_execute("CREATE TABLE public.kept AS SELECT 7 AS x").await.unwrap();
 
     // A killed postmaster is started again, while a session of the old one still holds its memory.
     let killed = Instant::now();
@@ -134,7 +134,7 @@ async fn a_managed_server_is_made_killed_adopted_and_stopped() {
     let second = running.ready().await;
     assert_ne!(second.postmaster_started, first.postmaster_started);
     assert_eq!(second.system_identifier, first.system_identifier);
-    assert_eq!(text(&tcp, "SELECT x::text FROM kept").await, "7");
+    assert_eq!(text(&tcp, "SELECT x::text FROM public.kept").await, "7");
 
     // An agent that ends without a word leaves the server running; the next one adopts it.
     let postmaster = node.postmaster();

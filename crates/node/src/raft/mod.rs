@@ -9,8 +9,8 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -89,6 +89,9 @@ const ELECTION_IN_WRITES: u64 = 6;
 
 /// The limit of a replication call by the time of a write, which the follower does before it answers.
 const CALL_IN_WRITES: u64 = 2;
+
+/// How long a node stays ready after a readiness check last found a leader.
+const ELECTION_GRACE: Duration = Duration::from_secs(5);
 
 impl Config {
     /// The pace for a disk on which a write takes so long. A disk that is fast enough for the settings changes nothing;
@@ -263,11 +266,25 @@ pub async fn new(
         .counts(metrics)
         .serves(Port::Raft, api::routes(handle), api::document())
         .tells("raft", move || told.status())
-        .needs("raft", move || led.leader().is_none().then(|| "no leader is known".to_owned()))
+        .needs("raft", leader_check(led))
         .needs("primary", move || {
             let nobody = appointed.state().primary.is_none();
             nobody.then(|| "no primary has been appointed".to_owned())
         }))
+}
+
+/// The readiness check for a majority. It tolerates an election: the loss of the leader would otherwise make all nodes
+/// unready at the same time.
+fn leader_check(raft: Handle) -> impl Fn() -> Option<String> {
+    let last_seen: Mutex<Option<Instant>> = Mutex::new(None);
+    move || {
+        let mut last_seen = last_seen.lock().unwrap_or_else(PoisonError::into_inner);
+        if raft.leader().is_some() {
+            *last_seen = Some(Instant::now());
+        }
+        let is_recent = last_seen.is_some_and(|seen| seen.elapsed() < ELECTION_GRACE);
+        (!is_recent).then(|| "no leader is known".to_owned())
+    }
 }
 
 impl Handle {

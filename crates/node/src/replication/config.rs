@@ -24,9 +24,15 @@ pub struct Config {
     /// which is that much of lag for a good part of their cost. No longer than 5 ms while processors are free; 0 reads
     /// every message at once.
     pub gather_max_ms: u64,
-    /// Memory that the server may take to put large transactions together, before it writes them to its disk
-    /// (`logical_decoding_work_mem` of the publisher's stream, the only one of this node); 0 leaves its own setting.
+    /// The server streams a transaction to the agent before its commit once the decoded changes of all open
+    /// transactions exceed this size. 0 disables streaming.
+    pub streaming_threshold_bytes: u64,
+    /// Without streaming: the memory in which the server may collect large transactions before it writes them to its
+    /// disk (`logical_decoding_work_mem` of the publisher's stream); 0 leaves its own setting.
     pub decode_memory_bytes: u64,
+    /// The memory for the commits, deletes and unique values that some member has not seen yet. The rest is kept in a
+    /// temporary file in the spool directory.
+    pub history_memory_bytes: usize,
     /// Transactions in flight to the local server before the applier waits for the first of them.
     pub apply_window: usize,
     /// Bytes of statements in flight before the applier waits.
@@ -129,7 +135,9 @@ impl Default for Config {
             durability: DurabilityConfig::default(),
             sync_interval_ms: 200,
             gather_max_ms: 20,
+            streaming_threshold_bytes: 8 << 20,
             decode_memory_bytes: 256 << 20,
+            history_memory_bytes: 32 << 20,
             apply_window: 256,
             apply_window_bytes: 1 << 20,
             apply_batch_rows: 1000,
@@ -170,6 +178,9 @@ impl Default for Config {
 pub struct DurabilityConfig {
     /// The class of sessions that choose none: `local`, `quorum` or `applied`.
     pub class: Class,
+    /// The class of sessions of the write and split endpoints that choose none, if it is stronger than `class`. It
+    /// applies while the cluster has three or more members and takes no writes without a majority.
+    pub endpoint_class: Class,
     /// How many members, this one among them, must have a commit; 0 means a majority of the members.
     pub members: u16,
     /// What happens while too few members answer: `block` (commits wait) or `degrade` (the class is `local` meanwhile).
@@ -185,6 +196,7 @@ impl Default for DurabilityConfig {
     fn default() -> Self {
         Self {
             class: Class::Local,
+            endpoint_class: Class::Local,
             members: 0,
             on_lost_quorum: OnLostQuorum::Block,
             degrade_after_ms: 10_000,

@@ -13,18 +13,8 @@ pub const PREFIX: &str = "synapsedb.ddl";
 const LONG_BYTES: usize = 10_000;
 
 /// A DDL payload as a message of the spool: a transactional logical message of pgoutput, as if it had been emitted.
-///
-/// # Errors
-/// The payload is longer than 4 GiB.
-pub fn message(payload: &[u8]) -> Result<Vec<u8>> {
-    let mut message = Vec::with_capacity(15 + PREFIX.len() + payload.len());
-    message.extend_from_slice(b"M\x01");
-    message.extend_from_slice(&0u64.to_be_bytes());
-    message.extend_from_slice(PREFIX.as_bytes());
-    message.push(0);
-    message.extend_from_slice(&u32::try_from(payload.len())?.to_be_bytes());
-    message.extend_from_slice(payload);
-    Ok(message)
+pub fn message(payload: &[u8]) -> Vec<u8> {
+    synapsedb_pg::pgoutput::logical_message(PREFIX, payload)
 }
 
 /// Which statement a peer must repeat, and as whom.
@@ -294,7 +284,7 @@ mod tests {
 
     #[test]
     fn a_message_is_read_as_it_was_written() {
-        let raw = message(b"{}").unwrap();
+        let raw = message(b"{}");
         let decoded = synapsedb_pg::pgoutput::decode(&raw).unwrap();
         let synapsedb_pg::pgoutput::Message::LogicalMessage {
             transactional, prefix, content, ..

@@ -6,8 +6,8 @@
 //! The path of a row: local WAL → [`publish`] → own [`spool`] → [`stream`] → (mTLS) → the peer's spool of this origin →
 //! [`apply`]. The spools of all origins lie on every node, so a peer can hand on what a dead origin sent.
 //!
-//! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `recent` ← `durability` ← `life` ← `publish` · `stream` ·
-//! `apply` ← `mend` ← `show` ← `task`
+//! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `terms` ← `recent` ← `durability` ← `life` ← `publish` ·
+//! `stream` · `apply` ← `mend` ← `show` ← `orphans` ← `task`
 
 mod apply;
 mod config;
@@ -15,12 +15,14 @@ mod ddl;
 mod durability;
 mod life;
 mod mend;
+mod orphans;
 mod publish;
 mod recent;
 mod show;
 pub mod spool;
 mod stream;
 mod task;
+mod terms;
 mod this_node;
 
 use std::sync::Arc;
@@ -28,7 +30,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use prometheus_client::registry::Registry;
 
-use crate::component::{Component, Port};
+use crate::component::{Component, LAG_WARNING, Port};
 use crate::identity::Identity;
 use crate::{gossip, peers, postgres, raft};
 use durability::Durability;
@@ -95,13 +97,18 @@ pub fn new(
         positions: position::PositionSession::new(),
     });
     registry.register_collector(Box::new(lag::Metrics { parts: parts.clone() }));
+    let routes = orphans::api::routes(parts.recent.node.clone());
+    let mut document = api::document();
+    document.merge(orphans::api::document());
     let (handle, task) = (Handle::new(parts.clone()), Task::new(parts));
     let (told, needed, warned) = (handle.clone(), handle.clone(), handle.clone());
+    let lagging = handle.clone();
     Ok(Component::new(handle.clone())
         .runs("replication", |stop| task.run(stop))
         .counts(registry)
-        .serves(Port::Raft, api::routes(handle), api::document())
+        .serves(Port::Raft, api::routes(handle).merge(routes), document)
         .tells("replication", move || told.status())
         .needs("replication", move || needed.not_ready())
-        .warns("replication", move || warned.warnings()))
+        .warns("replication", move || warned.warnings())
+        .warns(LAG_WARNING, move || lagging.lag_warnings()))
 }

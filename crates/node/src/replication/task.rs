@@ -14,8 +14,9 @@ use tokio::task::JoinSet;
 use super::apply::{self, Source};
 use super::life::{bootstrap, guard, part};
 use super::mend::{globals, orphans, quarantine, recheck, sequences, verify};
+use super::orphans::{api::count_unresolved, resolve, revert, snapshot};
 use super::recent::{self, Recent, outcome, rebuild, rewrites};
-use super::show::{Parts, lag, position, probe};
+use super::show::{Handle, Parts, lag, position, probe};
 use super::spool::SpoolError;
 use super::stream::{self, fetch};
 use super::this_node::board::{Board, NotReplicated};
@@ -99,6 +100,7 @@ fn start(parts: &Arc<Parts>, stop: &Shutdown) -> JoinSet<Result<()>> {
     apply::row_of::serve(&recent.node);
     guard::serve(recent);
     outcome::serve(recent);
+    snapshot::serve(recent, &Handle::new(parts.clone()));
     let mut loops = JoinSet::new();
     loops.spawn(verify::run(comparisons.clone(), stop.clone()));
     loops.spawn(publisher(parts.clone(), stop.clone()));
@@ -106,12 +108,15 @@ fn start(parts: &Arc<Parts>, stop: &Shutdown) -> JoinSet<Result<()>> {
     loops.spawn(generations(recent.clone(), stop.clone()));
     loops.spawn(durability::keeper::run(durability.clone(), stop.clone()));
     loops.spawn(orphans::run(recent.clone(), stop.clone()));
+    loops.spawn(recent::maintenance::run(recent.clone(), stop.clone()));
     loops.spawn(recheck::run(recent.clone(), stop.clone()));
-    loops.spawn(repeated(recent.clone(), stop.clone(), Repeated::Probe));
-    loops.spawn(repeated(recent.clone(), stop.clone(), Repeated::Progress));
-    loops.spawn(repeated(recent.clone(), stop.clone(), Repeated::Sequences));
-    loops.spawn(repeated(recent.clone(), stop.clone(), Repeated::Unanswered));
-    loops.spawn(repeated(recent.clone(), stop.clone(), Repeated::Globals));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Probe));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Progress));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Sequences));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Unanswered));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Globals));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::ResolveOrphans));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::RevertOrphans));
     loops
 }
 
@@ -133,7 +138,7 @@ async fn wait_for(recent: &Recent, stop: &Shutdown, what: impl Fn(&Board) -> boo
 async fn publisher(parts: Arc<Parts>, stop: Shutdown) -> Result<()> {
     let recent = &parts.recent;
     let mut backoff = pace::backoff(&recent.node.config);
-    let mut own = recent.spools.take_own();
+    let (mut own, mut decoding) = (recent.spools.take_own(), publish::Decoding::default());
     while wait_for(recent, &stop, Board::is_installed).await {
         let mut writer = match own.take() {
             Some(writer) => writer,
@@ -142,7 +147,8 @@ async fn publisher(parts: Arc<Parts>, stop: Shutdown) -> Result<()> {
             }
         };
         let before = writer.tail().end_lsn;
-        let Err(error) = publish::run(recent, &parts.durability, &mut writer, &stop).await else {
+        let published = publish::run(recent, &parts.durability, &mut writer, &mut decoding, &stop);
+        let Err(error) = published.await else {
             return Ok(());
         };
         if error.is::<guard::Refused>() {
@@ -243,7 +249,7 @@ async fn generations(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
             // A spool was opened: its lane joins with the next generation.
             Ok(()) => backoff.succeeded(),
             Err(error) => {
-                tracing::info!("the lanes of replication start anew: {error:#}");
+                tracing::info!("restarting the apply workers: {error:#}");
                 pace::pause(&mut backoff, &stop).await;
             }
         }
@@ -265,6 +271,7 @@ async fn generation(recent: &Arc<Recent>) -> Result<()> {
             origin: *origin,
             incarnation: *incarnation,
             spool: spool.clone(),
+            is_restored: false,
         })
         .collect();
     let members: Vec<_> =
@@ -335,9 +342,12 @@ enum Repeated {
     Sequences,
     Unanswered,
     Globals,
+    ResolveOrphans,
+    RevertOrphans,
 }
 
-async fn repeated(recent: Arc<Recent>, stop: Shutdown, part: Repeated) -> Result<()> {
+async fn repeated(parts: Arc<Parts>, stop: Shutdown, part: Repeated) -> Result<()> {
+    let (recent, handle) = (parts.recent.clone(), Handle::new(parts));
     let mut backoff = pace::backoff(&recent.node.config);
     while wait_for(&recent, &stop, Board::is_prepared).await {
         let ended = tokio::select! {
@@ -349,11 +359,21 @@ async fn repeated(recent: Arc<Recent>, stop: Shutdown, part: Repeated) -> Result
                     Repeated::Sequences => sequences::run(&recent.node).await,
                     Repeated::Unanswered => quarantine::unanswered::run(&recent).await,
                     Repeated::Globals => globals::run(&recent.node).await,
+                    Repeated::ResolveOrphans => resolve::run(&recent, &handle).await,
+                    Repeated::RevertOrphans => revert::run(&recent, &handle).await,
                 }
             } => ended,
         };
-        if let Err(error) = ended {
-            tracing::debug!("a session of replication is opened anew: {error:#}");
+        match (ended, part) {
+            (Err(error), Repeated::ResolveOrphans) => {
+                tracing::warn!(
+                    "could not resolve the former primary's orphans, retrying: {error:#}"
+                );
+            }
+            (Err(error), _) => {
+                tracing::debug!("a session of replication is opened anew: {error:#}")
+            }
+            (Ok(()), _) => {}
         }
         if matches!(part, Repeated::Progress) {
             // Nobody says any more how far this node is.
@@ -378,6 +398,7 @@ async fn progress(recent: &Recent) -> Result<()> {
         if looked.is_none_or(|at| at.elapsed() >= LOCAL_LOOKED_AT_EVERY) {
             looked = Some(Instant::now());
             look_at_local(recent, &client).await?;
+            count_unresolved(&recent.node, &client).await?;
         }
         if trimmed.elapsed() >= CONFLICTS_TRIMMED_EVERY {
             trimmed = Instant::now();
@@ -395,6 +416,7 @@ async fn progress(recent: &Recent) -> Result<()> {
         recent.node.applied.set_durable(durable.clone());
         // What is written to a server whose WAL nobody can read any more reaches nobody.
         let ready = recent.node.board.is_prepared() && !recent.node.board.has_lost_slot();
+        let ready = ready && recent.terms.own_orphans().is_none();
         let received = recent.spools.tails();
         recent
             .node
@@ -402,8 +424,12 @@ async fn progress(recent: &Recent) -> Result<()> {
             .publish(Facts { received, ..lag::facts(recent, ready, durable, wal_lsn) });
         let seen = recent::seen_by_undecoded(recent, wal_lsn);
         let stable = recent::forget(recent, held, &seen, wal_lsn).await;
-        trim(recent, &stable)?;
-        forget_lives(recent, &client, &stable).await?;
+        if recent.terms.retains_spools() {
+            trim(recent, &VersionVector::new())?;
+        } else {
+            trim(recent, &stable)?;
+            forget_lives(recent, &client, &stable).await?;
+        }
         rewrites::settle(recent, &client, &rewrites, &stable).await?;
         beat::rest(PROGRESS_INTERVAL).await;
     }

@@ -182,6 +182,7 @@ pub fn new(config: Config, world: World) -> Result<Component<Handle>> {
     registry.register_collector(Box::new(Collector::new(&overview)));
     if let Some(peers) = &overview.cluster.peers {
         login::cancel::serve(&workers, peers);
+        login::roles::serve(&overview.cluster);
         stats::serve(&overview, peers);
         session::drop_database::serve(&workers, peers);
     }

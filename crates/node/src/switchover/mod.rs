@@ -36,6 +36,9 @@ const AGREED_WITHIN: Duration = Duration::from_secs(10);
 const ANSWERED_WITHIN: Duration = Duration::from_millis(150);
 /// The pause in which writes go on, before it is tried again.
 const PAUSE: Duration = Duration::from_millis(500);
+/// The waits above double after every second attempt, up to this factor: commits that wait for a quorum one after the
+/// other need longer than the first attempts allow.
+const PATIENCE_MAX: u32 = 4;
 /// How long it is tried.
 const TRIED_FOR: Duration = Duration::from_secs(15);
 
@@ -152,7 +155,11 @@ impl Switchover {
     /// Has all agents that live do so; how many transactions are open, or who does not answer.
     async fn hold(&self, hold: Hold) -> Result<u64, String> {
         let lets_go = hold.for_ms == 0 && !hold.looks;
-        let within = if lets_go { AGREED_WITHIN } else { ANSWERED_WITHIN };
+        let patience = Duration::from_millis(hold.for_ms).div_duration_f64(HELD_FOR);
+        let within = match lets_go {
+            true => AGREED_WITHIN,
+            false => ANSWERED_WITHIN.mul_f64(patience.clamp(1.0, f64::from(PATIENCE_MAX))),
+        };
         let (own, others) =
             tokio::join!(self.hold_here(&hold), self.count_at_others(HOLD, &hold, within));
         Ok(own + others?)
@@ -187,15 +194,17 @@ impl Switchover {
 
     /// Makes another node the primary.
     async fn switch(&self, wish: Wish) -> Result<Switched, Stays> {
-        let begun = Instant::now();
+        let (begun, mut attempts) = (Instant::now(), 0);
         loop {
+            let patience = 2_u32.saturating_pow(attempts / 2).min(PATIENCE_MAX);
+            attempts += 1;
             let state = self.raft.state();
             let (from, to) = self.chosen(&wish)?;
             // Nothing can be waited for on one that has failed, as it stays the primary during a pause.
             let tried = match from.filter(|from| {
                 !state.paused || lag_ms(&self.gossip.view(), *from, self.me).is_some()
             }) {
-                Some(from) => self.try_once(from, to, wish.force).await.map(Some),
+                Some(from) => self.try_once(from, to, wish.force, patience).await.map(Some),
                 None => Ok(None),
             };
             let held = match tried {
@@ -203,7 +212,7 @@ impl Switchover {
                 Err(reason) if begun.elapsed() > TRIED_FOR => return Err(Stays::Failed(reason)),
                 Err(reason) => {
                     tracing::debug!("the primary is not changed yet: {reason}");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(PAUSE * patience).await;
                     continue;
                 }
             };
@@ -232,14 +241,15 @@ impl Switchover {
         from: NodeId,
         to: NodeId,
         force: bool,
+        patience: u32,
     ) -> Result<(Hold, Instant), String> {
-        let begun = Instant::now();
+        let (begun, held_for) = (Instant::now(), HELD_FOR * patience);
         let for_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (holder, primary) = (rand::random(), from);
-        let hold = Hold { holder, primary, for_ms: for_ms(HELD_FOR), looks: false, epoch: 0 };
+        let hold = Hold { holder, primary, for_ms: for_ms(held_for), looks: false, epoch: 0 };
         let settled = async {
             let mut open = self.hold(hold).await?;
-            while open > 0 && begun.elapsed() < ENDED_WITHIN {
+            while open > 0 && begun.elapsed() < ENDED_WITHIN * patience {
                 tokio::time::sleep(LOOKED_EVERY).await;
                 open = self.hold(Hold { looks: true, ..hold }).await?;
             }
@@ -249,7 +259,7 @@ impl Switchover {
                      --force rolls them back"
                 ));
             }
-            let left = || HELD_FOR.saturating_sub(begun.elapsed());
+            let left = || held_for.saturating_sub(begun.elapsed());
             let position = self.replication.position_of(from, left()).await?;
             let mut target = position.applied;
             target.advance(from, position.published);

@@ -11,14 +11,14 @@ use crate::binary;
 use crate::not_replicated::psql;
 
 /// A place for a cluster that `up` makes; whatever runs there is ended with it.
-struct Place {
+pub struct Place {
     folder: tempfile::TempDir,
-    ports: PortBase,
+    pub ports: PortBase,
     reaper: Reaper,
 }
 
 impl Place {
-    fn new() -> Self {
+    pub fn new() -> Self {
         use std::os::unix::fs::PermissionsExt as _;
         let folder = tempfile::tempdir().unwrap();
         std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -26,7 +26,7 @@ impl Place {
         Self { folder, ports: PortBase::take(3).unwrap(), reaper }
     }
 
-    fn data(&self) -> &str {
+    pub fn data(&self) -> &str {
         self.folder.path().to_str().unwrap()
     }
 
@@ -43,7 +43,7 @@ impl Place {
         output
     }
 
-    fn up(&self) -> Output {
+    pub fn up(&self) -> Output {
         let base = self.ports.get().to_string();
         self.run(&["up", "--detach", "--nodes", "3", "--port-base", &base])
     }
@@ -64,7 +64,7 @@ fn text(output: &Output) -> String {
     )
 }
 
-fn succeeded(output: &Output) -> String {
+pub fn succeeded(output: &Output) -> String {
     let text = text(output);
     assert!(output.status.success(), "{}:\n{text}", output.status);
     text

@@ -212,14 +212,18 @@ async fn a_clock_that_is_set_back_gives_up_the_primary(cluster: &Cluster) {
     primary.set_clock(8_000);
     primary.sql("insert into met values (211, 'ahead')").await;
     primary.set_clock(0);
+    let behind = "synapsedb_replication_clock_behind_milliseconds";
+    eventually("the node reports its clock", NOTICED, async || {
+        let (_, ready) = primary.try_http(HttpPort::Raft, "/ready").await.unwrap();
+        let behind = primary.metric(behind, "").await;
+        if ready.contains("the clock was set back") && behind > 0.0 { Ok(()) } else { Err(ready) }
+    })
+    .await;
+    // The next primary takes writes only after it has applied the row whose commit time lies ahead.
     eventually("another node is the primary", NOTICED, async || {
         if written_at().await == before { Err(before.clone()) } else { Ok(()) }
     })
     .await;
-    let (_, ready) = primary.try_http(HttpPort::Raft, "/ready").await.unwrap();
-    assert!(ready.contains("the clock was set back"), "{ready}");
-    let behind = "synapsedb_replication_clock_behind_milliseconds";
-    assert!(primary.metric(behind, "").await > 0.0);
     assert!(primary.log().contains("the clock of this node was set back"));
     cluster.write_endpoint().sql("insert into met values (212, 'elsewhere')").await;
     cluster
@@ -333,7 +337,9 @@ async fn what_follows_an_insert_never_overtakes_it() {
     // What node 2 wrote reaches node 3 alone; it must not be seen there without its cause.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let early = cluster.node(3).rows("select id, v from overtaken order by id").await;
-    assert!(early.is_empty() || early == ["1|second"], "node 3 shows {early:?}");
+    // The insert may have reached node 3's socket before node 1 was paused. Any prefix of the history is correct.
+    let is_prefix = early.is_empty() || early == ["1|first", "2|first"] || early == ["1|second"];
+    assert!(is_prefix, "node 3 shows {early:?}");
     cluster.node(1).resume();
     cluster.all_show("select id, v from overtaken order by id", &["1|second"]).await;
 }

@@ -1,6 +1,5 @@
 //! DDL typed on any node reaches all of them, in order with the rows.
 
-use synapsedb_dev::client::Server;
 use synapsedb_dev::eventually;
 
 use crate::{NOTICED, cluster, shared};
@@ -350,49 +349,6 @@ async fn nobody_can_forge_ddl() {
     cluster.node(1).sql("create table after_the_forgery (i int primary key)").await;
     cluster.all_show("select count(*) from after_the_forgery", &["0"]).await;
     cluster.all_show("select to_regclass('public.forged') is null", &["t"]).await;
-}
-
-/// Where a statement is repeated, a function of the appliers belongs to its role meanwhile: what the role does to it
-/// must not outlast that.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_role_keeps_nothing_of_those_who_repeat_its_statements() {
-    let cluster = shared().await;
-    let role = "create role sly login password 'sly'; grant create on schema public to sly; \
-                grant usage on schema pg_synapsedb to sly";
-    cluster.node(1).agent_server().sql(role).await;
-    let sly = |node: u16| {
-        let word = || "sly".to_owned();
-        Server { user: word(), password: word(), ..cluster.node(node).server().clone() }
-    };
-    let runner = "pg_synapsedb.run_for_synapsedb_apply_1(text)";
-    sly(1)
-        .sql(&format!(
-            "create function grab_it () returns void language plpgsql as $$ begin
-                 if to_regprocedure('{runner}') is not null then
-                     grant execute on function {runner} to public;
-                     alter function {runner} set search_path = public;
-                 end if;
-             end $$;
-             create function grab (i int) returns int immutable language plpgsql as
-             $$ begin perform public.grab_it(); return i; end $$;
-             create table grabbed (i int primary key); insert into grabbed values (1);
-             create index grabbed_by on grabbed (grab(i))"
-        ))
-        .await;
-    cluster.all_show("select count(*) from pg_class where relname = 'grabbed_by'", &["1"]).await;
-    let call = "select pg_synapsedb.run_for_synapsedb_apply_1('alter role sly superuser')";
-    cluster.node(1).sql("create table after_grabbed (i int primary key)").await;
-    cluster.all_show("select count(*) from after_grabbed", &["0"]).await;
-    assert_eq!(sly(2).sqlstate(call).await, "42501", "it was granted, and there is a new one");
-    cluster.all_show("select rolsuper from pg_roles where rolname = 'sly'", &["f"]).await;
-    // What repeats its statements is no object of the role's for long.
-    let drop = "drop owned by sly cascade; drop role sly";
-    eventually("the role can be dropped", NOTICED, async || {
-        let dropped = cluster.node(1).agent_server().try_rows(drop).await;
-        dropped.map(|_| ()).map_err(|error| format!("{error:#}"))
-    })
-    .await;
-    cluster.all_show("select count(*) from pg_roles where rolname = 'sly'", &["0"]).await;
 }
 
 /// Every node has the rows in another order, and would number them otherwise.

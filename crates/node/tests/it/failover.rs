@@ -92,7 +92,8 @@ async fn a_primary_that_is_cut_off_commits_nothing_once_another_has_begun() {
 async fn a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers() {
     let mut cluster = cluster(|node| {
         node.configure("replication.durability.class", "quorum");
-        node.configure("failover.catch_up_ms", 100);
+        // The new primary would otherwise terminate the sessions that hold it up.
+        node.configure("failover.catch_up_ms", 60_000);
     })
     .await;
     cluster.node(1).sql("create table held (n int primary key)").await;
@@ -204,7 +205,8 @@ async fn what_a_former_primary_commits_late_replaces_nothing_that_a_quorum_has_a
     )
     .await;
     cluster.all_show("select count(*) from owned", &["5"]).await;
-    let (holder, late) = (old.session().await, router(&cluster, 1).session().await);
+    // A direct session: the router would roll back an autocommit query when its agent dies.
+    let (holder, late) = (old.session().await, old.session().await);
     holder.rows("select pg_advisory_lock(1)").await.unwrap();
     let straggler =
         "select pg_advisory_xact_lock(1); update owned set v = 'late' where id in (1, 2, 5);
@@ -215,11 +217,9 @@ async fn what_a_former_primary_commits_late_replaces_nothing_that_a_quorum_has_a
         );
         eventually(event, NOTICED, async || old.shows(&sql, &["1"]).await).await;
     };
-    let (answer, ()) = tokio::join!(late.rows(straggler), async {
-        waits("advisory").await;
-        old.kill_agent();
-    });
-    answer.unwrap_err();
+    let _late = tokio::spawn(async move { late.rows(straggler).await });
+    waits("advisory").await;
+    old.kill_agent();
     replaced(cluster.node(2), 1).await;
     let acknowledged =
         "update owned set v = 'new' where id in (1, 3); delete from owned where id = 2;
@@ -309,7 +309,8 @@ async fn a_transaction_that_a_router_gives_up_during_a_cut_keeps_no_rows_from_ar
     // As on an attached server that has the system's default.
     session.rows(&format!("begin; set local tcp_keepalives_idle = 7200; {COUNT}")).await.unwrap();
     let port = session.rows("select inet_client_port()").await.unwrap()[0].parse().unwrap();
-    let _cut = Cut::port(&format!("synapsedb_abandoned_{port}"), port).unwrap();
+    let table = format!("synapsedb_abandoned_{port}");
+    let _cut = Cut::connection(&table, port, cluster.node(1).server().port).unwrap();
     cluster.command(&["node", "fence", "1"]);
     replaced(cluster.node(2), 1).await;
     assert_eq!(router(&cluster, 2).value(COUNT).await, "1");

@@ -3,8 +3,8 @@
 use synapsedb_dev::cluster::EQUAL_TIMEOUT;
 use synapsedb_dev::{Cluster, eventually};
 
-use crate::cluster;
 use crate::conflicts::concurrently;
+use crate::{binary, cluster};
 
 /// The most resident memory an agent may have had: the goal for a transaction of any size.
 const AGENT_BYTES_MAX: u64 = 256 << 20;
@@ -93,7 +93,10 @@ async fn begun(cluster: &Cluster, table: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_transaction_is_applied_while_it_comes() {
-    let cluster = cluster(3).await;
+    // Without streaming, the transaction reaches the spool only as fast as the server decodes it.
+    let cluster = binary().lay_out(3);
+    cluster.node(1).configure("replication.streaming_threshold_bytes", 0);
+    cluster.start().await;
     cluster.node(1).sql("create table comes (id bigint primary key, text text)").await;
     cluster.node(1).sql("insert into comes values (0, 'before')").await;
     cluster.all_show("select count(*) from comes", &["1"]).await;

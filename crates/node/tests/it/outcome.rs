@@ -29,6 +29,8 @@ async fn shared() -> Borrowed {
     let patient = |cluster: &Cluster| {
         for node in cluster.nodes() {
             node.configure("router.resolve_wait_ms", 10_000);
+            // Only in this class can a lost commit be reported as a success.
+            node.configure("replication.durability.endpoint_class", "local");
         }
     };
     CLUSTER.configured(binary(), patient).await
@@ -320,7 +322,7 @@ async fn a_commit_that_took_effect_is_told_as_such() {
     let said = wire.query("select 1").await.concat();
     assert!(said.contains("C=40001"), "{said}");
     assert_eq!(wire.query("rollback").await, ["C ROLLBACK", "Z I"]);
-    // A write by Query has no marker.
+    // A write by Query has no outcome marker.
     let (told, ()) = tokio::join!(wire.query("insert into late values (5)"), end_the_waiting(node));
     assert!(told.concat().contains("C=08007"), "{told:?}");
     // A transaction that was to wait for members from its beginning is not said to have them.
@@ -328,7 +330,7 @@ async fn a_commit_that_took_effect_is_told_as_such() {
     session.batch_execute("insert into late values (6)").await.unwrap();
     let (told, ()) = tokio::join!(session.batch_execute("commit"), end_the_waiting(node));
     let told = words(&told.unwrap_err());
-    assert!(told.contains("08007") && told.contains("took effect"), "{told}");
+    assert!(told.contains("08007") && told.contains("may be discarded"), "{told}");
 
     set_standby(node, "\"synapsedb publisher\"").await;
     assert_eq!(session.rows("select count(*) from late").await.unwrap(), ["6"]);

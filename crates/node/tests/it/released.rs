@@ -1,8 +1,8 @@
 //! Data of earlier releases opens with its rows, and the cluster goes on.
 //!
 //! The data is no part of the repository. `SYNAPSEDB_RELEASED` names the folder with it; without one, a folder
-//! `shared/released` beside the source tree is used. A file is named `COMMIT-pgMAJOR.tar.zst` and holds the folder
-//! [`DATA`].
+//! `shared/released` beside the source tree is used. An archive, which may be in a subdirectory, is named
+//! `COMMIT-pgMAJOR.tar.zst` and holds the folder [`DATA`].
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,36 +18,78 @@ use crate::{NOTICED, binary, skip};
 const DATA: &str = "/var/lib/synapsedb-released";
 /// The ports of its PostgreSQL servers.
 const SERVERS: [u16; 3] = [25032, 25033, 25034];
+/// The ports of its read and write endpoints.
+const ENDPOINTS: [u16; 2] = [25001, 25002];
+const SUFFIX: &str = ".tar.zst";
+const NOTES: &str = "select count(*), md5(string_agg(body, ',' order by id)) from notes";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_earlier_releases_opens_whole() {
     let folder = std::env::var_os("SYNAPSEDB_RELEASED")
         .map_or_else(|| root().join("../shared/released"), PathBuf::from);
-    let Ok(entries) = std::fs::read_dir(&folder) else {
+    let archives = archives(&folder);
+    if archives.is_empty() {
         return skip(&format!("{} has no data of earlier releases", folder.display()));
-    };
+    }
     if !rustix::process::geteuid().is_root() {
         return skip("data of earlier releases has its place where only root may write");
     }
-    for archive in entries.map(|entry| entry.unwrap().path()) {
+    for archive in archives {
         let name = archive.file_name().unwrap().to_string_lossy().into_owned();
-        let Some(release) = name.strip_suffix(".tar.zst") else { continue };
-        let major = release.rsplit_once("-pg").unwrap().1;
+        let (commit, major) = name.trim_end_matches(SUFFIX).rsplit_once("-pg").unwrap();
         if !Path::new("/usr/lib/postgresql").join(major).exists() {
             skip(&format!("{name} needs PostgreSQL {major}"));
             continue;
         }
-        opens_whole(&archive).await;
+        let released = Released::unpack(&archive);
+        released.run(&["up", "--detach"]);
+        let nodes = SERVERS.map(|port| Server::new(format!("the server at {port}"), port));
+        match commit {
+            "111f9a1" => data_of_111f9a1(&nodes).await,
+            "83bfbad" => data_of_83bfbad(&released, &nodes).await,
+            _ => skip(&format!("{name} opens, but this test does not know its contents")),
+        }
     }
 }
 
-async fn opens_whole(archive: &Path) {
-    let released = Released::unpack(archive);
-    released.run(&["up", "--detach"]);
-    let nodes = SERVERS.map(|port| Server::new(format!("the server at {port}"), port));
-    for node in &nodes {
-        let notes = "select count(*), md5(string_agg(body, ',' order by id)) from notes";
-        assert_eq!(node.value(notes).await, "53|a2e8e6ecc84a957a01671fa6b641a43a");
+/// The archives in a directory and its subdirectories, sorted by path.
+fn archives(directory: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(directory).into_iter().flatten() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            found.extend(archives(&path));
+        } else if path.to_string_lossy().ends_with(SUFFIX) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    found
+}
+
+async fn data_of_83bfbad(released: &Released, nodes: &[Server]) {
+    for node in nodes {
+        assert_eq!(node.value(NOTES).await, "53|593638b6d16dae99270b69f6c5129e31");
+        assert_eq!(node.value("select balance from accounts").await, "7");
+    }
+    for port in ENDPOINTS {
+        let endpoint = Server::new(format!("the endpoint at {port}"), port);
+        let shop = Server { user: "shop".into(), password: "shop".into(), ..endpoint };
+        eventually("the role shop reads the notes", NOTICED, async || {
+            shop.shows("select count(*) from notes", &["53"]).await
+        })
+        .await;
+    }
+    new_rows_replicate(nodes).await;
+    released.run(&["restore", "kept", "--yes"]);
+    for node in nodes {
+        assert_eq!(node.value("select count(*) from notes").await, "43");
+    }
+}
+
+async fn data_of_111f9a1(nodes: &[Server]) {
+    for node in nodes {
+        assert_eq!(node.value(NOTES).await, "53|a2e8e6ecc84a957a01671fa6b641a43a");
         assert_eq!(node.value("select balance from accounts where id = 1").await, "7");
         assert_eq!(node.value("select count(*) from synapsedb.conflict").await, "2");
         // They stepped by 16.
@@ -60,10 +102,14 @@ async fn opens_whole(archive: &Path) {
         let applied = node.value("select count(*) from bad").await;
         assert!(waits == "1" || applied == nodes[0].value("select count(*) from bad").await);
     }
+    new_rows_replicate(nodes).await;
+}
+
+async fn new_rows_replicate(nodes: &[Server]) {
     for (number, writer) in nodes.iter().enumerate() {
         writer.sql(&format!("insert into notes (body) values ('written on {number} later')")).await;
     }
-    for node in &nodes {
+    for node in nodes {
         let later = "select count(*) from notes where body like 'written on % later'";
         eventually("all nodes have the new rows", NOTICED, async || {
             node.shows(later, &["3"]).await
@@ -102,6 +148,8 @@ impl Drop for Released {
         let output = binary().run(&["down", "--destroy", "--yes", "--data", DATA]);
         if output.status.success() {
             self.0.finish();
+            // `down --destroy` keeps the backups, and the next run requires that the directory does not exist.
+            let _ = std::fs::remove_dir_all(DATA);
         } else {
             eprintln!("{DATA} is left: {}", String::from_utf8_lossy(&output.stderr));
         }

@@ -86,6 +86,11 @@ async fn a_table_changes_while_writes_of_peers_stream_in() {
         cluster.node(3).sql(&format!("alter table changing {change}")).await;
     }
     tokio::time::sleep(Duration::from_millis(400)).await;
+    eventually("rows are applied by a procedure", NOTICED, async || {
+        let is_used = !procedures(cluster.node(3)).await.is_empty();
+        if is_used { Ok(()) } else { Err("there is none".to_owned()) }
+    })
+    .await;
     stop.store(true, Ordering::Relaxed);
     let mut written = 0;
     while let Some(count) = writers.join_next().await {
@@ -98,7 +103,6 @@ async fn a_table_changes_while_writes_of_peers_stream_in() {
     cluster.all_show(right, &[&written.to_string()]).await;
     cluster.assert_equal_rows().await;
     all_flows(&cluster).await;
-    assert!(!procedures(cluster.node(3)).await.is_empty(), "nothing was applied by a procedure");
 }
 
 /// What a peer writes with a column that was renamed here meanwhile, or with another key, is quarantined;
@@ -239,7 +243,7 @@ async fn compiled_procedures_stay_few_and_are_not_replicated() {
                 end loop; end loop; end $$";
     let session = cluster.node(1).session().await;
     let filled = tokio::spawn(async move { session.rows(fill).await.map(|_| ()) });
-    let (mut most, mut least) = (0, usize::MAX);
+    let mut most = 0;
     let rows = (66 * 75).to_string();
     // Node 2 may be far behind who writes.
     while !filled.is_finished()
@@ -247,14 +251,13 @@ async fn compiled_procedures_stay_few_and_are_not_replicated() {
     {
         let of_one = procedures(cluster.node(2)).await.iter().filter(|node| *node == "1").count();
         assert!(of_one <= PROCEDURES_MAX, "{of_one} procedures");
-        least = if of_one < most { least.min(of_one) } else { least };
         most = most.max(of_one);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     filled.await.unwrap().unwrap();
     cluster.all_show("select count(*) from shape_0", &[&rows]).await;
     cluster.all_show("select count(*) from shape_4", &[&rows]).await;
-    assert!(least < most, "at most {most} procedures, and never fewer after that");
+    assert_eq!(most, PROCEDURES_MAX, "the workload has not reached the limit");
     for node in cluster.nodes() {
         let own = node.number().to_string();
         let found = procedures(node).await;

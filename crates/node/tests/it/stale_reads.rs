@@ -212,7 +212,8 @@ async fn tried(cluster: &Cluster, level: &'static str, paused: &Node, lost: &Nod
     for round in 0.. {
         let lock = pause(cluster, paused).await;
         tokio::time::sleep(PAUSED / 2).await;
-        if round % 4 == 1 {
+        // On a busy machine the server may not have restarted since the last time.
+        if round % 4 == 1 && lost.server().try_rows("select 1").await.is_ok() {
             lost.kill_postgres();
         }
         tokio::time::sleep(PAUSED / 2).await;
@@ -239,6 +240,8 @@ async fn reads_show_what_their_level_promises() {
     let cluster = binary().lay_out(3);
     for node in cluster.nodes() {
         node.configure("router.read_lag_max_ms", 4_000);
+        // Writes must run ahead of the other nodes, or no read could be stale.
+        node.configure("replication.durability.endpoint_class", "local");
     }
     cluster.start().await;
     let port = cluster.write_endpoint().value("select current_setting('port')").await;
@@ -256,7 +259,12 @@ async fn reads_show_what_their_level_promises() {
         .await;
     cluster.all_show("select count(*) from register", &[&REGISTERS.to_string()]).await;
 
-    let session = tried(&cluster, "session", paused, lost).await;
+    let mut session = tried(&cluster, "session", paused, lost).await;
+    for _ in 1..EVENTUAL_TRIES {
+        if session.missed == 0 {
+            session.add(tried(&cluster, "session", paused, lost).await);
+        }
+    }
     assert_eq!((session.not_own, session.back), (0, 0), "{session:?}");
     assert!(session.missed > 0, "nothing was stale, so nothing was tried: {session:?}");
 

@@ -35,7 +35,7 @@ async fn behind_the_back(node: &Node) -> Session {
 }
 
 /// Changes rows on one node only.
-async fn spoil(node: &Node, sql: &str) {
+pub(crate) async fn spoil(node: &Node, sql: &str) {
     behind_the_back(node).await.rows(sql).await.unwrap();
 }
 

@@ -7,7 +7,7 @@
 
 pub(crate) mod session;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::AsyncWriteExt;
@@ -24,8 +24,8 @@ pub use session::SERVER_VERSION_MIN;
 const READ_BYTES: usize = 64 * 1024;
 /// With less room than this a new chunk is made before the next read, in bytes.
 const READ_ROOM_BYTES_MIN: usize = 16 * 1024;
-/// A write buffer larger than this is given back after it was sent, in bytes.
-const WRITE_KEEP_BYTES: usize = 1024 * 1024;
+/// A buffer larger than this is released after its use, in bytes.
+const BUFFER_KEEP_BYTES: usize = 1024 * 1024;
 /// The longest message a server may send unless [`Reader::set_message_bytes_max`] says else: a field has at most 1 GiB.
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024 * 1024 + 64 * 1024;
 
@@ -48,6 +48,8 @@ pub struct Reader {
 /// The sending half of a session.
 pub struct Writer {
     half: WriteHalf,
+    /// Sent before `buffer`.
+    shared: VecDeque<Bytes>,
     buffer: BytesMut,
 }
 
@@ -178,6 +180,10 @@ impl Reader {
             return Ok(None);
         }
         let mut message = self.buffer.split_to(length).freeze();
+        if length > BUFFER_KEEP_BYTES {
+            // The memory of a large message is released with the message.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
         let tag = message[0];
         message.advance(5);
         Ok(Some((tag, message)))
@@ -230,7 +236,7 @@ impl Reader {
 
 impl Writer {
     pub(crate) fn new(half: WriteHalf) -> Self {
-        Self { half, buffer: BytesMut::new() }
+        Self { half, shared: VecDeque::new(), buffer: BytesMut::new() }
     }
 
     /// Where messages are appended ([`frontend`]); they are sent by [`Writer::flush`].
@@ -238,11 +244,28 @@ impl Writer {
         &mut self.buffer
     }
 
+    /// Appends bytes without copying them. What the buffer holds so far cannot be changed afterwards.
+    pub fn append_shared(&mut self, bytes: Bytes) {
+        self.shared.extend([self.buffer.split().freeze(), bytes]);
+    }
+
+    /// How many bytes have not been sent yet.
+    pub fn unsent_bytes(&self) -> usize {
+        self.shared.iter().map(Bytes::len).sum::<usize>() + self.buffer.len()
+    }
+
     /// Sends what the buffer holds, by one system call if the socket takes it. Cancel safe: what was not sent stays
     /// in the buffer.
     pub async fn flush(&mut self) -> Result<()> {
         let failed = |error| Error::io("writing to PostgreSQL", error);
-        let large = self.buffer.len() > WRITE_KEEP_BYTES;
+        let large = self.buffer.len() > BUFFER_KEEP_BYTES;
+        while let Some(bytes) = self.shared.front_mut() {
+            if bytes.is_empty() {
+                self.shared.pop_front();
+            } else if self.half.write(bytes).await.map_err(failed)? == 0 {
+                return Err(Error::closed());
+            }
+        }
         while self.buffer.has_remaining() {
             if self.half.write(&mut self.buffer).await.map_err(failed)? == 0 {
                 return Err(Error::closed());

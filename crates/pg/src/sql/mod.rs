@@ -5,6 +5,7 @@
 //! for the parse tree's transport (about 50 levels, such as a long chain of `||`) are told by their words instead
 //! ([`words`]).
 
+pub mod commits;
 mod computed;
 mod fired;
 mod keyword;

@@ -1,6 +1,7 @@
 -- What changes settings of its session when a statement names it: functions that may do so, and the functions, tables and
 -- views that call them. With them the settings that they name ('setting'), and whether they may set others ('any').
 SELECT pg_catalog.set_config('jit', 'off', true);
+SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 WITH RECURSIVE own AS MATERIALIZED (
     SELECT p.proname::text AS name, l.lanname IN ('sql', 'plpgsql') AS is_read,
         pg_catalog.regexp_replace(pg_catalog.regexp_replace(

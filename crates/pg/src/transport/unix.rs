@@ -8,7 +8,7 @@ use std::io::{self, Write as _};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream as Blockable;
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf, BytesMut};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::UnixStream;
@@ -77,8 +77,9 @@ pub(crate) struct UnixWriter(AsyncFd<Blockable>);
 
 impl UnixWriter {
     /// Writes and removes a prefix of `buffer`; zero when the connection takes no more. Cancel safe.
-    pub(super) async fn write(&mut self, buffer: &mut BytesMut) -> io::Result<usize> {
-        let write = |socket: &Blockable| (&*socket).write(buffer);
+    pub(super) async fn write(&mut self, buffer: &mut impl Buf) -> io::Result<usize> {
+        let bytes = buffer.chunk();
+        let write = |socket: &Blockable| (&*socket).write(bytes);
         let written = self.0.async_io(Interest::WRITABLE, write).await?;
         buffer.advance(written);
         Ok(written)

@@ -12,7 +12,7 @@ use synapsedb_pg::{Config, ErrorKind, client::Client};
 
 use crate::support::server;
 
-const MESSAGES: Told = Told { messages: true, binary: false };
+const MESSAGES: Told = Told { messages: true, binary: false, streaming: false };
 
 /// One transaction as text lines, and where it ends.
 struct Transaction {

@@ -10,7 +10,7 @@ mod copy;
 mod crowd;
 mod grid;
 mod pgbench;
-mod proxy;
+pub(super) mod proxy;
 mod report;
 
 use std::path::PathBuf;

@@ -25,7 +25,7 @@ const FOLDERS: [&str; 2] = ["/usr/sbin", "/usr/bin"];
 const KEEPS_PREPARED: (u32, u32) = (1, 21);
 
 /// A running proxy.
-pub(super) struct Proxy {
+pub(crate) struct Proxy {
     server: Server,
     version: String,
     child: Child,
@@ -34,26 +34,26 @@ pub(super) struct Proxy {
 }
 
 /// How a PgBouncer is to run.
-pub(super) struct PgBouncer {
+pub(crate) struct PgBouncer {
     /// The program.
-    pub(super) program: PathBuf,
+    pub(crate) program: PathBuf,
     /// The verifier of the application's role.
-    pub(super) verifier: String,
+    pub(crate) verifier: String,
     /// The server's unix socket; without it PgBouncer reaches it by TCP.
-    pub(super) socket_dir: Option<PathBuf>,
+    pub(crate) socket_dir: Option<PathBuf>,
     /// `max_client_conn`.
-    pub(super) clients_max: u32,
+    pub(crate) clients_max: u32,
     /// `pool_mode`.
-    pub(super) pool_mode: &'static str,
+    pub(crate) pool_mode: &'static str,
     /// `default_pool_size`.
-    pub(super) pool_size: u32,
+    pub(crate) pool_size: u32,
 }
 
 /// The program of this name, or the one that was asked for.
 ///
 /// # Errors
 /// It is not installed, with what to do.
-pub(super) fn find(name: &str, wanted: Option<&Path>) -> Result<PathBuf> {
+pub(crate) fn find(name: &str, wanted: Option<&Path>) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(FOLDERS.iter().map(PathBuf::from));
     let mut found = folders.map(|folder| folder.join(name));
@@ -67,7 +67,7 @@ pub(super) fn find(name: &str, wanted: Option<&Path>) -> Result<PathBuf> {
 
 impl PgBouncer {
     /// Whether prepared statements live in transaction mode.
-    pub(super) fn keeps_prepared(&self) -> Result<bool> {
+    pub(crate) fn keeps_prepared(&self) -> Result<bool> {
         let version = version(&self.program, "--version")?;
         let number = version.split_whitespace().find(|word| word.contains('.'));
         let mut parts = number.unwrap_or_default().split('.').map(str::parse::<u32>);
@@ -99,7 +99,7 @@ impl PgBouncer {
 
 impl Proxy {
     /// Starts a PgBouncer before `server`.
-    pub(super) async fn pgbouncer(server: &Server, config: &PgBouncer) -> Result<Self> {
+    pub(crate) async fn pgbouncer(server: &Server, config: &PgBouncer) -> Result<Self> {
         let folder = folder()?;
         let port = free_port()?;
         let (file, userlist) = (folder.path().join("pgbouncer.ini"), folder.path().join("users"));
@@ -113,7 +113,7 @@ impl Proxy {
     }
 
     /// Starts an HAProxy before `server`.
-    pub(super) async fn haproxy(server: &Server) -> Result<Self> {
+    pub(crate) async fn haproxy(server: &Server) -> Result<Self> {
         let program = find("haproxy", None)?;
         let folder = folder()?;
         let port = free_port()?;
@@ -154,17 +154,17 @@ impl Proxy {
     }
 
     /// Where clients connect.
-    pub(super) fn server(&self) -> &Server {
+    pub(crate) fn server(&self) -> &Server {
         &self.server
     }
 
     /// Its process.
-    pub(super) fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// What it says of itself.
-    pub(super) fn version(&self) -> &str {
+    pub(crate) fn version(&self) -> &str {
         &self.version
     }
 }

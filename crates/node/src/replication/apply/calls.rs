@@ -10,6 +10,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use synapsedb_core::change::{Change, Value};
 use synapsedb_core::delivery::Delivery;
@@ -17,18 +18,23 @@ use synapsedb_core::history::{Replaces, Writer};
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::pgoutput::{self, Message};
 
-use super::lane::{Lane, Step};
+use super::lane::{Lane, Step, is_passing};
 use super::plan::Plan;
 use super::procedure::{Procedure, STATEMENTS_MAX, TransactionShape};
 use super::run::{Run, Statement};
-use super::session::{Parameter, Purpose};
+use super::session::{Parameter, Purpose, SqlFailure};
 use crate::replication::recent::{self, Side, outcome};
 use crate::replication::spool::{Frame, Header};
+use crate::replication::terms::marker::Marker;
 
 /// How often a shape must have come before it gets a procedure.
 const SEEN_MIN: u32 = 20;
 /// Procedures of a lane; then all are dropped and made anew for the shapes that still come.
 const PROCEDURES_MAX: usize = 64;
+/// They are kept at least this long, since a workload with more shapes would otherwise create procedures all the time.
+const PROCEDURES_KEPT: Duration = Duration::from_secs(60);
+/// How many shapes are tracked; then those without a procedure are counted from zero.
+const SHAPES_MAX: usize = 4096;
 /// Tables that it changes, at most.
 const TABLES_MAX: usize = 8;
 /// Calls in flight: one works, one waits, one is being filled.
@@ -40,6 +46,8 @@ enum KnownShape {
     Seen(u32),
     /// Its procedure.
     Procedure(Arc<Procedure>),
+    /// It cannot have a procedure, so its transactions are sent as statements.
+    Unsuitable,
 }
 
 /// The procedures of a lane, and the run that is being gathered.
@@ -47,6 +55,8 @@ enum KnownShape {
 pub(super) struct Calls {
     shapes: HashMap<TransactionShape, KnownShape>,
     procedures: usize,
+    /// When the first procedure was created.
+    since: Option<Instant>,
     run: Option<Run>,
 }
 
@@ -162,7 +172,7 @@ impl Lane<'_> {
         self.calls.run = None;
         self.calls.shapes.retain(|_, known| match known {
             KnownShape::Procedure(procedure) => !statements.contains(&procedure.call),
-            KnownShape::Seen(_) => true,
+            KnownShape::Seen(_) | KnownShape::Unsuitable => true,
         });
     }
 
@@ -185,7 +195,7 @@ impl Lane<'_> {
                 told += 1;
                 continue;
             }
-            if outcome::mark(raw).is_some() {
+            if Marker::decode(raw).is_some() || outcome::mark(raw).is_some() {
                 // It was noted when it came, and changes nothing: with it the transaction is of the same shape.
                 continue;
             }
@@ -200,7 +210,7 @@ impl Lane<'_> {
             let plan = plans[..told].iter().rev().find(|(known, _)| *known == relation);
             let Some((_, plan)) = plan.copied() else { return Ok(None) };
             let fits = width.is_none_or(|width| width == self.plans[plan].width());
-            if !fits || statements.len() == STATEMENTS_MAX {
+            if !fits || self.plans[plan].has_user_code() || statements.len() == STATEMENTS_MAX {
                 return Ok(None);
             }
             statements.push(Statement { plan, change });
@@ -213,27 +223,52 @@ impl Lane<'_> {
         let Some(shape) = TransactionShape::of(statements, &self.plans) else { return Ok(None) };
         match self.calls.shapes.get_mut(&shape) {
             Some(KnownShape::Procedure(procedure)) => return Ok(Some(procedure.clone())),
+            Some(KnownShape::Unsuitable) => return Ok(None),
             Some(KnownShape::Seen(times)) if *times >= SEEN_MIN => {}
             Some(KnownShape::Seen(times)) => {
                 *times += 1;
                 return Ok(None);
             }
             None => {
+                if self.calls.shapes.len() >= SHAPES_MAX {
+                    self.calls.shapes.retain(|_, known| matches!(known, KnownShape::Procedure(_)));
+                }
                 self.calls.shapes.insert(shape, KnownShape::Seen(1));
                 return Ok(None);
             }
         }
         if self.calls.procedures >= PROCEDURES_MAX {
-            self.forget_plans().await?;
+            if self.calls.since.is_some_and(|since| since.elapsed() >= PROCEDURES_KEPT) {
+                self.forget_plans().await?;
+            }
             return Ok(None);
         }
-        self.settle_all().await?;
         let name = format!("apply_{}_{}", self.source.origin, self.calls.procedures);
         let procedure = Arc::new(Procedure::new(&name, shape.clone(), &self.plans));
-        self.session.query(&procedure.create_sql(&self.plans)).await?;
+        if !procedure.is_possible() || !self.create(&procedure).await? {
+            self.calls.shapes.insert(shape, KnownShape::Unsuitable);
+            return Ok(None);
+        }
         self.session.prepare(&name, &procedure.call_sql())?;
         self.calls.procedures += 1;
+        self.calls.since.get_or_insert_with(Instant::now);
         self.calls.shapes.insert(shape, KnownShape::Procedure(procedure.clone()));
         Ok(Some(procedure))
+    }
+
+    /// Creates a procedure, and returns whether the server accepted it.
+    async fn create(&mut self, procedure: &Procedure) -> Step<bool> {
+        self.settle_all().await?;
+        let Err(error) = self.session.query(&procedure.create_sql(&self.plans)).await else {
+            return Ok(true);
+        };
+        match error.downcast_ref() {
+            Some(SqlFailure(refusal)) if !is_passing(&refusal.sqlstate) && !refusal.is_fatal() => {
+                tracing::warn!(origin = %self.source.origin,
+                    "could not create an apply procedure; such transactions are applied individually: {refusal}");
+                Ok(false)
+            }
+            _ => Err(error.into()),
+        }
     }
 }

@@ -1,7 +1,5 @@
 //! What the local catalogs must have before rows can be written: plans of tables, and DDL repeated from the stream.
 
-use std::time::{Duration, Instant};
-
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use synapsedb_core::change::Relation;
@@ -11,7 +9,7 @@ use synapsedb_core::time::Timestamp;
 use synapsedb_pg::pgoutput::Message;
 use synapsedb_pg::{quote, sql};
 
-use super::column::{Local, LocalColumn};
+use super::column::{Access, Local, LocalColumn};
 use super::lane::{Lane, Step};
 use super::plan::Plan;
 use super::session::{Parameter, Purpose, text};
@@ -21,13 +19,8 @@ use crate::replication::recent::foreign_keys::{Concern, ForeignKeys};
 use crate::replication::recent::keys::{LocalKeys, UniqueIndex, table_digest};
 use crate::replication::this_node::tablespace;
 
-/// How long after the last DDL its role can be dropped here.
-const RESTS_AFTER: Duration = Duration::from_secs(1);
-
 /// What a lane has repeated of the DDL of its origin.
 pub(super) struct RepeatedDdl {
-    /// When a statement ran last, unless its role rests since.
-    ran_at: Option<Instant>,
     /// The tags of the open transaction's statements so far.
     tags: Vec<String>,
     /// The tables of the open transaction that were made ahead of their place in it.
@@ -35,9 +28,8 @@ pub(super) struct RepeatedDdl {
 }
 
 impl RepeatedDdl {
-    /// As if a statement had run just now: a lane before this one may have run it.
     pub(super) fn new() -> Self {
-        Self { ran_at: Some(Instant::now()), tags: Vec::new(), ahead: Vec::new() }
+        Self { tags: Vec::new(), ahead: Vec::new() }
     }
 
     /// A transaction begins.
@@ -49,15 +41,6 @@ impl RepeatedDdl {
     /// The tag of a statement of the open transaction.
     pub(super) fn tag(&self, index: usize) -> Option<String> {
         self.tags.get(index).cloned()
-    }
-
-    /// Whether what ran is to be taken back from its role now.
-    pub(super) fn rest_is_due(&self) -> bool {
-        self.ran_at.is_some_and(|at| at.elapsed() >= RESTS_AFTER)
-    }
-
-    pub(super) fn rests(&mut self) {
-        self.ran_at = None;
     }
 
     /// Counts a statement in, and answers its place.
@@ -99,6 +82,7 @@ impl Lane<'_> {
         let run = run.map(|text| Parameter::Text(text.as_bytes()));
         // An index or a new column may take hours.
         self.limit_statements(0)?;
+        self.session.expect_owner_code();
         self.session.execute("ddl", &run, Purpose::Ddl(index))?;
         // Waited for, since what follows may depend on the catalogs as they are now.
         if self.session.lookup("ddl_done", &[]).await?.is_none() {
@@ -106,7 +90,6 @@ impl Lane<'_> {
         }
         self.limit_statements(self.recent.node.config.row_timeout_ms)?;
         self.recent.catalog_changed();
-        self.ddl.ran_at = Some(Instant::now());
         self.plans.forget_all();
         self.recent.node.metrics.applied_ddl.inc();
         Ok(())
@@ -157,6 +140,11 @@ impl Lane<'_> {
                 described.schema, described.name
             )));
         };
+        if !local.columns.iter().any(|column| column.in_primary_key) {
+            for row in self.look_up("keyless_indexes", &described).await? {
+                local.search_indexes.push(serde_json::from_str(text(&row, 0)?)?);
+            }
+        }
         let number = self.plans.len();
         let keys = self.local_keys(&described).await?;
         if keys.policy.is_some() && !self.recent.node.board.has_lost_slot() {
@@ -173,6 +161,7 @@ impl Lane<'_> {
         local.gone = gone;
         let mut plan = Plan::new(number, &described, &local, keys, self.check.clone())
             .map_err(|error| self.refuse(error.to_string()))?;
+        plan.searches_schema = self.slow.searches_schema(plan.table());
         plan.foreign = ForeignKeys::new(&described, &concerns);
         // Where a column is here anew, the next transaction may need another plan.
         Ok(self.plans.add(plan, raw, !is_here_anew))
@@ -213,7 +202,6 @@ impl Lane<'_> {
                 always_identity: text(row, 3)? == "t",
                 generated: text(row, 4)? == "t",
                 in_primary_key: text(row, 5)? == "t",
-                is_indexed: false,
                 missing: row[6].as_ref().map(|_| text(row, 6).map(str::to_owned)).transpose()?,
             })
         });
@@ -229,6 +217,11 @@ impl Lane<'_> {
             fires: is(9)?,
             key_is_deferrable: is(10)?,
             is_partitioned: is(11)?,
+            search_indexes: Vec::new(),
+            access: match &row[12] {
+                Some(_) => Access::Guarded(text(row, 12)?.to_owned()),
+                None => Access::Owner,
+            },
         }))
     }
 

@@ -13,8 +13,6 @@ pub(crate) struct LocalColumn {
     /// `GENERATED ALWAYS AS (…) STORED`: computed here.
     pub(crate) generated: bool,
     pub(crate) in_primary_key: bool,
-    /// Whether an index finds rows by it, though they are looked for by all of their values.
-    pub(crate) is_indexed: bool,
     /// What it is in rows from before it was added, as text.
     pub(crate) missing: Option<String>,
 }
@@ -35,15 +33,29 @@ pub(crate) struct Local {
     pub(crate) key_is_deferrable: bool,
     /// Whether its rows are those of its partitions.
     pub(crate) is_partitioned: bool,
+    /// Without a primary key: the columns of the indexes that can find its rows, the most selective index first.
+    pub(crate) search_indexes: Vec<Vec<String>>,
+    /// With whose privileges it is read and written.
+    pub(crate) access: Access,
+}
+
+/// With whose privileges statements on a table run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// The table has no user code. Statements run as the agent, and fail unless the table still has this signature.
+    Guarded(String),
+    /// Statements run as the table's owner.
+    #[default]
+    Owner,
 }
 
 impl Local {
     /// The same table as if it had no primary key, but for the index.
     pub(super) fn without_key(&self) -> Self {
-        let mut without = Self { key_is_deferrable: false, ..self.clone() };
-        for column in &mut without.columns {
-            (column.is_indexed, column.in_primary_key) = (column.in_primary_key, false);
-        }
+        let key = self.columns.iter().filter(|column| column.in_primary_key);
+        let search_indexes = vec![key.map(|column| column.name.clone()).collect()];
+        let mut without = Self { key_is_deferrable: false, search_indexes, ..self.clone() };
+        without.columns.iter_mut().for_each(|column| column.in_primary_key = false);
         without
     }
 }

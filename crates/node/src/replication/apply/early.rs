@@ -71,8 +71,9 @@ impl Lane<'_> {
             // A policy that came meanwhile wants to know of every row.
             return Err(SpoolError::Unfinished.into());
         }
-        self.recent.node.metrics.early_transactions.inc();
         let Some(header) = self.header.clone() else { return Ok(()) };
+        self.admit_early(header.commit_lsn).await?;
+        self.recent.node.metrics.early_transactions.inc();
         self.note_begin(&header);
         let version = recent::version(self.source.origin, &header);
         let writer = Writer { version, vector: &header.vector };

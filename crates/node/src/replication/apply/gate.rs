@@ -76,7 +76,7 @@ impl Lane<'_> {
     }
 
     /// Waits for `event` or for an outcome, whichever comes first.
-    async fn wait(&mut self, event: impl Future<Output = Result<()>>) -> Step<()> {
+    pub(super) async fn wait(&mut self, event: impl Future<Output = Result<()>>) -> Step<()> {
         let busy = self.session.busy();
         let outcome = tokio::select! {
             biased;

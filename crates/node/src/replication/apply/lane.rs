@@ -1,11 +1,13 @@
 //! The applier of one origin: gate, statements, outcomes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use synapsedb_core::history::Replaces;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::pgoutput::{self, Message};
+use tokio::time::Instant;
 
 use super::Source;
 use super::calls::Calls;
@@ -15,6 +17,7 @@ use super::early::{Early, is_unfinished};
 pub(super) use super::failure::{Failure, Step, Stop, is_passing};
 use super::feed::Feed;
 use super::gate::sql_bound;
+use super::keyless;
 use super::plans::Plans;
 use super::session::{ApplySession, Outcome, Parameter, Purpose};
 use super::slow::SlowPath;
@@ -31,12 +34,13 @@ pub(super) const UNSENT_BYTES: usize = 64 << 10;
 pub(super) const UNMET: &str = "SY001";
 
 /// The statements that every lane needs.
-pub(super) const STATEMENTS: [(&str, &str); 9] = [
+pub(super) const STATEMENTS: [(&str, &str); 10] = [
     ("begin", include_str!("../sql/begin_apply.sql")),
     ("end", include_str!("../sql/end_apply.sql")),
     ("end_first", include_str!("../sql/end_first.sql")),
     ("table", include_str!("../sql/replica_table.sql")),
     ("keys", include_str!("../sql/table_keys.sql")),
+    ("keyless_indexes", include_str!("../sql/keyless_indexes.sql")),
     ("foreign_keys", include_str!("../sql/table_foreign_keys.sql")),
     ("ddl", include_str!("../sql/call_run_ddl.sql")),
     ("ddl_done", include_str!("../sql/ddl_done.sql")),
@@ -51,8 +55,13 @@ pub(crate) struct Lane<'a> {
     pub(super) check: VersionCheck,
     pub(super) plans: Plans,
     pub(super) batch: Batch,
+    pub(super) keyless: keyless::Pending,
+    /// When it last continued after having waited for a transaction.
+    pub(super) resumed: Instant,
     /// The last transaction of the origin that was sent.
     pub(super) sent: Lsn,
+    /// The last transaction that is known not to be a possible orphan, or that was skipped as an orphan.
+    pub(super) admitted: Lsn,
     /// The transaction that is being sent.
     pub(super) open: Option<Lsn>,
     /// Its header.
@@ -162,7 +171,7 @@ impl Lane<'_> {
         self.plans.forget_statements(&unprepared);
         self.forget_calls(&unprepared);
         (self.open, self.early) = (None, None);
-        self.batch = Batch::new();
+        (self.batch, self.keyless) = (Batch::new(), keyless::Pending::default());
         self.plans.begin();
         for (name, sql) in STATEMENTS {
             if unprepared.iter().any(|statement| statement == name) {
@@ -174,13 +183,15 @@ impl Lane<'_> {
 
     async fn step(&mut self) -> Step<()> {
         let frame = self.next_frame().await?;
+        if !self.admit(&frame).await? {
+            return Ok(());
+        }
         self.notice_catalog().await?;
         self.look_for_triggers().await?;
-        self.rest_ddl().await?;
         if self.way.is_row_by_row() && frame.is_first() && self.open.is_none() {
             self.send_run().await?;
             self.settle_all().await?;
-            if self.feed.is_open()? {
+            if self.feed.is_open()? || frame.commit_lsn() > Some(self.admitted) {
                 // Row by row only what is whole.
                 self.recover().await?;
                 return self.slow_transaction(None).await;
@@ -241,17 +252,6 @@ impl Lane<'_> {
         Ok(())
     }
 
-    /// Some time after the last DDL, what repeats it is taken back from the role that ran it.
-    async fn rest_ddl(&mut self) -> Step<()> {
-        if self.open.is_none() && self.ddl.rest_is_due() {
-            self.send_run().await?;
-            self.settle_all().await?;
-            self.session.query("select synapsedb.rest_ddl()").await?;
-            self.ddl.rests();
-        }
-        Ok(())
-    }
-
     /// The next frame; outcomes that come in while it waits are settled.
     async fn next_frame(&mut self) -> Step<Frame> {
         loop {
@@ -271,6 +271,7 @@ impl Lane<'_> {
             }
             // Nothing more is there now: what was gathered does not wait for more.
             self.send_run().await?;
+            self.let_transactions_gather().await?;
             let busy = self.session.busy();
             tokio::select! {
                 biased;
@@ -279,9 +280,29 @@ impl Lane<'_> {
                     self.settle(outcome)?;
                 }
                 () = self.recent.retries.wait(self.source.origin), if self.open.is_none() => {}
-                frame = self.feed.next() => return Ok(frame?),
+                frame = self.feed.next() => {
+                    self.resumed = Instant::now();
+                    return Ok(frame?);
+                }
             }
         }
+    }
+
+    /// An origin whose commits wait for a quorum sends each transaction immediately. Those commits do not wait for the
+    /// apply, so transactions gather here instead and are applied in groups. An idle stream is not delayed.
+    async fn let_transactions_gather(&mut self) -> Step<()> {
+        let node = &self.recent.node;
+        let until = self.resumed + Duration::from_millis(node.config.gather_max_ms);
+        if self.open.is_none() && node.board.awaits_disk_only(self.source.origin) {
+            while Instant::now() < until {
+                self.wait(async {
+                    tokio::time::sleep_until(until).await;
+                    Ok(())
+                })
+                .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Waits for outcomes while as much is in flight as may be.
@@ -338,7 +359,7 @@ impl Lane<'_> {
         self.open = Some(header.commit_lsn);
         self.ddl.begin();
         self.plans.begin();
-        if self.feed.is_open()? {
+        if self.feed.is_open()? || header.commit_lsn > self.admitted {
             self.early = Some(Early::default());
         } else {
             self.note_begin(header);
@@ -361,11 +382,12 @@ impl Lane<'_> {
     }
 
     pub(super) async fn end(&mut self) -> Step<()> {
-        self.flush_batch()?;
+        self.flush_all()?;
         if self.early.is_some() {
             Box::pin(self.await_whole()).await?;
         }
         if let (Some(commit_lsn), Some(header)) = (self.open.take(), &self.header) {
+            let ran_owner_code = self.session.finish_owner_code()?;
             let which = [commit_lsn.0.to_be_bytes(), header.commit_time.0.to_be_bytes()];
             let [lsn, time] = which.each_ref().map(|binary| Parameter::Binary(binary));
             if self.first {
@@ -377,6 +399,10 @@ impl Lane<'_> {
             }
             self.session.sync(commit_lsn);
             self.sent = commit_lsn;
+            if ran_owner_code {
+                // If it fails, it may have replaced the prepared statements that the next transaction would use.
+                self.settle_all().await?;
+            }
         }
         Ok(())
     }

@@ -3,7 +3,9 @@
 //! A *lane* is the applier of one origin. All lanes of a *generation* share what the server said it has applied; when
 //! the server goes away, the generation ends and the next one asks it again.
 
+mod admission;
 mod array;
+mod bind;
 mod calls;
 mod catalog;
 mod check;
@@ -13,6 +15,7 @@ mod element;
 mod failure;
 mod feed;
 mod gate;
+mod keyless;
 mod lane;
 mod plan;
 mod plans;
@@ -50,6 +53,8 @@ pub(crate) struct Source {
     pub(crate) origin: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) spool: Spool,
+    /// Whether the spool comes from a backup, so that the cluster's terms do not apply to it.
+    pub(crate) is_restored: bool,
 }
 
 /// Applies until the connection to the server is lost, which is the only way to end.
@@ -60,22 +65,35 @@ pub(crate) struct Source {
 /// # Errors
 /// The connection is lost, or the spool cannot be read.
 pub(crate) async fn run(recent: Arc<Recent>, source: Source) -> Result<Infallible> {
+    let Err(error) = apply(&recent, &source).await;
+    let (node, applied) = (&recent.node, recent.node.applied.visible().get(source.origin));
+    let received = *source.spool.tail_watch().borrow();
+    if received > applied {
+        node.metrics.apply_failures.inc();
+        let next = source.spool.reader_after(applied).and_then(|mut reader| reader.try_next());
+        let next = next.ok().flatten().and_then(|frame| frame.commit_lsn());
+        node.board.apply_failed(source.origin, next.unwrap_or(applied), &format!("{error:#}"));
+    }
+    Err(error)
+}
+
+async fn apply(recent: &Arc<Recent>, source: &Source) -> Result<Infallible> {
     let mut backoff = pace::backoff(&recent.node.config);
     loop {
-        let mut lane = Lane::start(&recent, &source).await?;
+        let mut lane = Lane::start(recent, source).await?;
         let failure = match lane.follow().await {
             Ok(failure) => failure,
-            Err(error) => return Err(note_damage(&recent, &source, error)),
+            Err(error) => return Err(note_damage(recent, source, error)),
         };
         let progressed = lane.applied_any();
         drop(lane);
         if progressed {
             backoff.succeeded();
         }
-        report(&recent, &source, &failure);
+        report(recent, source, &failure);
         pace::wait(&mut backoff).await;
         ensure!(
-            !settle_progress(&recent, &source).await?,
+            !settle_progress(recent, source).await?,
             "progress of origin {} was taken back, which the other lanes must know",
             source.origin
         );
@@ -101,7 +119,8 @@ fn report(recent: &Recent, source: &Source, failure: &Failure) {
         // Serialization failures, deadlocks and lock time-outs pass by themselves.
         matches!(error.sqlstate.as_str(), "40001" | "40P01" | "55P03")
     });
-    if !transient {
-        recent.node.board.blocked(source.origin, failure.commit_lsn, &failure.text());
+    match transient {
+        true => recent.node.board.apply_failed(source.origin, failure.commit_lsn, &failure.text()),
+        false => recent.node.board.blocked(source.origin, failure.commit_lsn, &failure.text()),
     }
 }

@@ -10,13 +10,15 @@ use synapsedb_pg::quote;
 
 use super::array::Array;
 use super::check::VersionCheck;
-use super::column::{Local, LocalColumn, PlanColumn};
+use super::column::{Access, Local, LocalColumn, PlanColumn};
 use super::element::Element;
+use super::keyless;
 use super::session::Parameter;
 use super::shape::ValueSource;
 pub(crate) use super::shape::{RowChange, Shape};
+use crate::postgres::as_owner::{self, OwnerStatement};
 use crate::replication::recent::foreign_keys::ForeignKeys;
-use crate::replication::recent::keys::{LocalKeys, RowKeys, UniqueIndex, table_digest, text_sql};
+use crate::replication::recent::keys::{LocalKeys, RowKeys, UniqueIndex, table_digest};
 use crate::replication::recent::old_values;
 use crate::replication::recent::policies::is_policy;
 
@@ -35,11 +37,16 @@ pub(crate) struct Plan {
     /// Whether rows are in each other's way by more than the primary key.
     pub(super) holds_more: bool,
     /// Whether anything of the user's runs with a change that is applied.
-    fires: bool,
+    pub(super) fires: bool,
+    /// See [`Local::search_indexes`].
+    pub(super) search_indexes: Vec<Vec<String>>,
     /// Where two rows may have the same primary key for a while: the statements that find a row by all of its values.
     pub(super) exact: Option<Box<Self>>,
     /// Whether its rows are those of its partitions.
     pub(super) is_partitioned: bool,
+    access: Access,
+    /// Whether its functions need its schema and `public` in the `search_path`.
+    pub(super) searches_schema: bool,
     pub(super) check: VersionCheck,
     prepared: HashMap<Shape, String>,
     /// Where the keys stand in the origin's tuples; `None` without a primary key.
@@ -92,8 +99,17 @@ impl Plan {
             let value = quote::literal(column.missing.as_deref()?);
             Some((quote::ident(&column.name), format!("{value}::{}", column.type_name)))
         });
+        // The default of a column that an insert omits is user code too.
+        let omits =
+            |column: &LocalColumn| !told(column) && !column.generated && column.missing.is_none();
+        let access = match local.iter().any(omits) {
+            true => Access::Owner,
+            false => described.access.clone(),
+        };
         Ok(Self {
             number,
+            access,
+            searches_schema: false,
             added: added.collect(),
             schema: relation.schema.clone(),
             name: relation.name.clone(),
@@ -108,6 +124,7 @@ impl Plan {
             primary_key,
             holds_more: described.holds_more,
             fires: described.fires,
+            search_indexes: described.search_indexes.clone(),
             exact,
             is_partitioned: described.is_partitioned,
             check,
@@ -121,16 +138,20 @@ impl Plan {
             return (name.clone(), None);
         }
         let name = format!("r{}_{}", self.number, self.prepared.len());
-        let sql = match shape {
+        self.prepared.insert(shape.clone(), name.clone());
+        (name, Some(self.sql(shape)))
+    }
+
+    /// The statement for this shape, with parameters.
+    pub(super) fn sql(&self, shape: &Shape) -> String {
+        match shape {
             Shape::Insert | Shape::Update(_) | Shape::Delete => {
                 self.row(shape, ValueSource::Statement)
             }
             Shape::InsertMany | Shape::UpdateMany(_) | Shape::DeleteMany => {
                 self.row(shape, ValueSource::Many)
             }
-        };
-        self.prepared.insert(shape.clone(), name.clone());
-        (name, Some(sql))
+        }
     }
 
     /// The statement for this shape, with its values where `place` says.
@@ -187,9 +208,38 @@ impl Plan {
 
     /// SQL that ends the statement if the table has got a column since the plan was made, of which nobody may have
     /// heard yet; it costs nothing where the statement is planned already.
-    fn shaped(&self) -> String {
+    pub(super) fn shaped(&self) -> String {
         let table = quote::literal(&self.table);
-        format!("synapsedb.shaped({table}::pg_catalog.regclass, {})", self.ever)
+        format!("synapsedb.shaped({table}::pg_catalog.regclass, {}){}", self.ever, self.guard())
+    }
+
+    /// A further condition for every statement that runs as the agent. It raises `SY001` before the statement is
+    /// planned if the table has got user code in the meantime (see `user_code.sql`).
+    pub(super) fn guard(&self) -> String {
+        let Access::Guarded(signature) = &self.access else { return String::new() };
+        let expected = as_owner::array([Some(format!("{signature}{}", self.table))]);
+        format!(" and {}::pg_synapsedb.plain_table[] is not null", quote::literal(&expected))
+    }
+
+    /// Whether statements must run as the table's owner.
+    pub(super) fn has_user_code(&self) -> bool {
+        self.access == Access::Owner
+    }
+
+    /// The statement as it runs with the privileges of the table's owner.
+    ///
+    /// # Errors
+    /// A parameter is not text.
+    pub(super) fn for_owner(
+        &self,
+        sql: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<OwnerStatement> {
+        let texts =
+            parameters.iter().copied().map(Parameter::to_text).collect::<Result<Vec<_>>>()?;
+        let texts: Vec<_> = texts.iter().map(Option::as_deref).collect();
+        let statement = OwnerStatement::new(&self.table, sql, &texts).always();
+        Ok(if self.searches_schema { statement.searching(&self.schema) } else { statement })
     }
 
     /// SQL that finds the row; its parameters begin with number `first`.
@@ -211,21 +261,7 @@ impl Plan {
                 self.table
             );
         }
-        // Without a key any one of equal rows will do; the type's own text is exact for every type, and what the stream
-        // has.
-        let matches = keys.enumerate().map(|(index, column)| {
-            let value = place.value(first + index, "text");
-            let (name, type_name) = (&column.local.name, &column.local.type_name);
-            let same = format!("{} is not distinct from {value}::text", text_sql("k", name));
-            match column.local.is_indexed {
-                true => format!("k.{} = {value}::text::{type_name} and {same}", quote::ident(name)),
-                false => same,
-            }
-        });
-        let matches = matches
-            .reduce(|all, next| format!("{all} and {next}"))
-            .unwrap_or_else(|| "true".to_owned());
-        format!("t.ctid = (select k.ctid from only {} as k where {matches} limit 1)", self.table)
+        keyless::sql::find_one(self, first, place)
     }
 
     /// Whether the value of a column is a parameter of an update.
@@ -300,7 +336,8 @@ impl Plan {
         let found = self.find(1, place);
         let rows = self.rows(&Shape::DeleteMany, place);
         let using = rows.map(|rows| format!(" using {rows}")).unwrap_or_default();
-        let sql = format!("delete from only {} as t{using} where {found}", self.table);
+        let sql =
+            format!("delete from only {} as t{using} where {found}{}", self.table, self.guard());
         if self.primary_key {
             let keys = self.columns.iter().filter(|column| column.key).count();
             let check = self.seen(&place.bound(keys + 1));
@@ -324,9 +361,10 @@ impl Plan {
             }
             Shape::Delete | Shape::DeleteMany => {
                 format!(
-                    "delete from only {} as t where {}",
+                    "delete from only {} as t where {}{}",
                     self.table,
-                    self.find(1, ValueSource::Statement)
+                    self.find(1, ValueSource::Statement),
+                    self.guard()
                 )
             }
         }
@@ -362,6 +400,21 @@ impl Plan {
         Ok(Some(arrays.into_iter().map(Array::finish).collect()))
     }
 
+    /// Like [`Plan::arrays`], in text form.
+    pub(super) fn text_arrays(
+        &self,
+        shape: &Shape,
+        changes: &[Change<'_>],
+    ) -> Option<Vec<Vec<u8>>> {
+        let mut arrays = vec![Vec::new(); self.elements(shape).len()];
+        for change in changes.iter().filter_map(RowChange::of) {
+            for (array, value) in arrays.iter_mut().zip(self.values(&change)) {
+                array.push(parameter(value).to_text().ok()?);
+            }
+        }
+        Some(arrays.into_iter().map(|array| as_owner::array(array).into_bytes()).collect())
+    }
+
     /// The parameters of the statement for a change of one row; with a bound, of the one that looks at its version.
     pub(super) fn parameters<'v>(
         &self,
@@ -386,21 +439,21 @@ impl Plan {
     pub(super) fn holds_only_keys(&self) -> bool {
         let others = |keys: &RowKeys| keys.has_claims() || keys.policy().is_some();
         !self.is_policy
-            && !self.fires
+            && !self.has_user_code()
             && !self.holds_more
             && self.foreign.is_empty()
             && !self.keys.as_ref().is_some_and(others)
     }
 
-    /// Whether changes like this one of different rows may go as one statement, in whatever order it takes them: no row
-    /// is in the way of another one's unique value.
+    /// Whether changes like this one of different rows may go as one statement. It writes them in their order,
+    /// which satisfied the unique indexes at the origin; should it choose another and fail, they go row by row.
     pub(super) fn takes_many(&self, change: &RowChange<'_, '_>) -> bool {
         let keys = self.keys.as_ref();
         match change {
             // Rows are counted by their values.
             RowChange::Insert(_) => self.columns.iter().any(PlanColumn::insertable),
             RowChange::Update(old, new) => {
-                !self.holds_more
+                !(self.holds_more && self.fires)
                     && keys.is_some_and(|keys| {
                         std::ptr::eq(*old, *new) || keys.row(old) == keys.row(new)
                     })

@@ -9,8 +9,11 @@ use bytes::Bytes;
 use super::plan::Plan;
 use crate::replication::recent::relation_id;
 
-/// Plans that a lane keeps, with their prepared statements; then it begins anew.
-const MANY: usize = 1000;
+/// How many outdated plans an apply worker keeps, with their prepared statements, before it drops all plans.
+const OUTDATED_MAX: usize = 1000;
+
+/// The same for all plans: one is needed for each table or partition that is written.
+const PLANS_MAX: usize = 20_000;
 
 /// How long the server keeps the plans of a lane's statements.
 const PLANNED_MAX: Duration = Duration::from_secs(10);
@@ -98,7 +101,7 @@ impl Plans {
 
     /// Whether there are so many that they are to be dropped.
     pub(super) fn are_many(&self) -> bool {
-        self.made.len() > MANY
+        self.made.len() > (self.known.len() + OUTDATED_MAX).min(PLANS_MAX)
     }
 
     /// Statements were prepared in vain.

@@ -14,6 +14,9 @@ pub(super) const STATEMENTS_MAX: usize = 32;
 /// The same where they are repeated one by one: each is written out.
 const EACH_MAX: usize = 8;
 
+/// How many arrays a procedure can take: PostgreSQL allows 100 arguments, and three are not arrays.
+const ARRAYS_MAX: usize = 97;
+
 /// How a procedure repeats the transactions of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Form {
@@ -131,6 +134,11 @@ impl Procedure {
             }
         }
         arrays
+    }
+
+    /// Whether the server can create it.
+    pub(super) fn is_possible(&self) -> bool {
+        self.arrays().len() <= ARRAYS_MAX
     }
 
     /// The statement that calls it, to be prepared: `$1` is the transaction before, `$2` how long a group waits for

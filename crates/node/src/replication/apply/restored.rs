@@ -25,7 +25,7 @@ pub(crate) async fn apply(recent: &Arc<Recent>) -> Result<()> {
         let last = *spool.tail_watch().borrow();
         tracing::info!(%origin, "applying what the backup's node had received and not yet applied");
         bootstrap::ensure_origins(&recent.node, [(origin, incarnation)]).await?;
-        let source = Source { origin, incarnation, spool };
+        let source = Source { origin, incarnation, spool, is_restored: true };
         settle_progress(recent, &source).await?;
         let mut visible = recent.node.applied.watch_visible();
         tokio::select! {

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::quote;
-use tokio_postgres::types::ToSql;
 
+use crate::postgres::as_owner::OwnerStatement;
 use crate::replication::recent::keys;
 use crate::replication::this_node::ThisNode;
 
@@ -74,33 +74,33 @@ pub(crate) async fn ask(
 }
 
 async fn read(this: &ThisNode, asked: &RowKey) -> Result<Answered> {
-    let client = this.sql("row of a peer").await?;
-    client.batch_execute(include_str!("../sql/row_session.sql")).await?;
+    let client = this.sql_with("row of a peer", &[("statement_timeout", "10s")]).await?;
     let mut columns = client
         .query(include_str!("../sql/replica_table.sql"), &[&asked.schema, &asked.table])
         .await?;
     columns.retain(|column| column.get::<_, Option<&str>>(1).is_some());
     let mut selected = Vec::with_capacity(columns.len());
     let mut found = Vec::with_capacity(asked.key.len());
-    let mut values: Vec<&(dyn ToSql + Sync)> = Vec::with_capacity(asked.key.len());
+    let mut values = Vec::with_capacity(asked.key.len());
     for column in &columns {
         let (name, type_name): (&str, &str) = (column.get(1), column.get(2));
         selected.push(keys::text_sql("t", name));
         if let Some(value) = asked.key.get(name) {
-            values.push(value);
+            values.push(Some(value.as_str()));
             found.push(format!("t.{} = ${}::text::{type_name}", quote::ident(name), values.len()));
         }
     }
     if found.is_empty() || found.len() != asked.key.len() {
         bail!("table {}.{} has other key columns here", asked.schema, asked.table);
     }
+    let table = quote::qualified(&asked.schema, &asked.table);
     let sql = format!(
-        "select {} from only {} as t where {}",
+        "select {} from only {table} as t where {}",
         selected.join(", "),
-        quote::qualified(&asked.schema, &asked.table),
         found.join(" and ")
     );
-    let row = client.query_opt(&sql, &values).await?;
+    let sql = OwnerStatement::new(&table, &sql, &values).rows(&vec!["text"; selected.len()]);
+    let row = client.query_opt(&sql, &[]).await?;
     Ok(row.map(|row| {
         let value = |(at, column): (usize, &tokio_postgres::Row)| (column.get(1), row.get(at));
         columns.iter().enumerate().map(value).collect()

@@ -1,14 +1,17 @@
 //! One pipelined session of the applier: many transactions in flight, answers read while more is sent.
 
-use std::collections::VecDeque;
+use std::borrow::Cow;
+use std::collections::{HashMap, VecDeque};
 
 use anyhow::{Context as _, Result, anyhow};
-use bytes::{Buf as _, Bytes, BytesMut};
-use postgres_protocol::IsNull;
+use bytes::{Buf as _, Bytes};
 use postgres_protocol::message::frontend;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::conn::{Connection, Reader, Writer};
 use synapsedb_pg::wire::backend::ServerError;
+
+use super::bind;
+use crate::postgres::as_owner::{self, OwnerStatement};
 
 /// One parameter of a statement.
 #[derive(Clone, Copy)]
@@ -26,6 +29,22 @@ impl<'a> Parameter<'a> {
     pub(crate) fn optional(text: Option<&'a str>) -> Self {
         text.map_or(Self::Null, |text| Self::Text(text.as_bytes()))
     }
+
+    /// The text form, or `None` for NULL.
+    ///
+    /// # Errors
+    /// The value is binary, or not UTF-8.
+    pub(crate) fn to_text(self) -> Result<Option<Cow<'a, str>>> {
+        Ok(match self {
+            Self::Null => None,
+            Self::Text(bytes) => {
+                Some(std::str::from_utf8(bytes).context("a value is not UTF-8")?.into())
+            }
+            // A `"char"`.
+            Self::Binary([byte]) => Some(format!("\\{byte:03o}").into()),
+            Self::Binary(_) => return Err(anyhow!("a value is not in text form")),
+        })
+    }
 }
 
 /// What a statement is, for reading its answer.
@@ -39,7 +58,7 @@ pub(crate) enum Purpose {
     Lookup,
     /// The n-th DDL statement of its transaction.
     Ddl(usize),
-    /// A procedure that applies many transactions and answers how many of their rows changed nothing.
+    /// A procedure or a set of changes, which returns how many of its rows changed nothing.
     Call,
 }
 
@@ -90,6 +109,29 @@ pub(crate) struct ApplySession {
     unprepared: Vec<String>,
     /// The server has refused a statement and answers nothing before the next Sync.
     skips: bool,
+    /// The named statements.
+    named: HashMap<String, NamedStatement>,
+    owner_code: OwnerCode,
+    /// Large parameters within these bytes are sent without a copy.
+    shared: Bytes,
+}
+
+struct NamedStatement {
+    sql: String,
+    /// Whether the server certainly has this text under the name. If not, it is prepared again before its next use.
+    is_intact: bool,
+}
+
+/// What is known about code of ordinary roles in the session.
+#[derive(Default)]
+struct OwnerCode {
+    /// A statement that runs such code is in flight. If it fails, the server has not checked whether the code has
+    /// replaced prepared statements.
+    in_flight: bool,
+    /// [`as_owner::FINISH`] must run before the commit.
+    unfinished: bool,
+    /// Each statement fires its deferred triggers itself.
+    immediate: bool,
 }
 
 /// What a statement answered.
@@ -117,7 +159,42 @@ impl ApplySession {
             in_flight: 0,
             unprepared: Vec::new(),
             skips: false,
+            named: HashMap::new(),
+            owner_code: OwnerCode::default(),
+            shared: Bytes::new(),
         }
+    }
+
+    /// Announces that the parameters of the next statements may be slices of these bytes.
+    pub(crate) fn share(&mut self, bytes: Bytes) {
+        self.shared = bytes;
+    }
+
+    /// Announces that the next statement may run code of an ordinary role.
+    pub(crate) fn expect_owner_code(&mut self) {
+        self.owner_code.in_flight = true;
+    }
+
+    /// Announces that the statement is sent next, and returns it as it must run in the open transaction.
+    pub(crate) fn owner_statement(&mut self, statement: OwnerStatement) -> OwnerStatement {
+        (self.owner_code.in_flight, self.owner_code.unfinished) = (true, true);
+        if self.owner_code.immediate { statement } else { statement.deferred() }
+    }
+
+    /// Sets whether the deferred triggers of an [`OwnerStatement`] fire at its end instead of before the commit.
+    pub(crate) fn fire_triggers_immediately(&mut self, immediate: bool) {
+        self.owner_code.immediate = immediate;
+    }
+
+    /// Queues the cleanup that must precede the commit if owners' code has run, and returns whether any has.
+    pub(crate) fn finish_owner_code(&mut self) -> Result<bool> {
+        self.owner_code.immediate = false;
+        if !std::mem::take(&mut self.owner_code.unfinished) {
+            return Ok(false);
+        }
+        self.expect_owner_code();
+        self.queue(as_owner::FINISH, &[])?;
+        Ok(true)
     }
 
     /// Whether [`ApplySession::outcome`] will have an outcome: one that is here already, or of a transaction in flight.
@@ -131,12 +208,18 @@ impl ApplySession {
     }
 
     /// Bytes that wait to be sent.
-    pub(crate) fn unsent_bytes(&mut self) -> usize {
-        self.writer.buffer().len()
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.writer.unsent_bytes()
     }
 
     /// Prepares a statement; its failure is the failure of the transaction in which it is first used.
     pub(crate) fn prepare(&mut self, name: &str, sql: &str) -> Result<()> {
+        if !name.is_empty() {
+            // An owner's code may have taken the name.
+            frontend::close(b'S', name, self.writer.buffer())?;
+            let statement = NamedStatement { sql: sql.to_owned(), is_intact: !self.skips };
+            self.named.insert(name.to_owned(), statement);
+        }
         frontend::parse(name, sql, [], self.writer.buffer())?;
         match self.skips {
             true => self.unprepared.push(name.to_owned()),
@@ -152,23 +235,11 @@ impl ApplySession {
         parameters: &[Parameter<'_>],
         purpose: Purpose,
     ) -> Result<()> {
-        let formats = parameters.iter().map(|parameter| match parameter {
-            Parameter::Null | Parameter::Text(_) => 0,
-            Parameter::Binary(_) => 1,
-        });
-        let put = |parameter: &Parameter<'_>, buffer: &mut BytesMut| {
-            Ok(match parameter {
-                Parameter::Null => IsNull::Yes,
-                Parameter::Text(bytes) | Parameter::Binary(bytes) => {
-                    buffer.extend_from_slice(bytes);
-                    IsNull::No
-                }
-            })
-        };
-        let buffer = self.writer.buffer();
-        frontend::bind("", name, formats, parameters, put, [0], buffer)
-            .map_err(|_| anyhow!("a row has more columns or bytes than the protocol can carry"))?;
-        frontend::execute("", 0, buffer)?;
+        if let Some(NamedStatement { sql, is_intact: false }) = self.named.get(name) {
+            self.prepare(name, &sql.clone())?;
+        }
+        bind::write(&mut self.writer, name, parameters, &self.shared)?;
+        frontend::execute("", 0, self.writer.buffer())?;
         if !self.skips {
             self.expected.push_back(Expected::Statement(purpose));
         }
@@ -277,9 +348,7 @@ impl ApplySession {
         self.execute(name, parameters, Purpose::Lookup)?;
         frontend::flush(self.writer.buffer());
         loop {
-            self.writer.flush().await?;
-            let (tag, body) = self.reader.next().await?;
-            self.answer(tag, body)?;
+            self.exchange().await?;
             if self.failing() {
                 return Ok(None);
             }
@@ -291,7 +360,7 @@ impl ApplySession {
 
     /// Sends and receives until less than `bytes` wait to be sent.
     pub(crate) async fn drain_to(&mut self, bytes: usize) -> Result<()> {
-        while self.writer.buffer().len() > bytes {
+        while self.unsent_bytes() > bytes {
             self.exchange().await?;
         }
         Ok(())
@@ -323,7 +392,7 @@ impl ApplySession {
     }
 
     async fn exchange(&mut self) -> Result<()> {
-        let unsent = !self.writer.buffer().is_empty();
+        let unsent = self.unsent_bytes() > 0;
         tokio::select! {
             biased;
             message = self.reader.next() => {
@@ -375,11 +444,19 @@ impl ApplySession {
                 if let Some(Expected::Statement(Purpose::Ddl(index))) = self.expected.front() {
                     self.failed_ddl = Some(*index);
                 }
+                if self.owner_code.in_flight {
+                    self.named.values_mut().for_each(|named| named.is_intact = false);
+                }
                 // The server skips everything up to the next Sync.
                 loop {
                     match self.expected.front() {
                         Some(Expected::Statement(_)) => {}
-                        Some(Expected::Prepared(name)) => self.unprepared.push(name.clone()),
+                        Some(Expected::Prepared(name)) => {
+                            self.named
+                                .entry(name.clone())
+                                .and_modify(|named| named.is_intact = false);
+                            self.unprepared.push(name.clone());
+                        }
                         Some(Expected::Sync(_)) | None => break,
                     }
                     self.expected.pop_front();
@@ -388,7 +465,10 @@ impl ApplySession {
                 self.skips = self.expected.is_empty();
                 self.error.get_or_insert(error);
             }
-            b'Z' => self.ready()?,
+            b'Z' => {
+                self.ready()?;
+                self.owner_code.in_flight &= !self.expected.is_empty();
+            }
             _ => {}
         }
         Ok(())

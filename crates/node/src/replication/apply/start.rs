@@ -7,12 +7,14 @@ use anyhow::{Context as _, Result};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::conn::Connection;
 use synapsedb_pg::quote;
+use tokio::time::Instant;
 
 use super::Source;
 use super::calls::Calls;
 use super::catalog::RepeatedDdl;
 use super::check::VersionCheck;
 use super::feed::Feed;
+use super::keyless;
 use super::lane::{Lane, STATEMENTS};
 use super::plans::Plans;
 use super::session::{ApplySession, text};
@@ -71,7 +73,10 @@ impl<'a> Lane<'a> {
             check,
             plans: Plans::new(),
             batch: Batch::new(),
+            keyless: keyless::Pending::default(),
+            resumed: Instant::now(),
             sent,
+            admitted: Lsn::ZERO,
             open: None,
             header: None,
             early: None,
@@ -105,13 +110,26 @@ impl<'a> Lane<'a> {
 
 /// A session that writes rows as they are told, without an origin yet.
 pub(super) async fn open(recent: &Recent, name: &str) -> Result<ApplySession> {
-    let config = recent.node.postgres.local().named(name);
-    let mut session = ApplySession::new(Connection::connect(&config, false).await?);
-    let setup = include_str!("../sql/apply_session.sql")
-        .replace("$lock_timeout", &recent.node.config.lock_timeout_ms.to_string())
-        .replace("$row_timeout", &recent.node.config.row_timeout_ms.to_string());
-    session.query(&setup).await.context("set up the apply session")?;
-    Ok(session)
+    let row_timeout = recent.node.config.row_timeout_ms.to_string();
+    let lock_timeout = recent.node.config.lock_timeout_ms.to_string();
+    let settings = [
+        // Ordinary triggers and foreign keys do not fire, and commits do not wait: the spool has them.
+        ("session_replication_role", "replica"),
+        ("synchronous_commit", "off"),
+        ("statement_timeout", row_timeout.as_str()),
+        ("lock_timeout", lock_timeout.as_str()),
+        ("log_min_messages", "fatal"),
+        ("client_min_messages", "error"),
+        // Rows are found by their keys. A plan is kept, and one that was made while the table was small would read the
+        // whole table for every batch once it is large.
+        ("plan_cache_mode", "force_generic_plan"),
+        ("enable_seqscan", "off"),
+        ("enable_hashjoin", "off"),
+        ("enable_mergejoin", "off"),
+    ];
+    let config =
+        crate::postgres::settings::with(&recent.node.postgres.local().named(name), &settings);
+    Ok(ApplySession::new(Connection::connect(&config, false).await?))
 }
 
 /// Only one session may hold an origin: the one before may take a moment to end.

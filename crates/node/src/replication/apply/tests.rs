@@ -26,7 +26,6 @@ fn local(name: &str, type_name: &str, in_primary_key: bool) -> LocalColumn {
         always_identity: false,
         generated: false,
         in_primary_key,
-        is_indexed: false,
         missing: None,
     }
 }
@@ -202,9 +201,9 @@ fn a_table_without_a_key_is_found_by_its_whole_row() {
             from only "public"."t" as t
             where t.ctid = (select k.ctid
             from only "public"."t" as k
-            where case pg_catalog.num_nulls(k."a") when 0 then pg_catalog.format('%s', k."a") end is not distinct
+            where case pg_catalog.num_nulls(k."a") when 0 then pg_catalog.format('%s', k."a") end collate pg_catalog."C" is not distinct
             from $1::text
-            and case pg_catalog.num_nulls(k."b") when 0 then pg_catalog.format('%s', k."b") end is not distinct
+            and case pg_catalog.num_nulls(k."b") when 0 then pg_catalog.format('%s', k."b") end collate pg_catalog."C" is not distinct
             from $2::text limit 1)"#]],
     );
 }
@@ -367,7 +366,7 @@ pub(super) fn by_number() -> Plan {
 }
 
 #[test]
-fn only_changes_that_are_in_nobodys_way_go_as_one_statement() {
+fn changes_that_keep_their_primary_key_go_as_one_statement() {
     let [one, two] =
         [[Value::Text(b"1"), Value::Text(b"x")], [Value::Text(b"2"), Value::Text(b"x")]];
     let changes = [
@@ -378,7 +377,7 @@ fn only_changes_that_are_in_nobodys_way_go_as_one_statement() {
     ];
     for (plan, expected) in [
         (indexed(vec![index(true, "id")]), [true, true, false, true]),
-        (indexed(vec![index(true, "id"), index(false, "v")]), [true, false, false, true]),
+        (indexed(vec![index(true, "id"), index(false, "v")]), [true, true, false, true]),
         (indexed(vec![]), [true, false, false, false]),
     ] {
         assert_eq!(changes.each_ref().map(|change| plan.takes_many(change)), expected);

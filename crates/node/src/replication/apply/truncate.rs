@@ -1,14 +1,14 @@
 //! A truncate that meets no row of others removes all rows at once, and its transaction goes on as any other: so does
 //! nearly every load that empties its table first.
 
-use anyhow::Context as _;
 use synapsedb_core::change::Change;
 use synapsedb_core::history::{Replaces, Writer};
 use synapsedb_pg::quote;
 
 use super::gate::sql_bound;
 use super::lane::{Lane, Step};
-use super::session::{Parameter, Purpose, text};
+use super::session::Purpose;
+use crate::postgres::as_owner::OwnerStatement;
 use crate::replication::recent;
 
 impl Lane<'_> {
@@ -44,8 +44,8 @@ impl Lane<'_> {
         if !(told && self.has_seen_all()) && (has_partitions || self.holds_unseen(&plans).await?) {
             return Err(self.refuse("a truncate meets rows that it had not seen".to_owned()));
         }
-        self.session.prepare("", &statement(&tables))?;
-        self.session.execute("", &[], Purpose::Other)?;
+        let truncate = self.truncate_statement(&plans, &tables);
+        self.session.queue(&truncate, &[])?;
         self.limit_statements(self.recent.node.config.row_timeout_ms)
     }
 
@@ -74,22 +74,34 @@ impl Lane<'_> {
 
     /// Whether there is a row whose writer the open transaction may not have seen.
     async fn holds_unseen(&mut self, plans: &[usize]) -> Step<bool> {
-        let unseen = |plan: &usize| {
-            let (table, seen) =
-                (self.plans[*plan].table(), self.plans[*plan].seen("$1::timestamptz"));
-            format!("exists (select from only {table} as t where ({seen}) is not true)")
-        };
-        let unseen: Vec<_> = plans.iter().map(unseen).collect();
-        self.session.prepare("", &format!("select ({})::text", unseen.join(" or ")))?;
         // Not that from the beginning of the transaction: until the table was locked, others may have written to it.
         let Some(header) = &self.header else { return Ok(true) };
         let bound = sql_bound(self.seen_until(&self.recent.history(), header, Replaces::Row));
-        let bound = [Parameter::Text(bound.as_bytes())];
-        let Some(rows) = self.session.lookup("", &bound).await? else {
-            return Err(self.failure().await);
-        };
-        let row = rows.first().context("the server does not say what is in a table")?;
-        Ok(text(row, 0)? == "true")
+        for plan in plans {
+            let (table, seen) =
+                (self.plans[*plan].table(), self.plans[*plan].seen("$1::timestamptz"));
+            let unseen =
+                format!("select from only {table} as t where ({seen}) is not true limit 1");
+            let unseen = OwnerStatement::new(table, &unseen, &[Some(&bound)]);
+            let unseen = self.session.owner_statement(unseen).count();
+            self.session.prepare("", &unseen)?;
+            let Some(rows) = self.session.lookup("", &[]).await? else {
+                return Err(self.failure().await);
+            };
+            if !rows.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The statement that removes all rows of the plans' tables, which are listed as by [`Lane::tables`]. RESTART
+    /// IDENTITY is for the node that ran it: the others give other numbers.
+    pub(super) fn truncate_statement(&mut self, plans: &[usize], tables: &str) -> String {
+        let first =
+            OwnerStatement::new(self.plans[plans[0]].table(), &format!("truncate {tables}"), &[]);
+        let all = plans[1..].iter().fold(first, |all, plan| all.also(self.plans[*plan].table()));
+        self.session.owner_statement(all).count()
     }
 
     /// Whether the open transaction had seen everything that is known to be written here.
@@ -98,10 +110,4 @@ impl Lane<'_> {
         let version = recent::version(self.source.origin, header);
         self.recent.history().has_seen_all(&Writer { version, vector: &header.vector })
     }
-}
-
-/// Removes all rows of tables, which are listed as by [`Lane::tables`]. RESTART IDENTITY is for the node that ran it:
-/// the others give other numbers.
-pub(super) fn statement(tables: &str) -> String {
-    format!("truncate {tables}")
 }

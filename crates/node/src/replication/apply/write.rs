@@ -14,6 +14,7 @@ use super::plan::{Plan, RowChange, Shape};
 use super::session::{Parameter, Purpose};
 use crate::replication::ddl::{Ddl, PREFIX as DDL_PREFIX};
 use crate::replication::recent::{self, Side, relation_id};
+use crate::replication::spool::LARGE_BYTES;
 
 /// Rows from which on a run of changes goes as arrays: below, the single statements cost less.
 const BATCH_ROWS_MIN: usize = 4;
@@ -66,33 +67,57 @@ impl Lane<'_> {
                 if self.early.as_ref().is_some_and(|early| !early.takes(&self.plans[plan])) {
                     Box::pin(self.await_whole()).await?;
                 }
-                self.gather(plan, Shape::InsertMany, None, raw)
+                self.flush_keyless_before(plan)?;
+                match raw.len() < LARGE_BYTES {
+                    true => self.gather(plan, Shape::InsertMany, None, raw),
+                    false => self.alone(plan, &raw, &self.decode_change(&raw)?),
+                }
             }
             Some(b'U' | b'D') => {
                 let plan = self.plan(relation_id(&raw)).await?;
-                let Message::Change(change) = self.decode(&raw)? else {
-                    return Err(anyhow!("a spooled message of kind U or D is no change").into());
-                };
+                let (change, is_small) = (self.decode_change(&raw)?, raw.len() < LARGE_BYTES);
+                if is_small && self.plans[plan].takes_sets(&change) {
+                    self.note(plan, std::slice::from_ref(&change))?;
+                    return self.collect_keyless(plan, &raw);
+                }
+                self.flush_keyless_before(plan)?;
                 if let Some(of_row) = RowChange::of(&change)
+                    && is_small
                     && self.plans[plan].takes_many(&of_row)
                 {
                     let (shape, row) = (of_row.shape().many(), self.plans[plan].row_of(&of_row));
                     return self.gather(plan, shape, row, raw);
                 }
-                self.flush_batch()?;
-                self.fits(plan, &change)?;
-                self.note(plan, std::slice::from_ref(&change))?;
-                self.one(plan, &change)
+                self.alone(plan, &raw, &change)
             }
             Some(b'R') => {
                 self.plans.name(raw);
                 Ok(())
             }
             _ => {
-                self.flush_batch()?;
+                self.flush_all()?;
                 self.other_message(&raw).await
             }
         }
+    }
+
+    /// Decodes a message that changes a row.
+    pub(super) fn decode_change<'m>(&self, raw: &'m [u8]) -> Step<Change<'m>> {
+        match self.decode(raw)? {
+            Message::Change(change) => Ok(change),
+            _ => Err(anyhow!("a spooled message is not the change that its tag announces").into()),
+        }
+    }
+
+    /// Sends a change as a statement of its own, without copying its large values.
+    fn alone(&mut self, plan: usize, raw: &Bytes, change: &Change<'_>) -> Step<()> {
+        self.flush_batch()?;
+        self.fits(plan, change)?;
+        self.note(plan, std::slice::from_ref(change))?;
+        self.session.share(raw.clone());
+        let sent = self.one(plan, change);
+        self.session.share(Bytes::new());
+        sent
     }
 
     /// Adds a change to the batch; what is in it is sent first if both cannot be in one statement.
@@ -188,7 +213,7 @@ impl Lane<'_> {
     }
 
     /// Sends the statement for one change.
-    fn one(&mut self, plan: usize, change: &Change<'_>) -> Step<()> {
+    pub(super) fn one(&mut self, plan: usize, change: &Change<'_>) -> Step<()> {
         let Some(change) = RowChange::of(change) else { return Ok(()) };
         let shape = change.shape();
         let bound = self.bound_for(&shape);
@@ -218,6 +243,9 @@ impl Lane<'_> {
         parameters: &[Parameter<'_>],
         purpose: Purpose,
     ) -> Step<()> {
+        if self.plans[plan].has_user_code() {
+            return self.execute_as_owner(plan, &self.plans[plan].sql(shape), parameters, purpose);
+        }
         let (name, sql) = self.plans[plan].statement(shape);
         if let Some(sql) = sql {
             self.session.prepare(&name, &sql)?;
@@ -226,15 +254,25 @@ impl Lane<'_> {
         Ok(())
     }
 
+    /// Sends a statement on a table that has user code.
+    pub(super) fn execute_as_owner(
+        &mut self,
+        plan: usize,
+        sql: &str,
+        parameters: &[Parameter<'_>],
+        purpose: Purpose,
+    ) -> Step<()> {
+        let statement = self.plans[plan].for_owner(sql, parameters);
+        let statement = statement.map_err(|error| self.refuse(error.to_string()))?;
+        let sql = self.session.owner_statement(statement).count();
+        self.session.prepare("", &sql)?;
+        Ok(self.session.execute("", &[], purpose)?)
+    }
+
     pub(super) fn flush_batch(&mut self) -> Step<()> {
         let batch = std::mem::replace(&mut self.batch, Batch::new());
-        let mut changes = Vec::with_capacity(batch.changes.len());
-        for raw in &batch.changes {
-            let Message::Change(change) = self.decode(raw)? else {
-                return Err(anyhow!("a spooled message that was a change is none").into());
-            };
-            changes.push(change);
-        }
+        let changes = batch.changes.iter().map(|raw| self.decode_change(raw));
+        let changes = changes.collect::<Step<Vec<_>>>()?;
         if changes.is_empty() {
             return Ok(());
         }
@@ -248,10 +286,14 @@ impl Lane<'_> {
 
     /// Sends one statement for many changes; answers whether their values can go so.
     fn many(&mut self, plan: usize, shape: &Shape, changes: &[Change<'_>]) -> Step<bool> {
-        let Some(arrays) = self.plans[plan].arrays(shape, changes)? else {
-            return Ok(false);
+        let as_text = self.plans[plan].has_user_code();
+        let arrays = match as_text {
+            true => self.plans[plan].text_arrays(shape, changes),
+            false => self.plans[plan].arrays(shape, changes)?,
         };
-        let mut parameters: Vec<_> = arrays.iter().map(|array| Parameter::Binary(array)).collect();
+        let Some(arrays) = arrays else { return Ok(false) };
+        let form = if as_text { Parameter::Text } else { Parameter::Binary };
+        let mut parameters: Vec<_> = arrays.iter().map(|array| form(array)).collect();
         let (bound, count) = (self.bound_for(shape), changes.len().to_string());
         if *shape != Shape::InsertMany {
             parameters.extend([&bound[..], count.as_bytes()].map(Parameter::Text));

@@ -105,6 +105,7 @@ impl<'a> Keeper<'a> {
             let class = super::name(class);
             tracing::error!(class, "durability classes are not in force: {reason}");
         }
+        self.durability.has_failed_to_enforce.store(reason.is_some(), Ordering::Relaxed);
         *known = reason;
     }
 

@@ -15,15 +15,16 @@ pub(crate) mod keeper;
 mod metrics;
 pub(crate) mod settings;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use synapsedb_core::durability::{Class, OnLostQuorum, Quorum, needed};
+use synapsedb_core::durability::{Class, OnLostQuorum, Quorum, needed, reached};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::state::MemberStatus;
+use synapsedb_core::state::{ClusterState, MemberStatus};
 use tokio::sync::Notify;
 
 use self::api::{DurabilityBody, DurabilityMemberBody};
@@ -49,6 +50,8 @@ struct Peer {
     incarnation: Incarnation,
     connected: bool,
     ack: Ack,
+    /// When it acknowledged its durable position.
+    acknowledged: Instant,
 }
 
 /// What the gate decided last.
@@ -80,10 +83,16 @@ pub(crate) struct Durability {
     applied_floor: AtomicU64,
     /// Until when sessions that wait for other nodes were seen lately, in milliseconds since `started`.
     hurry_until_ms: AtomicU64,
+    /// Until when endpoint commits that wait for a quorum are expected, in milliseconds since `started`.
+    quorum_until_ms: AtomicU64,
+    /// Until when commits are expected whose class is unknown or `applied`, in milliseconds since `started`.
+    any_class_until_ms: AtomicU64,
     /// Sessions that wait now.
     waiting: AtomicU64,
     /// Why the server does not ask for what the class promises.
     not_in_force: Mutex<Option<String>>,
+    /// Whether the last attempt to make the server wait for other members has failed.
+    has_failed_to_enforce: AtomicBool,
 }
 
 impl Durability {
@@ -103,8 +112,11 @@ impl Durability {
             unwaited: AtomicU64::new(0),
             applied_floor: AtomicU64::new(0),
             hurry_until_ms: AtomicU64::new(0),
+            quorum_until_ms: AtomicU64::new(0),
+            any_class_until_ms: AtomicU64::new(0),
             waiting: AtomicU64::new(0),
             not_in_force: Mutex::new(Some(starting)),
+            has_failed_to_enforce: AtomicBool::new(false),
         }
     }
 
@@ -124,15 +136,46 @@ impl Durability {
     /// A peer has opened a stream of this node's transactions; it counts as connected as long as the answer lives.
     pub(crate) fn connect(&self, peer: NodeId, incarnation: Incarnation) -> AckStream<'_> {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed) + 1;
-        let ack = Ack::default();
-        lock(&self.peers).insert(peer, Peer { stream, incarnation, connected: true, ack });
+        let (ack, acknowledged) = (Ack::default(), Instant::now());
+        let known = Peer { stream, incarnation, connected: true, ack, acknowledged };
+        lock(&self.peers).insert(peer, known);
         AckStream { durability: self, peer, stream }
     }
 
     /// Up to which class somebody waits, so that spools are synced and progress is told at once.
     pub(crate) fn hurry(&self) -> Class {
-        let seen = self.now_ms() < self.hurry_until_ms.load(Ordering::Relaxed);
-        if seen { Class::Applied } else { self.config().class }
+        let now_ms = self.now_ms();
+        let holds = |until_ms: &AtomicU64| now_ms < until_ms.load(Ordering::Relaxed);
+        // The server does not show for which class a session waits; only the endpoints' markers do.
+        let is_quorum_only = holds(&self.quorum_until_ms) && !holds(&self.any_class_until_ms);
+        if holds(&self.hurry_until_ms) && !is_quorum_only {
+            Class::Applied
+        } else if holds(&self.quorum_until_ms) {
+            self.config().class.max(self.config().endpoint_class).max(Class::Quorum)
+        } else {
+            self.config().class
+        }
+    }
+
+    /// The publisher has read an endpoint commit whose session may wait for other members.
+    pub(crate) fn expect_waiting(&self) {
+        self.quorum_until_ms.store(self.now_ms() + HURRY_MS, Ordering::Relaxed);
+    }
+
+    /// The publisher has read a commit whose session may wait for any class.
+    pub(crate) fn expect_any_class(&self) {
+        self.any_class_until_ms.store(self.now_ms() + HURRY_MS, Ordering::Relaxed);
+    }
+
+    /// The class of sessions of the write and split endpoints that choose none.
+    pub(crate) fn endpoint_class(&self) -> Class {
+        let DurabilityConfig { class, endpoint_class, .. } = *self.config();
+        // With two members, a quorum would stop all writes whenever one of them is down.
+        if endpoint_class > class && self.members().peers.len() >= 2 {
+            endpoint_class
+        } else {
+            class
+        }
     }
 
     /// The peers whose acknowledgements count, and how many members are needed.
@@ -165,12 +208,43 @@ impl Durability {
         (counted.iter().map(|peer| peer.ack).collect(), connected)
     }
 
+    /// Whether commits wait for a quorum that other peers have been completing before this one. It may then receive
+    /// transactions in batches; should another peer stall, this one overtakes it and is no longer spare.
+    pub(crate) fn is_spare(&self, node: NodeId) -> bool {
+        if self.hurry() != Class::Quorum {
+            return false;
+        }
+        let (members, known) = (self.members(), lock(&self.peers));
+        let progress = |peer: &Peer| (peer.ack.durable, Reverse(peer.acknowledged));
+        let own = known.get(&node).map(progress);
+        let others = members.peers.keys().filter_map(|other| known.get(other));
+        let ahead = others.filter(|other| other.connected && Some(progress(other)) > own).count();
+        ahead > 0 && ahead + 1 >= members.needed
+    }
+
+    /// Up to where a majority of the voters has this node's transactions on disk.
+    pub(crate) fn majority_position(&self) -> Lsn {
+        let (state, known) = (self.node.raft.state(), lock(&self.peers));
+        let acknowledged = known.iter().filter_map(|(node, peer)| {
+            (state.active(*node)?.incarnation == peer.incarnation).then_some(peer.ack.durable)
+        });
+        reached(acknowledged, needed(state.active_nodes().count(), 0)).unwrap_or_default()
+    }
+
+    /// Whether a commit that waits for other members is never released before a majority has it.
+    pub(crate) fn always_awaits_majority(&self, state: &ClusterState) -> bool {
+        let (config, voters) = (self.config(), state.active_nodes().count());
+        config.on_lost_quorum == OnLostQuorum::Block
+            && needed(voters, usize::from(config.members)) > voters / 2
+            && !self.has_failed_to_enforce.load(Ordering::Relaxed)
+    }
+
     /// Why the class is not in force, if it is not; `local` needs nothing.
     pub(crate) fn not_in_force(&self) -> Option<String> {
         let reason = lock(&self.not_in_force).clone()?;
-        (self.config().class > Class::Local).then(|| {
-            format!("durability class {} is not in force: {reason}", name(self.config().class))
-        })
+        let class = self.endpoint_class();
+        (class > Class::Local)
+            .then(|| format!("durability class {} is not in force: {reason}", name(class)))
     }
 
     /// The status.
@@ -252,7 +326,12 @@ pub(crate) struct AckStream<'a> {
 impl AckStream<'_> {
     /// The peer has this much.
     pub(crate) fn acknowledged(&self, ack: Ack) {
-        self.update(|peer| peer.ack = ack);
+        self.update(|peer| {
+            if ack.durable > peer.ack.durable {
+                peer.acknowledged = Instant::now();
+            }
+            peer.ack = ack;
+        });
     }
 
     fn update(&self, change: impl FnOnce(&mut Peer)) {

@@ -10,7 +10,7 @@ use synapsedb_pg::quote;
 pub(crate) const STANDBY: &str = "synapsedb publisher";
 
 /// The `synchronous_commit` that is a class.
-fn level(class: Class) -> &'static str {
+pub(crate) fn level(class: Class) -> &'static str {
     match class {
         Class::Local => "local",
         Class::Quorum => "on",

@@ -7,6 +7,7 @@ use synapsedb_pg::Config as PgConfig;
 use synapsedb_pg::{client, replication};
 
 use super::guard::Refused;
+use crate::postgres::admin;
 use crate::replication::recent::Recent;
 use crate::replication::spool::{Tail, Writer};
 use crate::replication::this_node::ThisNode;
@@ -35,6 +36,9 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
         // Until the end it is seen by dumps, and may be changed.
         ("what was hidden", include_str!("../sql/reveal.sql")),
         ("schema synapsedb", include_str!("../sql/schema.sql")),
+        ("the detection of user code", include_str!("../sql/user_code.sql")),
+        ("the owner functions", include_str!("../sql/as_owner.sql")),
+        ("the administrator", include_str!("../sql/admin.sql")),
         ("what all databases share", include_str!("../sql/globals.sql")),
         ("the sequences", include_str!("../sql/sequences.sql")),
         ("the values of a rewrite", include_str!("../sql/values.sql")),
@@ -47,6 +51,7 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
         ("the durability classes", include_str!("../sql/durability.sql")),
         ("the distances between vectors", include_str!("../sql/vectors.sql")),
         ("the view of subscriptions", include_str!("../sql/subscription.sql")),
+        ("the records of orphans", include_str!("../orphans/schema.sql")),
         ("the event triggers", include_str!("../sql/triggers.sql")),
         ("what dumps leave out", include_str!("../sql/hide.sql")),
     ] {
@@ -66,6 +71,12 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
             "replication.sequence_stride is {stride}, but the sequences were laid out for {laid_out}: \
              set it back to {laid_out}; nothing was changed"
         );
+    }
+    if let Some(verifier) = recent.node.postgres.admin_verifier() {
+        client
+            .query("select synapsedb.ensure_admin($1, $2)", &[&admin::ROLE, &verifier])
+            .await
+            .with_context(|| format!("create role {}", admin::ROLE))?;
     }
     recent.outcomes.look_whether_allowed(&client).await?;
     client

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::Result;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
-use tokio_postgres::types::ToSql;
 
+use crate::postgres::as_owner::{self, OwnerStatement};
 use crate::replication::recent::Recent;
 use crate::replication::recent::foreign_keys::ForeignKey;
 use crate::replication::recent::orphans::Pending;
@@ -73,16 +73,26 @@ async fn look(
     waiting: &mut BTreeMap<Arc<ForeignKey>, Pending>,
     due: Vec<Arc<ForeignKey>>,
 ) -> Result<()> {
-    let client = recent.node.sql("foreign keys").await?;
     let limit_ms = recent.node.config.row_timeout_ms.to_string();
-    let session = include_str!("../sql/orphans_session.sql").replace("{limit_ms}", &limit_ms);
-    client.batch_execute(&session).await?;
+    let settings = [("lock_timeout", "100ms"), ("statement_timeout", limit_ms.as_str())];
+    let client = recent.node.sql_with("foreign keys", &settings).await?;
     for key in due {
         let Some(pending) = waiting.get(&key) else { continue };
         let own = pending.awaits.get(recent.node.identity.node);
         recent.own_commits.wait_visible(&recent.node, own).await?;
         match look_at(&client, recent, &key, pending).await {
             Ok(rows) => told(recent, &key, rows),
+            Err(error)
+                if error.code().is_some_and(|code| matches!(code.code(), "0A000" | "42501")) =>
+            {
+                tracing::warn!(
+                    "could not check foreign key \"{}\" for rows whose parent was deleted concurrently: no single \
+                     table owner may read both tables. No row was changed; check {}.{} by a query",
+                    key.name,
+                    key.child.0,
+                    key.child.1
+                );
+            }
             // The table or a column is gone, and the foreign key with it.
             Err(error) if error.code().is_some_and(|code| code.code().starts_with("42")) => {
                 tracing::debug!("foreign key {} is not there any more: {error}", key.name);
@@ -117,30 +127,21 @@ async fn look_at(
     key: &ForeignKey,
     pending: &Pending,
 ) -> Result<usize, tokio_postgres::Error> {
-    let sql = sql(key, pending.all, recent.node.identity.node.get());
-    if pending.all {
-        return Ok(client.query(&sql, &[]).await?.len());
-    }
-    let columns: Vec<Vec<&str>> = (0..key.columns.len())
-        .map(|at| {
-            pending.values.keys().filter_map(|values| values.get(at).map(String::as_str)).collect()
-        })
-        .collect();
+    let column = |at: usize| as_owner::array(pending.values.keys().map(|values| values.get(at)));
+    let mut arrays: Vec<String> = (0..key.columns.len()).map(column).collect();
     let gone = || pending.values.values();
-    let nodes: Vec<Option<i32>> =
-        gone().map(|gone| gone.map(|gone| i32::from(gone.origin.get()))).collect();
-    let lsns: Vec<Option<String>> =
-        gone().map(|gone| gone.map(|gone| gone.lsn.to_string())).collect();
-    let times: Vec<Option<String>> =
-        gone().map(|gone| gone.map(|gone| clock::rfc3339(gone.commit_time))).collect();
-    let mut parameters: Vec<&(dyn ToSql + Sync)> =
-        columns.iter().map(|column| column as &(dyn ToSql + Sync)).collect();
-    parameters.extend([&nodes as &(dyn ToSql + Sync), &lsns, &times]);
-    Ok(client.query(&sql, &parameters).await?.len())
+    arrays.extend([
+        as_owner::array(gone().map(|gone| gone.map(|gone| gone.origin.to_string()))),
+        as_owner::array(gone().map(|gone| gone.map(|gone| gone.lsn.to_string()))),
+        as_owner::array(gone().map(|gone| gone.map(|gone| clock::rfc3339(gone.commit_time)))),
+    ]);
+    let parameters: Vec<_> = arrays.iter().map(|array| Some(array.as_str())).collect();
+    let sql = sql(key, pending.all, recent.node.identity.node.get(), &parameters);
+    Ok(client.query(&sql, &[]).await?.len())
 }
 
-/// The statement for some parents, or for all children.
-fn sql(key: &ForeignKey, all: bool, here: u16) -> String {
+/// The query that finds the children of some parents, or all children, that have no parent.
+fn find(key: &ForeignKey, all: bool, parameters: &[Option<&str>]) -> String {
     let join = |parts: Vec<String>, between: &str| parts.join(between);
     let numbered = || key.columns.iter().enumerate();
     let child = quote::qualified(&key.child.0, &key.child.1);
@@ -176,22 +177,33 @@ fn sql(key: &ForeignKey, all: bool, here: u16) -> String {
     let matches = numbered().map(|(_, pair)| {
         format!("p.{} = c.{}", quote::ident(&pair.parent), quote::ident(&pair.child))
     });
+    let parts = [
+        ("parent_values", join(values.collect(), ", ")),
+        ("children", children),
+        ("referring", join(referring.collect(), ", ")),
+        ("matches", join(matches.collect(), " and ")),
+        ("parent", parent.clone()),
+        ("limit", ROWS_MAX.to_string()),
+    ];
+    let parts = parts.each_ref().map(|(name, text)| (*name, text.as_str()));
+    let sql = quote::fill(include_str!("../sql/find_orphans.sql"), &parts);
+    let columns = ["jsonb", "timestamptz", "oid", "integer", "text", "text", "jsonb"];
+    OwnerStatement::new(&child, &sql, parameters).also(&parent).rows(&columns)
+}
+
+/// The statement that logs the children which [`find`] returns.
+fn sql(key: &ForeignKey, all: bool, here: u16, parameters: &[Option<&str>]) -> String {
     let child_key = key.child_key.iter().map(|name| quote::literal(name));
     let detail = format!(
         "foreign key \"{}\": the row of {}.{} to which it refers was deleted concurrently",
         key.name, key.parent.0, key.parent.1
     );
     let parts = [
-        ("parent_values", join(values.collect(), ", ")),
-        ("children", children),
-        ("referring", join(referring.collect(), ", ")),
-        ("matches", join(matches.collect(), " and ")),
-        ("parent", parent),
-        ("limit", ROWS_MAX.to_string()),
+        ("found", find(key, all, parameters)),
         ("here", here.to_string()),
         ("schema_name", quote::literal(&key.child.0)),
         ("table_name", quote::literal(&key.child.1)),
-        ("child_key", join(child_key.collect(), ", ")),
+        ("child_key", child_key.collect::<Vec<_>>().join(", ")),
         ("detail", quote::literal(&detail)),
     ];
     let parts = parts.each_ref().map(|(name, text)| (*name, text.as_str()));

@@ -28,8 +28,8 @@ use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::quote;
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 
+use crate::postgres::as_owner::OwnerStatement;
 use crate::replication::recent::inherited::Inherited;
 use crate::replication::recent::keys::{self, RowKeys, UniqueIndex};
 use crate::replication::recent::rechecks::{PlaceOf, Recheck};
@@ -42,6 +42,14 @@ use crate::tasks::Shutdown;
 
 /// Whoever has it in its session is not seen by the publisher.
 const ORIGIN: &str = "synapsedb_recheck";
+/// The session fires no ordinary triggers and waits for nobody.
+const SETTINGS: [(&str, &str); 3] = [
+    ("session_replication_role", "replica"),
+    ("statement_timeout", "10s"),
+    ("lock_timeout", "50ms"),
+];
+/// The result columns of `place.sql`.
+const PLACE_COLUMNS: [&str; 6] = ["text", "text", "integer", "bigint", "text[]", "text"];
 /// How often the origin is asked for.
 const TRIES_MAX: u32 = 50;
 /// How often a place is looked at whose row others change at the same time.
@@ -113,7 +121,7 @@ fn is_spooled(recent: &Recent, recheck: &Recheck) -> bool {
 /// # Errors
 /// The server cannot be asked.
 async fn look(recent: &Recent, waiting: &mut Vec<Recheck>) -> Result<()> {
-    let client = recent.node.sql("recheck").await?;
+    let client = recent.node.sql_with("recheck", &SETTINGS).await?;
     client.batch_execute(include_str!("../sql/recheck_session.sql")).await?;
     origin::take(&client, ORIGIN, TRIES_MAX).await?;
     let mut at = 0;
@@ -294,8 +302,7 @@ impl LookedAt<'_> {
     async fn older_goes(&self, indexes: &[(&UniqueIndex, bool)]) -> Result<()> {
         let Self { client, relation, recheck, .. } = self;
         let Some((found, values)) = self.condition(indexes).await? else { return Ok(()) };
-        let parameters: Vec<&(dyn ToSql + Sync)> =
-            values.iter().map(|value| value as &(dyn ToSql + Sync)).collect();
+        let parameters: Vec<_> = values.iter().map(|value| Some(value.as_str())).collect();
         let table = quote::qualified(&relation.schema, &relation.name);
         let key = self.key();
         let version = recheck.version;
@@ -311,16 +318,21 @@ impl LookedAt<'_> {
             ("key", &key),
         ];
         let place = quote::fill(include_str!("../sql/place.sql"), &parts);
+        let place = OwnerStatement::new(&table, &place, &parameters).rows(&PLACE_COLUMNS);
         for _ in 0..LOOKS_MAX {
             let mut any = false;
-            let rows = client.query(&place, &parameters).await?;
+            let rows = client.query(&place, &[]).await?;
             for row in &rows {
                 if self.gives_way(row)? {
                     any = true;
+                    let writer = quote::literal(row.get(0));
+                    let parts = [("table", table.as_str()), ("found", &found), ("writer", &writer)];
+                    let delete = quote::fill(include_str!("../sql/delete_older.sql"), &parts);
                     let parts = [
-                        ("table", table.clone()),
-                        ("found", found.clone()),
-                        ("writer", quote::literal(row.get(0))),
+                        (
+                            "delete",
+                            OwnerStatement::new(&table, &delete, &parameters).rows(&["jsonb"]),
+                        ),
                         ("time", version.commit_time.unix_us().to_string()),
                         ("schema_name", quote::literal(&relation.schema)),
                         ("table_name", quote::literal(&relation.name)),
@@ -329,7 +341,7 @@ impl LookedAt<'_> {
                     ];
                     let parts = parts.each_ref().map(|(name, text)| (*name, text.as_str()));
                     let sql = quote::fill(include_str!("../sql/older_goes.sql"), &parts);
-                    client.query(&sql, &parameters).await?;
+                    client.query(&sql, &[]).await?;
                 }
             }
             if !any {
@@ -369,13 +381,12 @@ impl LookedAt<'_> {
     async fn brought_behind(&self) -> Result<Vec<Vec<Option<String>>>> {
         let Self { recent, client, relation, recheck, .. } = self;
         let until = recent.history().stamped_until(recheck.version.commit_time);
-        let parts = [
-            ("table", quote::qualified(&relation.schema, &relation.name)),
-            ("key", self.key()),
-            ("until", until.unix_us().to_string()),
-        ];
+        let table = quote::qualified(&relation.schema, &relation.name);
+        let parts =
+            [("table", table.clone()), ("key", self.key()), ("until", until.unix_us().to_string())];
         let parts = parts.each_ref().map(|(name, text)| (*name, text.as_str()));
         let sql = quote::fill(include_str!("../sql/brought_behind.sql"), &parts);
+        let sql = OwnerStatement::new(&table, &sql, &[]).rows(&["text[]"]);
         // The table may have been filled anew.
         client.batch_execute("begin; set local statement_timeout = 0").await?;
         let rows = client.query(&sql, &[]).await;

@@ -3,9 +3,15 @@
 //! Transactions that this node applied come along with the name of their origin. They are not spooled again; they
 //! raise the version vector, so that every local transaction carries exactly what had been committed here before it.
 
+mod brackets;
 mod crowd;
+mod decoding;
+pub(crate) mod endpoint;
 mod pings;
 mod relations;
+mod staging;
+mod stamp;
+mod streamed;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,11 +28,14 @@ use synapsedb_core::outcome::{Id, Promise};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
-use synapsedb_pg::replication::{Event, Stream, Told};
-use synapsedb_pg::texts::{self, Texts};
+use synapsedb_pg::replication::{Event, Stream};
+use synapsedb_pg::texts::Texts;
 use tokio::time::Instant;
 
 use self::crowd::Crowd;
+pub(crate) use self::decoding::Decoding;
+use self::endpoint::EndpointMarks;
+use self::streamed::Streamed;
 use crate::replication::ddl::{self, SentTexts};
 use crate::replication::durability::gate::{Gate, Positions};
 use crate::replication::durability::{Durability, settings};
@@ -34,6 +43,7 @@ use crate::replication::life::{bootstrap, guard};
 use crate::replication::recent::rechecks::Recheck;
 use crate::replication::recent::{self, Recent, outcome};
 use crate::replication::spool::{Header, Syncing, Tail, Writer, synced};
+use crate::replication::terms::marker;
 use crate::replication::this_node::origin::{is_internal, origin_name, parse_origin_name};
 use crate::replication::this_node::pace::Tick;
 use crate::tasks::Shutdown;
@@ -57,8 +67,7 @@ const BULK_GATHER: Duration = Duration::from_micros(300);
 /// Who has taken so many bytes from the stream at once does not wait for more: the server may wait for room.
 const GATHER_BYTES_MAX: usize = 32 << 10;
 
-/// Publishes until the stream or the spool fails, or shutdown is asked for. Where the server cannot send a row in text
-/// form, it sends what comes until then in binary form.
+/// Publishes until the stream or the spool fails, or shutdown is asked for.
 ///
 /// # Errors
 /// The stream broke, the spool cannot be written (a full disk: what was not spooled stays in the WAL, held by the
@@ -67,32 +76,24 @@ pub(crate) async fn run(
     recent: &Recent,
     durability: &Durability,
     writer: &mut Writer,
+    decoding: &mut Decoding,
     stop: &Shutdown,
 ) -> Result<()> {
-    let mut binary = false;
     loop {
-        match read(recent, durability, writer, binary, stop).await {
-            Err(error) if !binary && is_unsendable(&error) => {
-                tracing::info!("a row is too long for its text form: it is read in binary form");
-                binary = true;
-            }
-            Ok(()) if binary && !stop.is_cancelled() => binary = false,
-            ended => return ended,
-        }
+        *decoding = match read(recent, durability, writer, *decoding, stop).await {
+            Ok(()) if stop.is_cancelled() || matches!(decoding, Decoding::Usual) => return Ok(()),
+            Ok(()) => Decoding::Usual,
+            Err(error) => decoding.after(&error, &recent.node.config).ok_or(error)?,
+        };
     }
 }
 
-/// Whether the server could not send a row since its text would be too long.
-fn is_unsendable(error: &anyhow::Error) -> bool {
-    error.downcast_ref().is_some_and(texts::is_too_long)
-}
-
-/// Publishes as [`run`]; in binary form only until a row has come that needs it.
+/// Publishes as [`run`], until this form of the stream is no longer needed.
 async fn read(
     recent: &Recent,
     durability: &Durability,
     writer: &mut Writer,
-    binary: bool,
+    decoding: Decoding,
     stop: &Shutdown,
 ) -> Result<()> {
     writer.abort();
@@ -119,17 +120,27 @@ async fn read(
     // A walsender whose own commits would not wait does not tell at once of transactions that hold nothing for us.
     standby.options.retain(|(name, _)| name != "synchronous_commit");
     standby.options.push(("synchronous_commit".to_owned(), "on".to_owned()));
-    if recent.node.config.decode_memory_bytes > 0 {
-        let kib = format!("{}kB", recent.node.config.decode_memory_bytes >> 10);
+    let (options, memory_bytes) = decoding.options(&recent.node.config);
+    if memory_bytes > 0 {
+        let kib = format!("{}kB", memory_bytes >> 10);
         standby.options.push(("logical_decoding_work_mem".to_owned(), kib));
     }
-    let stream = Stream::start(&standby, &slot, from, "synapsedb", Told { messages: true, binary })
+    let stream = Stream::start(&standby, &slot, from, "synapsedb", options)
         .await
         .with_context(|| format!("start reading the WAL through slot {slot}"))?;
-    let texts = if binary { Some(Texts::connect(&local).await?) } else { None };
-    let mut publisher =
-        Publisher { expected, texts, ..Publisher::new(recent, durability, writer, stream, from)? };
+    let texts = if options.binary { Some(Texts::connect(&local).await?) } else { None };
+    let mut publisher = Publisher::new(recent, durability, writer, stream, from)?;
+    (publisher.expected, publisher.texts, publisher.decoding) = (expected, texts, decoding);
     publisher.follow(stop).await
+}
+
+/// The server's next event; nothing while a streamed transaction is replayed. Cancel safe.
+async fn next_event(stream: &mut Stream, is_replaying: bool) -> Result<Option<Event>> {
+    if is_replaying {
+        tokio::task::yield_now().await;
+        return Ok(None);
+    }
+    Ok(Some(stream.next().await?))
 }
 
 /// The open transaction of the stream.
@@ -149,6 +160,8 @@ struct Publisher<'a> {
     durability: &'a Durability,
     writer: &'a mut Writer,
     stream: Stream,
+    decoding: Decoding,
+    streamed: Streamed,
     relations: BTreeMap<u32, Relation>,
     open: OpenTransaction,
     /// The origin that the stream named last, and whose it is.
@@ -177,6 +190,9 @@ struct Publisher<'a> {
     crowd: Crowd,
     /// The markers of the open transaction.
     marks: Vec<(Id, Promise)>,
+    endpoint: EndpointMarks,
+    /// The commit LSN and the id of the open transaction.
+    begun: (Lsn, u32),
     /// Rows that were written here before a remote transaction met their place, unseen by it.
     rechecks: Vec<Recheck>,
     /// The state of the catalogs that was noticed last.
@@ -209,11 +225,15 @@ impl<'a> Publisher<'a> {
     ) -> Result<Self> {
         let tail = writer.tail();
         let gate = Gate::new(durability, &tail, from);
+        let spool_dir =
+            recent.spools.path(recent.node.identity.node, recent.node.identity.incarnation);
         Ok(Self {
             recent,
             durability,
             writer,
             stream,
+            decoding: Decoding::Usual,
+            streamed: Streamed::new(recent.spools.folder().to_owned()),
             relations: BTreeMap::new(),
             open: OpenTransaction::Idle,
             origin: (String::new(), None),
@@ -233,6 +253,8 @@ impl<'a> Publisher<'a> {
             crowd: Crowd::new(Duration::from_millis(recent.node.config.gather_max_ms))
                 .context("make a timer")?,
             marks: Vec::new(),
+            endpoint: EndpointMarks::load(&spool_dir.join("brackets"))?,
+            begun: (Lsn::ZERO, 0),
             rechecks: Vec::new(),
             catalog: 0,
             keys_of: 0,
@@ -258,9 +280,12 @@ impl<'a> Publisher<'a> {
                     self.writer.show()?;
                     return self.sync().await;
                 }
-                event = self.stream.next() => {
-                    self.events(event?).await?;
-                    if self.is_past_unsendable() {
+                event = next_event(&mut self.stream, self.streamed.is_replaying()) => {
+                    match event? {
+                        Some(event) => self.events(event).await?,
+                        None => self.replay().await?,
+                    }
+                    if self.must_reconnect() {
                         self.checkpoint_if(true)?;
                         return self.sync().await;
                     }
@@ -281,21 +306,24 @@ impl<'a> Publisher<'a> {
                     tick.stir();
                 }
                 () = tick.due() => {
+                    self.endpoint.brackets.maintain(&self.recent.node, self.confirmed).await?;
                     self.checkpoint_if_due()?;
                     if self.unsynced && (self.hurry() || synced_at.elapsed() >= sync_interval) {
                         synced_at = Instant::now();
                         self.begin_sync();
                     }
-                    self.confirm(false).await?;
+                    // The server's requests for a reply are not read during a replay.
+                    self.confirm(self.streamed.is_replaying()).await?;
                     tick.looked(!self.unsynced && self.syncing.is_none() && !self.hurry());
                 }
             }
         }
     }
 
-    /// Whether the transaction is complete for which the stream is in binary form.
-    fn is_past_unsendable(&self) -> bool {
-        self.met_unsendable && matches!(self.open, OpenTransaction::Idle)
+    /// Whether the stream can return to its usual form.
+    fn must_reconnect(&self) -> bool {
+        matches!(self.open, OpenTransaction::Idle)
+            && self.decoding.is_over(self.read, self.met_unsendable)
     }
 
     /// Everything that is there: it is shown by one write.
@@ -303,21 +331,19 @@ impl<'a> Publisher<'a> {
         let before = self.transactions;
         self.event(first).await?;
         while self.transactions - before < UNSHOWN_MAX
-            && !self.is_past_unsendable()
+            && !self.must_reconnect()
+            && !self.streamed.is_replaying()
             && let Some(event) = self.stream.try_next()?
         {
             self.event(event).await?;
         }
-        self.writer.show()?;
-        // Behind it: whoever waits for this may look at the spool.
-        self.recent.set_decoded(self.read);
-        self.recent.rechecks.are_spooled();
-        if self.hurry() {
+        self.show()?;
+        let bytes = std::mem::take(&mut self.bytes);
+        let is_bulk = self.messages >= BULK_MESSAGES && self.recent.node.config.gather_max_ms > 0;
+        if self.hurry() && !is_bulk {
             return Ok(());
         }
-        let bytes = std::mem::take(&mut self.bytes);
         let crowded = self.crowd.counted(self.transactions - before);
-        let is_bulk = self.messages >= BULK_MESSAGES && self.recent.node.config.gather_max_ms > 0;
         let gather = if is_bulk { Some(BULK_GATHER) } else { crowded };
         let gather = gather.filter(|_| bytes < GATHER_BYTES_MAX);
         self.recent.node.metrics.gather.set(gather.map_or(0.0, |gather| gather.as_secs_f64()));
@@ -328,12 +354,21 @@ impl<'a> Publisher<'a> {
         Ok(())
     }
 
+    /// Makes the complete transactions visible in the spool.
+    fn show(&mut self) -> Result<()> {
+        self.writer.show()?;
+        // Whoever waits for this position may then read the spool.
+        self.recent.set_decoded(self.read);
+        self.recent.rechecks.are_spooled();
+        Ok(())
+    }
+
     async fn event(&mut self, event: Event) -> Result<()> {
         match event {
             Event::Data { body, .. } => {
                 self.pings.clear();
                 self.bytes += body.len();
-                self.message(&body).await
+                self.receive(&body).await
             }
             Event::Keepalive { wal_end, reply_requested } => {
                 if matches!(self.open, OpenTransaction::Idle) && wal_end > self.read {
@@ -382,8 +417,9 @@ impl<'a> Publisher<'a> {
             Message::Begin { commit_lsn, commit_time, xid } => {
                 self.transactions += 1;
                 self.marks.clear();
+                self.endpoint.begin(commit_lsn);
                 self.rechecks.clear();
-                self.from_outside = false;
+                (self.from_outside, self.begun) = (false, (commit_lsn, xid));
                 self.ddl_texts.clear();
                 if self.expected.is_some_and(|mark| mark.is(commit_lsn, commit_time, xid)) {
                     self.expected = None;
@@ -409,13 +445,30 @@ impl<'a> Publisher<'a> {
                     self.open = OpenTransaction::Applied { origin: self.origin.1, lsn };
                 }
             }
-            Message::Commit { commit_lsn, end_lsn, .. } => self.commit(commit_lsn, end_lsn)?,
-            // Other messages are the users' own. DDL comes through a table, which users cannot write.
-            Message::LogicalMessage { prefix: outcome::PREFIX, .. } => self.mark(body)?,
-            Message::LogicalMessage { .. }
-            | Message::Relation(_)
-            | Message::Type { .. }
-            | Message::Change(_) => {}
+            Message::Commit { commit_lsn, end_lsn, .. } => {
+                let is_local = matches!(self.open, OpenTransaction::Local { .. });
+                let may_wait = is_local && self.endpoint.may_wait();
+                if is_local && self.endpoint.may_await_visibility() {
+                    self.durability.expect_any_class();
+                }
+                self.commit(commit_lsn, end_lsn)?;
+                if may_wait {
+                    self.durability.expect_waiting();
+                    // A transaction that has spooled nothing is released by a checkpoint.
+                    self.checkpoint_if(true)?;
+                }
+            }
+            Message::LogicalMessage { transactional, prefix, lsn, content } => {
+                match (prefix, transactional) {
+                    (outcome::PREFIX, _) => self.mark(body)?,
+                    (endpoint::PREFIX, true) => self.endpoint.mark(content),
+                    (brackets::PREFIX, false) => self.endpoint.brackets.message(lsn, content)?,
+                    (marker::PREFIX, _) => self.term_marker(body)?,
+                    // Other messages are the users' own. DDL comes through a table, which users cannot write.
+                    _ => {}
+                }
+            }
+            Message::Relation(_) | Message::Type { .. } | Message::Change(_) => {}
         }
         Ok(())
     }
@@ -455,7 +508,7 @@ impl<'a> Publisher<'a> {
         self.recent.catalog_changed();
         let row = std::str::from_utf8(row)?.parse()?;
         let Some(told) = self.ddl_texts.tell(row, payload)? else { return Ok(()) };
-        let message = ddl::message(&told)?;
+        let message = ddl::message(&told);
         self.spool(&message)?;
         self.relations.values_mut().for_each(|relation| relation.told_in = 0);
         Ok(())
@@ -497,6 +550,7 @@ impl<'a> Publisher<'a> {
 
     fn commit(&mut self, commit_lsn: Lsn, end_lsn: Lsn) -> Result<()> {
         self.messages = 0;
+        self.stamp()?;
         match std::mem::replace(&mut self.open, OpenTransaction::Idle) {
             OpenTransaction::Local { header, spooled: true } => {
                 self.recent.own_commits.committed(header.commit_lsn, header.xid);

@@ -32,6 +32,8 @@ pub(super) struct Relation {
     pub(super) kind: Kind,
     /// Whether its rows are the tables' policies.
     pub(super) is_policy: bool,
+    /// Whether it is `synapsedb.probe`, which only agents write.
+    is_probe: bool,
     /// The number of the transaction that last repeated it: every spooled transaction explains itself.
     pub(super) told_in: u64,
     /// Where its keys stand, if it has a primary key here.
@@ -92,7 +94,7 @@ impl Publisher<'_> {
 
     /// The session in which the server is asked about tables. It is kept: the stream describes a relation anew after
     /// every vacuum of it, and stands still meanwhile.
-    async fn lookups(&mut self) -> Result<Arc<Client>> {
+    pub(super) async fn lookups(&mut self) -> Result<Arc<Client>> {
         if let Some(client) = self.lookups.as_ref().filter(|client| !client.is_closed()) {
             return Ok(client.clone());
         }
@@ -110,16 +112,17 @@ impl Publisher<'_> {
         self.texts.iter_mut().for_each(|texts| texts.relation(&relation));
         let kind = match (relation.schema.as_str(), relation.name.as_str()) {
             ("synapsedb", "ddl") => Kind::Ddl,
-            ("synapsedb", "probe" | "policy" | "global_object" | "sequence_taken") => {
-                Kind::Replicated
-            }
+            ("synapsedb", "probe" | "policy" | "global_object" | "sequence_taken")
+            | ("synapsedb", "orphan" | "orphan_statement") => Kind::Replicated,
             ("synapsedb", _) => Kind::Internal,
             _ => Kind::Replicated,
         };
         let known = Relation {
-            raw: body.clone(),
+            // A slice would keep the whole read buffer in memory.
+            raw: Bytes::copy_from_slice(body),
             kind,
             is_policy: policies::is_policy(&relation.schema, &relation.name),
+            is_probe: relation.schema == "synapsedb" && relation.name == "probe",
             told_in: 0,
             keys: None,
             foreign: ForeignKeys::default(),
@@ -133,8 +136,10 @@ impl Publisher<'_> {
 
     pub(super) fn row(&mut self, body: &Bytes) -> Result<()> {
         let id = recent::relation_id(body);
-        if self.relations.get(&id).is_some_and(|relation| relation.is_policy) {
-            self.recent.catalog_changed();
+        match self.relations.get(&id) {
+            Some(relation) if relation.is_policy => self.recent.catalog_changed(),
+            Some(relation) if relation.is_probe => self.endpoint.exempt(),
+            _ => {}
         }
         match self.tell_relation(id)? {
             Kind::Replicated => {

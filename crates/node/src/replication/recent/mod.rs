@@ -4,6 +4,7 @@
 pub(crate) mod foreign_keys;
 pub(crate) mod inherited;
 pub(crate) mod keys;
+pub(crate) mod maintenance;
 pub(crate) mod orphans;
 pub(crate) mod outcome;
 pub(crate) mod policies;
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use synapsedb_core::change::{Change, OldTuple, Value};
-use synapsedb_core::history::{Commit, Digest, History, KnownWrite, Undecoded, Writer};
+use synapsedb_core::history::{Commit, Digest, History, KnownWrite, Overflow, Undecoded, Writer};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::policy::{self, Effect};
@@ -30,7 +31,9 @@ use synapsedb_core::version::{RowVersion, VersionVector};
 use tokio::sync::watch;
 
 use super::spool::{Header, Spools};
+use super::terms::TermTracker;
 use super::this_node::ThisNode;
+use super::this_node::scratch::HistoryFile;
 use foreign_keys::Orphans;
 use keys::RowKeys;
 use orphans::OrphanChecks;
@@ -40,6 +43,9 @@ use retries::Retries;
 use rewrites::Rewrites;
 use truncated::Truncated;
 use visible::OwnCommits;
+
+/// The memory that the history needs per [`Overflow::entries_max`]: a delete, a unique value, and a share of commits.
+const HISTORY_ENTRY_BYTES: usize = 256;
 
 /// What is remembered on this node, and what of it is to be looked at again.
 pub(crate) struct Recent {
@@ -59,6 +65,7 @@ pub(crate) struct Recent {
     pub(crate) orphans: OrphanChecks,
     pub(crate) rechecks: Rechecks,
     pub(crate) retries: Retries,
+    pub(crate) terms: TermTracker,
     /// See [`Recent::catalog`].
     catalog: AtomicU64,
 }
@@ -78,8 +85,12 @@ impl Recent {
     /// Remembers nothing yet.
     pub(crate) fn new(node: Arc<ThisNode>, spools: Arc<Spools>) -> Self {
         let config = &node.config;
+        let overflow = Overflow {
+            storage: Arc::new(HistoryFile::new(spools.folder())),
+            entries_max: config.history_memory_bytes / HISTORY_ENTRY_BYTES,
+        };
         Self {
-            history: Mutex::new(History::new(config.arrivals_max)),
+            history: Mutex::new(History::new(config.arrivals_max).with_overflow(overflow)),
             decoded: watch::Sender::new(Lsn::ZERO),
             undecoded: Mutex::default(),
             rebuilt: watch::Sender::new(BTreeSet::new()),
@@ -90,6 +101,7 @@ impl Recent {
             orphans: OrphanChecks::default(),
             rechecks: Rechecks::default(),
             retries: Retries::default(),
+            terms: TermTracker::new(node.clone(), spools.clone()),
             catalog: AtomicU64::new(0),
             node,
             spools,
@@ -375,7 +387,7 @@ pub(crate) fn old_values<'a, 'b>(old: &'b OldTuple<'a>) -> &'b [Value<'a>] {
     }
 }
 
-/// How many deletes and other writes are forgotten before others may look again: some tenths of a millisecond
+/// How many writes under a policy are forgotten before others may look again: some tenths of a millisecond
 /// where they are no longer in the processor's cache. Whatever is written or applied then waits for it.
 const FORGOTTEN_AT_ONCE: usize = 512;
 

@@ -13,7 +13,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::outcome::{Answer, AtOrigin, Id, Index, Promise, Seen, at_origin};
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::client::Client;
-use synapsedb_pg::pgoutput::{self, Message};
+use synapsedb_pg::pgoutput;
 
 use super::Recent;
 use crate::peers::CallError;
@@ -72,7 +72,8 @@ impl Outcomes {
             begun: Instant::now(),
             keep_ms,
             spool_begins: Mutex::new(None),
-            allowed: Arc::default(),
+            // Until the server has been asked, an unmarked write would be worse than a refused one.
+            allowed: Arc::new(AtomicBool::new(true)),
             session: tokio::sync::Mutex::default(),
             runtime: tokio::runtime::Handle::try_current().ok(),
         }
@@ -151,14 +152,7 @@ impl Outcomes {
 
 /// The marker that a message of the stream is, if it is one.
 pub(crate) fn mark(raw: &[u8]) -> Option<(Id, Promise)> {
-    if raw.first() != Some(&b'M') {
-        return None;
-    }
-    let Ok(Message::LogicalMessage { transactional: true, prefix: PREFIX, content, .. }) =
-        pgoutput::decode(raw)
-    else {
-        return None;
-    };
+    let content = pgoutput::logical_content(raw, PREFIX)?;
     let (id, synchronous_commit) = std::str::from_utf8(content).ok()?.split_once(' ')?;
     Some((id.parse().ok()?, Promise::of(synchronous_commit)))
 }

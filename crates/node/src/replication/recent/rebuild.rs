@@ -175,7 +175,9 @@ async fn read_spool(
             let alone = !frame.is_last();
             note_commit_of(&mut recent.history(), origin, &header, seen, alone);
             current.clear();
-            open = Some(header);
+            // The rows of another node's orphan were never applied here.
+            let is_skipped = !is_own && recent.terms.is_orphan(spool, header.commit_lsn).await?;
+            open = (!is_skipped).then_some(header);
         }
         for raw in frame.messages().filter(|raw| raw.first() == Some(&b'R')) {
             let copy = Bytes::copy_from_slice(&raw);

@@ -69,7 +69,7 @@ pub(crate) fn bytes(origin: Option<&MemberView>, applied: Lsn) -> Option<u64> {
         MemberState::Alive => true,
         MemberState::Suspect | MemberState::Down | MemberState::Left => false,
     };
-    (heard && alive && facts.postgres_ready)
+    (heard && alive && facts.server_is_up())
         .then(|| facts.published_lsn.bytes_since(applied) + facts.unread_bytes)
 }
 

@@ -8,6 +8,7 @@ pub(crate) mod position;
 pub(crate) mod probe;
 pub(crate) mod status;
 pub(crate) mod stragglers;
+mod takeover;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,14 +54,32 @@ impl Handle {
         status::collect(&self.parts)
     }
 
-    /// Why this node is not ready, or nothing: replication must run and every live member's probe must have arrived.
+    /// Why this node is not ready, or nothing: replication must run, and must not lag behind an up-to-date majority.
     pub fn not_ready(&self) -> Option<String> {
-        status::not_ready(&self.parts)
+        self.parts.recent.terms.own_orphans().or_else(|| status::not_ready(&self.parts))
+    }
+
+    /// The running members that this node has not caught up with, a sentence each.
+    pub fn lag_warnings(&self) -> Vec<String> {
+        status::lag_warnings(&self.parts)
+    }
+
+    /// Whether this node is ready and has caught up with every running member.
+    pub fn has_caught_up(&self) -> bool {
+        self.not_ready().is_none() && self.lag_warnings().is_empty()
     }
 
     /// What is wrong though this node does its work, a sentence each: rows that it has otherwise than the others.
     pub fn warnings(&self) -> Vec<String> {
-        status::warnings(&self.parts)
+        let mut warnings = status::warnings(&self.parts);
+        let discarded = self.parts.recent.node.metrics.unresolved_orphans.get();
+        if discarded > 0 {
+            warnings.push(format!(
+                "{discarded} transaction(s) that may have been acknowledged were discarded after a failover: see \
+                 `synapsedb orphans ls`"
+            ));
+        }
+        warnings
     }
 
     /// Whether the slot is there and the peers have said that this node's data is what they know.
@@ -88,7 +107,14 @@ impl Handle {
 
     /// Whether commits wait for other members unless they say otherwise.
     pub(crate) fn promises_quorum(&self) -> bool {
-        self.parts.recent.node.config.durability.class > Class::Local
+        self.parts.durability.endpoint_class() > Class::Local
+    }
+
+    /// The default `synchronous_commit` at the write and split endpoints, if it differs from the server's.
+    pub(crate) fn endpoint_synchronous_commit(&self) -> Option<&'static str> {
+        let class = self.parts.durability.endpoint_class();
+        (class > self.parts.recent.node.config.durability.class)
+            .then(|| super::durability::settings::level(class))
     }
 
     /// The agent's session for short statements that set nothing and wait for no lock.

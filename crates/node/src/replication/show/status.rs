@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::readiness::{self, Peer};
 use synapsedb_core::state::MemberStatus;
 
 use super::api::{LaneBody, PublisherBody, StatusBody};
 use super::{Parts, lag};
-use crate::gossip::MemberState;
+use crate::gossip::{MemberState, MemberView};
 use crate::replication::this_node::board::{LaneState, NotedLane, QUARANTINED_COUNTED_MAX};
 use crate::replication::this_node::{ThisNode, clock};
 
@@ -18,15 +19,7 @@ const GATHERING: Duration = Duration::from_secs(10);
 /// not live, or whose server is away, nothing new can come.
 pub(crate) fn lag_ms(node: &ThisNode) -> u64 {
     let (view, inner) = (node.gossip.view(), node.board.lock());
-    let lives = |member: &NodeId| {
-        view.members.get(member).is_some_and(|member| {
-            let alive = match member.state {
-                MemberState::Alive => true,
-                MemberState::Suspect | MemberState::Down | MemberState::Left => false,
-            };
-            alive && member.facts.as_ref().is_some_and(|facts| facts.postgres_ready)
-        })
-    };
+    let lives = |member: &NodeId| view.members.get(member).and_then(reported_lag_ms).is_some();
     let others = node.peers.others().into_iter().filter(lives);
     others.filter_map(|member| inner.probe_age_ms(member)).max().unwrap_or(0)
 }
@@ -147,7 +140,6 @@ pub(super) fn fresh_ms(this: &ThisNode) -> u64 {
 /// Why this node is not ready; nothing when it is.
 pub(crate) fn not_ready(parts: &Parts) -> Option<String> {
     let this = &parts.recent.node;
-    let view = this.gossip.view();
     let inner = this.board.lock();
     if !this.board.is_prepared() {
         let why = inner.publish_error.as_deref().unwrap_or("the server is not prepared yet");
@@ -166,26 +158,54 @@ pub(crate) fn not_ready(parts: &Parts) -> Option<String> {
     if let Some(reason) = parts.durability.not_in_force() {
         return Some(reason);
     }
-    let gathering = this.board.started.elapsed() < GATHERING;
-    let fresh_ms = fresh_ms(this);
-    let state = this.raft.state();
-    let partial = |node: NodeId| {
-        state.members.get(&node).is_some_and(|member| member.status != MemberStatus::Active)
+    drop(inner);
+    let peers: Vec<_> = peers(this).into_iter().map(|(_, peer)| peer).collect();
+    readiness::lags_behind_majority(&peers, fresh_ms(this), is_starting(this))
+        .then(|| lag_warnings(parts).into_iter().next())
+        .flatten()
+}
+
+/// The members whose transactions this node has not caught up with, a sentence each. A member that is down is not
+/// listed, unless nothing has ever arrived from it.
+pub(crate) fn lag_warnings(parts: &Parts) -> Vec<String> {
+    let this = &parts.recent.node;
+    let describe = |(node, peer): (NodeId, Peer)| {
+        let Some(age_ms) = peer.probe_age_ms else {
+            return Some(format!("no transaction from node {node} has been applied yet"));
+        };
+        let is_expected = peer.reported_lag_ms.is_some() || is_starting(this);
+        (is_expected && !peer.is_fresh(fresh_ms(this)))
+            .then(|| format!("replication from node {node} lags by {age_ms} ms"))
     };
-    for node in this.peers.others().into_iter().filter(|node| !partial(*node)) {
-        let alive = view.members.get(&node).is_some_and(|member| match member.state {
-            MemberState::Alive => true,
-            MemberState::Suspect | MemberState::Down | MemberState::Left => false,
-        });
-        match inner.probe_age_ms(node) {
-            None => return Some(format!("no row of node {node} has arrived here yet")),
-            Some(age_ms) if age_ms > fresh_ms && (alive || gathering) => {
-                return Some(format!(
-                    "the newest row of node {node} that arrived here is {age_ms} ms old"
-                ));
-            }
-            Some(_) => {}
-        }
-    }
-    None
+    peers(this).into_iter().filter_map(describe).collect()
+}
+
+fn is_starting(this: &ThisNode) -> bool {
+    this.board.started.elapsed() < GATHERING
+}
+
+/// The other members, except those that are joining or leaving.
+fn peers(this: &ThisNode) -> Vec<(NodeId, Peer)> {
+    let (view, state) = (this.gossip.view(), this.raft.state());
+    let is_active = |node: &NodeId| {
+        state.members.get(node).is_none_or(|member| member.status == MemberStatus::Active)
+    };
+    let others = this.peers.others();
+    let noted = this.board.lock();
+    let peer = |node: NodeId| {
+        let reported_lag_ms = view.members.get(&node).and_then(reported_lag_ms);
+        (node, Peer { probe_age_ms: noted.probe_age_ms(node), reported_lag_ms })
+    };
+    others.into_iter().filter(is_active).map(peer).collect()
+}
+
+/// An upper bound for a member's own replication lag; `None` if its agent or its server is down.
+fn reported_lag_ms(member: &MemberView) -> Option<u64> {
+    let facts = member.facts.as_ref()?;
+    let is_alive = match member.state {
+        MemberState::Alive => true,
+        MemberState::Suspect | MemberState::Down | MemberState::Left => false,
+    };
+    (is_alive && facts.server_is_up())
+        .then(|| facts.lag_ms.saturating_add(member.heartbeat_age_ms.unwrap_or(0)))
 }

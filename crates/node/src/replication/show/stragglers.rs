@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Epoch, NodeId};
 use tokio::time::sleep;
 
@@ -34,8 +35,11 @@ impl Handle {
     /// This node is about to take the writes of an epoch.
     pub(crate) fn expect_stragglers(&self, epoch: Epoch) {
         let node = &self.parts.recent.node;
+        // With terms, the endpoints' late transactions are orphans, and direct writes in class local keep their rules.
+        let is_needed = node.config.durability.class > Class::Local
+            || self.promises_quorum() && node.raft.state().terms.open().is_none();
         // Nobody was the primary before the first.
-        if self.promises_quorum() && epoch > Epoch(1) {
+        if is_needed && epoch > Epoch(1) {
             node.stragglers.send_replace(
                 node.other_members().into_keys().map(|other| (other, epoch)).collect(),
             );

@@ -30,7 +30,11 @@ pub(super) const LENGTH_BYTES: usize = 4;
 /// The length and the checksum.
 const PREFIX_BYTES: usize = 8;
 /// Where the body begins: after the length, the checksum and the flags.
-const BODY: usize = PREFIX_BYTES + 1;
+pub(super) const BODY: usize = PREFIX_BYTES + 1;
+
+/// A message of this size or more gets a frame of its own, which neither starts nor ends its transaction. Such a frame
+/// is never copied in memory, and is read only where its contents are needed.
+pub const LARGE_BYTES: usize = 1 << 20;
 
 /// What is known of a transaction before its changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,6 +151,20 @@ pub(super) fn whole_bytes(prefix: &[u8]) -> Option<u64> {
     Some(u64::from(u32::from_le_bytes(*length)) + LENGTH_BYTES as u64)
 }
 
+/// The size of the frame that starts with `prefix`, if it is large and neither starts nor ends a transaction.
+pub(super) fn large_bytes(prefix: &[u8]) -> Option<u64> {
+    whole_bytes(prefix)
+        .filter(|bytes| *bytes >= LARGE_BYTES as u64 && prefix.get(BODY - 1) == Some(&0))
+}
+
+/// What precedes a message in a frame of its own, whose size must fit into a `u32`.
+pub(super) fn large_prefix(message: &[u8]) -> Vec<u8> {
+    let body = [&[0][..], &(message.len() as u32).to_le_bytes()].concat();
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&body), message);
+    let length = (PREFIX_BYTES - LENGTH_BYTES + body.len() + message.len()) as u32;
+    [&length.to_le_bytes()[..], &checksum.to_le_bytes(), &body].concat()
+}
+
 /// Verifies a frame; answers where its messages are.
 fn verify(raw: &[u8]) -> Result<Range<usize>, NotAFrame> {
     let expected = whole_bytes(raw).unwrap_or(BODY as u64).max(BODY as u64);
@@ -249,6 +267,11 @@ impl Builder {
     /// The bytes of the whole frame if one more message of `message_bytes` is added and it is the last frame.
     pub(super) fn with(&self, message_bytes: usize) -> u64 {
         self.buffer.len() as u64 + 4 + message_bytes as u64 + 8
+    }
+
+    /// Whether the frame has neither a header nor a message.
+    pub(super) fn is_empty(&self) -> bool {
+        self.buffer.len() <= BODY
     }
 
     /// The messages so far.

@@ -37,8 +37,8 @@ use synapsedb_core::version::VersionVector;
 use tokio::sync::watch;
 
 pub use copy::copy;
-pub use frame::{Frame, Header, NotAFrame};
-pub use reader::Reader;
+pub use frame::{Frame, Header, LARGE_BYTES, NotAFrame};
+pub use reader::{Piece, Reader};
 pub use recovery::open;
 pub(crate) use spools::{Spools, lives};
 pub(crate) use syncing::{Syncing, synced};
@@ -341,6 +341,8 @@ impl Spool {
         mut delete: impl FnMut(u64, &Segment) -> bool,
         mut deleted: impl FnMut(u64),
     ) -> Result<(), SpoolError> {
+        // Freeing a large file's blocks is slow. It happens when the file is closed, after the lock is released.
+        let mut open_files = Vec::new();
         let mut segments = self.shared.segments();
         let mut bytes: u64 = segments.values().map(|segment| segment.end()).sum();
         loop {
@@ -350,6 +352,9 @@ impl Spool {
             };
             if !delete(bytes, next) {
                 return Ok(());
+            }
+            if first.end() > 2 * self.shared.config.segment_bytes {
+                open_files.push(std::fs::File::open(&first.path));
             }
             match std::fs::remove_file(&first.path) {
                 Ok(()) => {}

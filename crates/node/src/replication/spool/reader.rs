@@ -9,7 +9,7 @@ use synapsedb_core::lsn::Lsn;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::segment::{Frames, ReadError, Segment};
+use super::segment::{Frames, LargeFrame, ReadError, Segment};
 use super::{Frame, Shared, SpoolError};
 
 /// Reads the frames of complete transactions, and if it is told so of the one that is being written
@@ -29,6 +29,15 @@ pub struct Reader {
     open: bool,
     /// The segment's cuts when it was last looked at.
     cuts: u64,
+}
+
+/// A frame for a reader that does not need the contents of large ones.
+#[derive(Debug)]
+pub enum Piece {
+    /// It was read and verified.
+    Frame(Frame),
+    /// It holds one large message.
+    Large(LargeFrame),
 }
 
 /// Where in the transactions a reader is.
@@ -123,16 +132,31 @@ impl Reader {
     /// deleted before this reader came to it; [`SpoolError::Closed`] when the writer is gone; [`SpoolError::Io`];
     /// [`SpoolError::Unfinished`], see [`Reader::read_open`].
     pub async fn next(&mut self) -> Result<Frame, SpoolError> {
+        self.wait_for(Self::try_next).await
+    }
+
+    /// Like [`Reader::next`], without loading a large frame.
+    ///
+    /// # Errors
+    /// As for [`Reader::next`].
+    pub async fn next_piece(&mut self) -> Result<Piece, SpoolError> {
+        self.wait_for(Self::try_next_piece).await
+    }
+
+    async fn wait_for<T>(
+        &mut self,
+        attempt: fn(&mut Self) -> Result<Option<T>, SpoolError>,
+    ) -> Result<T, SpoolError> {
         loop {
             // Seen first and looked after: what is published in between is found by the look or wakes the wait.
             self.tail.borrow_and_update();
             let closed = self.tail.has_changed().is_err();
-            if let Some(frame) = self.try_next()? {
-                return Ok(frame);
+            if let Some(next) = attempt(self)? {
+                return Ok(next);
             }
             if closed || !self.grown().await? {
                 // The writer may have published its last transaction after the look and before it went.
-                return self.try_next()?.ok_or(SpoolError::Closed);
+                return attempt(self)?.ok_or(SpoolError::Closed);
             }
         }
     }
@@ -142,6 +166,21 @@ impl Reader {
     /// # Errors
     /// As for [`Reader::next`], except [`SpoolError::Closed`].
     pub fn try_next(&mut self) -> Result<Option<Frame>, SpoolError> {
+        Ok(match self.advance(true)? {
+            Some(Piece::Frame(frame)) => Some(frame),
+            Some(Piece::Large(_)) | None => None,
+        })
+    }
+
+    /// Like [`Reader::try_next`], without loading a large frame.
+    ///
+    /// # Errors
+    /// As for [`Reader::try_next`].
+    pub fn try_next_piece(&mut self) -> Result<Option<Piece>, SpoolError> {
+        self.advance(false)
+    }
+
+    fn advance(&mut self, loads_large: bool) -> Result<Option<Piece>, SpoolError> {
         loop {
             let sealed = self.segment.is_sealed();
             let offset = self.frames.offset();
@@ -151,6 +190,19 @@ impl Reader {
                 Some(_) => end.max(self.segment.written()),
                 None => end,
             };
+            let is_inside = self.place == Place::Inside;
+            if (self.place == Place::Skipping || (is_inside && !loads_large))
+                && let Some(bytes) = self.frames.peek_large(limit)
+                && self.segment.cuts() == self.cuts
+            {
+                let large = self.frames.large_frame(bytes);
+                self.frames.skip(bytes);
+                self.open = offset >= end;
+                if is_inside {
+                    return Ok(Some(Piece::Large(large)));
+                }
+                continue;
+            }
             let next = self.frames.peek(limit);
             if self.segment.cuts() != self.cuts {
                 // It may have been read while it was taken back.
@@ -165,7 +217,7 @@ impl Reader {
                     self.frames.pass(&frame);
                     self.open = open;
                     if self.step(&frame, offset)? {
-                        return Ok(Some(frame));
+                        return Ok(Some(Piece::Frame(frame)));
                     }
                 }
                 Ok(None) if sealed => self.next_segment()?,

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -253,6 +254,26 @@ pub(super) struct Frames {
     frame_bytes_max: u64,
 }
 
+/// A frame that is too large to be loaded just to pass it on. Whoever receives it verifies its checksum.
+#[derive(Debug)]
+pub struct LargeFrame {
+    file: Arc<File>,
+    unread: Range<u64>,
+}
+
+impl LargeFrame {
+    /// The next bytes of the frame; `None` at its end.
+    ///
+    /// # Errors
+    /// The file cannot be read, or the frame's transaction was undone.
+    pub fn next_part(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let mut part = vec![0; (self.unread.end - self.unread.start).min(BLOCK_BYTES) as usize];
+        self.file.read_exact_at(&mut part, self.unread.start)?;
+        self.unread.start += part.len() as u64;
+        Ok(Some(part).filter(|part| !part.is_empty()))
+    }
+}
+
 impl Frames {
     /// Reads from `offset` on, where a frame must begin.
     pub(super) fn new(file: Arc<File>, offset: u64, frame_bytes_max: u64) -> Self {
@@ -275,8 +296,34 @@ impl Frames {
 
     /// The next frame has been taken.
     pub(super) fn pass(&mut self, frame: &Frame) {
-        self.block.advance(frame.raw.len());
-        self.offset += frame.raw.len() as u64;
+        self.skip(frame.raw.len() as u64);
+    }
+
+    /// Moves past this many bytes.
+    pub(super) fn skip(&mut self, bytes: u64) {
+        self.offset += bytes;
+        match bytes < self.block.len() as u64 {
+            true => self.block.advance(bytes as usize),
+            // An empty slice would keep the block in memory.
+            false => self.forget_block(),
+        }
+    }
+
+    /// The size of the next frame before `end`, if it is [large](frame::large_bytes). It is neither read nor verified.
+    pub(super) fn peek_large(&mut self, end: u64) -> Option<u64> {
+        let left = end.saturating_sub(self.offset);
+        if left < frame::LARGE_BYTES as u64 {
+            return None;
+        }
+        if self.block.len() < frame::BODY {
+            self.fill(left, frame::BODY as u64).ok()?;
+        }
+        frame::large_bytes(&self.block).filter(|bytes| *bytes <= left.min(self.frame_bytes_max))
+    }
+
+    /// The frame of this size at the current position, to be read in parts.
+    pub(super) fn large_frame(&self, bytes: u64) -> LargeFrame {
+        LargeFrame { file: self.file.clone(), unread: self.offset..self.offset + bytes }
     }
 
     /// What was read ahead may not be in the file any more.

@@ -11,7 +11,7 @@ use synapsedb_core::version::VersionVector;
 use tokio::sync::watch;
 
 use super::durable::{Durable, SpoolPosition};
-use super::frame::{Builder, Frame};
+use super::frame::{self, Builder, Frame, LARGE_BYTES};
 use super::segment::{self, HEADER_BYTES, Index, Segment, SegmentHeader};
 use super::{Header, Shared, SpoolError, Tail};
 
@@ -130,7 +130,8 @@ impl Writer {
     pub fn message(&mut self, message: &[u8]) -> Result<(), SpoolError> {
         self.building()?;
         let full = self.builder.with(message.len()) > self.shared.config.frame_bytes as u64;
-        if full && self.builder.messages() > 0 {
+        let is_large = message.len() >= LARGE_BYTES;
+        if (full && self.builder.messages() > 0) || (is_large && !self.builder.is_empty()) {
             self.flush(None)?;
             self.builder.start(None);
         }
@@ -138,6 +139,9 @@ impl Writer {
         if got > max {
             self.abort();
             return Err(SpoolError::TooLarge { got, max });
+        }
+        if is_large {
+            return self.write_large(&[&frame::large_prefix(message), message]);
         }
         self.builder.message(message);
         Ok(())
@@ -352,8 +356,25 @@ impl Writer {
     }
 
     fn put(&mut self, frame: &[u8]) -> Result<(), SpoolError> {
+        if frame.len() >= LARGE_BYTES {
+            return self.write_large(&[frame]);
+        }
         self.held.extend_from_slice(frame);
         if self.held.len() < self.held_bytes_max() { Ok(()) } else { self.write_held() }
+    }
+
+    /// Writes the parts of one frame without copying them. Readers learn of it with the next frame, so that they do not
+    /// load it while the caller still holds it.
+    fn write_large(&mut self, parts: &[&[u8]]) -> Result<(), SpoolError> {
+        self.write_held()?;
+        for part in parts {
+            if let Err(source) = self.file.write_all_at(part, self.written) {
+                self.roll_back();
+                return Err(SpoolError::io("write", &self.segment.path, source));
+            }
+            self.written += part.len() as u64;
+        }
+        Ok(())
     }
 
     fn held_bytes_max(&self) -> usize {

@@ -12,7 +12,7 @@ create table if not exists synapsedb.altered (
 grant select on synapsedb.altered to public;
 
 create or replace function synapsedb.note_rewrite() returns event_trigger
-language plpgsql security definer set search_path = pg_catalog as $note$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $note$
 begin
     insert into synapsedb.altered (id, relation) overriding system value
         select synapsedb.entry_number(), oid from pg_class where oid = pg_event_trigger_table_rewrite_oid() and relpersistence = 'p';
@@ -26,7 +26,7 @@ $note$;
 
 -- Only what all nodes drop: a user's statement, or a repeated one. What somebody drops on this node alone is missing.
 create or replace function synapsedb.note_dropped_columns() returns event_trigger
-language plpgsql security definer set search_path = pg_catalog as $note$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $note$
 begin
     if current_setting('session_replication_role') = 'replica' and not pg_replication_origin_session_is_setup() then
         return;
@@ -40,7 +40,7 @@ $note$;
 -- The transactions that have rewritten a table or what inherits from it, as of now. Called when a statement is planned,
 -- whose snapshot may be older than the lock for which it has waited: a volatile function takes its own.
 create or replace function synapsedb.rewriters_now(relation oid) returns xid[]
-language plpgsql volatile set search_path = pg_catalog as $now$
+language plpgsql volatile set search_path = pg_catalog, pg_temp as $now$
 begin
     return (with recursive family (member) as (
             select rewriters_now.relation union select inhrelid from pg_inherits join family on inhparent = member)
@@ -52,7 +52,7 @@ $now$;
 -- The same, declared immutable so that it is computed when a statement on the table is planned, and costs nothing
 -- afterwards: a rewrite, as every change of a table, makes PostgreSQL plan all statements on it anew.
 create or replace function synapsedb.rewriters(relation oid) returns xid[]
-language plpgsql immutable set search_path = pg_catalog as $rewriters$
+language plpgsql immutable set search_path = pg_catalog, pg_temp as $rewriters$
 begin
     return synapsedb.rewriters_now(rewriters.relation);
 end
@@ -60,13 +60,13 @@ $rewriters$;
 
 -- How many columns a table has ever had, as of now.
 create or replace function synapsedb.columns_now(relation oid) returns integer
-language sql volatile set search_path = pg_catalog
+language sql volatile set search_path = pg_catalog, pg_temp
 as 'select relnatts::integer from pg_class where oid = columns_now.relation';
 
 -- True, or the end of the statement that was made for the table as it was: a column has come since then. It is computed
 -- when the statement is planned, as above: so it is told before anybody else has heard of the change.
 create or replace function synapsedb.shaped(relation oid, columns integer) returns boolean
-language plpgsql immutable set search_path = pg_catalog as $shaped$
+language plpgsql immutable set search_path = pg_catalog, pg_temp as $shaped$
 begin
     if synapsedb.columns_now(shaped.relation) <> shaped.columns then
         raise exception using errcode = 'SY001', message = 'the table has another column since the statement was made';
@@ -74,5 +74,6 @@ begin
     return true;
 end
 $shaped$;
-revoke all on function synapsedb.rewriters_now(oid), synapsedb.rewriters(oid), synapsedb.columns_now(oid),
-    synapsedb.shaped(oid, integer) from public;
+-- Statements that run as a table's owner call them.
+grant execute on function synapsedb.rewriters_now(oid), synapsedb.rewriters(oid), synapsedb.columns_now(oid),
+    synapsedb.shaped(oid, integer) to public;

@@ -7,13 +7,15 @@
 
 -- The statements of an extension's script come with CREATE EXTENSION, which the other nodes repeat. What has changed outside
 -- of DDL is told before the rows that a query puts into its new table, and before DROP OWNED changes whose objects are.
-create or replace function synapsedb.note_start() returns event_trigger language plpgsql as $start$
+create or replace function synapsedb.note_start() returns event_trigger language plpgsql
+set search_path = pg_catalog, pg_temp as $start$
 begin
-    if pg_catalog.current_setting('synapsedb.in_extension', true) = 'on' then
-        return;
-    end if;
     if tg_tag in ('CREATE EXTENSION', 'ALTER EXTENSION') then
-        perform pg_catalog.set_config('synapsedb.in_extension', 'on', false);
+        -- One character per level: a script can itself contain ALTER EXTENSION.
+        perform pg_catalog.set_config('synapsedb.in_extension',
+            pg_catalog.concat(pg_catalog.current_setting('synapsedb.in_extension', true), '+'), false);
+    elsif pg_catalog.current_setting('synapsedb.in_extension', true) <> '' then
+        return;
     elsif tg_tag in ('CREATE TABLE AS', 'SELECT INTO') then
         perform synapsedb.tell_globals();
     end if;
@@ -25,11 +27,12 @@ $start$;
 
 -- Notes what a DROP has met: only temporary objects or this product's own (it stays local), or also others, which are then
 -- told by their names.
-create or replace function synapsedb.note_drop() returns event_trigger language plpgsql as $note$
+create or replace function synapsedb.note_drop() returns event_trigger language plpgsql
+set search_path = pg_catalog, pg_temp as $note$
 declare
     dropped record;
 begin
-    if tg_tag not like 'DROP %' then
+    if tg_tag not like 'DROP %' or pg_catalog.current_setting('synapsedb.in_extension', true) <> '' then
         return;
     end if;
     select pg_catalog.bool_and(d.is_temporary or d.schema_name in ('synapsedb', 'pg_synapsedb')) filter (where d.original) as is_local,
@@ -46,7 +49,7 @@ end
 $note$;
 
 -- Puts every DDL statement into the stream, in commit order with the rows. It has no SET clause, so that it sees the
--- caller's search_path.
+-- caller's search_path; it runs with the caller's privileges and qualifies every name.
 create or replace function synapsedb.capture_ddl() returns event_trigger language plpgsql as $capture$
 declare
     recorded boolean;
@@ -58,7 +61,7 @@ $capture$;
 -- SECURITY INVOKER: it must see the caller's role. The SET clause makes PostgreSQL write its name with the schema wherever it
 -- is named.
 create or replace function synapsedb.hand_ddl(tag text, path text) returns boolean
-language plpgsql set search_path = pg_catalog as $hand$
+language plpgsql set search_path = pg_catalog, pg_temp as $hand$
 declare
     recorded boolean;
 begin
@@ -73,12 +76,13 @@ begin
 end
 $hand$;
 
--- The settings that decide what a statement means, and the node where it ran. In SQL and without a SET clause, so that it
--- becomes a part of the expression that calls it.
-drop function if exists synapsedb.meaning();
-create or replace function synapsedb.meaning(creator integer) returns json language sql stable as $meaning$
-    select pg_catalog.json_build_object(
+-- The settings that decide what a statement means, the node where it ran, and whether an ordinary role ran it (a superuser has
+-- the privileges of the bootstrap role). Its names are resolved when it is created; without a SET clause it can be inlined.
+drop function if exists synapsedb.meaning(), synapsedb.meaning(integer);
+create or replace function synapsedb.meaning(creator integer, role text) returns json language sql stable
+    return pg_catalog.json_build_object(
         'synapsedb.creator', creator::text,
+        'synapsedb.ordinary_role', (not pg_catalog.pg_has_role(role::name, 10::oid, 'usage'))::text,
         'TimeZone', pg_catalog.current_setting('TimeZone'),
         'DateStyle', pg_catalog.current_setting('DateStyle'),
         'IntervalStyle', pg_catalog.current_setting('IntervalStyle'),
@@ -89,13 +93,12 @@ create or replace function synapsedb.meaning(creator integer) returns json langu
         'standard_conforming_strings', pg_catalog.current_setting('standard_conforming_strings'),
         'bytea_output', pg_catalog.current_setting('bytea_output'),
         'extra_float_digits', pg_catalog.current_setting('extra_float_digits'),
-        'xmloption', pg_catalog.current_setting('xmloption'))
-$meaning$;
+        'xmloption', pg_catalog.current_setting('xmloption'));
 
 -- A table as the catalogs describe it, for a statement that nobody can repeat: one that names a temporary table, or a query.
 -- Of the latter only the columns and how they are stored.
 create or replace function synapsedb.described(relation oid, is_query boolean) returns text
-language sql stable set search_path = pg_catalog as $described$
+language sql stable set search_path = pg_catalog, pg_temp as $described$
     select 'CREATE ' || case c.relpersistence when 'u' then 'UNLOGGED ' else '' end || 'TABLE ' || c.oid::regclass || ' ('
         || concat_ws(', ', columns.text, constraints.text) || ')'
         || coalesce(' PARTITION BY ' || pg_get_partkeydef(c.oid), '')
@@ -137,7 +140,7 @@ $described$;
 drop function if exists synapsedb.record_ddl(text);
 drop function if exists synapsedb.record_ddl(text, text);
 create or replace function synapsedb.record_ddl(tag text, role text, path text) returns boolean
-language plpgsql security definer set search_path = pg_catalog as $record$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $record$
 declare
     stack text;
     language text;
@@ -190,11 +193,11 @@ begin
     if strpos(caller, 'synapsedb.upkeep_ddl()') > 0 then
         return false;
     end if;
-    if current_setting('synapsedb.in_extension', true) = 'on' then
-        if tag not in ('CREATE EXTENSION', 'ALTER EXTENSION') then
-            return false;
-        end if;
-        perform set_config('synapsedb.in_extension', '', false);
+    if tag in ('CREATE EXTENSION', 'ALTER EXTENSION') then
+        noted := set_config('synapsedb.in_extension', substr(current_setting('synapsedb.in_extension', true), 2), false);
+    end if;
+    if current_setting('synapsedb.in_extension', true) <> '' then
+        return false;
     end if;
 
     -- How many with this tag the text has met so far, also of those that stay here.
@@ -323,7 +326,7 @@ begin
     end if;
     if is_plain and octet_length(source) <= 1000 then
         entry := synapsedb.tell_ddl(json_build_object('tag', tag, 'query', source, 'ordinal', fired, 'whole', false, 'role', role,
-            'search_path', path, 'settings', synapsedb.meaning(this_node))::text);
+            'search_path', path, 'settings', synapsedb.meaning(this_node, role))::text);
         return true;
     end if;
     told := jsonb_strip_nulls(jsonb_build_object(
@@ -336,7 +339,7 @@ begin
         'fills', fills,
         'role', role,
         'search_path', path,
-        'settings', synapsedb.meaning(this_node),
+        'settings', synapsedb.meaning(this_node, role),
         'bound', bound,
         'computed', computed,
         'then', afterwards,
@@ -365,7 +368,7 @@ $record$;
 
 -- The tables of an extension that its script has filled: those rows are in the stream.
 create or replace function synapsedb.filled_by(extension oid) returns json
-language plpgsql set search_path = pg_catalog as $filled$
+language plpgsql set search_path = pg_catalog, pg_temp as $filled$
 declare
     member record;
     is_filled boolean;
@@ -385,4 +388,4 @@ begin
     return array_to_json(filled);
 end
 $filled$;
-revoke all on function synapsedb.filled_by(oid), synapsedb.described(oid, boolean), synapsedb.meaning(integer) from public;
+revoke all on function synapsedb.filled_by(oid), synapsedb.described(oid, boolean), synapsedb.meaning(integer, text) from public;

@@ -13,7 +13,7 @@ create unlogged table if not exists synapsedb.durability_state (
 
 -- Sets the class of the session, or with is_local of the transaction: the same as SET [LOCAL] synchronous_commit.
 create or replace function synapsedb.set_durability(class text, is_local boolean default false) returns text
-language plpgsql as $set$
+language plpgsql set search_path = pg_catalog, pg_temp as $set$
 declare
     level text := case class when 'local' then 'local' when 'quorum' then 'on' when 'applied' then 'remote_apply' end;
 begin
@@ -31,7 +31,8 @@ end
 $set$;
 
 -- The class of the session.
-create or replace function synapsedb.session_durability() returns text language sql stable as $session$
+create or replace function synapsedb.session_durability() returns text language sql stable
+set search_path = pg_catalog, pg_temp as $session$
     select case pg_catalog.current_setting('synchronous_commit')
         when 'off' then 'off' when 'local' then 'local' when 'remote_apply' then 'applied' else 'quorum' end
 $session$;
@@ -42,7 +43,7 @@ create or replace function synapsedb.durability() returns table (
     member integer, connected boolean, acknowledged boolean, durable_lsn pg_lsn, visible_lsn pg_lsn,
     class text, session_class text, state text, since timestamptz, members_needed integer, sessions_waiting integer
 )
-language plpgsql volatile security definer set search_path = pg_catalog as $durability$
+language plpgsql volatile security definer set search_path = pg_catalog, pg_temp as $durability$
 declare
     s synapsedb.durability_state;
 begin

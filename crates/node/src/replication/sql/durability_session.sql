@@ -1,2 +1,2 @@
 -- The keeper's session writes nothing that anybody would miss.
-set synchronous_commit = off; set search_path = pg_catalog; set statement_timeout = '10s'
+set synchronous_commit = off; set statement_timeout = '10s'

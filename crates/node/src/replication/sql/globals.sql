@@ -21,7 +21,7 @@ create table if not exists synapsedb.global_agreed (
     primary key (kind, name)
 );
 
-create or replace function synapsedb.rights(acl aclitem[]) returns jsonb language sql stable set search_path = pg_catalog as $rights$
+create or replace function synapsedb.rights(acl aclitem[]) returns jsonb language sql stable set search_path = pg_catalog, pg_temp as $rights$
     select jsonb_agg(jsonb_build_array(case when grantee <> 0 then pg_get_userbyid(grantee) end, privilege_type, is_grantable)
         order by grantee <> 0, pg_get_userbyid(grantee), privilege_type)
     from aclexplode(acl) where grantee = 0 or pg_get_userbyid(grantee) !~ '^unknown '
@@ -30,8 +30,10 @@ $rights$;
 -- As the catalogs have it now. A node's own superuser is its own affair, and so is the one with which a server was made.
 create or replace function synapsedb.globals_now()
 returns table (kind text, name text, definition jsonb, object oid)
-language sql stable set search_path = pg_catalog set datestyle = iso set timezone = utc as $now$
-    with own as (select nspowner as oid from pg_namespace where nspname = 'synapsedb' union select 10),
+language sql stable set search_path = pg_catalog, pg_temp set datestyle = iso set timezone = utc as $now$
+    with own as (select nspowner as oid from pg_namespace where nspname = 'synapsedb' union select 10
+        -- See bypass_role().
+        union select oid from pg_authid where rolname ~ '^synapsedb_rls_\d+_\d+$' and rolbypassrls and not rolcanlogin),
     here as (select oid, datname, datdba, datacl, datconnlimit from pg_database where datname = current_database())
     select 'role', r.rolname::text, jsonb_build_object('super', r.rolsuper, 'inherit', r.rolinherit,
             'createrole', r.rolcreaterole, 'createdb', r.rolcreatedb, 'login', r.rolcanlogin,
@@ -75,7 +77,7 @@ $now$;
 
 -- Changes whenever any of it does.
 -- In PL/pgSQL, which keeps its plan: it is asked four times a second.
-create or replace function synapsedb.globals_mark() returns text language plpgsql volatile set search_path = pg_catalog as $mark$
+create or replace function synapsedb.globals_mark() returns text language plpgsql volatile set search_path = pg_catalog, pg_temp as $mark$
 begin
     return (select concat_ws(' ',
         (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_authid),
@@ -92,7 +94,7 @@ $mark$;
 
 -- Gives and takes rights until they are the wanted ones.
 create or replace function synapsedb.grants(target text, was jsonb, wanted jsonb) returns setof text
-language sql stable set search_path = pg_catalog as $grants$
+language sql stable set search_path = pg_catalog, pg_temp as $grants$
     with old as (select value from jsonb_array_elements(case when jsonb_typeof(was) = 'array' then was else '[]' end)),
     new as (select value from jsonb_array_elements(case when jsonb_typeof(wanted) = 'array' then wanted else '[]' end))
     select format('revoke %s on %s from %s cascade', value ->> 1, target, coalesce(quote_ident(value ->> 0), 'public'))
@@ -104,7 +106,7 @@ language sql stable set search_path = pg_catalog as $grants$
 $grants$;
 
 create or replace function synapsedb.put_setting(role text, in_database boolean, config jsonb) returns void
-language plpgsql set search_path = pg_catalog as $setting$
+language plpgsql set search_path = pg_catalog, pg_temp as $setting$
 declare
     of_role oid := coalesce((select r.oid from pg_roles r where r.rolname = put_setting.role), 0);
     of_database oid := case when in_database then (select oid from pg_database where datname = current_database()) else 0 end;
@@ -126,7 +128,7 @@ $setting$;
 
 -- What makes an object that is here as it was into the wanted one.
 create or replace function synapsedb.global_statements(kind text, name text, was jsonb, wanted jsonb) returns setof text
-language plpgsql stable set search_path = pg_catalog as $statements$
+language plpgsql stable set search_path = pg_catalog, pg_temp as $statements$
 declare
     new_members constant boolean := current_setting('server_version_num')::integer >= 160000;
     given jsonb;
@@ -194,7 +196,7 @@ $statements$;
 -- A role's name stands in what is known of others. Replaces it in all of that, as this node has agreed on it and, where the
 -- role was renamed here, as the cluster has it.
 create or replace function synapsedb.rename_role(former text, new_name text, is_told boolean) returns void
-language plpgsql set search_path = pg_catalog as $rename$
+language plpgsql set search_path = pg_catalog, pg_temp as $rename$
 declare
     from_json constant text := to_json(former)::text;
     to_json constant text := to_json(new_name)::text;
@@ -220,7 +222,7 @@ $rename$;
 -- what only the agent can do, since PostgreSQL allows it in no function, and what has failed and is tried again.
 create or replace function synapsedb.settle_globals(tells boolean, does boolean)
 returns table (kind text, name text, statement text, problem text)
-language plpgsql security definer set search_path = pg_catalog as $settle$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $settle$
 #variable_conflict use_column
 declare
     it record;
@@ -308,7 +310,7 @@ $settle$;
 
 -- Notes what was seen here and of the cluster when they agreed. Whoever changes it meanwhile is told of next time.
 create or replace function synapsedb.agree_global(kind text, name text, here jsonb, cluster jsonb, object oid) returns void
-language sql set search_path = pg_catalog as $agree$
+language sql set search_path = pg_catalog, pg_temp as $agree$
     delete from synapsedb.global_agreed a
         where agree_global.here is null and (a.kind, a.name) = (agree_global.kind, agree_global.name);
     insert into synapsedb.global_agreed (kind, name, here, cluster, object)
@@ -322,7 +324,7 @@ $agree$;
 -- since the cluster may want something else by now.
 drop function if exists synapsedb.agree_globals(text[]);
 create or replace function synapsedb.agree_globals(settled jsonb[]) returns void
-language plpgsql security definer set search_path = pg_catalog as $agree$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $agree$
 begin
     if cardinality(settled) = 0 then
         return;
@@ -335,7 +337,7 @@ end
 $agree$;
 
 -- Notes a tablespace that the agent has made: who owns it and what else it has is done next.
-create or replace function synapsedb.note_tablespace(name text) returns void language sql set search_path = pg_catalog as $note$
+create or replace function synapsedb.note_tablespace(name text) returns void language sql set search_path = pg_catalog, pg_temp as $note$
     select synapsedb.agree_global(n.kind, n.name, n.definition, '{}', n.object) from synapsedb.globals_now() n
         where n.kind = 'tablespace' and n.name = note_tablespace.name
 $note$;
@@ -343,7 +345,7 @@ $note$;
 -- The same before DDL, if anything has changed since this session asked last. Most DDL depends on roles and memberships only,
 -- which are looked at quickly.
 create or replace function synapsedb.settle_globals_if_changed(tells boolean, does boolean, roles_only boolean) returns void
-language plpgsql security definer set search_path = pg_catalog as $changed$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $changed$
 declare
     seen constant text := case when roles_only then 'synapsedb.roles' else 'synapsedb.globals' end;
     mark constant text := case when roles_only then synapsedb.roles_mark(does) else synapsedb.globals_mark() end;
@@ -363,7 +365,8 @@ create or replace view synapsedb.node_and_roles as select node, pg_catalog.conca
         (select pg_catalog.sum(xmin::text::bigint + 10000000000) from pg_catalog.pg_auth_members)) as roles
     from synapsedb.node;
 
-create or replace function synapsedb.roles_mark(of_cluster boolean) returns text language plpgsql as $mark$
+create or replace function synapsedb.roles_mark(of_cluster boolean) returns text language plpgsql
+set search_path = pg_catalog, pg_temp as $mark$
 declare
     roles constant text := (select n.roles from synapsedb.node_and_roles n);
 begin
@@ -374,7 +377,7 @@ end
 $mark$;
 
 -- What was changed here, for whoever runs a statement whose rows come before it.
-create or replace function synapsedb.tell_globals() returns void language sql security definer set search_path = pg_catalog
+create or replace function synapsedb.tell_globals() returns void language sql security definer set search_path = pg_catalog, pg_temp
 as 'select synapsedb.settle_globals_if_changed(true, false, true)';
 
 revoke all on function synapsedb.globals_now(), synapsedb.globals_mark(), synapsedb.grants(text, jsonb, jsonb),
@@ -399,7 +402,7 @@ insert into synapsedb.owned select d.classid, d.objid, d.refobjid from pg_catalo
         and not exists (select from synapsedb.owned);
 
 -- In PL/pgSQL, which keeps its plan: it is asked four times a second.
-create or replace function synapsedb.owners_mark() returns text language plpgsql volatile set search_path = pg_catalog as $mark$
+create or replace function synapsedb.owners_mark() returns text language plpgsql volatile set search_path = pg_catalog, pg_temp as $mark$
 begin
     return (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_shdepend
         where deptype = 'o' and dbid = (select oid from pg_database where datname = current_database()));
@@ -407,7 +410,7 @@ end
 $mark$;
 
 create or replace function synapsedb.note_owner(class oid, object oid) returns void
-language plpgsql as $note$
+language plpgsql set search_path = pg_catalog, pg_temp as $note$
 begin
     insert into synapsedb.owned select d.classid, d.objid, d.refobjid from pg_catalog.pg_shdepend d
         where d.dbid = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
@@ -440,7 +443,7 @@ create or replace view synapsedb.given as
             'language', 'server', 'foreign-data wrapper', 'publication');
 
 -- Tells of them. Answers how many.
-create or replace function synapsedb.tell_owners() returns bigint language plpgsql set search_path = pg_catalog as $tell$
+create or replace function synapsedb.tell_owners() returns bigint language plpgsql set search_path = pg_catalog, pg_temp as $tell$
 declare
     given record;
     kind text;
@@ -458,10 +461,15 @@ begin
         select g.* from noted n join synapsedb.given g on (g.class, g.object) = (n.class, n.object)
         order by g.class, g.object
     loop
+        -- The new owner may have been created since the roles were last published.
+        if told = 0 then
+            perform synapsedb.tell_globals();
+        end if;
         kind := replace(replace(replace(given.type, 'composite ', ''), '-', ' '), ' object', '');
         perform synapsedb.tell_statement('ALTER ' || upper(kind),
             format('alter %s %s%s owner to %I', kind,
-                case when given.type ~ '(table|view|sequence)$' then 'if exists ' else '' end, given.identity, given.owner));
+                case when given.type ~ '(table|view|sequence)$' then 'if exists ' else '' end, given.identity, given.owner),
+            current_user);
         told := told + 1;
     end loop;
     delete from synapsedb.owned o where not exists (
@@ -474,7 +482,7 @@ $tell$;
 -- Tells of them at once, before a statement that another node would refuse, or do to other objects, without knowing it.
 -- What is merely new is left to the agent: a transaction that noted it would hold up all others.
 create or replace function synapsedb.tell_given() returns void
-language plpgsql security definer set search_path = pg_catalog as $given$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $given$
 begin
     if exists (select from synapsedb.given) then
         perform synapsedb.tell_globals();

@@ -1,8 +1,5 @@
 -- A row of another node gives way to a later local write that had been there before it; the log says so.
-with gone as (
-    delete from only {table} as t where {found} and t.xmin::text = {writer}
-    returning pg_catalog.to_jsonb(t) as content
-)
+with gone (content) as ({delete})
 insert into synapsedb.conflict (schema_name, table_name, type, resolution, policy, remote_row, local_node, local_lsn,
     local_time, remote_node, remote_lsn, remote_time, remote_vector, detail)
 select {schema_name}, {table_name}, 'late', 'keep_local', 'last_write_wins', content, {origin}, {lsn}::pg_lsn,

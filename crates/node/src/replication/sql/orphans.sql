@@ -1,11 +1,6 @@
 -- Writes to the log of conflicts which children have lost their parent, unless it says so already.
-with found as (
-    select pg_catalog.to_jsonb(c) as content, w.at as written_at, w.roident, k.node, k.lsn, k.at,
-        pg_catalog.jsonb_build_object({parent_values}) as parent
-    from {children}
-    cross join lateral pg_catalog.pg_xact_commit_timestamp_origin(c.xmin) as w (at, roident)
-    where pg_catalog.num_nulls({referring}) = 0 and not exists (select from {parent} as p where {matches})
-    limit {limit}
+with found (content, written_at, roident, node, lsn, at, parent) as (
+    {found}
 ), told as (
     select found.*, case roident when 0 then {here} else (
         select pg_catalog.split_part(o.roname, '_', 2)::integer from pg_catalog.pg_replication_origin o

@@ -1,6 +1,6 @@
 -- What settles concurrent writes on a table: set and shown by these functions, replicated like rows.
 create or replace function synapsedb.set_policy(relation regclass, policy text) returns void
-language plpgsql security definer set search_path = pg_catalog as $policy$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $policy$
 declare
     described record;
     wanted text := btrim(policy);
@@ -9,7 +9,7 @@ declare
 begin
     select n.nspname, c.relname, c.relowner, c.relkind, c.relreplident into strict described
         from pg_class c join pg_namespace n on n.oid = c.relnamespace where c.oid = relation;
-    if not pg_has_role(session_user, described.relowner, 'USAGE') then
+    if not pg_has_role(session_user, described.relowner, 'USAGE') or synapsedb.in_owner_code() then
         raise exception 'must be owner of table %', relation using errcode = 'insufficient_privilege';
     end if;
     if described.relkind <> 'r' then
@@ -37,7 +37,7 @@ $policy$;
 
 -- The column adds up: every concurrent update counts.
 create or replace function synapsedb.set_delta(relation regclass, column_name text) returns void
-language plpgsql set search_path = pg_catalog as $delta$
+language plpgsql set search_path = pg_catalog, pg_temp as $delta$
 declare
     known text;
     type_name regtype;
@@ -65,7 +65,7 @@ $delta$;
 
 -- Every table with what settles concurrent writes on it.
 create or replace function synapsedb.policies() returns table (relation regclass, policy text)
-language sql stable set search_path = pg_catalog as $policies$
+language sql stable set search_path = pg_catalog, pg_temp as $policies$
     select c.oid::regclass, coalesce(p.policy, 'last_write_wins')
     from pg_class c join pg_namespace n on n.oid = c.relnamespace
     left join synapsedb.policy p on p.schema_name = n.nspname and p.table_name = c.relname
@@ -73,20 +73,4 @@ language sql stable set search_path = pg_catalog as $policies$
     order by 1
 $policies$;
 
--- Runs a user's function that makes one row of two as the owner of the table, never as the agent: see run_ddl.
-create or replace function synapsedb.run_merge(merge text, relation regclass, first jsonb, second jsonb) returns jsonb
-language plpgsql set search_path = pg_catalog as $merge$
-declare
-    runner text := 'merge_as_' || pg_backend_pid();
-    result jsonb;
-begin
-    execute format('create function synapsedb.%I(first jsonb, second jsonb) returns jsonb language plpgsql
-        security definer as ''begin return %s(first, second); end''', runner, replace(merge, '''', ''));
-    execute format('alter function synapsedb.%I owner to %I', runner,
-        (select pg_get_userbyid(relowner) from pg_class where oid = relation));
-    execute format('select synapsedb.%I($1, $2)', runner) into result using first, second;
-    execute format('drop function synapsedb.%I', runner);
-    return result;
-end
-$merge$;
-revoke all on function synapsedb.run_merge(text, regclass, jsonb, jsonb) from public;
+drop function if exists synapsedb.run_merge(text, regclass, jsonb, jsonb);

@@ -1,2 +1,2 @@
--- The probe must not wait for other nodes, and nobody's settings may change it; so with the sequences.
-set synchronous_commit = local; set search_path = pg_catalog; set statement_timeout = '10s'
+-- The probe must not wait for long; so with the sequences.
+set statement_timeout = '10s'

@@ -1,6 +1,7 @@
 -- What the applier must know of a local table: its columns, which of them are the primary key, and what those that were
 -- added later are in the rows from before; how many columns it has ever had; whether its rows are in each other's way by more
--- than the primary key; whether something of the user's runs when a change of another node is applied.
+-- than the primary key; whether something of the user's runs when a change of another node is applied; and its signature
+-- if it has no user code at all.
 select c.oid::text,
     a.attname,
     pg_catalog.format_type(a.atttypid, a.atttypmod),
@@ -17,7 +18,8 @@ select c.oid::text,
         or exists (select from pg_catalog.pg_rewrite r
             where r.ev_class = c.oid and r.ev_type <> '1' and r.ev_enabled in ('R', 'A')) as fires,
     not coalesce(k.indimmediate, true) as key_is_deferrable,
-    c.relkind = 'p' as is_partitioned
+    c.relkind = 'p' as is_partitioned,
+    (select synapsedb.plain_signature(pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)))) as signature
 from pg_catalog.pg_class c
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace
 -- A table without columns has one row here, without a name.

@@ -1,109 +1,59 @@
--- Repeats a statement as the role that ran it at its origin, inside a SECURITY DEFINER function of that role: there,
--- PostgreSQL refuses SET ROLE and SET SESSION AUTHORIZATION, so nothing in it can become the applier.
---
--- Each applier has one such function, which belongs to the role until another one comes or the applier rests. With a new
--- one for each statement, its session would keep something of all of them, and look through that at every change of the
--- catalogs; and a row of the catalogs that changes with each statement leaves as many dead ones, which are looked through.
-
--- What appliers make is in a schema of its own, and not in an extension as the rest is (hide.sql): the owner of such a
--- function may drop all that is his. pg_dump takes nothing out of schemas whose names begin with pg_.
-do $schema$
-declare
-    former regprocedure;
-begin
-    if pg_catalog.to_regnamespace('pg_synapsedb') is null then
-        perform pg_catalog.set_config('allow_system_table_mods', 'on', true);
-        create schema pg_synapsedb;
-        perform pg_catalog.set_config('allow_system_table_mods', 'off', true);
-    end if;
-    -- They were in this one.
-    for former in
-        select oid from pg_catalog.pg_proc where pronamespace = 'synapsedb'::pg_catalog.regnamespace
-            and proname ~ '^(run_for_|apply_\d+_\d+$)'
-    loop
-        execute pg_catalog.format('drop routine %s', former);
-    end loop;
-end
-$schema$;
-
--- The function of this session's applier, as SQL.
-create or replace function synapsedb.ddl_runner() returns text language sql as $runner$
-    select pg_catalog.format('pg_synapsedb.%I(text)',
-        'run_for_' || pg_catalog.replace(pg_catalog.current_setting('application_name'), ' ', '_'))
-$runner$;
-
--- Gives the function to a role. What the one before has done to it, such as granting it, must not outlast that: then
--- there is a new one. It is looked at when it is the other's already, so that nothing comes in between.
-create or replace function synapsedb.give_runner(runner text, new_owner text) returns void language plpgsql as $give$
-declare
-    body constant text := 'begin execute statement; end';
-begin
-    if pg_catalog.to_regprocedure(runner) is not null then
-        execute pg_catalog.format('alter function %s owner to %I', runner, new_owner);
-        if exists (select from pg_catalog.pg_proc p
-            where p.oid = pg_catalog.to_regprocedure(runner) and p.prosrc = body and p.prosecdef and p.proconfig is null
-                and p.proacl is not null
-                and not exists (select from pg_catalog.aclexplode(p.proacl) a where a.grantee <> p.proowner)) then
-            return;
-        end if;
-        execute pg_catalog.format('drop function %s', runner);
-    end if;
-    execute pg_catalog.format('create function %s returns void language plpgsql security definer as %L',
-        pg_catalog.replace(runner, '(text)', '(statement text)'), body);
-    execute pg_catalog.format('revoke all on function %s from public', runner);
-    execute pg_catalog.format('alter function %s owner to %I', runner, new_owner);
-end
-$give$;
+-- Repeats a statement as the role that ran it at its origin. An ordinary role's statement runs in its owner function
+-- (as_owner.sql), so nothing in it can become the applier.
+drop function if exists synapsedb.ddl_runner(), synapsedb.give_runner(text, text), synapsedb.rest_ddl();
 
 -- A superuser may do anything, so its statements run directly: inside of such a function some are refused.
 create or replace function synapsedb.run_as(as_role text, with_path text, statement text) returns void
-language plpgsql as $run$
+language plpgsql set search_path = pg_catalog, pg_temp as $run$
 declare
-    runner text := synapsedb.ddl_runner();
-    owner text := (select pg_catalog.pg_get_userbyid(proowner) from pg_catalog.pg_proc
-        where oid = pg_catalog.to_regprocedure(runner));
-    is_superuser boolean := (select rolsuper from pg_catalog.pg_roles where rolname = as_role);
+    role record;
 begin
-    if is_superuser is null then
-        raise warning 'role "%" is not on this node: its statement is run as the owner of the agent', as_role;
-        perform pg_catalog.set_config('search_path', with_path, true);
+    select oid, rolsuper into role from pg_authid where rolname = as_role;
+    if not found and current_setting('synapsedb.ordinary_role', true) = 'true' then
+        raise exception 'role "%" does not exist', as_role using errcode = 'undefined_object',
+            hint = 'Create the role that ran the statement, then retry the statement.';
+    elsif not found then
+        raise warning 'superuser "%" does not exist on this node: its statement runs as the agent', as_role;
+        perform set_config('search_path', with_path, true);
         execute statement;
-    elsif is_superuser then
-        perform pg_catalog.set_config('role', as_role, true);
-        perform pg_catalog.set_config('search_path', with_path, true);
+    elsif role.rolsuper then
+        perform set_config('role', as_role, true);
+        perform set_config('search_path', with_path, true);
         execute statement;
         perform pg_catalog.set_config('role', 'none', true);
     else
-        if owner is distinct from as_role then
-            perform synapsedb.give_runner(runner, as_role);
-        end if;
-        perform pg_catalog.set_config('search_path', with_path, true);
-        execute pg_catalog.format('select %s', pg_catalog.replace(runner, '(text)', '($1)')) using statement;
+        perform from synapsedb.as_role(role.oid, with_path, statement, null) as r (n bigint);
+        perform synapsedb.finish_owner_code();
     end if;
 end
 $run$;
 
 -- Puts the sequence that a statement alters back to its beginning.
-create or replace function synapsedb.rewind(with_path text, statement text) returns void language plpgsql as $rewind$
+create or replace function synapsedb.rewind(with_path text, statement text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $rewind$
 declare
-    name constant text := (pg_catalog.regexp_match(statement,
+    name constant text := (regexp_match(statement,
         '(?i)^\s*alter\s+sequence\s+(?:if\s+exists\s+)?((?:"(?:[^"]|"")+"|[^\s;."]+)(?:\.(?:"(?:[^"]|"")+"|[^\s;."]+))?)'))[1];
-    sequence pg_catalog.regclass;
+    sequence regclass;
 begin
-    perform pg_catalog.set_config('search_path', with_path, true);
+    -- Only the name is resolved in the user's search_path.
+    perform set_config('search_path', with_path, true);
     sequence := name;
-    perform pg_catalog.setval(sequence, seqstart, false) from pg_catalog.pg_sequence where seqrelid = sequence;
+    set local search_path = pg_catalog, pg_temp;
+    perform setval(sequence, seqstart, false) from pg_sequence where seqrelid = sequence;
 end
 $rewind$;
 
 -- `settings` are those that decide what the statement means; they are as before afterwards.
 drop function if exists synapsedb.run_ddl(text, text, text);
 create or replace function synapsedb.run_ddl(as_role text, with_path text, statement text, settings json) returns void
-language plpgsql as $run$
+language plpgsql set search_path = pg_catalog, pg_temp as $run$
 declare
     before json;
     setting record;
 begin
+    -- Pending triggers must not fire as the role of this statement.
+    perform synapsedb.finish_owner_code();
     perform pg_catalog.set_config('check_function_bodies', 'off', true);
     perform synapsedb.make_room(statement);
     if left(statement, 10000) ~* '^\s*(grant|revoke|drop\s+(owned|function|schema|extension))|\m(owner|tablespace)\M' then
@@ -129,19 +79,9 @@ begin
             perform synapsedb.run_as(as_role, with_path, statement);
         end;
     end if;
-    perform pg_catalog.set_config('search_path', 'pg_catalog', true);
     perform pg_catalog.set_config(key, value, true) from pg_catalog.json_each_text(before);
 end
 $run$;
 
--- Takes the function back from the role, which can then be dropped.
-create or replace function synapsedb.rest_ddl() returns void language plpgsql as $rest$
-begin
-    if pg_catalog.to_regprocedure(synapsedb.ddl_runner()) is not null then
-        perform synapsedb.give_runner(synapsedb.ddl_runner(), current_user);
-    end if;
-end
-$rest$;
-revoke all on function synapsedb.run_ddl(text, text, text, json), synapsedb.run_as(text, text, text), synapsedb.rewind(text, text),
-    synapsedb.give_runner(text, text), synapsedb.rest_ddl()
+revoke all on function synapsedb.run_ddl(text, text, text, json), synapsedb.run_as(text, text, text), synapsedb.rewind(text, text)
     from public;

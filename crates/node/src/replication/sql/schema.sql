@@ -23,7 +23,8 @@ create table if not exists synapsedb.keyless (
 
 -- A number for a row that a user's statement puts into a table here. That of a sequence would become the session's lastval().
 -- No two sessions have one process id, and each row of one session moves the WAL on.
-create or replace function synapsedb.entry_number() returns bigint language sql volatile as $number$
+create or replace function synapsedb.entry_number() returns bigint language sql volatile
+set search_path = pg_catalog, pg_temp as $number$
     select ((pg_catalog.pg_current_wal_insert_lsn() - '0/0') % 2199023255552)::bigint * 4194304 + pg_catalog.pg_backend_pid()
 $number$;
 revoke all on function synapsedb.entry_number() from public;
@@ -64,6 +65,16 @@ begin
     end if;
 end
 $path$;
+
+-- The agent's other settings are in the startup packet, where older servers would reject this one.
+do $timeout$
+begin
+    if pg_catalog.current_setting('server_version_num')::integer >= 170000 then
+        execute pg_catalog.format('alter role session_user in database %I set transaction_timeout = 0',
+            pg_catalog.current_database());
+    end if;
+end
+$timeout$;
 
 -- What settles concurrent writes on a table, where it is not last_write_wins. Replicated like a user's table.
 create table if not exists synapsedb.policy (
@@ -131,7 +142,7 @@ create table if not exists synapsedb.quarantine (
 
 -- An object of texts as an object of the table's types, for people; as it is where that cannot be.
 create or replace function synapsedb.typed(schema_name text, table_name text, content text) returns jsonb
-language plpgsql set search_path = pg_catalog as $typed$
+language plpgsql set search_path = pg_catalog, pg_temp as $typed$
 declare
     result jsonb;
 begin
@@ -145,12 +156,12 @@ end
 $typed$;
 
 -- Ends the transaction of an applier whose statement did not meet the row that it expects.
-create or replace function synapsedb.unmet() returns void language plpgsql set search_path = pg_catalog as $unmet$
+create or replace function synapsedb.unmet() returns void language plpgsql set search_path = pg_catalog, pg_temp as $unmet$
 begin
     raise exception 'the row is not as its writer saw it' using errcode = 'SY001';
 end
 $unmet$;
-revoke all on function synapsedb.unmet() from public;
+grant execute on function synapsedb.unmet() to public;
 
 -- The owner of the database may look at what was settled and at what is kept back.
 do $grant$

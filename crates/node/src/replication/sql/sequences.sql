@@ -19,7 +19,7 @@ create table if not exists synapsedb.sequence_taken (
 
 -- How many numbers a block has; null where a sequence is not dealt out, since it cycles or is too short.
 create or replace function synapsedb.block_length(s pg_catalog.pg_sequence, shares integer) returns numeric
-language plpgsql immutable as $length$
+language plpgsql immutable set search_path = pg_catalog, pg_temp as $length$
 declare
     -- In PL/pgSQL, which keeps its plans: this runs with every sequence that is made.
     length constant numeric := pg_catalog.div(pg_catalog.div(
@@ -32,7 +32,7 @@ $length$;
 
 -- The first number of the first block of this node above a number; null beyond the end of the sequence.
 create or replace function synapsedb.own_block_above(s pg_catalog.pg_sequence, creator integer, above numeric, length numeric)
-returns bigint language plpgsql stable set search_path = pg_catalog as $above$
+returns bigint language plpgsql stable set search_path = pg_catalog, pg_temp as $above$
 declare
     me synapsedb.node := (select n from synapsedb.node n);
     share constant integer := case when me.node = creator then 0 when me.node = me.sequence_stride then me.sequence_stride - creator
@@ -48,7 +48,7 @@ $above$;
 
 -- Notes the run in which a sequence stands.
 create or replace function synapsedb.note_run(sequence oid, creator integer, low bigint, high bigint, watch bigint) returns void
-language plpgsql set search_path = pg_catalog set enable_seqscan = off as $run$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $run$
 begin
     insert into synapsedb.sequence as k (sequence, anchor, increment, creator, low, high, watch)
         select s.seqrelid, s.seqstart, s.seqincrement, note_run.creator, note_run.low, note_run.high, note_run.watch
@@ -60,7 +60,7 @@ $run$;
 
 -- Lets a sequence go on at the beginning of a block.
 create or replace function synapsedb.begin_block(s pg_catalog.pg_sequence, creator integer, first bigint, length numeric) returns void
-language plpgsql set search_path = pg_catalog as $begin$
+language plpgsql set search_path = pg_catalog, pg_temp as $begin$
 begin
     perform setval(s.seqrelid::regclass, first, false);
     perform synapsedb.note_run(s.seqrelid, creator, first, (first + (length - 1) * s.seqincrement)::bigint,
@@ -70,7 +70,7 @@ $begin$;
 
 -- Puts a sequence that another node has made or altered to numbers of this one.
 create or replace function synapsedb.place_sequence_of(sequence oid, maker integer) returns void
-language plpgsql security definer set search_path = pg_catalog as $place$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $place$
 declare
     s pg_sequence := (select p from pg_sequence p where p.seqrelid = place_sequence_of.sequence);
     known synapsedb.sequence;
@@ -143,7 +143,7 @@ $look$;
 -- Does what was planned for a sequence.
 create or replace function synapsedb.place_sequence(sequence oid, creator integer, next bigint, low bigint, high bigint, watch bigint,
     upto bigint, claimed boolean)
-returns void language plpgsql set search_path = pg_catalog as $plan$
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $plan$
 declare
     s record;
 begin
@@ -168,7 +168,7 @@ end
 $plan$;
 
 -- What is known of sequences that are gone, or have another name now.
-create or replace function synapsedb.forget_sequences() returns void language sql set search_path = pg_catalog as $forget$
+create or replace function synapsedb.forget_sequences() returns void language sql set search_path = pg_catalog, pg_temp as $forget$
     delete from synapsedb.sequence s where not exists (select from pg_sequence where seqrelid = s.sequence);
     delete from synapsedb.sequence_taken t
         where t.node = (select node from synapsedb.node) and not exists (

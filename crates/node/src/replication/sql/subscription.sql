@@ -23,7 +23,7 @@ $name$;
 
 -- Whoever creates the extension after all gets the name.
 create or replace function synapsedb.make_room(statement text) returns void language plpgsql security definer
-set search_path = pg_catalog set session_replication_role = replica as $room$
+set search_path = pg_catalog, pg_temp set session_replication_role = replica as $room$
 begin
     if statement !~* '\mextension\M.*\mpglogical\M' or not exists (
         select from pg_class where oid = to_regclass('pglogical.subscription') and relkind = 'v') then
@@ -43,7 +43,7 @@ $room$;
 revoke all on function synapsedb.make_room(text) from public;
 
 create or replace function synapsedb.before_extension() returns event_trigger language plpgsql security definer
-set search_path = pg_catalog as $before$
+set search_path = pg_catalog, pg_temp as $before$
 begin
     perform synapsedb.make_room(current_query());
 end

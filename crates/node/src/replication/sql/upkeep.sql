@@ -4,7 +4,7 @@
 -- IDENTITY FULL). So does one with a key for which the user has named another index: the peers look for the key.
 -- Its plan is kept from when the catalogs were small: a migration of thousands of tables must not look through all of them.
 create or replace function synapsedb.identify_table(relation oid) returns void
-language plpgsql security definer set search_path = pg_catalog set enable_seqscan = off as $identify$
+language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off as $identify$
 declare
     described record;
     key record;
@@ -44,7 +44,7 @@ end
 $identify$;
 
 create or replace function synapsedb.upkeep_ddl() returns event_trigger
-language plpgsql security definer set search_path = pg_catalog as $upkeep$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $upkeep$
 declare
     -- A statement that another node has run.
     is_repeated constant boolean :=

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::{Buf as _, BytesMut};
 use synapsedb_core::backoff::Backoff;
 use synapsedb_core::durability::Class;
-use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::outcome::{Id, Promise};
 use synapsedb_core::source::{self, Candidate};
@@ -23,7 +23,7 @@ use crate::gossip::MemberState;
 use crate::peers::PeerStream;
 use crate::replication::durability::Ack;
 use crate::replication::recent::{Recent, outcome};
-use crate::replication::spool::{Frame, SpoolError, Syncing, Tail, Writer, synced};
+use crate::replication::spool::{Frame, LARGE_BYTES, SpoolError, Syncing, Tail, Writer, synced};
 use crate::replication::this_node::pace::{self, Tick};
 use crate::tasks::Shutdown;
 
@@ -33,6 +33,9 @@ const HURRY: Duration = Duration::from_secs(10);
 const HEARD_WITHIN_MS: u64 = 1500;
 /// The same for one that is heard, and has not heard this node for this long: its stream stands still without answers.
 const HEARS_WITHIN_MS: u64 = 500;
+
+/// The space that the buffer has for a read.
+const READ_BYTES_MIN: usize = 64 << 10;
 
 /// How long a failure is kept at most; the configuration says how long it counts.
 const FAILURE_REMEMBERED: Duration = Duration::from_secs(60);
@@ -162,7 +165,8 @@ async fn open_stream(
     let timeout = Duration::from_millis(recent.node.config.stream_timeout_ms);
     let mut stream = recent.node.peers.open(source, serve::SERVICE).await?;
     let after = writer.tail().commit_lsn;
-    let request = SpoolRequest { format: serve::FORMAT, origin, incarnation, after };
+    let request =
+        SpoolRequest { format: serve::FORMAT, origin, incarnation, after, confirmations: true };
     let greeting = async {
         serve::write_greeting(&mut stream.io, &request).await?;
         serve::read_greeting(&mut stream.io).await
@@ -204,8 +208,8 @@ async fn receive(
                 if read.context("read the stream")? == 0 {
                     bail!("node {source} closed the stream");
                 }
-                silent_since = Instant::now();
                 let taken = append(recent, writer, &mut buffer, &mut marks, origin)?;
+                silent_since = Instant::now();
                 dirty |= taken.frames;
                 answers.hurried(taken.hurry);
                 tick.stir();
@@ -224,6 +228,7 @@ async fn receive(
                     syncing = Some(Box::pin(writer.sync()));
                 }
                 answers.now.visible = visible.borrow().get(origin);
+                recent.node.board.set_awaited(origin, answers.hurry());
                 tick.looked(!dirty && syncing.is_none() && answers.now == answers.sent);
                 answers.send(&mut stream).await?;
                 if let Some(corrupt) = recent.spools.take_corruption(origin) {
@@ -303,6 +308,14 @@ fn append(
     let mut taken = Taken { frames: false, hurry: None };
     while let Some(prefix) = buffer.first_chunk::<4>() {
         let prefix = u32::from_le_bytes(*prefix);
+        if prefix == serve::CONFIRMED {
+            if buffer.len() < 4 + 16 {
+                break;
+            }
+            buffer.advance(4);
+            recent.terms.confirmed_by_peer(Epoch(buffer.get_u64_le()), Lsn(buffer.get_u64_le()));
+            continue;
+        }
         let sign = match prefix {
             serve::ALIVE => Some(None),
             serve::HURRY_DURABLE => Some(Some(Class::Quorum)),
@@ -320,10 +333,14 @@ fn append(
             return Err(anyhow!("a frame of {rest} bytes is longer than {limit}: refused"));
         }
         if buffer.len() < 4 + rest {
-            buffer.reserve(4 + rest - buffer.len());
+            buffer.reserve((4 + rest - buffer.len()).max(READ_BYTES_MIN));
             break;
         }
         let frame = buffer.split_to(4 + rest).freeze();
+        if frame.len() >= LARGE_BYTES {
+            // The memory of a large frame is released with the frame.
+            *buffer = BytesMut::from(&buffer[..]);
+        }
         recent.node.metrics.fetched_bytes.inc_by(frame.len() as u64);
         let check = |frame: &Frame| {
             readable(frame)?;
@@ -337,6 +354,9 @@ fn append(
             recent.outcomes.note(lsn, marks);
         }
         taken.frames = true;
+    }
+    if buffer.is_empty() {
+        buffer.reserve(READ_BYTES_MIN);
     }
     writer.show().with_context(refused)?;
     Ok(taken)

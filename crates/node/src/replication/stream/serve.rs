@@ -1,8 +1,9 @@
 //! Hands the spools to the peers: any origin that is here, from any position.
 //!
 //! A stream begins with a [`SpoolRequest`] and a [`SpoolAnswer`]. Then frames go one way, each with its length in
-//! front, and now and then a length that is none: [`ALIVE`], [`HURRY_DURABLE`] or [`HURRY_VISIBLE`]. The other way go
-//! acknowledgements: two LSNs, the last commit on the receiver's disk, and the last one that its readers see.
+//! front, and now and then a length that is none: [`ALIVE`], [`HURRY_DURABLE`], [`HURRY_VISIBLE`] or [`CONFIRMED`].
+//! The other way go acknowledgements: two LSNs, the last commit on the receiver's disk, and the last one that its
+//! readers see.
 //!
 //! A large transaction is passed on while it is still written here. Should it be undone, the stream ends.
 
@@ -15,11 +16,13 @@ use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
+use tokio::time::Instant;
 
 use crate::peers::PeerStream;
 use crate::replication::durability::{Ack, AckStream, Durability};
 use crate::replication::recent::Recent;
-use crate::replication::spool::{Reader, Spool, SpoolError};
+use crate::replication::spool::{Piece, Reader, Spool, SpoolError};
+use crate::replication::terms::TermTracker;
 
 /// The service under which the streams are opened.
 pub(crate) const SERVICE: &str = "spool";
@@ -36,6 +39,10 @@ pub(crate) const HURRY_DURABLE: u32 = u32::MAX;
 /// In place of a frame's length: somebody waits until the receiver's readers see what the frames before it hold.
 pub(crate) const HURRY_VISIBLE: u32 = u32::MAX - 1;
 
+/// In place of a frame's length, followed by a term and an LSN: the term's transactions up to there cannot become
+/// orphans.
+pub(crate) const CONFIRMED: u32 = u32::MAX - 2;
+
 /// The longest request or answer; both are a few hundred bytes.
 pub(crate) const GREETING_BYTES_MAX: u32 = 64 << 10;
 
@@ -46,6 +53,9 @@ pub(crate) struct SpoolRequest {
     pub(crate) origin: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) after: Lsn,
+    /// Whether the peer understands [`CONFIRMED`].
+    #[serde(default)]
+    pub(crate) confirmations: bool,
 }
 
 /// What it is told before the frames.
@@ -95,18 +105,22 @@ async fn serve(recent: &Recent, durability: &Durability, stream: PeerStream) -> 
     let acknowledged = own.then(|| durability.connect(peer, incarnation));
     let spool = own.then(|| recent.spools.get(request.origin)).flatten().map(|(_, spool)| spool);
     // Both at once: who stops reading the acknowledgements while it writes may wait for a peer that waits for it.
+    let confirmations = request.confirmations.then_some((peer, request.origin));
+    let replicated = || recent.terms.own_stream_replicated(durability.majority_position());
     tokio::select! {
-        ended = send(recent, &mut io, reader, own.then_some(durability)) => ended,
-        ended = receive_acks(&mut from, acknowledged, spool.as_ref()) => ended,
+        ended = send(recent, &mut io, reader, own.then_some((durability, peer)), confirmations) => ended,
+        ended = receive_acks(&mut from, acknowledged, spool.as_ref(), replicated) => ended,
     }
 }
 
-/// Sends what a peer asked for; `durability` says how fast its answers are wanted, if anybody waits for them.
+/// Sends what a peer asked for; `awaited` has the peer if commits may wait for its acknowledgments.
+/// `confirmations` has the peer and the stream's origin if the peer is sent confirmed positions.
 async fn send<W>(
     recent: &Recent,
     io: &mut W,
     mut reader: Reader,
-    durability: Option<&Durability>,
+    awaited: Option<(&Durability, NodeId)>,
+    confirmations: Option<(NodeId, NodeId)>,
 ) -> Result<()>
 where
     W: tokio::io::AsyncWrite + Unpin,
@@ -114,11 +128,17 @@ where
     // A peer undoes what it has not got to the end of when the stream ends.
     reader.read_open(Duration::MAX);
     let alive = Duration::from_millis(recent.node.config.stream_timeout_ms / 5 + 1);
-    let mut sent = false;
+    let (mut sent, mut confirmed) = (false, recent.terms.watch_confirmed());
+    let (mut sent_confirmed, durability) = (Default::default(), awaited.map(|(it, _)| it));
+    let (gather, mut next_batch) =
+        (Duration::from_millis(recent.node.config.gather_max_ms), Instant::now());
     loop {
-        while let Some(frame) = reader.try_next()? {
-            io.write_all(&frame.raw).await?;
-            recent.node.metrics.served_bytes.inc_by(frame.raw.len() as u64);
+        if Instant::now() < next_batch && awaited.is_some_and(|(it, peer)| it.is_spare(peer)) {
+            tokio::time::sleep_until(next_batch).await;
+        }
+        next_batch = Instant::now() + gather;
+        while let Some(piece) = reader.try_next_piece()? {
+            write_piece(recent, io, piece).await?;
             sent = true;
         }
         if std::mem::take(&mut sent)
@@ -130,21 +150,58 @@ where
                 Class::Applied => io.write_u32_le(HURRY_VISIBLE).await?,
             }
         }
+        let (state, (term, lsn)) = (recent.node.raft.state(), *confirmed.borrow_and_update());
+        let of_primary = confirmations.filter(|(_, origin)| state.primary == Some(*origin));
+        if of_primary.is_some()
+            && std::mem::replace(&mut sent_confirmed, (term, lsn)) != (term, lsn)
+        {
+            io.write_u32_le(CONFIRMED).await?;
+            io.write_u64_le(term.0).await?;
+            io.write_u64_le(lsn.0).await?;
+        }
         io.flush().await?;
-        match tokio::time::timeout(alive, reader.next()).await {
-            Ok(frame) => {
-                io.write_all(&frame?.raw).await?;
-                sent = true;
-            }
-            Err(_) => io.write_u32_le(ALIVE).await?,
+        // A peer that confirms the primary's stream by itself gets the position with the next frame.
+        let is_awaited = of_primary.is_some_and(|(peer, _)| {
+            durability.is_none() || !TermTracker::confirms_alone(&state, peer)
+        });
+        tokio::select! {
+            piece = tokio::time::timeout(alive, reader.next_piece()) => match piece {
+                Ok(piece) => {
+                    write_piece(recent, io, piece?).await?;
+                    sent = true;
+                }
+                Err(_) => io.write_u32_le(ALIVE).await?,
+            },
+            Ok(()) = confirmed.changed(), if is_awaited => {}
         }
     }
+}
+
+async fn write_piece<W>(recent: &Recent, io: &mut W, piece: Piece) -> Result<()>
+where
+    W: tokio::io::AsyncWrite + Unpin,
+{
+    let served = &recent.node.metrics.served_bytes;
+    match piece {
+        Piece::Frame(frame) => {
+            io.write_all(&frame.raw).await?;
+            served.inc_by(frame.raw.len() as u64);
+        }
+        Piece::Large(mut frame) => {
+            while let Some(part) = frame.next_part().context("could not read the spool")? {
+                io.write_all(&part).await?;
+                served.inc_by(part.len() as u64);
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn receive_acks<R>(
     from: &mut R,
     to: Option<AckStream<'_>>,
     spool: Option<&Spool>,
+    on_acknowledged: impl Fn(),
 ) -> Result<()>
 where
     R: tokio::io::AsyncRead + Unpin,
@@ -163,6 +220,7 @@ where
         }
         if let Some(stream) = &to {
             stream.acknowledged(Ack { durable, visible });
+            on_acknowledged();
         }
     }
 }

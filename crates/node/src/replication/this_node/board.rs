@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use synapsedb_core::durability::Class;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
@@ -24,6 +25,9 @@ pub(crate) struct NotReplicated {
 
 /// How many changes in quarantine are counted.
 pub(crate) const QUARANTINED_COUNTED_MAX: u64 = 1000;
+
+/// How many consecutive failures of an apply worker are reported in the log and the status.
+const REPORTED_FAILURES: u32 = 3;
 
 /// What a lane is doing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,6 +66,10 @@ pub(crate) struct NotedLane {
     pub(crate) applied_time: Option<Timestamp>,
     /// How long that took from its commit until it was applied here, by the clocks of both.
     pub(crate) delay_ms: Option<u64>,
+    /// Whether commits at the origin wait for this node's disk, and none for its readers.
+    awaits_disk_only: bool,
+    /// How often applying has failed since the last success.
+    failures: u32,
 }
 
 /// What was noted last.
@@ -248,6 +256,7 @@ impl Board {
         if lane.state != LaneState::Flowing {
             lane.state = LaneState::Flowing;
         }
+        lane.failures = 0;
         let mut last = None;
         while let Some((_, time)) = lane.sent.front().filter(|(sent, _)| *sent <= lsn) {
             last = Some(*time);
@@ -267,6 +276,31 @@ impl Board {
     /// What was on its way through an earlier session was applied or will be sent again.
     pub(crate) fn lane_starts(&self, origin: NodeId) {
         self.lock().lanes.entry(origin).or_default().sent.clear();
+    }
+
+    /// Commits at the origin have lately waited for this class.
+    pub(crate) fn set_awaited(&self, origin: NodeId, class: Class) {
+        self.lock().lanes.entry(origin).or_default().awaits_disk_only = class == Class::Quorum;
+    }
+
+    /// Whether commits at the origin wait for this node's disk, and none for its readers.
+    pub(crate) fn awaits_disk_only(&self, origin: NodeId) -> bool {
+        self.lock().lanes.get(&origin).is_some_and(|lane| lane.awaits_disk_only)
+    }
+
+    /// Applying has failed in a way that usually passes. It is reported once it keeps failing.
+    pub(crate) fn apply_failed(&self, origin: NodeId, lsn: Lsn, reason: &str) {
+        let failures = {
+            let mut inner = self.lock();
+            let lane = inner.lanes.entry(origin).or_default();
+            lane.failures = lane.failures.saturating_add(1);
+            lane.failures
+        };
+        if failures >= REPORTED_FAILURES
+            && self.set(origin, LaneState::Blocked(lsn, reason.to_owned()))
+        {
+            tracing::warn!(%origin, %lsn, "could not apply transactions {failures} times in a row, retrying: {reason}");
+        }
     }
 
     /// Up to where the own WAL has been read.

@@ -31,9 +31,11 @@ pub(crate) struct Metrics {
     pub(crate) quarantined_rows: Counter,
     pub(crate) slow_transactions: Counter,
     pub(crate) early_transactions: Counter,
+    pub(crate) streamed_transactions: Counter,
     /// In seconds.
     pub(crate) gather: Gauge<f64, AtomicU64>,
     conflicts: Family<ConflictLabels, Counter>,
+    pub(crate) unresolved_orphans: Gauge,
     remembered_writes: Gauge,
     quarantined_changes: Gauge,
     large_objects: Gauge,
@@ -89,6 +91,11 @@ impl Metrics {
             "Transactions of other nodes whose first rows were applied here while the rest still came",
             &metrics.early_transactions,
         );
+        add(
+            "streamed_transactions",
+            "Large transactions that the server streamed to the agent before their commit",
+            &metrics.streamed_transactions,
+        );
         for name in ["worker_transactions", "worker_refusals"] {
             add(name, "0: lanes have no workers any more", &Counter::default());
         }
@@ -100,6 +107,11 @@ impl Metrics {
     fn register_the_rest(&self, registry: &mut Registry) {
         let name = "synapsedb_replication_conflicts";
         registry.register(name, "Conflicts that were settled here", self.conflicts.clone());
+        registry.register(
+            "synapsedb_orphans_unresolved",
+            "Transactions that were discarded after a failover, may have been acknowledged, and are not dismissed",
+            self.unresolved_orphans.clone(),
+        );
         registry.register(
             "synapsedb_replication_remembered_writes",
             "Commits, deletes and unique claims that not every member is known to have seen",

@@ -6,6 +6,7 @@ pub(crate) mod metrics;
 pub(crate) mod origin;
 pub(crate) mod pace;
 pub(crate) mod progress;
+pub(crate) mod scratch;
 pub(crate) mod space;
 pub(crate) mod tablespace;
 
@@ -85,7 +86,17 @@ impl ThisNode {
 
     /// A session of the agent with the local server; `purpose` is what `pg_stat_activity` shows of it.
     pub(crate) async fn sql(&self, purpose: &str) -> synapsedb_pg::Result<client::Client> {
-        client::connect(&self.postgres.local().named(format!("synapsedb {purpose}"))).await
+        self.sql_with(purpose, &[]).await
+    }
+
+    /// Like [`ThisNode::sql`], with further settings that survive `RESET ALL`.
+    pub(crate) async fn sql_with(
+        &self,
+        purpose: &str,
+        settings: &[(&str, &str)],
+    ) -> synapsedb_pg::Result<client::Client> {
+        let config = self.postgres.local().named(format!("synapsedb {purpose}"));
+        client::connect(&postgres::settings::with(&config, settings)).await
     }
 
     /// The session for short statements that set nothing and wait for no user's lock. A login costs the server as much

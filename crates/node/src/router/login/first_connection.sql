@@ -1,3 +1,3 @@
 select name, setting, context
 from pg_catalog.pg_settings
-where source = 'client'
+where source operator(pg_catalog.=) 'client'

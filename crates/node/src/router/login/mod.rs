@@ -22,7 +22,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use crate::postgres::DEFAULT_PASSWORD;
-use crate::router::config::{CONSOLE_DATABASE, Endpoint};
+use crate::replication;
+use crate::router::config::{CONSOLE_DATABASE, Endpoint, WithoutMajority};
 use crate::router::metrics::Refused;
 use crate::router::servers::account::Account;
 use crate::router::servers::baseline::Baseline;
@@ -341,20 +342,47 @@ impl Arrival {
         if let Some(role) = &role {
             account.begins_with(&role.defaults);
         }
+        let parameters = self.with_endpoint_class(startup, database, role.as_ref());
         let known = role.is_some_and(|role| role.may_login && role.may_connect);
-        let replicates = startup.replicates();
-        if account.is_held() && account.baseline(&startup.parameters).is_none() {
+        if account.is_held() && account.baseline(&parameters).is_none() {
             permission::wait_for_resume(&worker, &account).await?;
         }
         let wish = first_connection::Wish {
             endpoint: self.endpoint,
             startup_settings: &startup.settings,
             known,
-            replicates,
+            replicates: startup.replicates(),
         };
         let (baseline, greeting) =
-            first_connection::find(&worker.routes, &account, &startup.parameters, wish).await?;
+            first_connection::find(&worker.routes, &account, &parameters, wish).await?;
         Ok(Admitted::Client(Box::new(NewClient { account, baseline, greeting, slot })))
+    }
+
+    /// The startup parameters with the endpoint's default durability class, unless the client, its role or its database
+    /// has chosen a class. As a startup parameter, the default is also what RESET returns to.
+    fn with_endpoint_class(
+        &self,
+        startup: &StartupPacket,
+        database: &str,
+        role: Option<&Role>,
+    ) -> Vec<(String, String)> {
+        const SETTING: &str = "synchronous_commit";
+        let worker = &self.entrance.worker;
+        let (cluster, mut parameters) = (&worker.routes.cluster, startup.parameters.clone());
+        let sets = |text: &str| {
+            text.to_ascii_lowercase().replace('-', "_").contains("synchronous_commit=")
+        };
+        let is_chosen = role.is_some_and(|role| sets(&role.defaults))
+            || startup.parameter("options").is_some_and(sets)
+            || parameters.iter().any(|(name, _)| name.eq_ignore_ascii_case(SETTING));
+        let applies = self.endpoint != Endpoint::Read
+            && !startup.replicates()
+            && worker.config().without_majority == WithoutMajority::Read
+            && cluster.local.as_ref().is_some_and(|local| local.control.database == database);
+        let replication = cluster.replication.as_ref().filter(|_| applies && !is_chosen);
+        let level = replication.and_then(replication::Handle::endpoint_synchronous_commit);
+        parameters.extend(level.map(|level| (SETTING.to_owned(), level.to_owned())));
+        parameters
     }
 
     /// One of the `clients_max` slots.

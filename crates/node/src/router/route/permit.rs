@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustix::time::{ClockId, clock_gettime};
 use synapsedb_core::ids::NodeId;
 use tokio::sync::watch;
 
@@ -25,8 +24,7 @@ impl Permit {
 
     /// The clock of leases. It is never set, and goes on while the machine is suspended.
     pub fn now_ms() -> u64 {
-        let now = clock_gettime(ClockId::Boottime);
-        now.tv_sec.unsigned_abs() * 1_000 + now.tv_nsec.unsigned_abs() / 1_000_000
+        crate::beat::lease_clock_ms()
     }
 
     /// Whether writes may pass to a node now.

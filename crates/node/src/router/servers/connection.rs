@@ -50,6 +50,8 @@ pub(crate) struct Connection {
     /// has prepared it.
     pub(crate) unnamed: Option<((u64, u64), u64)>,
     pub(crate) expected: Expected,
+    /// Its session has opened an endpoint bracket in the WAL, which the router must close.
+    pub(crate) is_bracketed: bool,
     /// As in the last ReadyForQuery.
     pub(crate) status: u8,
     /// Read, and the end of its message is still to come.
@@ -295,6 +297,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         prepared: Prepared::default(),
         unnamed: None,
         expected: Expected::default(),
+        is_bracketed: false,
         status: b'I',
         inbox: Vec::new(),
         unsent: Vec::new(),

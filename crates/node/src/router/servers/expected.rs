@@ -33,6 +33,8 @@ enum Due {
     Marker,
     /// ReadyForQuery of the router's own Sync.
     HiddenSync,
+    /// ReadyForQuery of the router's own Query, whose entire response is hidden.
+    Prelude,
     /// The end of a COPY from the client; nothing answers it.
     CopyEnd,
     /// ReadyForQuery of a Sync.
@@ -160,6 +162,18 @@ impl Expected {
         self.request += 1;
     }
 
+    /// A Query of the router's own was sent while no request of the client was in progress.
+    pub(crate) fn prelude(&mut self) {
+        self.due.retain(|due| *due != Due::CopyEnd);
+        self.due.push_back(Due::Prelude);
+        self.request += 1;
+    }
+
+    /// Whether the server responds to such a Query.
+    pub(crate) fn is_prelude(&self) -> bool {
+        self.due.front() == Some(&Due::Prelude)
+    }
+
     /// Whether what comes answers a marker.
     pub(crate) fn is_marking(&self) -> bool {
         self.marking
@@ -225,6 +239,10 @@ impl Expected {
     /// A ParseComplete or CloseComplete came.
     pub(crate) fn completed(&mut self) -> Done {
         let done = |verdict| Done { verdict, is_name: false, statement: None };
+        // The server ignores the end of a COPY that has failed.
+        while self.due.front() == Some(&Due::CopyEnd) {
+            self.due.pop_front();
+        }
         let Some(&due) = self.due.front() else { return done(Verdict::Pass) };
         let done = match due {
             Due::Parse(id) => {
@@ -242,7 +260,9 @@ impl Expected {
                 done(Verdict::Swallow)
             }
             // Not asked for: the server's own affair.
-            Due::CopyEnd | Due::Sync | Due::Query | Due::HiddenSync => return done(Verdict::Pass),
+            Due::CopyEnd | Due::Sync | Due::Query | Due::HiddenSync | Due::Prelude => {
+                return done(Verdict::Pass);
+            }
         };
         self.due.pop_front();
         self.unnamed -= usize::from(matches!(due, Due::Unnamed | Due::Injected(None)));
@@ -275,6 +295,7 @@ impl Expected {
                 | Due::Fence
                 | Due::Marker
                 | Due::HiddenSync
+                | Due::Prelude
                 | Due::CopyEnd
                 | Due::Sync
                 | Due::Query => kept.push_back(due),
@@ -292,7 +313,7 @@ impl Expected {
         let wants_sync = skipping && self.due.contains(&Due::Sync);
         while let Some(due) = self.due.pop_front() {
             match due {
-                Due::HiddenSync => return false,
+                Due::HiddenSync | Due::Prelude => return false,
                 Due::Sync => {
                     self.cycles -= 1;
                     return true;

@@ -1,25 +1,25 @@
-select case source when 'client' then 'client' else 'session' end as kind, name, setting
+select source as kind, name, setting
 from pg_catalog.pg_settings
-where source in ('client', 'session')
-    and name not in ('transaction_isolation', 'transaction_read_only', 'transaction_deferrable')
+where source operator(pg_catalog.=) any ('{client,session}')
+    and name operator(pg_catalog.<>) all ('{transaction_isolation,transaction_read_only,transaction_deferrable}')
 union all
 select 'session', 'role', pg_catalog.current_setting('role')
-where pg_catalog.current_setting('role') <> 'none'
+where pg_catalog.current_setting('role') operator(pg_catalog.<>) 'none'
 union all
-select 'user', null, session_user::text
+select 'user', null, session_user::pg_catalog.text
 union all
 select 'pin', null, 'temporary tables'
 where exists (
     select
     from pg_catalog.pg_class
-    where relnamespace = pg_catalog.pg_my_temp_schema()
+    where relnamespace operator(pg_catalog.=) pg_catalog.pg_my_temp_schema()
 )
 union all
 select 'pin', null, 'advisory locks'
 where exists (
     select
     from pg_catalog.pg_locks
-    where locktype = 'advisory' and pid = pg_catalog.pg_backend_pid()
+    where locktype operator(pg_catalog.=) 'advisory' and pid operator(pg_catalog.=) pg_catalog.pg_backend_pid()
 )
 union all
 select 'pin', null, 'cursors WITH HOLD'

@@ -9,6 +9,7 @@ use synapsedb_pg::wire::backend;
 
 use super::Session;
 use super::statements::NAME_PREFIX;
+use super::unconfirmed::CommitWarnings;
 use crate::router::servers::connection::Connection;
 use crate::router::servers::expected::Verdict;
 use crate::router::servers::settings::Settings;
@@ -41,6 +42,9 @@ pub(super) fn take<'a>(
     while at < data.len() {
         let passing = server.passing.min(data.len() - at);
         if passing > 0 {
+            if session.warnings.drops(backend::DATA_ROW) {
+                splice.drop(at, at + passing);
+            }
             server.passing -= passing;
             at += passing;
             continue;
@@ -51,20 +55,37 @@ pub(super) fn take<'a>(
         if length < 4 {
             return Err(format!("it sent a message of length {length}"));
         }
-        let looked_at = is_looked_at(tag) || server.expected.is_marking();
-        if whole > LOOKED_AT_BYTES_MAX || !looked_at {
+        if let Some(withheld) = session.wrapper.releases(tag, data.get(at + HEADER_BYTES).copied())
+        {
+            splice.output_at(at).append(withheld);
+        }
+        let is_dropped = session.warnings.drops(tag);
+        let is_own = server.expected.is_marking()
+            || server.expected.is_prelude()
+            || session.wrapper.is_ending();
+        if whole > LOOKED_AT_BYTES_MAX || !is_looked_at(tag) && !is_own {
             let here = whole.min(data.len() - at);
+            if is_dropped {
+                splice.drop(at, at + here);
+            } else if tag == backend::ERROR_RESPONSE {
+                session.wrapper.fail();
+            }
             at += here;
             server.passing = whole - here;
             continue;
         }
         let Some(message) = data.get(at..at + whole) else { break };
-        match look(session, server, tag, &message[HEADER_BYTES..]) {
-            Fate::Pass => {}
-            Fate::Drop => splice.drop(at, at + whole),
-            Fate::Replace(other) => {
+        let fate = look(session, server, tag, &message[HEADER_BYTES..]);
+        match (if is_dropped { Fate::Drop } else { fate }, session.wrapper.withholds(tag)) {
+            (Fate::Pass, None) => {}
+            (Fate::Drop, _) => splice.drop(at, at + whole),
+            (Fate::Pass, Some(withheld)) => {
                 splice.drop(at, at + whole);
-                splice.output().put_slice(&other);
+                withheld.put_slice(message);
+            }
+            (Fate::Replace(other), withheld) => {
+                splice.drop(at, at + whole);
+                withheld.unwrap_or(splice.output()).put_slice(&other);
             }
         }
         at += whole;
@@ -81,6 +102,7 @@ fn is_looked_at(tag: u8) -> bool {
             | backend::PARSE_COMPLETE
             | backend::CLOSE_COMPLETE
             | backend::ERROR_RESPONSE
+            | backend::NOTICE_RESPONSE
             | backend::PARAMETER_STATUS
             | backend::NOTIFICATION_RESPONSE
             | backend::COPY_IN_RESPONSE
@@ -95,31 +117,21 @@ enum Fate {
 }
 
 fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) -> Fate {
-    if server.expected.is_marking() && answers_marker(server, tag) {
+    if server.expected.is_prelude() && answers_prelude(server, tag, body)
+        || answers_marker(session, server, tag, body)
+    {
         return Fate::Drop;
     }
     match tag {
-        backend::READY_FOR_QUERY => {
-            server.status = body.first().copied().unwrap_or(b'I');
-            let mut lost = Vec::new();
-            let clients = server.expected.ready(|one| lost.push(one));
-            if !lost.is_empty() {
-                session.skipped(server, &lost);
+        backend::READY_FOR_QUERY => ready(session, server, body.first().copied().unwrap_or(b'I')),
+        backend::NOTICE_RESPONSE => match session.warnings.error_for(body) {
+            Some(error) => {
+                session.wrapper.fail();
+                Fate::Replace(error)
             }
-            if !clients {
-                return Fate::Drop;
-            }
-            if session.pacing.is_misjudged {
-                session.forget_parsed();
-            }
-            session.cycle_ended(server);
-            if session.pacing.is_misjudged {
-                return Fate::Drop;
-            }
-            // What the client is told instead follows.
-            let kept = session.leaves_open(server) || session.keeps_back_ready(server);
-            if kept { Fate::Drop } else { Fate::Pass }
-        }
+            None if session.warnings.is_unwanted(body) => Fate::Drop,
+            None => Fate::Pass,
+        },
         backend::COMMAND_COMPLETE => completed(session, server, body),
         backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE => {
             let done = server.expected.completed();
@@ -135,6 +147,7 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
             }
         }
         backend::ERROR_RESPONSE => {
+            session.wrapper.fail();
             let was_copying = server.expected.is_copying();
             let fate = failed(session, server, body);
             // By Execute: the server passes over all that precedes a Sync, and has ignored those in front of the data.
@@ -164,14 +177,60 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
     }
 }
 
-/// Whether a message is part of the answer to a marker; others may come in between.
-fn answers_marker(server: &mut Connection, tag: u8) -> bool {
+fn ready(session: &mut Session, server: &mut Connection, status: u8) -> Fate {
+    if !server.expected.is_hidden() && session.wrapper.continues_after(status) {
+        return Fate::Drop;
+    }
+    server.status = status;
+    let mut lost = Vec::new();
+    let clients = server.expected.ready(|one| lost.push(one));
+    if !lost.is_empty() {
+        session.skipped(server, &lost);
+    }
+    if !clients {
+        return Fate::Drop;
+    }
+    session.warnings = CommitWarnings::default();
+    if session.pacing.is_misjudged {
+        session.forget_parsed();
+    }
+    session.cycle_ended(server);
+    if session.pacing.is_misjudged {
+        return Fate::Drop;
+    }
+    // What the client is told instead follows.
+    let kept = session.leaves_open(server) || session.keeps_back_ready(server);
+    if kept { Fate::Drop } else { Fate::Pass }
+}
+
+/// Whether a message belongs to the hidden response to the router's own Query.
+fn answers_prelude(server: &mut Connection, tag: u8, body: &[u8]) -> bool {
+    match tag {
+        backend::READY_FOR_QUERY => !server.expected.ready(|_| {}),
+        // The client must see an error that ends its session or aborts its transaction.
+        backend::ERROR_RESPONSE => {
+            server.status == b'I' && messages::error_field(body, b'V') == Some("ERROR")
+        }
+        backend::PARAMETER_STATUS | backend::NOTIFICATION_RESPONSE => false,
+        _ => true,
+    }
+}
+
+/// Whether a message is part of the answer to a marker, or to the end of a wrapper; others may come in between.
+fn answers_marker(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) -> bool {
+    if !server.expected.is_marking() && !session.wrapper.is_ending() {
+        return false;
+    }
     match tag {
         backend::COMMAND_COMPLETE => {
             server.expected.marked();
             true
         }
-        backend::BIND_COMPLETE | backend::DATA_ROW => true,
+        backend::DATA_ROW => {
+            session.warnings.note_marker(body);
+            true
+        }
+        backend::BIND_COMPLETE | backend::ROW_DESCRIPTION => true,
         _ => false,
     }
 }
@@ -195,6 +254,7 @@ fn completed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Fat
         return Fate::Drop;
     }
     session.under_way.complete();
+    session.warnings.statement_ended();
     match body {
         b"DISCARD ALL\0" | b"DEALLOCATE ALL\0" => session.all_dropped(server),
         b"DEALLOCATE\0" => session.prepared.deallocated(),

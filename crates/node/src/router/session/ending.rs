@@ -157,6 +157,7 @@ impl Session {
         self.active = false;
         self.traits = Flags::default();
         self.used.clear();
+        (self.marking, self.wrapper, self.warnings) = Default::default();
         self.entry.stalled.set(None);
         self.entry.current.borrow_mut().take();
         if self.baseline.dedicated.is_none() {

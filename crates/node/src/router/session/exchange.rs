@@ -81,13 +81,16 @@ impl Session {
                 Ok(progress) => progress,
                 Err(turn) => return Poll::Ready(turn),
             };
+            self.end_wrapper(server);
             if self.leaves_open(server) {
                 return Poll::Ready(Stop::LeftOpen);
             }
             if self.pacing.is_misjudged && self.is_quiet(server) {
                 return Poll::Ready(Stop::Misjudged);
             }
-            if self.is_quiet(server) && (self.ending || (self.active && self.lets_go())) {
+            if self.is_quiet(server)
+                && (self.ending || server.is_bracketed || (self.active && self.lets_go()))
+            {
                 return Poll::Ready(Stop::Quiet);
             }
             if !up && !down {

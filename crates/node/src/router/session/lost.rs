@@ -190,9 +190,9 @@ impl LostConnection {
             Answer::Committed(Seen { promise: Promise::Members, .. }) => Failure {
                 sqlstate: "08007",
                 message: format!(
-                    "{why}; the transaction took effect, but whether the members that it waited for have it is unknown"
+                    "{why}; the commit was not confirmed by enough members, and may be discarded in a failover"
                 ),
-                hint: "Do not repeat it: look at what it has done.".to_owned(),
+                hint: "Check whether the transaction took effect before you repeat it.".to_owned(),
             },
         }
     }

@@ -1,4 +1,11 @@
--- The marker of a transaction that has written: by it a lost COMMIT is told from one that did not take effect.
+-- Marks a transaction that has written: with its outcome number, and as an endpoint transaction if $2 is true.
+-- The last column is that of endpoint_marker.sql.
 select pg_catalog.pg_logical_emit_message(true, 'synapsedb.outcome',
-    $1 operator(pg_catalog.||) pg_catalog.current_setting('synchronous_commit'))
+        $1 operator(pg_catalog.||) pg_catalog.current_setting('synchronous_commit')),
+    case when $2 then
+        pg_catalog.pg_logical_emit_message(true, 'synapsedb.endpoint', pg_catalog.current_setting('synchronous_commit'))
+    end,
+    case when pg_catalog.current_setting('client_min_messages') operator(pg_catalog.=) 'error' then
+        pg_catalog.set_config('client_min_messages', 'warning', true)
+    end
 where pg_catalog.pg_current_xact_id_if_assigned() is not null

@@ -23,10 +23,12 @@ pub(crate) mod startup_settings;
 mod statement_pooling;
 pub(crate) mod statements;
 mod token_report;
+mod unconfirmed;
 mod unnamed;
 mod unserved;
 mod upstream;
 pub(crate) mod worker;
+mod wrapper;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -63,9 +65,12 @@ use split::Split;
 use startup_settings::StartupSettings;
 use statements::{Meaning, Statement};
 use token_report::TokenReport;
+use unconfirmed::CommitWarnings;
 use unnamed::Unnamed;
 use unserved::Unserved;
+use upstream::Marking;
 use worker::Worker;
+use wrapper::Wrapper;
 
 /// Settings of two-part names that are followed for one client.
 const CUSTOM_MAX: usize = 1_000;
@@ -102,6 +107,9 @@ pub(crate) struct Session {
     /// For the client, and not taken by it yet.
     unsent: Vec<u8>,
     under_way: UnderWay,
+    marking: Marking,
+    wrapper: Wrapper,
+    warnings: CommitWarnings,
     /// Something was said on the lent connection since the last look at what it has left there.
     active: bool,
     /// What the statements since then may have done.
@@ -187,6 +195,9 @@ impl Session {
             inbox: Incoming::default(),
             unsent: Vec::new(),
             under_way: UnderWay::default(),
+            marking: Marking::default(),
+            wrapper: Wrapper::default(),
+            warnings: CommitWarnings::default(),
             active: false,
             traits: Flags::default(),
             swallow_tags: 0,
@@ -274,7 +285,14 @@ impl Session {
                 };
             }
             let turn = std::future::poll_fn(|cx| self.poll_exchange(cx, &mut held)).await;
+            if held.server.is_bracketed && matches!(turn, Stop::Quiet | Stop::Misjudged) {
+                Box::pin(self.close_bracket(&mut held.server)).await;
+            }
             lent = match turn {
+                Stop::Quiet if !self.lets_go() && !self.ending => {
+                    self.pass_on_heard(&mut held.server);
+                    Some(held)
+                }
                 Stop::Quiet
                     if self.leaves_nothing()
                         && !self.must_sample()
@@ -464,6 +482,7 @@ impl Session {
         let (status, is_last) = (server.status, server.expected.cycles() == 0);
         if is_last {
             self.used.clear();
+            self.marking.responded(status, self.inbox.is_batch_open());
         }
         self.prepared.settle();
         self.is_answered();
@@ -490,11 +509,7 @@ impl Session {
         if may_repeat && !self.pacing.is_guess && seen.has(Flags::CALLS) {
             self.repeat.forbid();
         }
-        // To a session that takes backslashes in plain strings the text may be another one.
-        let escapes = |value: &String| value == "off";
-        if seen.has(Flags::BACKSLASH)
-            && self.reported.get("standard_conforming_strings").is_some_and(escapes)
-        {
+        if self.reads_differently(seen) {
             self.traits = self.traits.with(upstream::ANYTHING);
             self.repeat.forbid();
         }
@@ -511,6 +526,12 @@ impl Session {
         if seen.has(Flags::MAY_SET) && self.custom.len() < CUSTOM_MAX {
             self.custom.extend(statement::custom_names(text));
         }
+    }
+
+    /// Whether the server may read a text with these traits differently, because backslashes escape in plain strings.
+    fn reads_differently(&self, seen: Flags) -> bool {
+        seen.has(Flags::BACKSLASH)
+            && self.reported.get("standard_conforming_strings").is_some_and(|value| value == "off")
     }
 
     /// A new database is on one node alone, which nobody would expect of a cluster.

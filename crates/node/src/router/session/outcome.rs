@@ -37,6 +37,9 @@ pub(super) struct Markers {
     life: u64,
     count: Cell<u64>,
     statement: OnceCell<Rc<Statement>>,
+    endpoint_statement: OnceCell<Rc<Statement>>,
+    /// Whether outcome markers are written. Endpoint markers always are.
+    pub(super) resolves: bool,
     /// Room for what is under way.
     #[allow(clippy::vec_box, reason = "the boxes are what is used again")]
     spare: RefCell<Vec<Box<Pending>>>,
@@ -45,15 +48,15 @@ pub(super) struct Markers {
 }
 
 impl Markers {
-    /// None are written unless commits are `resolved`.
-    pub(super) fn new(cluster: &Cluster, resolved: bool) -> Self {
-        let replication = cluster.replication.as_ref().filter(|_| resolved);
+    pub(super) fn new(cluster: &Cluster, resolves: bool) -> Self {
+        let replication = cluster.replication.as_ref();
         let local = cluster.local.as_ref();
         let written = replication
             .zip(local)
             .map(|(replication, local)| (local.control.database.clone(), replication.may_mark()));
         let (count, statement, spare) = (Cell::new(0), OnceCell::new(), RefCell::default());
-        Self { own: cluster.own, life: rand::random(), count, statement, spare, written }
+        let (own, life, endpoint_statement) = (cluster.own, rand::random(), OnceCell::new());
+        Self { own, life, count, statement, endpoint_statement, resolves, spare, written }
     }
 
     /// Whether markers are written in this database.
@@ -91,11 +94,18 @@ impl Markers {
     /// The statement that writes a marker.
     pub(super) fn statement(&self, statements: &Statements) -> Rc<Statement> {
         let made = self.statement.get_or_init(|| {
-            // One parameter of type text.
-            let body = [include_str!("marker.sql").as_bytes(), &b"\0\0\x01\0\0\0\x19"[..]].concat();
+            // Two parameters, of types text and boolean.
+            let types = b"\0\0\x02\0\0\0\x19\0\0\0\x10";
+            let body = [include_str!("marker.sql").as_bytes(), types].concat();
             statements.of_one(&body, Facts::default())
         });
         Rc::clone(made)
+    }
+
+    /// The statement that writes the endpoint marker alone.
+    pub(super) fn endpoint_statement(&self, statements: &Statements) -> Rc<Statement> {
+        let body = concat!(include_str!("endpoint_marker.sql"), "\0\0\0").as_bytes();
+        Rc::clone(self.endpoint_statement.get_or_init(|| statements.of_one(body, Facts::default())))
     }
 }
 

@@ -149,7 +149,8 @@ async fn pipelines_and_errors_in_them_keep_their_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn too_long_a_wait_is_an_error_and_the_session_goes_on() {
     let server = Server::start();
-    let config = Config { pool_size: 1, query_wait_timeout_ms: 100, ..config() };
+    // The timeout also applies to the last statement, which needs the connection that was just released.
+    let config = Config { pool_size: 1, query_wait_timeout_ms: 2000, ..config() };
     let running = start(config, &[server.address()], Some(1));
     let a = running.connect(Endpoint::Write).await;
     let b = running.connect(Endpoint::Write).await;

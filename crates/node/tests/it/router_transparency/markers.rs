@@ -6,7 +6,7 @@ use super::script::{
 };
 use crate::routed::routed;
 
-const TABLES: &str = "create table items (id int primary key, v text);
+pub(super) const TABLES: &str = "create table items (id int primary key, v text);
     insert into items values (1, 'one');
     create table children (id int primary key, parent int references items deferrable initially deferred);
     create table audit (query text);
@@ -21,11 +21,11 @@ const COUNT: &str = "select count(*) from pg_logical_slot_get_binary_changes('ma
     'proto_version', '1', 'publication_names', 'synapsedb', 'messages', 'true')
     where encode(data, 'escape') like 'M%synapsedb.outcome%'";
 
-fn batch(sql: &str) -> Vec<Part> {
+pub(super) fn batch(sql: &str) -> Vec<Part> {
     vec![parse("", sql), bind("", &[]), describe(b'P', ""), execute("", 0)]
 }
 
-fn batches(texts: &[&str]) -> Step {
+pub(super) fn batches(texts: &[&str]) -> Step {
     let mut parts: Vec<Part> = texts.iter().flat_map(|text| batch(text)).collect();
     parts.push(sync());
     x(parts)
@@ -191,7 +191,7 @@ async fn markers_are_not_seen() {
         [blocks_by_query(), blocks_by_batch(), outside_of_blocks(), names()].into_iter().flatten();
     let steps: Vec<Step> = steps.collect();
     let direct = ("markers_direct", node.server().clone());
-    same_in(direct, ("markers_routed", cluster.write_endpoint()), &steps).await;
+    same_in(&agent, direct, ("markers_routed", cluster.write_endpoint()), &steps).await;
     let count = agent.value(COUNT).await;
     agent.sql("select pg_drop_replication_slot('markers')").await;
     assert_eq!(count, "17", "markers were written");

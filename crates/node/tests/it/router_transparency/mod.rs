@@ -2,6 +2,7 @@
 //! nowhere else, and everything that a server says is said as a server says it.
 
 mod catalog;
+mod endpoint_markers;
 mod login;
 mod markers;
 mod own;

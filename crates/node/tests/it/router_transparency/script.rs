@@ -231,9 +231,13 @@ pub async fn same(name: &str, startup: &[(&str, &str)], steps: &[Step]) {
 }
 
 /// [`same`] in the database that is replicated: each way with a schema of its own.
-pub async fn same_in(direct: (&str, Server), routed: (&str, Server), steps: &[Step]) {
-    let cluster = crate::routed::routed().await;
-    noise(&cluster.node(1).agent_server()).await;
+pub async fn same_in(
+    agent: &Server,
+    direct: (&str, Server),
+    routed: (&str, Server),
+    steps: &[Step],
+) {
+    noise(agent).await;
     let (of_direct, of_routed) = ([("search_path", direct.0)], [("search_path", routed.0)]);
     let direct = (&direct.1, &of_direct[..], direct.0);
     compare("replicated", direct, (&routed.1, &of_routed, routed.0), steps).await;

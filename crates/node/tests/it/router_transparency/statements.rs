@@ -158,7 +158,7 @@ async fn sql_executes_what_the_protocol_has_prepared() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "not transparent by transaction: docs/router.md says what is different"]
+#[ignore = "not transparent by transaction: docs/compatibility.md lists the differences"]
 async fn sql_and_protocol_share_one_name_space() {
     same(
         "name_space",
@@ -183,7 +183,7 @@ async fn sql_and_protocol_share_one_name_space() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "not transparent by transaction: docs/router.md says what is different"]
+#[ignore = "not transparent by transaction: docs/compatibility.md lists the differences"]
 async fn deallocate_is_seen_among_other_statements() {
     same(
         "among_others",
@@ -202,7 +202,7 @@ async fn deallocate_is_seen_among_other_statements() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "not transparent by transaction: docs/router.md says what is different"]
+#[ignore = "not transparent by transaction: docs/compatibility.md lists the differences"]
 async fn the_view_of_prepared_statements_is_the_clients_own() {
     same(
         "view",

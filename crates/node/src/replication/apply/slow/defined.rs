@@ -68,7 +68,9 @@ impl Lane<'_> {
         let mut parameters: Vec<_> =
             self.told(plan, new).map(|(_, value)| parameter(value)).collect();
         self.plans[plan].push_key(new, &mut parameters);
-        let answer = self.ask(&sql, &parameters).await?;
+        let answer = self
+            .ask_table(plan, &sql, &parameters, statement::read_width(&self.plans[plan]))
+            .await?;
         let mut winner = None;
         for row in answer.rows {
             let holder = self.local_row(plan, row).await?;

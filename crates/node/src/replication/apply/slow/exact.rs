@@ -35,7 +35,7 @@ impl Lane<'_> {
         let Some(exact) = &self.plans[plan].exact else { return Ok(false) };
         let (sql, parameters) =
             (exact.unchecked(&row_change.shape()), exact.parameters(&row_change, None));
-        Ok(self.ask(&sql, &parameters).await?.affected > 0)
+        Ok(self.ask_table(plan, &sql, &parameters, 0).await?.affected > 0)
     }
 
     /// Whether others have written a row with this key, or deleted it, unseen by the open transaction.

@@ -31,7 +31,7 @@ impl Lane<'_> {
         }
         let sql = self.plans[plan].unchecked(&shape);
         let parameters = self.plans[plan].parameters(&row_change, None);
-        let answer = self.ask(&sql, &parameters).await?;
+        let answer = self.ask_table(plan, &sql, &parameters, 0).await?;
         if answer.affected == 0 && shape != Shape::Insert {
             let conflict = Conflict::new("missing", "skipped").remote(told);
             self.log(plan, conflict).await?;

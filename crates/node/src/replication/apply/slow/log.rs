@@ -85,6 +85,7 @@ impl Lane<'_> {
             return Ok(());
         }
         let entry = self.entry(plan, &conflict)?;
+        self.session.expect_owner_code();
         self.ask(&entry.sql, &entry.parameters()).await?;
         self.way.met_conflict();
         self.recent.node.metrics.conflict(conflict.kind, &table);

@@ -113,7 +113,9 @@ impl Lane<'_> {
             return Ok(Some(sum));
         }
         let parameters: Vec<_> = texts.iter().map(|text| Parameter::Text(text)).collect();
-        let answer = self.ask(&format!("select {}", sums.join(", ")), &parameters).await?;
+        let answer = self
+            .ask_table(plan, &format!("select {}", sums.join(", ")), &parameters, sums.len())
+            .await?;
         let added = answer.rows.into_iter().next().unwrap_or_default();
         for (place, text) in places.into_iter().zip(added) {
             sum[place] = text.map_or(Left::Null, Left::Text);
@@ -131,19 +133,19 @@ impl Lane<'_> {
     ) -> Settled<Row> {
         let Policy::Function(function) = &table.policy else { return Ok(None) };
         let (schema, name) = (self.plans[plan].schema.clone(), self.plans[plan].name.clone());
-        let relation = quote::qualified(&schema, &name);
+        let merge = quote::fill(
+            include_str!("../../sql/call_merge.sql"),
+            &[("function", function.as_str())],
+        );
         let json = |row: Row| {
             row.map(|row| super::statement::json(&self.plans[plan], &tuple(&row), false))
         };
         let mut rows = rows.into_iter().map(json).collect::<Vec<_>>().into_iter();
         let mut folded = rows.next().flatten();
         for json in rows {
-            let texts = [Some(function.as_str()), Some(&relation), folded.as_deref()];
-            let mut parameters: Vec<Parameter<'_>> = texts.map(Parameter::optional).into();
-            parameters.push(Parameter::optional(json.as_deref()));
-            parameters.push(Parameter::optional(Some(&schema)));
-            parameters.push(Parameter::optional(Some(&name)));
-            let answer = self.ask(include_str!("../../sql/call_merge.sql"), &parameters).await?;
+            let texts = [Some(schema.as_str()), Some(&name), folded.as_deref(), json.as_deref()];
+            let answer =
+                self.ask_as_owner(plan, &merge, &texts.map(Parameter::optional), 1).await?;
             let merged = answer.rows.first().and_then(|row| row.first().cloned().flatten());
             let merged = merged.map(|merged| String::from_utf8(merged.to_vec())).transpose();
             folded = merged.map_err(|_| Trouble::row("the merge made no text"))?;
@@ -167,7 +169,9 @@ impl Lane<'_> {
             "select {columns} from pg_catalog.jsonb_populate_record(null::{}, $1::jsonb) t",
             described.table()
         );
-        let answer = self.ask(&sql, &[Parameter::Text(json.as_bytes())]).await?;
+        let answer = self
+            .ask_table(plan, &sql, &[Parameter::Text(json.as_bytes())], described.width())
+            .await?;
         let row = answer.rows.into_iter().next();
         let row = row.ok_or_else(|| Trouble::row("the merge made no row"))?;
         Ok(row.into_iter().map(|value| value.map_or(Left::Null, Left::Text)).collect())

@@ -59,7 +59,7 @@ pub(super) struct SlowPath {
     awaits: VersionVector,
     /// What was read of other transactions for the open one.
     contents: Contents,
-    /// The schemas in which functions of tables look for what they name without a schema.
+    /// The tables whose functions name objects without a schema.
     path: BTreeSet<String>,
     /// The session that takes the WAL to the disk for a missing row.
     flusher: Option<Client>,
@@ -187,6 +187,9 @@ impl Lane<'_> {
                 None => self.feed.next().await?,
             };
             let header = frame.header().context("the spool goes on in the middle of something")?;
+            if !Box::pin(self.admit(&frame)).await? {
+                return Ok(());
+            }
             self.gate(&header).await?;
             // What it had seen may have changed a table.
             self.notice_change();
@@ -205,7 +208,6 @@ impl Lane<'_> {
                 Attempt::Doubtful => {
                     self.session.reset().await?;
                     self.must("rollback", &[]).await?;
-                    self.set_path().await?;
                     self.recover().await?;
                     self.plans.forget();
                     plans = PlansAre::New;
@@ -278,6 +280,7 @@ impl Lane<'_> {
         header: &Header,
         position: Lsn,
     ) -> Step<Result<StatementAnswer, ServerError>> {
+        self.session.finish_owner_code()?;
         self.session.queue("set constraints all immediate", &[])?;
         let (lsn, time) = (position.to_string(), sql_time(header.commit_time));
         let which = [&lsn, &time].map(|text| Parameter::Text(text.as_bytes()));
@@ -300,6 +303,7 @@ impl Lane<'_> {
         self.ddl.begin();
         self.plans.begin();
         self.slow.begin();
+        self.session.fire_triggers_immediately(matches!(constraints, Constraints::Immediate));
         for sql in ["begin", timing] {
             self.session.queue(sql, &[])?;
         }
@@ -348,6 +352,39 @@ impl Lane<'_> {
                 Err(Trouble::Row { reason: error.to_string(), sqlstate })
             }
         }
+    }
+
+    /// A statement on a plan's table that returns this many columns, all of type `text`. Of a statement without
+    /// columns it is only known whether it has affected any row.
+    pub(super) async fn ask_table(
+        &mut self,
+        plan: usize,
+        sql: &str,
+        parameters: &[Parameter<'_>],
+        columns: usize,
+    ) -> Settled<StatementAnswer> {
+        match self.plans[plan].has_user_code() {
+            true => self.ask_as_owner(plan, sql, parameters, columns).await,
+            false => self.ask(sql, parameters).await,
+        }
+    }
+
+    /// Like [`Lane::ask_table`], but as the table's owner even if the table has no user code.
+    async fn ask_as_owner(
+        &mut self,
+        plan: usize,
+        sql: &str,
+        parameters: &[Parameter<'_>],
+        columns: usize,
+    ) -> Settled<StatementAnswer> {
+        let statement = self.plans[plan].for_owner(sql, parameters);
+        let statement = statement.map_err(|error| Trouble::row(error.to_string()))?;
+        let statement = self.session.owner_statement(statement);
+        let sql = match columns {
+            0 => statement.count(),
+            _ => statement.rows(&vec!["text"; columns]),
+        };
+        self.ask(&sql, &[]).await
     }
 
     /// A question whose parameters are schema and name of a plan's table.

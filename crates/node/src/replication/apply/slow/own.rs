@@ -9,7 +9,7 @@ use super::Settled;
 use super::left_out::texts;
 use super::row::{LocalRow, filled};
 use crate::replication::apply::lane::{Lane, Step, Stop, is_passing};
-use crate::replication::apply::plan::{RowChange, Shape};
+use crate::replication::apply::plan::{Plan, RowChange, Shape};
 use crate::replication::apply::session::Parameter;
 use crate::replication::apply::start;
 
@@ -28,6 +28,18 @@ impl OwnStatement {
             Parameter::Binary(bytes) => Some((bytes.to_vec(), true)),
         };
         Self { sql: sql.into(), parameters: parameters.iter().map(owned).collect() }
+    }
+
+    /// A statement that writes to a plan's table.
+    fn on_table(plan: &Plan, sql: &str, parameters: &[Parameter<'_>]) -> Self {
+        if !plan.has_user_code() {
+            return Self::new(sql, parameters);
+        }
+        match plan.for_owner(sql, parameters) {
+            Ok(statement) => Self::new(&statement.count(), &[]),
+            // The server would refuse such a value too.
+            Err(_) => Self::new("select synapsedb.unmet()", &[]),
+        }
     }
 
     pub(super) fn parameters(&self) -> Vec<Parameter<'_>> {
@@ -68,7 +80,11 @@ impl Lane<'_> {
         }
         let mut key = Vec::new();
         described.push_key(&here.tuple(), &mut key);
-        let update = OwnStatement::new(&described.unchecked(&Shape::Update(Vec::new())), &key);
+        let update = OwnStatement::on_table(
+            described,
+            &described.unchecked(&Shape::Update(Vec::new())),
+            &key,
+        );
         self.slow.own.found.push(vec![update]);
         true
     }
@@ -96,8 +112,12 @@ impl Lane<'_> {
         let mut key = Vec::new();
         described.push_key(&new, &mut key);
         self.slow.own.found.push(vec![
-            OwnStatement::new(&insert, &described.parameters(&RowChange::Insert(&new), None)),
-            OwnStatement::new(&described.unchecked(&Shape::Delete), &key),
+            OwnStatement::on_table(
+                described,
+                &insert,
+                &described.parameters(&RowChange::Insert(&new), None),
+            ),
+            OwnStatement::on_table(described, &described.unchecked(&Shape::Delete), &key),
         ]);
         Ok(true)
     }
@@ -112,7 +132,8 @@ impl Lane<'_> {
             self.plans[plan].unchecked(&Shape::Delete),
             parameters.len()
         );
-        self.slow.own.found.push(vec![OwnStatement::new(&delete, &parameters), entry]);
+        let delete = OwnStatement::on_table(&self.plans[plan], &delete, &parameters);
+        self.slow.own.found.push(vec![delete, entry]);
     }
 
     /// Commits what was found. No transaction of the lane's is open.

@@ -120,7 +120,8 @@ impl Lane<'_> {
         sql: &str,
         parameters: &[Parameter<'_>],
     ) -> Settled<Option<LocalRow>> {
-        let answer = self.ask(sql, parameters).await?;
+        let answer =
+            self.ask_table(plan, sql, parameters, statement::read_width(&self.plans[plan])).await?;
         let first = answer.rows.into_iter().next();
         match first {
             Some(row) => Ok(Some(self.local_row(plan, row).await?)),
@@ -130,7 +131,8 @@ impl Lane<'_> {
 
     /// Reads and locks all rows that `sql` finds.
     pub(super) async fn read_all(&mut self, plan: usize, sql: &str) -> Settled<Vec<LocalRow>> {
-        let answer = self.ask(sql, &[]).await?;
+        let answer =
+            self.ask_table(plan, sql, &[], statement::read_width(&self.plans[plan])).await?;
         let mut rows = Vec::with_capacity(answer.rows.len());
         for row in answer.rows {
             rows.push(self.local_row(plan, row).await?);
@@ -378,7 +380,7 @@ impl Lane<'_> {
         let sql = self.plans[plan].unchecked(&Shape::Delete);
         let mut parameters = Vec::new();
         self.plans[plan].push_key(row, &mut parameters);
-        self.ask(&sql, &parameters).await?;
+        self.ask_table(plan, &sql, &parameters, 0).await?;
         Ok(())
     }
 
@@ -417,7 +419,7 @@ impl Lane<'_> {
         if numbered_anew.is_some() {
             self.delete_here(plan, &new).await?;
         }
-        let written = match self.ask(&sql, &parameters).await {
+        let written = match self.ask_table(plan, &sql, &parameters, 0).await {
             Ok(_) => Written::Done,
             // A unique index, or that of an exclusion constraint.
             Err(Trouble::Row { sqlstate: Some(code), reason })

@@ -29,10 +29,16 @@ pub(super) fn read(plan: &Plan, condition: &str) -> String {
          * 1000000)::bigint::text, \
          pg_catalog.to_jsonb(t)::text, ({})::text, \
          (exists (select from synapsedb.altered r where r.xmin = t.xmin and r.dropped_column is null))::text{values} \
-         from only {} as t where {condition} for update of t",
+         from only {} as t where {condition}{} for update of t",
         plan.check.without_origin("t"),
-        plan.table()
+        plan.table(),
+        plan.guard()
     )
+}
+
+/// The number of columns that [`read`] returns.
+pub(super) fn read_width(plan: &Plan) -> usize {
+    VALUES_FROM + plan.width()
 }
 
 /// The condition that a unique index finds a row which is not the one of the key; the values of the index come first

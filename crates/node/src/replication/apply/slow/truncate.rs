@@ -9,11 +9,13 @@ use super::log::Conflict;
 use super::{Settled, Trouble, statement};
 use crate::replication::apply::gate::sql_bound;
 use crate::replication::apply::lane::Lane;
-use crate::replication::apply::truncate;
+use crate::replication::apply::session::Parameter;
 use crate::replication::recent::truncated;
 
 /// The code with which PostgreSQL refuses to truncate a table to which others refer.
 const REFERENCED: &str = "0A000";
+/// The code for insufficient privileges.
+const DENIED: &str = "42501";
 
 impl Lane<'_> {
     pub(super) async fn slow_truncate(&mut self, relations: &[u32]) -> Settled<()> {
@@ -31,13 +33,16 @@ impl Lane<'_> {
         self.await_decoded().await?;
         if self.has_seen_all() {
             self.ask("savepoint emptied", &[]).await?;
-            match self.ask(&truncate::statement(&tables), &[]).await {
-                // A table refers to them that the truncate did not name, such as an unlogged one.
-                Err(Trouble::Row { sqlstate: Some(code), .. }) if code == REFERENCED => {
+            let truncate = self.truncate_statement(&plans, &tables);
+            match self.ask(&truncate, &[]).await {
+                // A table refers to them that the truncate did not name, such as an unlogged one; or no single owner
+                // may truncate all of them.
+                Err(Trouble::Row { sqlstate: Some(code), .. })
+                    if code == REFERENCED || code == DENIED =>
+                {
                     self.ask("rollback to savepoint emptied", &[]).await?;
                     for plan in plans {
-                        let table = self.plans[plan].table();
-                        self.ask(&format!("delete from only {table}"), &[]).await?;
+                        self.delete_where(plan, "true", &[]).await?;
                     }
                 }
                 answer => drop(answer?),
@@ -72,6 +77,21 @@ impl Lane<'_> {
         Ok(latest)
     }
 
+    async fn delete_where(
+        &mut self,
+        plan: usize,
+        condition: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Settled<()> {
+        let described = &self.plans[plan];
+        let sql = format!(
+            "delete from only {} as t where {condition}{}",
+            described.table(),
+            described.guard()
+        );
+        self.ask_table(plan, &sql, parameters, 0).await.map(drop)
+    }
+
     /// Deletes the rows of a locked table whose writers the truncate had seen.
     async fn empty(&mut self, plan: usize, bound: &str) -> Settled<()> {
         let table = self.plans[plan].table().to_owned();
@@ -83,8 +103,8 @@ impl Lane<'_> {
                 "({seen} or t.xmin = any (synapsedb.rewriters({name}::pg_catalog.regclass)))"
             );
         }
-        let parameters = [super::super::session::Parameter::Text(bound.as_bytes())];
-        self.ask(&format!("delete from only {table} as t where {seen}"), &parameters).await?;
+        let parameters = [Parameter::Text(bound.as_bytes())];
+        self.delete_where(plan, &seen, &parameters).await?;
         if self.plans[plan].keys.is_none() {
             return Ok(());
         }

@@ -13,7 +13,6 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use tokio::time::timeout;
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
 use super::call::{Ask, BarrierPosition, Call, Described, Fetched, Key, TableName};
@@ -92,8 +91,7 @@ async fn with_session(
 }
 
 async fn open(comparisons: &Comparisons, asked_by: NodeId, job: Uuid) -> Result<VerifySession> {
-    let client = comparisons.node.sql("verify").await?;
-    set_up(comparisons, &client).await?;
+    let client = connect(comparisons, "verify", &[]).await?;
     let mut session = VerifySession {
         job,
         asked_by,
@@ -107,12 +105,21 @@ async fn open(comparisons: &Comparisons, asked_by: NodeId, job: Uuid) -> Result<
     Ok(session)
 }
 
-/// The settings under which every node writes a value as the same text.
-pub(super) async fn set_up(comparisons: &Comparisons, client: &Client) -> Result<()> {
-    client.batch_execute(include_str!("../../sql/verify_session.sql")).await?;
-    let limit =
-        format!("set statement_timeout = {}", comparisons.node.config.verify.statement_timeout_ms);
-    Ok(client.batch_execute(&limit).await?)
+/// A session that is one process of load and reads ranges by the key, with further settings.
+pub(super) async fn connect(
+    comparisons: &Comparisons,
+    purpose: &str,
+    further: &[(&str, &str)],
+) -> Result<Client> {
+    let limit = comparisons.node.config.verify.statement_timeout_ms.to_string();
+    let mut settings = vec![
+        ("max_parallel_workers_per_gather", "0"),
+        ("enable_seqscan", "off"),
+        ("idle_session_timeout", "5min"),
+        ("statement_timeout", limit.as_str()),
+    ];
+    settings.extend(further);
+    Ok(comparisons.node.sql_with(purpose, &settings).await?)
 }
 
 impl VerifySession {
@@ -126,29 +133,28 @@ impl VerifySession {
                 json(&Digest { rows, sum: row.get(1) })
             }
             Ask::NextBound { table, range, rows } => {
-                let sql = self.statements(&table)?.next_bound(&range);
-                let skipped = i64::try_from(rows.saturating_sub(1))?;
-                let row = self.client.query_opt(&sql, &[&skipped]).await?;
+                let sql = self.statements(&table)?.next_bound(&range, rows.saturating_sub(1));
+                let row = self.client.query_opt(&sql, &[]).await?;
                 json(&row.map(|row| row.get::<_, Key>(0)))
             }
             Ask::Bounds { table, range, rows } => {
-                let sql = self.statements(&table)?.bounds(&range);
-                let rows = self.client.query(&sql, &[&i64::try_from(rows.max(1))?]).await?;
+                let sql = self.statements(&table)?.bounds(&range, rows.max(1));
+                let rows = self.client.query(&sql, &[]).await?;
                 json(&rows.iter().map(|row| row.get::<_, Key>(0)).collect::<Vec<_>>())
             }
             Ask::Rows { table, range, limit } => {
-                let sql = self.statements(&table)?.rows(&range);
-                let rows = self.client.query(&sql, &[&i64::try_from(limit)?]).await?;
+                let sql = self.statements(&table)?.rows(&range, limit);
+                let rows = self.client.query(&sql, &[]).await?;
                 json(&rows.iter().map(|row| (row.get(0), state(row, 1))).collect::<Vec<(Key, _)>>())
             }
             Ask::Look { table, keys } => {
-                let sql = self.statements(&table)?.look();
-                let rows = self.by_keys(&table, &sql, &keys).await?;
+                let sql = self.statements(&table)?.look(&keys);
+                let rows = self.by_keys(&sql, &keys).await?;
                 json(&rows.iter().map(|row| state(row, 0)).collect::<Vec<_>>())
             }
             Ask::Fetch { table, keys } => {
-                let sql = self.statements(&table)?.fetch();
-                let rows = self.by_keys(&table, &sql, &keys).await?;
+                let sql = self.statements(&table)?.fetch(&keys);
+                let rows = self.by_keys(&sql, &keys).await?;
                 json(&rows.iter().map(fetched).collect::<Vec<_>>())
             }
             Ask::Position => json(&position(comparisons, &self.client).await?),
@@ -185,16 +191,9 @@ impl VerifySession {
         Ok(tables)
     }
 
-    /// Runs a query that takes keys as one array per column.
-    async fn by_keys(&self, table: &TableName, sql: &str, keys: &[Key]) -> Result<Vec<Row>> {
-        let width = self.statements(table)?.key_width();
-        let column = |place: usize| -> Vec<Option<&str>> {
-            keys.iter().map(|key| key.get(place).map(String::as_str)).collect()
-        };
-        let columns: Vec<_> = (0..width).map(column).collect();
-        let parameters: Vec<&(dyn ToSql + Sync)> =
-            columns.iter().map(|column| column as &(dyn ToSql + Sync)).collect();
-        let rows = self.client.query(sql, &parameters).await?;
+    /// Runs a query that returns one row for each key.
+    async fn by_keys(&self, sql: &str, keys: &[Key]) -> Result<Vec<Row>> {
+        let rows = self.client.query(sql, &[]).await?;
         if rows.len() != keys.len() {
             bail!(
                 "{} rows were found for {} keys: the primary key is not unique",

@@ -12,6 +12,7 @@ use tokio_postgres::types::ToSql;
 use super::call::{SetOutcome, SetRow, TableName};
 use super::statements::Statements;
 use super::{Comparisons, local};
+use crate::postgres::as_owner;
 use crate::replication::mend::api::sql_words;
 
 /// How often, and after which rest, the replication origin is asked for when another session has it.
@@ -35,8 +36,7 @@ pub(super) async fn set(
         Some(client) => client,
         None => slot.insert(open(comparisons).await?),
     };
-    let (take_out, put_in) = (statements.take_out(), statements.put_in());
-    let sql = Sql { take_out, put_in, statements, table, from };
+    let sql = Sql { statements, table, from };
     let mut outcomes = Vec::with_capacity(rows.len());
     let mut clashing = Vec::new();
     for (place, row) in rows.iter().enumerate() {
@@ -67,8 +67,8 @@ pub(super) async fn set(
 }
 
 async fn open(comparisons: &Comparisons) -> Result<Client> {
-    let client = comparisons.node.sql("repair").await?;
-    local::set_up(comparisons, &client).await?;
+    let settings = [("session_replication_role", "replica"), ("lock_timeout", "10s")];
+    let client = local::connect(comparisons, "repair", &settings).await?;
     let mut tries = 0;
     // Only one session may hold the origin: the one before may take a moment to end.
     while let Err(error) = client.batch_execute(include_str!("../../sql/repair_session.sql")).await
@@ -83,8 +83,6 @@ async fn open(comparisons: &Comparisons) -> Result<Client> {
 }
 
 struct Sql<'a> {
-    take_out: String,
-    put_in: String,
     statements: &'a Statements,
     table: &'a TableName,
     from: NodeId,
@@ -117,10 +115,14 @@ impl Sql<'_> {
         for (row, was) in rows.iter().zip(taken) {
             let mut is = None::<String>;
             if let Some(wanted) = &row.row {
-                is = transaction.query_one(&self.put_in, &[&wanted.values]).await?.get(0);
+                is = transaction
+                    .query_one(&self.statements.put_in(&wanted.values), &[])
+                    .await?
+                    .get(0);
             }
             self.log(&transaction, row, was, is).await?;
         }
+        transaction.batch_execute(as_owner::FINISH).await?;
         transaction.commit().await?;
         Ok(true)
     }
@@ -132,8 +134,7 @@ impl Sql<'_> {
         row: &SetRow,
     ) -> Result<Option<TakenOut>> {
         let Some(seen) = &row.seen else { return Ok(Some(TakenOut::default())) };
-        let parameters: [&(dyn ToSql + Sync); 3] = [&row.key, &seen.content, &seen.version];
-        let taken = transaction.query_opt(&self.take_out, &parameters).await?;
+        let taken = transaction.query_opt(&self.statements.take_out(&row.key, seen), &[]).await?;
         Ok(taken.map(|taken| TakenOut { row: taken.get(0), commit_time: taken.get(1) }))
     }
 

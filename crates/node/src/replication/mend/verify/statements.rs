@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use synapsedb_core::verify::RowState;
 use synapsedb_pg::quote;
 
 use super::call::{Described, Key, Range, TypedColumn};
+use crate::postgres::as_owner::{self, OwnerStatement};
 use crate::replication::recent::keys;
 
 /// What the statements of a table are made of.
@@ -20,46 +22,65 @@ impl Statements {
         Self { table, columns: described.columns.clone(), key: described.key.clone() }
     }
 
-    /// How many columns the primary key has.
-    pub(super) fn key_width(&self) -> usize {
-        self.key.len()
-    }
-
     /// A key with the names of its columns.
     pub(super) fn named_key(&self, key: &Key) -> BTreeMap<String, String> {
         self.key.iter().map(|column| column.name.clone()).zip(key.iter().cloned()).collect()
     }
 
     pub(super) fn digest(&self, range: &Range) -> String {
-        self.fill(include_str!("../../sql/verify_digest.sql"), range)
+        self.bind(include_str!("../../sql/verify_digest.sql"), range, &[]).rows(&["bigint", "text"])
     }
 
-    pub(super) fn next_bound(&self, range: &Range) -> String {
-        self.fill(include_str!("../../sql/verify_next_bound.sql"), range)
+    pub(super) fn next_bound(&self, range: &Range, skipped: u64) -> String {
+        let template = include_str!("../../sql/verify_next_bound.sql");
+        self.bind(template, range, &[Some(&skipped.to_string())]).rows(&["text[]"])
     }
 
-    pub(super) fn bounds(&self, range: &Range) -> String {
-        self.fill(include_str!("../../sql/verify_bounds.sql"), range)
+    pub(super) fn bounds(&self, range: &Range, step: u64) -> String {
+        let template = include_str!("../../sql/verify_bounds.sql");
+        self.bind(template, range, &[Some(&step.to_string())]).rows(&["text[]"])
     }
 
-    pub(super) fn rows(&self, range: &Range) -> String {
-        self.fill(include_str!("../../sql/verify_rows.sql"), range)
+    pub(super) fn rows(&self, range: &Range, limit: u64) -> String {
+        let template = include_str!("../../sql/verify_rows.sql");
+        self.bind(template, range, &[Some(&limit.to_string())]).rows(&["text[]", "text", "text"])
     }
 
-    pub(super) fn look(&self) -> String {
-        self.fill(include_str!("../../sql/verify_look.sql"), &Range::default())
+    pub(super) fn look(&self, keys: &[Key]) -> String {
+        self.by_keys(include_str!("../../sql/verify_look.sql"), keys).rows(&["text", "text"])
     }
 
-    pub(super) fn fetch(&self) -> String {
-        self.fill(include_str!("../../sql/verify_fetch.sql"), &Range::default())
+    pub(super) fn fetch(&self, keys: &[Key]) -> String {
+        self.by_keys(include_str!("../../sql/verify_fetch.sql"), keys)
+            .rows(&["text", "text", "text[]", "text"])
     }
 
-    pub(super) fn take_out(&self) -> String {
-        self.fill(include_str!("../../sql/repair_take_out.sql"), &Range::default())
+    /// The transaction must run [`as_owner::FINISH`] before it commits.
+    pub(super) fn take_out(&self, key: &Key, seen: &RowState) -> String {
+        let key = as_owner::array(key.iter().map(Some));
+        let parameters = [&key, &seen.content, &seen.version].map(|text| Some(text.as_str()));
+        let template = include_str!("../../sql/repair_take_out.sql");
+        self.bind(template, &Range::default(), &parameters).deferred().rows(&["text", "text"])
     }
 
-    pub(super) fn put_in(&self) -> String {
-        self.fill(include_str!("../../sql/repair_put_in.sql"), &Range::default())
+    /// The transaction must run [`as_owner::FINISH`] before it commits.
+    pub(super) fn put_in(&self, values: &[Option<String>]) -> String {
+        let parameters: Vec<_> = values.iter().map(Option::as_deref).collect();
+        let template = include_str!("../../sql/repair_put_in.sql");
+        // A column may have been added since the comparison began, and its default is user code.
+        self.bind(template, &Range::default(), &parameters).always().deferred().rows(&["text"])
+    }
+
+    /// A query that takes keys as one array per column.
+    fn by_keys(&self, template: &str, keys: &[Key]) -> OwnerStatement {
+        let column = |place: usize| as_owner::array(keys.iter().map(|key| key.get(place)));
+        let arrays: Vec<_> = (0..self.key.len()).map(column).collect();
+        let parameters: Vec<_> = arrays.iter().map(|array| Some(array.as_str())).collect();
+        self.bind(template, &Range::default(), &parameters)
+    }
+
+    fn bind(&self, template: &str, range: &Range, parameters: &[Option<&str>]) -> OwnerStatement {
+        OwnerStatement::new(&self.table, &self.fill(template, range), parameters)
     }
 
     fn fill(&self, template: &str, range: &Range) -> String {
@@ -67,32 +88,29 @@ impl Statements {
         let places = || 1..=self.key.len();
         let row = list(&mut self.columns.iter().map(column));
         let parts = [
-            ("{table}", self.table.clone()),
-            ("{hash}", format!("pg_catalog.hashtextextended(row({row})::text collate \"C\", 0)")),
-            ("{keys}", list(&mut self.key.iter().map(column))),
-            ("{key_texts}", format!("array[{}]::text[]", list(&mut self.key.iter().map(text)))),
+            ("table", self.table.clone()),
+            ("hash", format!("pg_catalog.hashtextextended(row({row})::text collate \"C\", 0)")),
+            ("keys", list(&mut self.key.iter().map(column))),
+            ("key_texts", format!("array[{}]::text[]", list(&mut self.key.iter().map(text)))),
+            ("value_texts", format!("array[{}]::text[]", list(&mut self.columns.iter().map(text)))),
+            ("range", self.condition(range)),
+            ("key_arrays", list(&mut places().map(|place| format!("${place}::text[]")))),
+            ("key_names", list(&mut places().map(|place| format!("k{place}")))),
+            ("key_looked_up", self.cast_key(|place| format!("k.k{place}"))),
+            ("key_given", self.cast_key(|place| format!("($1::text[])[{place}]"))),
+            ("names", list(&mut self.columns.iter().map(|column| quote::ident(&column.name)))),
             (
-                "{value_texts}",
-                format!("array[{}]::text[]", list(&mut self.columns.iter().map(text))),
-            ),
-            ("{range}", self.condition(range)),
-            ("{key_arrays}", list(&mut places().map(|place| format!("${place}::text[]")))),
-            ("{key_names}", list(&mut places().map(|place| format!("k{place}")))),
-            ("{key_looked_up}", self.cast_key(|place| format!("k.k{place}"))),
-            ("{key_given}", self.cast_key(|place| format!("($1::text[])[{place}]"))),
-            ("{names}", list(&mut self.columns.iter().map(|column| quote::ident(&column.name)))),
-            (
-                "{values}",
+                "values",
                 list(
                     &mut self
                         .columns
                         .iter()
                         .zip(1..)
-                        .map(|(column, place)| format!("($1::text[])[{place}]::{}", column.r#type)),
+                        .map(|(column, place)| format!("${place}::text::{}", column.r#type)),
                 ),
             ),
         ];
-        parts.into_iter().fold(template.to_owned(), |sql, (name, part)| sql.replace(name, &part))
+        quote::fill(template, &parts.each_ref().map(|(name, part)| (*name, part.as_str())))
     }
 
     /// The key's columns from text.
@@ -156,17 +174,20 @@ mod tests {
     #[test]
     fn no_placeholder_is_left() {
         let (made, range) = (statements(), Range::default());
+        let seen = RowState { content: "1".into(), version: "2".into() };
         for sql in [
             made.digest(&range),
-            made.next_bound(&range),
-            made.bounds(&range),
-            made.rows(&range),
-            made.look(),
-            made.fetch(),
-            made.take_out(),
-            made.put_in(),
+            made.next_bound(&range, 1),
+            made.bounds(&range, 1),
+            made.rows(&range, 1),
+            made.look(&[]),
+            made.fetch(&[]),
+            made.take_out(&Key::new(), &seen),
+            made.put_in(&[None, None]),
         ] {
-            assert!(!sql.contains('{') && sql.contains("\"public\".\"t\"\"s\""), "{sql}");
+            let is_left = |rest: &str| rest.starts_with(|c: char| c.is_ascii_alphanumeric());
+            assert!(!sql.split(['{', '$']).skip(1).any(is_left), "{sql}");
+            assert!(sql.contains("\"public\".\"t\"\"s\""), "{sql}");
         }
     }
 }

@@ -1,14 +1,18 @@
 //! What a client says, on its way to the server: named statements get the router's names, statements that the
 //! server connection lacks are prepared first, and everything is noted that an answer or a trace will follow from.
 
+mod endpoint;
 mod mark;
 mod prepare;
 
 use std::rc::Rc;
 
 use bytes::BufMut as _;
+use synapsedb_pg::sql::commits::Shape;
 use synapsedb_pg::sql::traits::Flags;
 
+pub(super) use self::endpoint::Marking;
+use self::endpoint::{Plan, prepared_shape};
 use super::statements::{self, NAME_PREFIX};
 use super::{Session, router_settings};
 use crate::router::servers::account::add;
@@ -95,6 +99,11 @@ pub(super) struct Up<'a, 'b> {
 
 impl<'a> Up<'a, '_> {
     fn message(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
+        // Only the data of its COPY may come between a wrapped request and the end of the wrapper.
+        let is_data = matches!(tag, b'd' | b'c' | b'f');
+        if self.session.wrapper.is_active() && !is_data && self.is_busy() {
+            return Ok(self.wait());
+        }
         if let Some(subscriber) = self.session.entry.subscriber.get()
             && self.session.must_wait(subscriber, self.server, (tag, length), self.body(length))
         {
@@ -120,26 +129,33 @@ impl<'a> Up<'a, '_> {
             b'P' => self.parse(length),
             b'B' => self.bind(length),
             b'D' | b'C' => self.describe_or_close(tag, length),
-            b'E' | b'H' => {
-                if tag == b'E' {
-                    self.mark_execute();
-                }
+            b'E' => Ok(self.execute(length)),
+            b'H' => {
                 self.session.inbox.set_batch_open(true);
                 Ok(self.pass(length))
             }
             b'S' => {
-                self.mark_sync();
+                if !self.mark_sync() {
+                    return Ok(self.wait());
+                }
                 self.session.inbox.set_batch_open(false);
                 self.server.expected.sync();
                 Ok(self.pass(length))
             }
             b'F' => {
+                // A FunctionCall commits like the query that calls the function.
+                let plan = self.plan_query(b"select", Flags::CALLS, false);
+                if plan == Plan::Wait {
+                    return Ok(self.wait());
+                }
+                self.precede_query(plan, false);
                 self.fence();
                 self.server.expected.query();
                 self.session.traits = self.session.traits.with(ANYTHING);
                 Ok(self.pass(length))
             }
             b'c' | b'f' => {
+                self.session.marking.copy_ended();
                 if self.server.expected.copy_end() {
                     self.session.inbox.set_batch_open(true);
                 }
@@ -149,6 +165,15 @@ impl<'a> Up<'a, '_> {
             b'X' => Ok(Step::Terminate),
             other => Err(violation(format!("invalid frontend message type {other}"))),
         }
+    }
+
+    fn execute(&mut self, length: usize) -> Step {
+        let Some(head) = self.body(length.min(NAMES_BYTES_MAX)) else { return Step::More };
+        if !self.mark_execute(split_text(head).map_or(head, |(portal, _)| portal)) {
+            return self.wait();
+        }
+        self.session.inbox.set_batch_open(true);
+        self.pass(length)
     }
 
     /// Lets a message go on, as much of it as is there.
@@ -174,6 +199,12 @@ impl<'a> Up<'a, '_> {
     fn query(&mut self, length: usize) -> Result<Step, Failure> {
         if length > self.session.worker.query_bytes_max() {
             self.too_long();
+            let head = &self.data[self.at + HEADER_BYTES..];
+            let plan = self.plan_query(&head[..head.len().min(length)], ANYTHING, true);
+            if plan == Plan::Wait {
+                return Ok(self.wait());
+            }
+            self.precede_query(plan, true);
         } else {
             let Some(body) = self.body(length) else { return Ok(Step::More) };
             let text = body.strip_suffix(b"\0").unwrap_or(body);
@@ -194,15 +225,21 @@ impl<'a> Up<'a, '_> {
             if executed.iter().any(|(_, name)| self.must_wait_for(name.as_bytes())) {
                 return Ok(self.wait());
             }
+            let is_opaque = self.session.reads_differently(seen);
+            let plan = (!self.resolves_query(seen, before))
+                .then(|| self.plan_query(text, seen, is_opaque));
+            if plan == Some(Plan::Wait) {
+                return Ok(self.wait());
+            }
             if !executed.is_empty() {
                 let text = self.with_server_names(text, &executed);
-                self.mark_query(seen, before);
+                self.mark_query(seen, plan);
                 self.session.under_way.query();
                 add(&self.session.account.counters.queries, 1);
                 self.replace_query(text, length);
                 return Ok(Step::Next);
             }
-            self.mark_query(seen, before);
+            self.mark_query(seen, plan);
         }
         self.fence();
         self.session.under_way.query();
@@ -287,7 +324,6 @@ impl<'a> Up<'a, '_> {
             // The server says what is wrong with it.
             return Ok(self.pass(length));
         };
-        add(&self.session.account.counters.binds, 1);
         if name.is_empty() {
             return Ok(self.bind_unnamed(portal, length, there.len() - rest.len()));
         }
@@ -295,11 +331,16 @@ impl<'a> Up<'a, '_> {
             return Ok(self.wait());
         }
         let Some(statement) = self.session.prepared.get(name).cloned() else {
-            self.mark_bind(portal, Flags::default());
+            if !self.mark_bind(portal, Flags::CALLS, Shape::default()) {
+                return Ok(self.wait());
+            }
             self.refuse_our_names(name)?;
             return Ok(self.pass(length));
         };
-        self.mark_bind(portal, statement.traits);
+        let shape = prepared_shape(statement.traits, || statements::text(&statement.body));
+        if !self.mark_bind(portal, statement.traits, shape) {
+            return Ok(self.wait());
+        }
         let drops = statements::may_drop(statement.traits, || statements::text(&statement.body));
         self.session.pacing.drops |= drops;
         let seen = self.session.note_use(statements::text(&statement.body), statement.traits);
@@ -332,7 +373,12 @@ impl<'a> Up<'a, '_> {
     /// Binds the unnamed statement; the names are so many bytes of the message's body.
     fn bind_unnamed(&mut self, portal: &[u8], length: usize, names: usize) -> Step {
         let traits = self.session.unnamed.traits();
-        self.mark_bind(portal, traits);
+        let shape = prepared_shape(traits, || self.session.unnamed.text());
+        // The text of a very long statement is not kept.
+        let known = if self.session.unnamed.body().is_empty() { Flags::CALLS } else { traits };
+        if !self.mark_bind(portal, known, shape) {
+            return self.wait();
+        }
         let drops = statements::may_drop(traits, || self.session.unnamed.text());
         self.session.pacing.drops |= drops;
         // It may have been parsed in an earlier transaction.

@@ -97,7 +97,7 @@ impl Up<'_, '_> {
     }
 
     /// Whether earlier requests are under way.
-    fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         self.server.expected.cycles() > 0 && !self.server.expected.is_copying()
     }
 

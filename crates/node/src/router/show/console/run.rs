@@ -113,7 +113,7 @@ impl Console {
             Command::Shutdown => Err(refused(
                 "0A000",
                 "the router is a part of the agent and cannot be shut down by itself",
-                "To stop the agent: `synapsedb stop`, or SIGTERM to its process; sessions then have drain_ms to end. \
+                "To stop the agent: `synapsedb down`, or SIGTERM to its process; sessions then have drain_ms to end. \
                  Nothing was changed.",
             )),
         })

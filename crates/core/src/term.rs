@@ -1,0 +1,220 @@
+//! Terms: the periods in which one node takes the writes of the write endpoint, and the position at which each ended.
+//!
+//! A transaction that went through the endpoint is stamped with its node's term. It is an *orphan* if it lies beyond
+//! the recorded end of that term. Other nodes apply a stamped transaction only when it can no longer become an orphan.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{Epoch, Incarnation, NodeId};
+use crate::lsn::Lsn;
+
+/// A period in which one node takes the endpoint's writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Term {
+    /// The epoch in which the term began, which identifies it.
+    pub id: Epoch,
+    /// Its latest epoch. A term continues when its node becomes the primary again before any other has taken over.
+    pub epoch: Epoch,
+    /// The primary.
+    pub node: NodeId,
+    /// The incarnation of the primary's data.
+    pub incarnation: Incarnation,
+    /// The commit LSN of the last transaction within the term; `None` while the term is open.
+    pub end: Option<Lsn>,
+}
+
+/// The open term, and the ended terms whose orphans some member may still have to handle.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// Oldest first; only the last can be open.
+    list: Vec<Term>,
+    /// The id of the latest term, even if that term has been pruned.
+    latest: Epoch,
+}
+
+/// How a stamped transaction relates to its term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// It lies within the term, whatever happens later.
+    Within,
+    /// It lies beyond the recorded end.
+    Beyond,
+    /// It may still become an orphan.
+    Undecided,
+}
+
+/// What is done with an orphan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disposal {
+    /// The primary repeats it as a new transaction, unless it conflicts.
+    Replay,
+    /// It is recorded and does not take effect.
+    Discard,
+    /// That depends on orphans that may still arrive.
+    Wait,
+}
+
+impl Terms {
+    /// Whether no term was ever recorded.
+    pub fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The term that has not ended.
+    pub fn open(&self) -> Option<&Term> {
+        self.list.last().filter(|term| term.end.is_none())
+    }
+
+    /// The ended terms, oldest first.
+    pub fn ended(&self) -> impl Iterator<Item = &Term> {
+        self.list.iter().filter(|term| term.end.is_some())
+    }
+
+    /// The term with which `node` stamps its endpoint transactions.
+    pub fn latest_of(&self, node: NodeId, incarnation: Incarnation) -> Option<&Term> {
+        self.list.iter().rfind(|term| (term.node, term.incarnation) == (node, incarnation))
+    }
+
+    /// Begins or continues the term of a primary, and returns whether anything changed. Another node's open term
+    /// ends at its position in `ends`; without a position it is pruned, so that it has no orphans.
+    pub fn begin(
+        &mut self,
+        (node, incarnation): (NodeId, Incarnation),
+        epoch: Epoch,
+        ends: &BTreeMap<NodeId, Lsn>,
+    ) -> bool {
+        if let Some(open) = self.list.last_mut().filter(|term| term.end.is_none()) {
+            if (open.node, open.incarnation) == (node, incarnation) {
+                return std::mem::replace(&mut open.epoch, epoch) != epoch;
+            }
+            open.end = ends.get(&open.node).copied();
+            self.list.retain(|term| term.end.is_some());
+        }
+        self.list.push(Term { id: epoch, epoch, node, incarnation, end: None });
+        self.latest = epoch;
+        true
+    }
+
+    /// Removes a term unless its end differs from `end`, and returns whether it was removed.
+    pub fn prune(&mut self, id: Epoch, end: Option<Lsn>) -> bool {
+        let before = self.list.len();
+        self.list.retain(|term| (term.id, term.end) != (id, end));
+        self.list.len() < before
+    }
+
+    /// Places the transaction at `lsn` that is stamped with term `id`. Up to `confirmed`, a majority is known to
+    /// have had the term's transactions while its lease was valid, so no takeover can record an earlier end.
+    pub fn place(&self, id: Epoch, lsn: Lsn, confirmed: Lsn) -> Placement {
+        match self.list.iter().find(|term| term.id == id).map(|term| term.end) {
+            None if id > self.latest => Placement::Undecided,
+            None => Placement::Within,
+            Some(Some(end)) if lsn > end => Placement::Beyond,
+            Some(None) if lsn > confirmed => Placement::Undecided,
+            Some(_) => Placement::Within,
+        }
+    }
+}
+
+/// Whether a takeover may record `end` for the term of `origin`: a majority of `voters` must have the stream up to
+/// there, so that every later primary can obtain it. `received` has the positions of the members that responded.
+pub fn may_end_at(
+    end: Lsn,
+    origin: NodeId,
+    voters: &[NodeId],
+    received: &BTreeMap<NodeId, Lsn>,
+) -> bool {
+    let has = |node: &&NodeId| received.get(node).map_or(**node == origin, |lsn| *lsn >= end);
+    // A member that is leaving has no vote, and the voters alone must then have its stream.
+    voters.iter().filter(has).count() > voters.len() / 2
+}
+
+/// Decides on the first unresolved orphan of a term. A later orphan may have read an earlier one, so an orphan is
+/// replayed if it or any later orphan may have been acknowledged, and nothing is replayed after a discarded orphan.
+pub fn dispose(follows_discarded: bool, acknowledged_ahead: bool, is_complete: bool) -> Disposal {
+    match (follows_discarded, acknowledged_ahead, is_complete) {
+        (true, _, _) | (false, false, true) => Disposal::Discard,
+        (false, true, _) => Disposal::Replay,
+        (false, false, false) => Disposal::Wait,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn node(number: u16) -> NodeId {
+        NodeId::new(number).unwrap()
+    }
+
+    fn begin(terms: &mut Terms, number: u16, epoch: u64, ends: &[(u16, u64)]) -> bool {
+        let ends = ends.iter().map(|(number, lsn)| (node(*number), Lsn(*lsn))).collect();
+        terms.begin((node(number), Incarnation(1)), Epoch(epoch), &ends)
+    }
+
+    #[test]
+    fn a_transaction_is_undecided_until_it_is_confirmed_or_the_end_is_recorded() {
+        let mut terms = Terms::default();
+        assert_eq!(terms.place(Epoch(1), Lsn(5), Lsn(9)), Placement::Undecided);
+        assert!(begin(&mut terms, 1, 1, &[]));
+        assert_eq!(terms.place(Epoch(1), Lsn(5), Lsn(5)), Placement::Within);
+        assert_eq!(terms.place(Epoch(1), Lsn(6), Lsn(5)), Placement::Undecided);
+        assert!(begin(&mut terms, 2, 2, &[(1, 6)]));
+        assert_eq!(terms.place(Epoch(1), Lsn(6), Lsn(5)), Placement::Within);
+        assert_eq!(terms.place(Epoch(1), Lsn(7), Lsn(5)), Placement::Beyond);
+    }
+
+    #[test]
+    fn a_recorded_end_never_changes() {
+        let mut terms = Terms::default();
+        begin(&mut terms, 1, 1, &[]);
+        begin(&mut terms, 2, 2, &[(1, 6)]);
+        assert!(!begin(&mut terms, 2, 2, &[(1, 8)]));
+        assert!(begin(&mut terms, 1, 3, &[(1, 9), (2, 4)]));
+        let ends: Vec<_> = terms.ended().map(|term| (term.id.0, term.end)).collect();
+        assert_eq!(ends, [(1, Some(Lsn(6))), (2, Some(Lsn(4)))]);
+        assert_eq!(terms.latest_of(node(1), Incarnation(1)).unwrap().id, Epoch(3));
+    }
+
+    #[test]
+    fn a_term_continues_if_no_other_node_took_over() {
+        let mut terms = Terms::default();
+        begin(&mut terms, 1, 1, &[]);
+        assert!(begin(&mut terms, 1, 3, &[]));
+        assert_eq!(terms.open().map(|term| (term.id, term.epoch)), Some((Epoch(1), Epoch(3))));
+        assert_eq!(terms.ended().count(), 0);
+    }
+
+    #[test]
+    fn a_delayed_request_to_prune_an_open_term_keeps_it_once_it_has_ended() {
+        let mut terms = Terms::default();
+        begin(&mut terms, 1, 1, &[]);
+        begin(&mut terms, 2, 2, &[(1, 6)]);
+        assert!(!terms.prune(Epoch(1), None));
+        assert!(terms.prune(Epoch(1), Some(Lsn(6))));
+        assert_eq!(terms.place(Epoch(1), Lsn(7), Lsn::ZERO), Placement::Within);
+    }
+
+    #[test]
+    fn an_end_is_recorded_only_when_a_majority_has_the_stream() {
+        let may = |count: u16, received: &[(u16, u64)]| {
+            let voters: Vec<_> = (1..=count).map(node).collect();
+            let received = received.iter().map(|(of, lsn)| (node(*of), Lsn(*lsn))).collect();
+            may_end_at(Lsn(7), node(1), &voters, &received)
+        };
+        assert!(may(3, &[(2, 7), (3, 6)]));
+        assert!(!may(3, &[(1, 7), (2, 6), (3, 6)]));
+        assert!(!may(5, &[(2, 7), (3, 6), (4, 6)]));
+        assert!(may(5, &[(2, 7), (3, 7), (4, 6)]));
+    }
+
+    #[test]
+    fn an_orphan_never_survives_without_its_predecessors() {
+        assert_eq!(dispose(true, true, false), Disposal::Discard);
+        assert_eq!(dispose(false, true, false), Disposal::Replay);
+        assert_eq!(dispose(false, false, false), Disposal::Wait);
+        assert_eq!(dispose(false, false, true), Disposal::Discard);
+    }
+}

@@ -1,0 +1,54 @@
+//! The Bind message of the extended query protocol, written without copying large values.
+
+use anyhow::{Result, anyhow};
+use bytes::{BufMut as _, Bytes};
+use synapsedb_pg::conn::Writer;
+
+use super::session::Parameter;
+
+/// A value of this size or more is not copied if that can be avoided.
+const SHARED_BYTES_MIN: usize = 64 << 10;
+
+/// Binds the unnamed portal to a statement, with results in text form. Large values that lie within `shared` are sent
+/// from there.
+///
+/// # Errors
+/// The protocol cannot carry the parameters. Nothing has been written then.
+pub(super) fn write(
+    writer: &mut Writer,
+    statement: &str,
+    parameters: &[Parameter<'_>],
+    shared: &Bytes,
+) -> Result<()> {
+    let too_large = |_| anyhow!("a row has more columns or bytes than the protocol can carry");
+    let values = parameters.iter().map(|parameter| match parameter {
+        Parameter::Null => None,
+        Parameter::Text(bytes) | Parameter::Binary(bytes) => Some(*bytes),
+    });
+    // Each value has a format and a length. The rest is the length, two terminators and three counts.
+    let value_bytes: usize = values.clone().map(|value| 6 + value.map_or(0, <[u8]>::len)).sum();
+    let length = i32::try_from(12 + statement.len() + value_bytes).map_err(too_large)?;
+    let count = u16::try_from(parameters.len()).map_err(too_large)?;
+    let buffer = writer.buffer();
+    buffer.put_u8(b'B');
+    buffer.put_i32(length);
+    buffer.put_u8(0);
+    buffer.put_slice(statement.as_bytes());
+    buffer.put_u8(0);
+    buffer.put_u16(count);
+    for parameter in parameters {
+        buffer.put_u16(matches!(parameter, Parameter::Binary(_)).into());
+    }
+    buffer.put_u16(count);
+    for value in values {
+        writer.buffer().put_i32(value.map_or(-1, |bytes| bytes.len() as i32));
+        let bytes = value.unwrap_or_default();
+        if bytes.len() >= SHARED_BYTES_MIN && shared.as_ptr_range().contains(&bytes.as_ptr()) {
+            writer.append_shared(shared.slice_ref(bytes));
+        } else {
+            writer.buffer().put_slice(bytes);
+        }
+    }
+    writer.buffer().put_u16(0);
+    Ok(())
+}

@@ -1,0 +1,105 @@
+-- Detects user code: anything that a statement on a table could run and that an ordinary role controls. Tables without user
+-- code are read and written by the agent's superuser directly; see as_owner.sql for the others.
+--
+-- Objects with OIDs below 16384 came with the server. Only superusers can define base types and functions in C.
+
+-- Whether a value of the type can be converted without user code. The owner of any other type can add constraints, attributes
+-- or casts to it at any time, without locking the tables that use it.
+create or replace function synapsedb.is_base_type(type oid) returns boolean
+language plpgsql stable set search_path = pg_catalog, pg_temp as $base$
+begin
+    return type < 16384 or exists (
+        select from pg_type t left join pg_type element on element.oid = t.typelem
+        where t.oid = is_base_type.type and t.typtype = 'b' and coalesce(element.typtype, 'b') = 'b');
+end
+$base$;
+
+-- Built-in functions count too unless they are immutable: a CHECK constraint may call pg_read_file() or query_to_xml().
+-- pg_depend has no entries for them, so the stored expression is searched.
+create or replace function synapsedb.calls_user_code(expression text) returns boolean
+language plpgsql stable strict set search_path = pg_catalog, pg_temp as $calls$
+begin
+    return exists (
+        select from regexp_matches(expression, ':(funcid|opfuncid|opno|[a-z_]*type[a-z]*) (\d+)', 'g') parts,
+            lateral (select parts[1] as field, parts[2]::oid as object) f
+        where case
+            when field in ('funcid', 'opfuncid') then not exists (
+                select from pg_proc p join pg_language l on l.oid = p.prolang
+                where p.oid = object and (p.oid < 16384 or l.lanname in ('c', 'internal'))
+                    and (p.provolatile = 'i' or p.provolatile = 's' and (field = 'opfuncid' or p.proname = 'now')))
+            when object < 16384 then false
+            -- The planner may substitute an operator's negator or commutator.
+            when field = 'opno' then not exists (
+                select from pg_operator o join pg_roles r on r.oid = o.oprowner where o.oid = object and r.rolsuper)
+            else not synapsedb.is_base_type(object) end);
+end
+$calls$;
+
+-- Null if the table has user code for a session with session_replication_role = replica. Otherwise a text that changes when a
+-- column is added, whose default would be evaluated, or when the name of a column's type changes. Volatile, so that it sees
+-- what was committed while the caller waited for its lock.
+create or replace function synapsedb.plain_signature(relation oid) returns text
+language plpgsql volatile set search_path = pg_catalog, pg_temp as $signature$
+begin
+    return (
+        select md5(concat(c.relnatts, ' ', (
+            select string_agg(format_type(a.atttypid, null), ',' order by a.attnum) from pg_attribute a
+            where a.attrelid = c.oid and a.attnum > 0 and a.atttypid >= 16384)))
+        from pg_class c
+        where c.oid = relation and c.relkind = 'r'
+            and not exists (select from pg_trigger where tgrelid = relation and tgenabled in ('R', 'A'))
+            and not exists (select from pg_rewrite where ev_class = relation and ev_enabled in ('R', 'A'))
+            and not exists (select from pg_attribute
+                where attrelid = relation and case when atttypid >= 16384 then not synapsedb.is_base_type(atttypid) end)
+            and not coalesce(synapsedb.calls_user_code((
+                select string_agg(expression, ' ') from (
+                    select conbin::text from pg_constraint where conrelid = relation
+                    union all
+                    select indexprs::text from pg_index where indrelid = relation
+                    union all
+                    select indpred::text from pg_index where indrelid = relation
+                    union all
+                    select stxexprs::text from pg_statistic_ext where stxrelid = relation
+                    union all
+                    select d.adbin::text from pg_attrdef d join pg_attribute a on (a.attrelid, a.attnum) = (d.adrelid, d.adnum)
+                    where d.adrelid = relation and a.attgenerated <> ''
+                    union all
+                    select (select partexprs::text from pg_partitioned_table where partrelid = ancestor.relid)
+                    from pg_partition_ancestors(relation) ancestor
+                ) stored (expression))), false));
+end
+$signature$;
+
+-- Raises an error unless a table still has a signature. The argument is the signature followed by the table's name.
+create or replace function synapsedb.check_plain(expected text) returns boolean
+language plpgsql volatile set search_path = pg_catalog, pg_temp as $check$
+begin
+    if synapsedb.plain_signature(substr(expected, 33)::regclass) is distinct from left(expected, 32) then
+        raise exception 'the definition of table % has changed since the statement was built', substr(expected, 33)
+            using errcode = 'SY001';
+    end if;
+    return true;
+end
+$check$;
+
+-- The schema for objects that the agent creates at run time. Nobody has privileges on it, and pg_dump skips schemas whose
+-- names begin with pg_.
+--
+-- The apply worker's statements on tables without user code contain an array literal of the domain. The server checks such a
+-- literal during parse analysis: after locking the table, before the rewriter and the planner can run user code, and again
+-- whenever the table's definition changes. Executing a prepared statement does not repeat the check.
+do $schema$
+begin
+    if to_regnamespace('pg_synapsedb') is null then
+        perform set_config('allow_system_table_mods', 'on', true);
+        create schema pg_synapsedb;
+        perform set_config('allow_system_table_mods', 'off', true);
+    end if;
+    if to_regtype('pg_synapsedb.plain_table') is null then
+        create domain pg_synapsedb.plain_table as text check (synapsedb.check_plain(value));
+    end if;
+end
+$schema$;
+
+revoke all on function synapsedb.is_base_type(oid), synapsedb.calls_user_code(text), synapsedb.plain_signature(oid),
+    synapsedb.check_plain(text) from public;

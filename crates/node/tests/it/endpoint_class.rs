@@ -1,0 +1,90 @@
+//! The default durability class of the write and split endpoints, and commits whose wait for the quorum is cancelled.
+
+use synapsedb_dev::{Node, eventually};
+
+use crate::router_transparency::wire::Wire;
+use crate::{NOTICED, binary};
+
+const CLASS: &str = "select synapsedb.session_durability()";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_clusters_default_to_quorum_at_the_endpoints() {
+    let cluster = binary().lay_out(3);
+    cluster.switch_split_on();
+    cluster.start().await;
+    let write = cluster.write_endpoint();
+    assert_eq!(write.rows(CLASS).await, ["quorum"]);
+    assert_eq!(cluster.split_endpoint().rows(CLASS).await, ["quorum"]);
+    assert_eq!(cluster.read_endpoint().rows(CLASS).await, ["local"]);
+    assert_eq!(cluster.node(1).rows(CLASS).await, ["local"]);
+
+    let (mut wire, _) = Wire::login(&write, &[]).await;
+    for (sql, class) in [("set synchronous_commit = local", "D local"), ("reset all", "D quorum")] {
+        wire.query(sql).await;
+        assert_eq!(wire.query(CLASS).await[1], class);
+    }
+    for parameter in [("options", "--synchronous-commit=local"), ("synchronous_commit", "local")] {
+        let (mut wire, _) = Wire::login(&write, &[parameter]).await;
+        assert_eq!(wire.query(CLASS).await[1], "D local");
+    }
+    for node in cluster.nodes() {
+        node.agent_server().sql("alter database synapsedb set synchronous_commit = local").await;
+    }
+    assert_eq!(write.rows(CLASS).await, ["local"]);
+}
+
+async fn cancel_the_wait(node: &Node) {
+    let cancel = "select pg_cancel_backend(pid) from pg_stat_activity
+        where wait_event = 'SyncRep' and usename = 'synapsedb'";
+    eventually("a commit waits", NOTICED, async || {
+        let cancelled = node.agent_server().rows(cancel).await;
+        if cancelled.is_empty() { Err("none waits".to_owned()) } else { Ok(()) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_wait_for_the_quorum_is_an_error() {
+    let cluster = binary().lay_out(1);
+    let node = cluster.node(1);
+    cluster.start().await;
+    node.sql("create table t (v int)").await;
+    eventually("the agent has configured its standby", NOTICED, async || {
+        node.shows("show synchronous_standby_names", &["\"synapsedb publisher\""]).await
+    })
+    .await;
+    // The agent leaves a standby name of somebody else alone, and that standby never confirms.
+    node.agent_server().sql("alter system set synchronous_standby_names = 'nobody'").await;
+    node.agent_server().sql("select pg_reload_conf()").await;
+    eventually("commits wait", NOTICED, async || {
+        node.agent_server()
+            .shows("select count(*) from pg_stat_replication where sync_state <> 'async'", &["0"])
+            .await
+    })
+    .await;
+    let insert = "insert into t values (1)";
+    let bracketed = "begin; insert into t values (1); commit; select 1";
+    for (level, before, sql) in [
+        ("notice", "", bracketed),
+        ("notice", "", insert),
+        ("error", "", insert),
+        ("error", "begin; insert into t values (1)", "commit"),
+    ] {
+        let settings = [("synchronous_commit", "on"), ("client_min_messages", level)];
+        let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &settings).await;
+        wire.query(before).await;
+        let (mut response, ()) = tokio::join!(wire.query(sql), cancel_the_wait(node));
+        if sql == bracketed {
+            response.drain(..2);
+        }
+        assert!(response[0].contains("C=08007") && response[1..] == ["Z I"], "{response:?}");
+        assert_eq!(wire.query("show client_min_messages").await[1], format!("D {level}"));
+    }
+    let session = cluster.write_endpoint().session().await;
+    session
+        .batch_execute("set synchronous_commit = on; set client_min_messages = error")
+        .await
+        .unwrap();
+    let (result, ()) = tokio::join!(session.execute(insert, &[]), cancel_the_wait(node));
+    assert_eq!(result.unwrap_err().code().map(|code| code.code()), Some("08007"));
+}

@@ -1,0 +1,149 @@
+//! Wide tables, large values and a long history neither stall replication nor exhaust the agents' memory.
+
+use synapsedb_dev::{Cluster, Node, eventually};
+
+use crate::failover::says;
+use crate::{NOTICED, agent, binary, cluster};
+
+async fn counter(node: &Node, name: &str) -> f64 {
+    node.metric(&format!("synapsedb_replication_{name}"), "").await
+}
+
+async fn apply_sessions(cluster: &Cluster) -> Vec<String> {
+    let sessions = "select pid from pg_stat_activity where application_name = 'synapsedb apply 1'";
+    agent(cluster.node(2)).rows(sessions).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wide_transactions_and_unique_indexes_stay_on_a_fast_path() {
+    let cluster = cluster(2).await;
+    let columns: String = (1..35).map(|column| format!(", c{column} int")).collect();
+    for table in ["sale", "invoice", "parcel"] {
+        cluster.node(1).sql(&format!("create table {table} (id int primary key{columns})")).await;
+    }
+    cluster.node(1).sql("create unique index on sale (c1)").await;
+    cluster.all_show("select count(*) from pg_indexes where tablename = 'sale'", &["2"]).await;
+    let (sessions, peer) = (apply_sessions(&cluster).await, cluster.node(2));
+    let slow = counter(peer, "slow_transactions_total").await;
+    let sales = "do $$ begin for i in 1..200 loop
+        insert into sale values (i, i); insert into invoice values (i); insert into parcel values (i); commit;
+    end loop; end $$";
+    cluster.node(1).sql(sales).await;
+    // Each row takes the unique value that the row before it has just released.
+    cluster.node(1).sql("update sale set c1 = c1 - 1").await;
+    cluster.all_show("select count(*), min(c1) from sale", &["200|0"]).await;
+    assert_eq!(apply_sessions(&cluster).await, sessions, "the apply worker has restarted");
+    assert_eq!(counter(peer, "slow_transactions_total").await, slow);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_apply_error_that_repeats_is_reported() {
+    let cluster = cluster(2).await;
+    cluster.node(1).sql("create table t (id int primary key)").await;
+    cluster.all_show("select count(*) from t", &["0"]).await;
+    let peer = cluster.node(2);
+    // The session ends whenever it applies a row, which says nothing about the row.
+    let crash = "create table public.switch (is_on bool primary key); insert into public.switch values (true);
+        create function public.crash() returns trigger language plpgsql security definer as $$ begin
+            if (select is_on from public.switch) then
+                perform pg_terminate_backend(pg_backend_pid()); perform pg_sleep(5);
+            end if;
+            return new;
+        end $$;
+        create trigger crash before insert on public.t for each row execute function public.crash();
+        alter table public.t enable replica trigger crash";
+    agent(cluster.node(1)).sql(crash).await;
+    cluster.node(1).sql("insert into t values (1)").await;
+    says(&cluster, &["status"], "rows of node 1 do not arrive (blocked)").await;
+    assert!(counter(peer, "apply_failures_total").await >= 3.0);
+    let log = peer.log();
+    let is_warning = |line: &str| line.contains("WARN") && line.contains("could not apply");
+    assert!(log.lines().any(is_warning), "{log}");
+    agent(peer).sql("update public.switch set is_on = false").await;
+    cluster.all_show("select count(*) from t", &["1"]).await;
+    says(&cluster, &["status"], "HEALTHY").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_value_is_in_memory_once_and_is_released() {
+    const VALUE_BYTES: u64 = 64 << 20;
+    /// What the agents' other work may add.
+    const SLACK_BYTES: u64 = VALUE_BYTES / 2;
+    let cluster = cluster(3).await;
+    let table =
+        "create table t (id int primary key, v text); alter table t alter v set storage external";
+    cluster.node(1).sql(table).await;
+    cluster.all_show("select count(*) from t", &["0"]).await;
+    cluster.nodes().iter().for_each(Node::reset_memory_peak);
+    let before: Vec<u64> = cluster.nodes().iter().map(Node::agent_rss_bytes).collect();
+    let insert =
+        format!("insert into t values (1, 'a'), (2, repeat('x', {VALUE_BYTES})), (3, 'b')");
+    cluster.node(1).sql(&insert).await;
+    cluster.all_show("select sum(octet_length(v)) - 2 from t", &[&VALUE_BYTES.to_string()]).await;
+    for (node, before) in cluster.nodes().iter().zip(before) {
+        let grown = node.agent_memory().peak_bytes.saturating_sub(before);
+        assert!(grown <= VALUE_BYTES + SLACK_BYTES, "node {}: {grown} bytes", node.number());
+        eventually("the memory is released", NOTICED, async || {
+            let kept = node.agent_rss_bytes().saturating_sub(before);
+            if kept <= SLACK_BYTES { Ok(()) } else { Err(format!("{kept} bytes")) }
+        })
+        .await;
+    }
+    cluster.assert_equal_rows().await;
+}
+
+/// Whether the agent has a temporary file open.
+fn has_temporary_file(node: &Node) -> bool {
+    let files = std::fs::read_dir(format!("/proc/{}/fd", node.agent_pid().unwrap())).unwrap();
+    let mut targets = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok());
+    targets.any(|target| target.to_string_lossy().ends_with(".tmp (deleted)"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conflicts_are_resolved_from_the_history_on_disk() {
+    let cluster = binary().lay_out(3);
+    for node in cluster.nodes() {
+        node.configure("replication.history_memory_bytes", 16 << 10);
+    }
+    cluster.start().await;
+    let table = "create table t (id int primary key, token text unique, v text);
+        insert into t select i, 'old ' || i from generate_series(1, 3) i";
+    cluster.node(1).sql(table).await;
+    cluster.all_show("select count(*) from t", &["3"]).await;
+    let away = cluster.node(3);
+    away.kill_agent();
+    away.sql("update t set v = 'lost' where id in (1, 2); insert into t values (4, 'contested')")
+        .await;
+    // Only the history knows of the delete, and that a later row has held the unique value.
+    for sql in [
+        "delete from t where id = 1",
+        "update t set v = 'won' where id = 2",
+        "insert into t values (5, 'contested')",
+        "update t set token = 'released' where id = 5",
+        "do $$ begin for i in 100..3000 loop
+            insert into t values (i, i::text); delete from t where id = i; commit;
+        end loop; end $$",
+        "update t set v = 'last' where id = 3",
+    ] {
+        cluster.node(1).sql(sql).await;
+    }
+    eventually("node 2 has everything", NOTICED, async || {
+        cluster.node(2).shows("select v from t where id = 3", &["last"]).await
+    })
+    .await;
+    assert!(has_temporary_file(cluster.node(1)) && has_temporary_file(cluster.node(2)));
+    // Node 2 rebuilds its history from the spools.
+    cluster.node(2).kill_agent();
+    cluster.node(2).start();
+    away.start();
+    let expected = ["2|old 2|won", "3|old 3|last", "5|released|"];
+    cluster.all_show("select * from t order by id", &expected).await;
+    cluster.assert_equal_rows().await;
+    eventually("the history is pruned", NOTICED, async || {
+        match counter(cluster.node(1), "remembered_writes").await {
+            entries if entries < 500.0 => Ok(()),
+            entries => Err(format!("{entries} entries")),
+        }
+    })
+    .await;
+}
