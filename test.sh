@@ -8,6 +8,8 @@ ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 YES=yes
 # shellcheck source=scripts/prepare.sh
 . "$ROOT/scripts/prepare.sh"
+# shellcheck source=scripts/test-tools.sh
+. "$ROOT/scripts/test-tools.sh"
 cd "$ROOT"
 
 # More threads than tests with servers at a time, which the fixture sees to (SYNAPSEDB_TEST_CLUSTERS): who waits for the
@@ -68,6 +70,13 @@ check() {
     fi
 }
 
+# Runs a check that needs a tool, or reports that the tool is missing.
+check_with() {
+    local tool=$1
+    shift
+    if command -v "$tool" >/dev/null; then check "$@"; else say "left out: $1, since $tool could not be installed"; fi
+}
+
 # The drivers of the router's tests: small, and each is left out where it cannot be installed. JDBC is used where a JDK
 # is, which is not small.
 prepare_drivers() {
@@ -121,6 +130,10 @@ if [ "$(id -u)" -eq 0 ] && [ -n "$(packaged_major)" ]; then
     command -v nft >/dev/null || extra+=(nftables)
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || extra+=(libfaketime)
 fi
+if [ -n "$(packaged_major)" ]; then
+    command -v python3 >/dev/null || extra+=(python3)
+    if [ "$(id -u)" -eq 0 ]; then command -v zstd >/dev/null || extra+=(zstd); fi
+fi
 # With Docker, the cluster is also tried in containers, whose images need these.
 if docker info >/dev/null 2>&1 && [ "$(id -u)" -eq 0 ] && [ -n "$(packaged_major)" ]; then
     for program in debootstrap netstat curl; do
@@ -130,13 +143,14 @@ fi
 prepare_postgres "${extra[@]}"
 prepare_build
 prepare_drivers
+prepare_test_tools
 prepare_peers || say 'left out: the tests with moto and of a major upgrade, whose programs micromamba installs'
 hindrance=$(scripts/test-docker.sh --possible) || true
-# It waits more than it computes, so it runs beside the cluster tests.
+# The images are built concurrently. The test runs after the cluster tests: together they overload a small machine.
 containers=''
 in_containers() {
     scripts/test-docker.sh --prepare >"$log/images" 2>&1 || return "$NO_IMAGES"
-    until [ -e "$log/built" ]; do
+    until [ -e "$log/tested" ]; do
         # The run was broken off.
         [ -d "$log" ] || return 1
         sleep 1
@@ -151,6 +165,9 @@ fi
 
 check 'format' cargo fmt --all --check
 check 'lints' cargo clippy --quiet --workspace --all-targets --locked -- -D warnings
+check_with shellcheck 'shell lints' scripts/lint.sh shell
+check_with ruff 'Python lints' scripts/lint.sh python
+check_with promtool 'alert rules' python3 tests/monitoring/test_alerts.py
 targets=(--lib)
 for test in crates/*/tests/*; do
     name=$(basename "$test" .rs)
@@ -166,9 +183,9 @@ fi
 # Many agents run at a time: optimised they save as much in each run as that takes to build once.
 cluster_tests=(cargo test --config 'profile.dev.package.synapsedb.opt-level = 1' --package synapsedb --locked --test it)
 step 'the program' "${cluster_tests[@]}" --quiet --no-run
-touch "$log/built"
 # With one process for all, so that they share a cluster where they break nothing.
 step 'cluster tests' env SYNAPSEDB_TEST_TIMES="$log/times" "${cluster_tests[@]}" -- --test-threads="$THREADS"
+touch "$log/tested"
 
 # What was said by a step that has ended.
 replay() {

@@ -4,7 +4,8 @@
 #   scripts/test-docker.sh --possible    whether that can be done here, and if not, why
 #   scripts/test-docker.sh --prepare     makes what the images have beside the program
 # Needs Docker, docker-compose, debootstrap, root and the ports of the guide. The images are made from Debian's packages, nothing is
-# pulled; so Grafana stays out, and its dashboards are checked by asking Prometheus all that they ask.
+# pulled; so Grafana is replaced by a script that reads its password file, and its dashboards are checked by running their
+# queries on Prometheus.
 set -euo pipefail
 
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -31,12 +32,11 @@ check() {
     result "$status" "$what"
 }
 
-services=(postgres1 postgres2 postgres3 cluster-manager1 cluster-manager2 cluster-manager3 cluster-init haproxy prometheus)
 fourth=(-f docker-compose.yml -f docker-compose.node4.yml)
 base=synapsedb-test-base
-export BASE_IMAGE=$base BUILD_IMAGE=$base GRAFANA_IMAGE=$base BINARY=bin/synapsedb
+export BASE_IMAGE=$base BUILD_IMAGE=$base GRAFANA_IMAGE=synapsedb-test-grafana BINARY=bin/synapsedb
 export COMPOSE_IGNORE_ORPHANS=yes
-unset POSTGRES_PASSWORD POSTGRES_PASSWORD_FILE SYNAPSEDB_MODE
+unset POSTGRES_PASSWORD POSTGRES_PASSWORD_FILE GRAFANA_PASSWORD_FILE SYNAPSEDB_MODE
 
 make_base() {
     docker image inspect "$base" >/dev/null 2>&1 && return
@@ -49,7 +49,16 @@ make_base() {
     rm -rf "$folder"
 }
 
-up() { docker-compose up -d "${services[@]}" >/dev/null 2>&1 && [ "$(docker wait synapsedb-init)" = 0 ]; }
+# Has the user and the entry point of Grafana's image.
+make_grafana() {
+    docker build -q -t "$GRAFANA_IMAGE" - >/dev/null <<DOCKERFILE
+FROM $base
+RUN printf '#!/bin/sh\\ncat "\$GF_SECURITY_ADMIN_PASSWORD__FILE"\\nexec sleep infinity\\n' >/run.sh && chmod +x /run.sh
+USER 472
+DOCKERFILE
+}
+
+up() { docker-compose up -d >/dev/null 2>&1 && [ "$(docker wait synapsedb-init)" = 0 ]; }
 down() { docker-compose "${fourth[@]}" down -v >/dev/null 2>&1; }
 count() { PGPASSWORD=${PGPASSWORD:-synapsedb} psql -h localhost -p "$1" -U synapsedb synapsedb -Atc 'select count(*) from kept' 2>/dev/null; }
 await() {
@@ -76,6 +85,24 @@ without_a_password() {
     SYNAPSEDB_MODE=production docker-compose up -d cluster-init >/dev/null 2>&1
     [ "$(docker wait synapsedb-init)" = 1 ] && docker logs synapsedb-init 2>&1 | grep 'there is no password' >/dev/null
 }
+
+image_tags() { docker-compose "${fourth[@]}" config | sed -n 's/^ *image: //p'; }
+every_tag_is_built_once() { [ -n "$(image_tags)" ] && [ -z "$(image_tags | sort | uniq -d)" ]; }
+
+# The first start of a new user: no image exists, and only a user of the host can read the password files.
+starts_with_private_password_files() (
+    secrets=$(mktemp -d)
+    trap 'rm -r "$secrets"' EXIT
+    echo 'from a file' >"$secrets/postgres"
+    echo 'for Grafana' >"$secrets/grafana"
+    chmod 0600 "$secrets"/* && chown 1234:1234 "$secrets"/* || return 1
+    export SYNAPSEDB_MODE=production POSTGRES_PASSWORD_FILE=$secrets/postgres GRAFANA_PASSWORD_FILE=$secrets/grafana
+    output=$(docker-compose up -d 2>&1) || { tail -n 20 <<<"$output" && return 1; }
+    [ "$(docker wait synapsedb-init)" = 0 ] || { docker logs synapsedb-init; return 1; }
+    await logs_in 'from a file' && await grafana_has_read 'for Grafana'
+)
+logs_in() { PGPASSWORD=$1 psql -h localhost -p 5002 -U synapsedb synapsedb -c 'select 1' >/dev/null 2>&1; }
+grafana_has_read() { [ "$(docker logs synapsedb-grafana 2>&1)" = "$1" ]; }
 
 # In production the password is asked for, and who changes something by HTTP needs the token.
 in_production() {
@@ -106,13 +133,14 @@ hindrance() {
     if [ -n "$(docker ps -aq --filter name='^synapsedb-(postgres|manager|init|node)')" ]; then
         echo 'there are containers of a cluster, which this test would remove (docker-compose down -v)' && return
     fi
-    for port in 5001 5002 5432 5433 5434 8080 8084 8088 8404 9090; do
+    for port in 5001 5002 5432 5433 5434 8080 8084 8088 8404 9090 3000; do
         if (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; then echo "port $port is taken" && return; fi
     done
 }
 
 prepare() {
     make_base || die 'there is no base image'
+    make_grafana || die 'could not build the replacement for Grafana'
     docker-compose build postgres1 haproxy prometheus
 }
 
@@ -135,9 +163,12 @@ program=${1:-bin/synapsedb}
 strip -o docker/bin/synapsedb "$program"
 say 'building the images'
 prepare >/dev/null 2>&1 || die 'the images could not be built: scripts/test-docker.sh --prepare'
-docker-compose build cluster-manager1 >/dev/null 2>&1 || die 'the images could not be built: docker-compose build'
-docker-compose "${fourth[@]}" build node4 >/dev/null 2>&1 || die 'the image of the fourth node could not be built'
-printf 'FROM synapsedb-postgres\nENTRYPOINT []\n' | docker build -q -t postgres:15-alpine - >/dev/null 2>&1
+# Compose must build every image itself, with this program. The cached layers stay.
+image_tags | xargs docker rmi --no-prune >/dev/null 2>&1 || true
+check 'every image tag belongs to one service' every_tag_is_built_once
+check 'docker-compose up builds the images and reads password files of mode 0600' starts_with_private_password_files
+down
+printf 'FROM synapsedb-postgres1\nENTRYPOINT []\n' | docker build -q -t postgres:15-alpine - >/dev/null 2>&1
 # Alpine's tar does not mind that a file changes while it is read.
 printf 'FROM %s\nRUN printf "#!/bin/sh\\n/bin/tar \\"\\$@\\" || [ \\$? = 1 ]\\n" >/usr/local/bin/tar && chmod +x /usr/local/bin/tar\n' \
     "$base" | docker build -q -t alpine - >/dev/null 2>&1
@@ -146,7 +177,7 @@ printf 'FROM %s\nRUN printf "#!/bin/sh\\n/bin/tar \\"\\$@\\" || [ \\$? = 1 ]\\n"
 the_package_runs() {
     local package
     package=$(DPKG_DEB_COMPRESSOR_TYPE=none scripts/package.sh "$program") || return 1
-    docker run --rm --user root --entrypoint bash -v "$PWD/$package:/package.deb:ro" synapsedb-postgres -euc '
+    docker run --rm --user root --entrypoint bash -v "$PWD/$package:/package.deb:ro" synapsedb-postgres1 -euc '
         dpkg -i /package.deb >/dev/null
         test ! -e /var/lib/synapsedb/cluster.json
         POSTGRES_PASSWORD=word synapsedb init --host 127.0.0.1 >/dev/null
@@ -186,6 +217,7 @@ down_and_up() { docker-compose down && up; }
 check 'killed processes come back with their rows' survives 1000 kill_both
 check 'a paused server goes on with its rows' survives 1000 pause
 check 'down and up keep all rows' survives 1000 down_and_up
+check 'a banking workload continues while one container stays down' python3 -B tests/integration/test_degraded.py compose
 fourth_joins() {
     docker-compose "${fourth[@]}" up -d node4 >/dev/null 2>&1
     await has_joined

@@ -1,0 +1,35 @@
+#!/usr/bin/env bash
+# Lints the scripts of the source tree, except those listed below:
+#   scripts/lint.sh shell     with shellcheck
+#   scripts/lint.sh python    with ruff, configured in ruff.toml
+set -euo pipefail
+
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+# Scripts that have findings and predate the linters. Do not add to this list.
+exempt=(
+    crates/dev/src/initdb.sh
+    crates/dev/src/reaper.sh
+    crates/node/tests/it/drivers/asyncpg_driver.py
+    docker/init.sh
+    docker/postgres.sh
+    scripts/docker-mistakes.sh
+    scripts/test-docker.sh
+    tests/integration/sql.py
+    tests/integration/test_deployment_guide.py
+    tests/integration/test_full_system.py
+)
+
+scripts() {
+    find . \( -name .git -o -path ./target -o -path ./data \) -prune -o -type f -name "*.$1" -printf '%P\n' |
+        grep -vxFf <(printf '%s\n' "${exempt[@]}")
+}
+
+case ${1:-} in
+shell) scripts sh | xargs shellcheck --external-sources ;;
+python) scripts py | xargs ruff check --no-cache --quiet ;;
+*)
+    echo 'usage: scripts/lint.sh shell|python' >&2
+    exit 2
+    ;;
+esac

@@ -1,0 +1,42 @@
+# Provides promtool, shellcheck and ruff for test.sh, which sources this file after prepare.sh.
+# Missing tools are unpacked into the build directory. That needs no root, and does not start the Prometheus service,
+# whose port the Docker test uses.
+# shellcheck shell=bash
+
+readonly RUFF_VERSION=0.17.5
+
+tools_directory() { printf '%s/test-tools' "$(target_folder)"; }
+
+# Unpacks the first available package of those named.
+unpack_package() {
+    local tools package options
+    tools=$(tools_directory)
+    options=(-qq -o "Dir::State::Lists=$tools/apt/lists" -o "Dir::Cache=$tools/apt/cache" -o APT::Sandbox::User=root)
+    command -v apt-get >/dev/null && mkdir -p "$tools/apt/lists/partial" "$tools/apt/cache" || return 1
+    apt-get "${options[@]}" update >/dev/null 2>&1 || say 'could not update all package lists'
+    for package in "$@"; do
+        (cd "$tools/apt" && apt-get "${options[@]}" download "$package" 2>/dev/null) || continue
+        dpkg -x "$tools/apt/$package"_*.deb "$tools" && rm "$tools/apt/$package"_*.deb
+        return
+    done
+    return 1
+}
+
+install_ruff() {
+    local tools
+    tools=$(tools_directory)
+    python3 -m pip --version >/dev/null 2>&1 || unpack_package python3-pip || return 1
+    PYTHONPATH=$tools/usr/lib/python3/dist-packages \
+        PIP_ROOT_USER_ACTION=ignore python3 -m pip install --quiet --upgrade --target "$tools/python" "ruff==$RUFF_VERSION"
+}
+
+# Puts the tools on the PATH. A tool that cannot be installed is reported by the check that needs it.
+prepare_test_tools() {
+    PATH=$(tools_directory)/python/bin:$PATH:$(tools_directory)/usr/bin
+    # Debian 12 has promtool in the package of the server.
+    command -v promtool >/dev/null || unpack_package promtool prometheus || true
+    command -v shellcheck >/dev/null || unpack_package shellcheck || true
+    # Other versions have other rules.
+    [ "$(ruff --version 2>/dev/null)" = "ruff $RUFF_VERSION" ] || install_ruff || true
+    hash -r
+}
