@@ -319,6 +319,11 @@ pub(super) fn runs(node: &Node) -> bool {
     matches!(get(node, node.ports.raft, "/health"), Ok((200, _)))
 }
 
+/// Whether a node is ready for clients, even if it lags.
+pub(super) fn serves(node: &Node) -> bool {
+    matches!(get(node, node.ports.raft, "/ready"), Ok((200, _)))
+}
+
 /// Checks that a node is ready and has caught up with every running member; the error is what it waits for.
 pub(super) fn ready(node: &Node) -> Result<(), String> {
     match get(node, node.ports.raft, "/ready") {

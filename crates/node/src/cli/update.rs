@@ -96,9 +96,7 @@ pub(super) fn run(Command::Run(arguments): &Command) -> Result<ExitCode> {
         .map_err(|error| anyhow!("{error:#}. Nothing was changed"))?;
     let primary = Agents::new(cluster).state_now().and_then(|state| state.primary);
     // One that an interrupted update has left comes first: no other may stop before it is back.
-    nodes.sort_by_cached_key(|node| {
-        (status::ready(node).is_ok(), Some(node.id) == primary, node.id)
-    });
+    nodes.sort_by_cached_key(|node| (status::serves(node), Some(node.id) == primary, node.id));
     for (done, node) in nodes.iter().enumerate() {
         let progress =
             Progress::start(&format!("Node {} ({} of {})", node.id, done + 1, nodes.len()));
@@ -168,14 +166,18 @@ impl Update<'_> {
             self.wait_well(other, SETTLED_WITHIN.min(self.patience))
                 .context("no other node must stop now")?;
         }
-        let is_drained = status::ready(node).is_ok() && self.drain(node, change)?;
+        // A node that lags still has clients, and a primary keeps them even while it is briefly not ready.
+        let is_primary =
+            self.agents.state_now().is_some_and(|state| state.primary == Some(node.id));
+        let has_clients = status::serves(node) || is_primary && status::runs(node);
+        let is_drained = has_clients && self.drain(node, change)?;
         let config = configuration(self.cluster, node)?;
         let changed = match change {
             Change::Agent => self.exchange_agent(node, &config.postgres),
             Change::Server => self.restart_server(node, &config.postgres.data_dir),
             Change::Programs(programs) => self.exchange_programs(node, &config, programs),
         };
-        if is_drained && (changed.is_ok() || status::ready(node).is_ok()) {
+        if is_drained && (changed.is_ok() || status::serves(node)) {
             maintenance::set(self.cluster, node.id, None)?;
         }
         changed

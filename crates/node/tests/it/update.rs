@@ -14,7 +14,7 @@ use crate::failover::says;
 use crate::{NOTICED, binary, skip};
 
 /// Names the programs of two major versions of PostgreSQL: `OLDER:NEWER`.
-const UPGRADE: &str = "SYNAPSEDB_TEST_UPGRADE";
+pub(crate) const UPGRADE: &str = "SYNAPSEDB_TEST_UPGRADE";
 
 /// A cluster that `synapsedb up` runs, from a file that can be replaced.
 struct Supervised {
@@ -137,7 +137,8 @@ async fn clients_keep_their_sessions_while_all_agents_are_exchanged() {
     cluster.all_show("select distinct v from kept", &["1"]).await;
     let client = async || {
         assert_eq!(plain.execute(&count, &[]).await.unwrap(), 3);
-        say("begin; update kept set v = v + 1; commit");
+        // The lock keeps the two clients from updating the rows in opposite orders.
+        say("begin; lock table kept; update kept set v = v + 1; commit");
     };
     // The second time, the encrypted one comes from a relay.
     let mut written = 1;
@@ -163,6 +164,24 @@ async fn clients_keep_their_sessions_while_all_agents_are_exchanged() {
     assert_eq!(encrypted.wait_with_output().unwrap().stdout, b"kept\n");
     cluster.all_show("select distinct v from kept", &[&written.to_string()]).await;
     assert!(former.iter().all(|agent| agent.wait_gone(NOTICED)), "a relay stays without a client");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_that_lags_is_drained_before_its_restart() {
+    let supervised = Supervised::start(|_| {}).await;
+    let cluster = &supervised.cluster;
+    let writer = cluster.write_endpoint().session().await;
+    cluster.node(1).sql("create table locked (id int primary key)").await;
+    cluster.all_show("select count(*) from locked", &["0"]).await;
+    let primary = cluster.write_endpoint().value("select node from synapsedb.node").await;
+    let number: u16 = primary.parse().unwrap();
+    let lock = cluster.node(number).session().await;
+    lock.rows("begin; lock table locked").await.unwrap();
+    cluster.node(number % 3 + 1).sql("insert into locked values (1)").await;
+    says(cluster, &["status"], " lags by ").await;
+    let client = async || drop(writer.rows("update kept set v = v + 1").await.unwrap());
+    supervised.beside(&["update", "run", "--only-postgres", "--node", &primary], client).await;
+    says(cluster, &["history"], &format!("node {primary} is drained")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
