@@ -14,14 +14,14 @@ use crate::repl::run;
 use crate::{NOTICED, cluster, skip};
 
 /// Runs a command that must succeed; answers what it prints.
-fn done(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> String {
+pub(crate) fn done(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> String {
     let (code, text, error) = run(cluster, words, arguments);
     assert_eq!(code, 0, "{words:?}: {text}{error}");
     text
 }
 
 /// Runs a command that must fail; answers what it says.
-fn refused(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> String {
+pub(crate) fn refused(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> String {
     let (code, text, error) = run(cluster, words, arguments);
     assert_eq!(code, 1, "{words:?}: {text}{error}");
     error
@@ -36,7 +36,7 @@ fn names(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Returns the stopped cluster to `what`, and starts it.
-async fn restore(cluster: &Cluster, what: &str) {
+pub(crate) async fn restore(cluster: &Cluster, what: &str) {
     cluster.stop();
     done(cluster, &["restore"], &[what, "--yes"]);
     cluster.start().await;
@@ -388,7 +388,7 @@ async fn a_backup_that_is_interrupted_leaves_nothing() {
     for node in cluster.nodes() {
         node.configure("backup.key_file", key.to_str().unwrap());
     }
-    node.configure("backup.rate_mb", 4);
+    node.configure("backup.rate_mb", 1);
     cluster.start().await;
     done(&cluster, &["backup", "now"], &["--node", "1", "--detach"]);
     let error = refused(&cluster, &["backup", "now"], &["--node", "1"]);
@@ -403,6 +403,12 @@ async fn a_backup_that_is_interrupted_leaves_nothing() {
     assert_eq!(post(node, "/backup/cancel").await["id"], running);
     not_running(node).await;
     done(&cluster, &["backup", "now"], &["--node", "1", "--detach"]);
+    // A backup whose copy has not begun would continue with the restarted server.
+    eventually("the copy has begun", NOTICED, async || {
+        let running = node.http(HttpPort::Backup, "/backup/status").await["running"].take();
+        if running["bytes"].as_u64() > Some(0) { Ok(()) } else { Err(running.to_string()) }
+    })
+    .await;
     node.kill_postgres();
     not_running(node).await;
     cluster.wait_ready().await;
