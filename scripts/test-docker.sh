@@ -206,6 +206,10 @@ unset SYNAPSEDB_MODE POSTGRES_PASSWORD
 check 'a cluster starts whose volume was half made' a_half_made_volume
 check 'the commands of the deployment guide' python3 tests/integration/test_deployment_guide.py
 check 'rules and dashboards have data' monitoring
+as_admin() { docker exec "synapsedb-manager$1" synapsedb psql --admin -Atc "$2"; }
+has_role() { [ "$(as_admin 2 "select count(*) from pg_roles where rolname = 'shop'")" = 1 ]; }
+administers() { as_admin 1 'create role shop login' && await has_role; }
+check 'the administrator creates a role, which replicates' administers
 psql "postgresql://synapsedb:synapsedb@localhost:5002/synapsedb" -qc 'create table kept as select generate_series(1, 1000) n'
 kill_both() {
     # Docker may forget a command whose container ends under it.

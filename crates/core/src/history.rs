@@ -8,7 +8,7 @@
 //! Rows and unique values are named by [`Digest`]s. The index never decides alone: it says that a transaction must be
 //! looked at closely, and answers exactly when it is.
 //!
-//! Beyond a limit, commits, deletes and claims move from memory to a [`Storage`]. No answer depends on where they are.
+//! Beyond a limit, entries move from memory to a [`Storage`]. No answer depends on where they are.
 
 mod arrivals;
 mod commits;
@@ -19,6 +19,8 @@ mod run;
 mod storage;
 mod truncates;
 mod undecoded;
+mod write_log;
+mod write_store;
 mod writes;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -31,8 +33,9 @@ pub use run::{Merge, Merged};
 pub use storage::{Extent, Overflow, Storage};
 pub use truncates::TakenAway;
 pub use undecoded::Undecoded;
+use write_store::WriteStore;
 pub use writes::KnownWrite;
-use writes::{KnownRow, Truncate};
+use writes::Truncate;
 
 use crate::ids::NodeId;
 use crate::lsn::Lsn;
@@ -70,7 +73,12 @@ pub struct Writer<'a> {
 impl Writer<'_> {
     /// Whether it had seen the write `other`.
     pub fn has_seen(&self, other: &RowVersion) -> bool {
-        other.origin == self.version.origin || other.lsn <= self.vector.get(other.origin)
+        other.lsn <= self.seen_through(other.origin)
+    }
+
+    /// The position up to which it had seen the writes of an origin. Those of its own origin all count as seen.
+    fn seen_through(&self, origin: NodeId) -> Lsn {
+        if origin == self.version.origin { Lsn(u64::MAX) } else { self.vector.get(origin) }
     }
 }
 
@@ -119,12 +127,10 @@ pub struct History {
     tombstones: Index,
     /// The unique values that writes took, by value.
     claims: Index,
-    /// All writes on rows of tables with a policy of their own, in the order of their versions.
-    writes: BTreeMap<Digest, KnownRow>,
+    /// All writes on rows of tables with a policy of their own.
+    writes: WriteStore,
     /// The truncates of tables that a write may still come without.
     truncates: BTreeMap<Digest, Vec<Truncate>>,
-    /// The rows of `writes` by origin, in the order of registration, which is that of its commits.
-    entries: BTreeMap<NodeId, VecDeque<(RowVersion, Digest)>>,
     /// Rows that were inserted here by remote transactions which the decoding of the own WAL has not passed yet.
     arrivals: Arrivals,
     /// Changes of tables' policies that a write may still come without.
@@ -152,13 +158,16 @@ impl History {
     /// Work on the stored part that is due. At most one merge may be in progress.
     pub fn next_merge(&self) -> Option<Merge> {
         let overflow = self.overflow.as_ref()?;
-        self.tombstones.next_merge(overflow).or_else(|| self.claims.next_merge(overflow))
+        let merge =
+            self.tombstones.next_merge(overflow).or_else(|| self.claims.next_merge(overflow));
+        merge.or_else(|| self.writes.next_merge(overflow))
     }
 
     /// Takes the result of a merge into use.
     pub fn finish_merge(&mut self, merged: &Merged) {
         self.tombstones.finish_merge(merged);
         self.claims.finish_merge(merged);
+        self.writes.finish_merge(merged);
     }
 
     /// A transaction of `origin` has committed, after all others that are known of it, having seen `vector`. It need
@@ -187,6 +196,16 @@ impl History {
             vector.merge(&earlier);
         }
         growing.push_back((commit.lsn, vector));
+    }
+
+    /// The changes of a transaction were reverted here, so they no longer conflict with any write.
+    pub fn retract(&mut self, origin: NodeId, lsn: Lsn) {
+        self.tombstones.retract(origin, lsn);
+        self.claims.retract(origin, lsn);
+        self.writes.retract(origin, lsn);
+        for truncates in self.truncates.values_mut() {
+            truncates.retain(|it| (it.version.origin, it.version.lsn) != (origin, lsn));
+        }
     }
 
     /// Up to which commit time the writers of rows here have been seen by a transaction of `origin` with this `vector`
@@ -428,8 +447,11 @@ impl History {
     /// How many commits, deletes, claims, writes and arrivals are remembered. Takes no longer when they are many.
     pub fn len(&self) -> usize {
         let commits: usize = self.commits.values().map(Commits::len).sum();
-        let entries: usize = self.entries.values().map(VecDeque::len).sum();
-        commits + entries + self.tombstones.len() + self.claims.len() + self.arrivals.len()
+        commits
+            + self.writes.len()
+            + self.tombstones.len()
+            + self.claims.len()
+            + self.arrivals.len()
     }
 
     /// Whether nothing at all is remembered.

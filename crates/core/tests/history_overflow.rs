@@ -1,15 +1,17 @@
-//! The history gives the same answers wherever its entries are, and deletes and claims follow a plain model.
+//! The history gives the same answers wherever its entries are, and they follow a plain model.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use proptest::prelude::*;
 use synapsedb_core::history::{
-    Commit, Digest, Extent, History, Overflow, Replaces, Storage, Writer,
+    Commit, Digest, Extent, History, KnownWrite, Overflow, Replaces, Storage, Writer,
 };
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::policy::{self, Effect};
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::{RowVersion, VersionVector};
 
@@ -249,5 +251,193 @@ fn a_long_history_is_stored_searched_with_few_reads_and_released() {
         assert!(usage.reads.load(Ordering::Relaxed) <= 7);
     }
     history.forget(&VersionVector::from_iter([(node(1), Lsn(COUNT))]), 1);
+    assert_eq!(usage.bytes.load(Ordering::Relaxed), 0);
+}
+
+const TABLE: Digest = Digest(99);
+
+#[derive(Clone, Debug)]
+enum PolicyStep {
+    /// A transaction that lags behind the others by `lag` steps and changes these rows.
+    Write {
+        origin: u16,
+        lag: u64,
+        changes: Vec<(u8, u8, u16)>,
+    },
+    Settle {
+        row: u8,
+        nth: usize,
+        settled: bool,
+    },
+    Truncate {
+        origin: u16,
+        lag: u64,
+    },
+    /// For each origin, by how many steps the stable and the applied position lag.
+    Prune {
+        stable: [u64; 3],
+        applied: [u64; 3],
+    },
+    Merge,
+    FillDisk(bool),
+}
+
+fn policy_steps() -> impl Strategy<Value = Vec<PolicyStep>> {
+    let changes = prop::collection::vec((0u8..12, 0u8..3, 0u16..4), 1..4);
+    let lags = |max: u64| [0..max, 0..max, 0..max];
+    let step = prop_oneof![
+        60 => (1u16..=3, 0u64..30, changes)
+            .prop_map(|(origin, lag, changes)| PolicyStep::Write { origin, lag, changes }),
+        10 => (0u8..12, 0usize..4, any::<bool>())
+            .prop_map(|(row, nth, settled)| PolicyStep::Settle { row, nth, settled }),
+        2 => (1u16..=3, 0u64..30).prop_map(|(origin, lag)| PolicyStep::Truncate { origin, lag }),
+        5 => (lags(60), lags(10))
+            .prop_map(|(stable, applied)| PolicyStep::Prune { stable, applied }),
+        10 => Just(PolicyStep::Merge),
+        2 => prop::bool::weighted(0.2).prop_map(PolicyStep::FillDisk),
+    ];
+    prop::collection::vec(step, 0..400)
+}
+
+/// All writes under a policy, modified in place and pruned by `policy::forgettable`.
+#[derive(Default)]
+struct PolicyModel {
+    rows: BTreeMap<Digest, Vec<KnownWrite>>,
+    order: BTreeMap<NodeId, VecDeque<(RowVersion, Digest)>>,
+}
+
+impl PolicyModel {
+    fn write(&mut self, row: Digest, mut write: KnownWrite) -> bool {
+        let writes = self.rows.entry(row).or_default();
+        let unseen = writes.iter().any(|known| !write.as_write().covers(known.version));
+        self.order.entry(write.version.origin).or_default().push_back((write.version, row));
+        match writes.last_mut().filter(|last| last.version == write.version) {
+            Some(last) if (last.effect, write.effect) == (Effect::Insert, Effect::Update) => {}
+            Some(last) => {
+                write.changed.extend(&last.changed);
+                *last = write;
+            }
+            None => writes.push(write),
+        }
+        unseen
+    }
+
+    fn prune(&mut self, stable: &VersionVector, applied: &VersionVector) {
+        let is_stable = |version: RowVersion| version.lsn <= stable.get(version.origin);
+        let is_applied = |version: RowVersion| version.lsn <= applied.get(version.origin);
+        for order in self.order.values_mut() {
+            while let Some(&(version, row)) = order.front().filter(|first| is_stable(first.0)) {
+                let writes = self.rows.get_mut(&row).unwrap();
+                let has = |writes: &[KnownWrite]| writes.iter().any(|it| it.version == version);
+                if has(writes) {
+                    let all: Vec<_> = writes.iter().map(KnownWrite::as_write).collect();
+                    writes.drain(..policy::forgettable(&all, is_stable, is_applied));
+                }
+                if has(writes) {
+                    break;
+                }
+                order.pop_front();
+            }
+        }
+    }
+}
+
+fn at(origin: u16, lsn: u64) -> RowVersion {
+    RowVersion { commit_time: Timestamp(lsn as i64), origin: node(origin), lsn: Lsn(lsn) }
+}
+
+fn behind(now: u64, lags: [u64; 3]) -> VersionVector {
+    (1..).zip(lags).map(|(origin, lag)| (node(origin), Lsn(now - lag))).collect()
+}
+
+fn run_policy(steps: Vec<PolicyStep>, entries_max: usize) {
+    let (mut history, usage) = limited(entries_max);
+    let (mut model, mut merging) = (PolicyModel::default(), None);
+    let mut applied_here = VersionVector::from_iter([(node(1), Lsn(u64::MAX))]);
+    for (now, step) in (100u64..).zip(steps) {
+        match step {
+            PolicyStep::Write { origin, lag, changes } => {
+                let (version, vector) = (at(origin, now), behind(now, [lag; 3]));
+                for (row, effect, column) in changes {
+                    let effect = [Effect::Insert, Effect::Update, Effect::Delete][effect as usize];
+                    let (row, mut write) =
+                        (Digest(row.into()), KnownWrite::forgotten(version, effect));
+                    (write.vector, write.changed) = (vector.clone(), BTreeSet::from([column]));
+                    let writer = Writer { version, vector: &vector };
+                    let mut known = model.rows.get(&row).into_iter().flatten();
+                    let missed = known.any(|it| it.settled && !writer.has_seen(&it.version));
+                    assert_eq!(history.missed(row, &writer), missed);
+                    assert_eq!(history.wrote(TABLE, row, write.clone()), model.write(row, write));
+                }
+            }
+            PolicyStep::Settle { row, nth, settled } => {
+                let row = Digest(row.into());
+                if let Some(write) = model.rows.entry(row).or_default().iter_mut().nth_back(nth)
+                    && std::mem::replace(&mut write.settled, settled) != settled
+                {
+                    history.set_settled(row, write.version, settled);
+                    let order = model.order.entry(write.version.origin).or_default();
+                    order.push_back((write.version, row));
+                }
+            }
+            PolicyStep::Truncate { origin, lag } => {
+                let writer = Writer { version: at(origin, now), vector: &behind(now, [lag; 3]) };
+                history.truncated(TABLE, &writer);
+                let writes = model.rows.values_mut().flatten();
+                writes.for_each(|write| write.truncated |= writer.has_seen(&write.version));
+            }
+            PolicyStep::Prune { stable, applied } => {
+                applied_here.merge(&behind(now, applied));
+                history.stable(node(1), &applied_here, std::iter::empty());
+                assert!(!history.forget(&behind(now, stable), usize::MAX));
+                model.prune(&behind(now, stable), &applied_here);
+            }
+            PolicyStep::Merge => match merging.take() {
+                Some(merged) => history.finish_merge(&merged),
+                None => merging = history.next_merge().and_then(|merge| merge.run()),
+            },
+            PolicyStep::FillDisk(is_full) => usage.is_full.store(is_full, Ordering::Relaxed),
+        }
+        for (row, writes) in &model.rows {
+            assert_eq!(&history.writes(*row), writes);
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+    #[test]
+    fn writes_under_a_policy_follow_the_model(
+        steps in policy_steps(),
+        entries_max in prop_oneof![1usize..40, Just(100_000)],
+    ) {
+        run_policy(steps, entries_max);
+    }
+}
+
+#[test]
+fn writes_under_a_policy_are_stored_without_reads_and_released() {
+    const COUNT: u64 = 50_000;
+    let (mut history, usage) = limited(1_000);
+    // Every other write is to the same row, as to a counter.
+    let row = |lsn: u64| Digest((lsn * (lsn % 2)).into());
+    for lsn in 1..=COUNT {
+        let write = KnownWrite::forgotten(at(1, lsn), Effect::Update);
+        assert!(
+            !history.missed(row(lsn), &Writer { version: write.version, vector: &write.vector })
+        );
+        assert!(!history.wrote(TABLE, row(lsn), write));
+    }
+    assert_eq!(usage.reads.load(Ordering::Relaxed), 0, "a writer that has seen everything");
+    assert!(usage.bytes.load(Ordering::Relaxed) > COUNT * 100);
+    assert_eq!(history.writes(row(2)).len() as u64, COUNT / 2);
+    while let Some(merge) = history.next_merge() {
+        history.finish_merge(&merge.run().unwrap());
+    }
+    history.stable(node(1), &VersionVector::new(), std::iter::empty());
+    for stable in [COUNT / 2, COUNT] {
+        while history.forget(&VersionVector::from_iter([(node(1), Lsn(stable))]), 10_000) {}
+        assert_eq!(history.len() as u64, COUNT - stable);
+    }
     assert_eq!(usage.bytes.load(Ordering::Relaxed), 0);
 }

@@ -15,11 +15,11 @@ use synapsedb_pg::{client, quote};
 use time::OffsetDateTime;
 
 use crate::backup::hold::Hold;
-use crate::backup::parts;
 use crate::backup::points::Point;
 use crate::backup::record::{self, BASE, Content, Record, label};
 use crate::backup::store::Store;
 use crate::backup::wal::{self, Piece};
+use crate::backup::{orphan_periods, parts};
 use crate::config::AgentConfig;
 use crate::files::{publish_dir, remove};
 use crate::identity::Identity;
@@ -108,6 +108,17 @@ impl Plan {
                 let needed = pieces.iter().take_while(|piece| piece.archived_at < at).count() + 1;
                 pieces.truncate(needed);
             }
+        }
+        let at = match &target {
+            // A drill compares the copy with the node itself.
+            Target::Before(_) => None,
+            Target::Backup => Some(orphan_periods::Target::Position(record.point_lsn)),
+            Target::Point(point) => Some(orphan_periods::Target::Position(point.lsn)),
+            Target::Latest => Some(orphan_periods::Target::Position(through)),
+            Target::Time(at) => Some(orphan_periods::Target::Time(timestamp(*at))),
+        };
+        if let Some(at) = at {
+            orphan_periods::check(&store, (record.node, record.incarnation), &at).await?;
         }
         Ok(Self { store, record, needed, target, pieces })
     }
@@ -254,15 +265,15 @@ impl Plan {
             }
             Target::Backup => settings.push(("recovery_target_name", self.record.label())),
             Target::Point(point) => settings.push(("recovery_target_name", label(&point.name))),
-            Target::Time(at) => {
-                let micros = i64::try_from(at.unix_timestamp_nanos() / 1000).unwrap_or(i64::MAX);
-                let text = sql_time(Timestamp::from_unix_us(micros));
-                settings.push(("recovery_target_time", text));
-            }
+            Target::Time(at) => settings.push(("recovery_target_time", sql_time(timestamp(*at)))),
             Target::Latest => {}
         }
         settings
     }
+}
+
+fn timestamp(at: OffsetDateTime) -> Timestamp {
+    Timestamp::from_unix_us(i64::try_from(at.unix_timestamp_nanos() / 1000).unwrap_or(i64::MAX))
 }
 
 async fn check_parts(store: &Store, record: &Record) -> Result<()> {

@@ -7,7 +7,7 @@ use crate::group;
 use crate::ids::NodeId;
 use crate::lsn::Lsn;
 use crate::time::Timestamp;
-use crate::version::{RowVersion, VersionVector};
+use crate::version::VersionVector;
 
 impl History {
     /// What every one of `members` has seen of every origin, also of those that are no members any more, as far as is
@@ -73,7 +73,6 @@ impl History {
     /// last stable commits of each origin stay, as many as one group may have, and so does a write on a row that others
     /// have met which are not stable yet, with all of its origin behind it. Whether there is more.
     pub fn forget(&mut self, stable: &VersionVector, max: usize) -> bool {
-        let mut left = max;
         self.forgotten.merge(stable);
         for truncates in self.truncates.values_mut() {
             truncates.retain(|truncate| !truncate.is_stable(stable));
@@ -85,29 +84,10 @@ impl History {
         }
         self.tombstones.prune(stable);
         self.claims.prune(stable);
-        for (origin, entries) in &mut self.entries {
-            let through = stable.get(*origin);
-            while let Some(&(version, row)) = entries.front().filter(|(it, _)| it.lsn <= through) {
-                if left == 0 {
-                    return true;
-                }
-                left -= 1;
-                if let Some(known) = self.writes.get_mut(&row).filter(|known| known.has(version)) {
-                    let is_stable = |version: RowVersion| version.lsn <= stable.get(version.origin);
-                    let is_applied =
-                        |version: RowVersion| version.lsn <= self.applied.get(version.origin);
-                    known.forget(is_stable, is_applied, !self.policies.is_empty());
-                    if known.has(version) {
-                        break;
-                    }
-                    if known.writes.is_empty() {
-                        self.writes.remove(&row);
-                    }
-                }
-                entries.pop_front();
-            }
-        }
-        false
+        // While a policy changes, not all writes to a row count, so they are only pruned together.
+        let nothing = VersionVector::new();
+        let applied = if self.policies.is_empty() { &self.applied } else { &nothing };
+        self.writes.prune((stable, applied), max, self.overflow.as_ref())
     }
 
     /// Up to where everything may be forgotten.

@@ -1,4 +1,4 @@
-//! Deletes or unique claims by key, as a small log-structured merge tree.
+//! Deletes, unique claims or writes by key, as a small log-structured merge tree.
 //!
 //! Most writers have seen everything that the index holds, and a comparison of positions shows that. So a record is
 //! only appended, and is sorted when a lookup needs it or when it moves to a [`Run`] in storage.
@@ -43,6 +43,8 @@ pub(super) struct Index {
     /// No record in memory is later than this.
     newest: VersionVector,
     runs: Vec<Run>,
+    /// Transactions whose records are ignored.
+    retracted: BTreeSet<(NodeId, Lsn)>,
     /// After a failed write: how many records must be in memory before the next attempt.
     retry_at: usize,
 }
@@ -91,20 +93,17 @@ impl Index {
         writer: &Writer<'_>,
         accept: impl FnMut(Record) -> bool,
     ) -> bool {
-        let seen = |origin| match origin == writer.version.origin {
-            true => Lsn(u64::MAX),
-            false => writer.vector.get(origin),
-        };
-        self.search(key, seen, accept)
+        self.search(key, |origin| writer.seen_through(origin), accept)
     }
 
     /// Whether `accept` holds for a record of the key whose LSN exceeds `after` of its origin.
-    fn search(
+    pub(super) fn search(
         &self,
         key: Digest,
         after: impl Fn(NodeId) -> Lsn,
         mut accept: impl FnMut(Record) -> bool,
     ) -> bool {
+        let mut accept = |record: Record| !self.is_retracted(&record) && accept(record);
         let is_wanted = |origin: NodeId, after: Lsn| {
             move |record: &Record| {
                 let version = record.version();
@@ -133,11 +132,23 @@ impl Index {
 
     /// All records, by key.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
-        run::merged(&self.runs, self.memory.borrow().to_sorted_vec())
+        let records = run::merged(&self.runs, self.memory.borrow().to_sorted_vec());
+        records.filter(|record| !self.is_retracted(record))
+    }
+
+    /// Ignores the records of a transaction from now on.
+    pub(super) fn retract(&mut self, origin: NodeId, lsn: Lsn) {
+        self.retracted.insert((origin, lsn));
+    }
+
+    fn is_retracted(&self, record: &Record) -> bool {
+        let version = record.version();
+        self.retracted.contains(&(version.origin, version.lsn))
     }
 
     /// Removes the records up to these positions.
     pub(super) fn prune(&mut self, stable: &VersionVector) {
+        self.retracted.retain(|(origin, lsn)| *lsn > stable.get(*origin));
         let memory = self.memory.get_mut();
         if stable.covers(&self.newest) {
             (*memory, self.newest, self.retry_at) = Default::default();

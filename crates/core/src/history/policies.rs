@@ -1,5 +1,6 @@
 //! Changes of tables' policies that a write may still come without.
 
+use super::write_store::TableEvent;
 use super::{Digest, History};
 use crate::lsn::Lsn;
 use crate::policy::{Change, Epochs, Ruling, TablePolicy, Write};
@@ -27,16 +28,12 @@ impl History {
     /// Forgets changes of policies that nothing can come without, with the writes that do not count since: see
     /// [`Epochs::forget`]. `now` is up to where transactions of each origin are known.
     pub fn forget_policies(&mut self, stable: &VersionVector, now: &VersionVector) {
-        let rows = &mut self.writes;
         self.policies.retain(|table, epochs| {
             if let Some(last) = epochs.forget(stable, now) {
-                let of_table = rows.values_mut().filter(|known| known.table == *table);
-                of_table
-                    .for_each(|known| known.writes.retain(|write| write.as_write().covers(last)));
+                self.writes.record(*table, TableEvent::PolicyPruned(last));
             }
             !epochs.is_empty()
         });
-        self.writes.retain(|_, known| !known.writes.is_empty());
     }
 
     /// What of `stable` the spools need not hold any more: a change of a policy that is remembered is read again, and
@@ -44,8 +41,7 @@ impl History {
     pub fn dispensable(&self, stable: &VersionVector) -> VersionVector {
         let before = |(origin, lsn): (_, Lsn)| {
             let policies = self.policies.values().filter_map(|epochs| epochs.first_of(origin));
-            let written = self.entries.get(&origin).and_then(|entries| entries.front());
-            let first = policies.chain(written.map(|(version, _)| version.lsn)).min();
+            let first = policies.chain(self.writes.least(origin)).min();
             (origin, first.map_or(lsn, |first| lsn.min(Lsn(first.0.saturating_sub(1)))))
         };
         stable.iter().map(before).collect()

@@ -1,4 +1,4 @@
-//! Sorted runs: immutable sequences of deletes or unique claims in [`Storage`], and how they are merged.
+//! Sorted runs: immutable sequences of index records in [`Storage`], and how they are merged.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -29,7 +29,7 @@ pub(super) struct Record {
     origin: NodeId,
     lsn: Reverse<Lsn>,
     time: Timestamp,
-    /// The row that was written.
+    /// The row that was written, unless the owner of the index gives it another meaning.
     pub(super) row: Digest,
 }
 

@@ -26,8 +26,8 @@ pub trait Extent: Debug + Send + Sync {
 pub struct Overflow {
     /// Receives the entries.
     pub storage: Arc<dyn Storage>,
-    /// How many deletes stay in memory at most. The same limit applies to unique values, and a quarter of it to the
-    /// commits of each origin.
+    /// How many deletes stay in memory at most. The same limit applies to unique values and to writes under a
+    /// policy, and a quarter of it to the commits of each origin.
     pub entries_max: usize,
 }
 

@@ -2,19 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use super::write_log::Entry;
+use super::write_store::TableEvent;
 use super::{Digest, History, Writer};
-use crate::policy::{self, Effect, Write};
+use crate::ids::NodeId;
+use crate::lsn::Lsn;
+use crate::policy::{Effect, Write};
 use crate::version::{RowVersion, VersionVector};
-
-/// The writes on one row, earliest first.
-#[derive(Clone, Debug)]
-pub(super) struct KnownRow {
-    /// Whose row it is.
-    pub(super) table: Digest,
-    pub(super) writes: Vec<KnownWrite>,
-    /// No write is later than this. A writer that has seen as much need not search a frequently written row.
-    newest: VersionVector,
-}
 
 /// A truncate of a table, which removed what it had seen.
 #[derive(Clone, Debug)]
@@ -24,12 +18,12 @@ pub(super) struct Truncate {
 }
 
 impl Truncate {
-    /// Whether it had seen a write. What its own transaction wrote, it wrote behind it.
-    fn removes(&self, write: RowVersion) -> bool {
-        match write.origin == self.version.origin {
-            true => write.lsn < self.version.lsn,
-            false => write.lsn <= self.vector.get(write.origin),
-        }
+    /// The positions up to which it removed the rows of writes. Those of its own transaction follow it.
+    fn removed(&self) -> VersionVector {
+        let mut removed = self.vector.clone();
+        removed.remove(self.version.origin);
+        removed.advance(self.version.origin, Lsn(self.version.lsn.0.saturating_sub(1)));
+        removed
     }
 
     /// Whether every transaction that is still to come has seen it.
@@ -63,6 +57,11 @@ impl KnownWrite {
         Self { version, vector, effect, changed, settled: true, truncated: false }
     }
 
+    /// The position up to which it covers the writes of an origin.
+    fn seen_through(&self, origin: NodeId) -> Lsn {
+        if origin == self.version.origin { self.version.lsn } else { self.vector.get(origin) }
+    }
+
     /// The write as policies look at it.
     pub fn as_write(&self) -> Write<'_> {
         let Self { version, vector, effect, changed, .. } = self;
@@ -76,60 +75,48 @@ impl History {
     pub fn wrote(&mut self, table: Digest, row: Digest, mut write: KnownWrite) -> bool {
         let version = write.version;
         let truncates = self.truncates.get(&table).map(Vec::as_slice).unwrap_or_default();
-        write.truncated |= truncates.iter().any(|truncate| truncate.removes(version));
-        let known = || KnownRow { table, writes: Vec::new(), newest: VersionVector::new() };
-        let KnownRow { writes, newest, .. } = self.writes.entry(row).or_insert_with(known);
-        let covers = |(origin, lsn)| write.as_write().covers(RowVersion { origin, lsn, ..version });
-        let unseen = !newest.iter().all(covers)
-            && writes.iter().rev().any(|known| !write.as_write().covers(known.version));
-        newest.advance(version.origin, version.lsn);
-        match writes.binary_search_by_key(&version, |known| known.version) {
-            Ok(at) if writes[at].effect == Effect::Insert && write.effect == Effect::Update => {}
-            Ok(at) => {
-                let mut changed = std::mem::take(&mut writes[at].changed);
-                changed.extend(&write.changed);
-                writes[at] = KnownWrite { changed, ..write };
-            }
-            Err(at) => {
-                writes.insert(at, write);
-                let entries = self.entries.entry(version.origin).or_default();
-                entries.push_back((version, row));
-            }
-        }
+        write.truncated |=
+            truncates.iter().any(|truncate| version.lsn <= truncate.removed().get(version.origin));
+        let unseen = self.writes.any(row, |origin| write.seen_through(origin));
+        self.writes.push(&Entry { table, row, write, replaces: false }, self.overflow.as_ref());
         unseen
     }
 
     /// A write on a row of a table with a policy of its own is decided upon with what is known now, or is still to be.
     pub fn set_settled(&mut self, row: Digest, version: RowVersion, settled: bool) {
-        let writes = self.writes.get_mut(&row).into_iter().flat_map(|known| &mut known.writes);
-        for write in writes.filter(|write| write.version == version) {
-            write.settled = settled;
+        if let Some(mut entry) = self.writes.find(row, version)
+            && entry.write.settled != settled
+        {
+            (entry.write.settled, entry.replaces) = (settled, true);
+            self.writes.push(&entry, self.overflow.as_ref());
         }
     }
 
     /// Whether a write on a row of a table with a policy of its own was decided upon without this one, which had not
     /// seen it.
     pub fn missed(&self, row: Digest, writer: &Writer<'_>) -> bool {
-        let has_seen =
-            |(origin, lsn)| writer.has_seen(&RowVersion { origin, lsn, ..writer.version });
-        let is_missed = |known: &KnownWrite| known.settled && !writer.has_seen(&known.version);
-        self.writes.get(&row).is_some_and(|known| {
-            !known.newest.iter().all(has_seen) && known.writes.iter().rev().any(is_missed)
-        })
+        self.writes_unseen(row, writer).iter().any(|known| known.settled)
     }
 
     /// The writes on a row of a table with a policy of its own that are remembered, earliest first.
-    pub fn writes(&self, row: Digest) -> &[KnownWrite] {
-        self.writes.get(&row).map(|known| known.writes.as_slice()).unwrap_or_default()
+    pub fn writes(&self, row: Digest) -> Vec<KnownWrite> {
+        self.writes.read(row, |_| Lsn::ZERO)
+    }
+
+    /// Those of [`Self::writes`] that the writer had not seen. The others are not read.
+    pub fn writes_unseen(&self, row: Digest, writer: &Writer<'_>) -> Vec<KnownWrite> {
+        self.writes.read(row, |origin| writer.seen_through(origin))
+    }
+
+    /// Whether [`Self::writes`] includes this version.
+    pub fn has_write(&self, row: Digest, version: RowVersion) -> bool {
+        self.writes.find(row, version).is_some()
     }
 
     /// A table was truncated: the writes on its rows that this one had seen leave none, also those that are told later.
     pub fn truncated(&mut self, table: Digest, writer: &Writer<'_>) {
         let truncate = Truncate { version: writer.version, vector: writer.vector.clone() };
-        let rows = self.writes.values_mut().filter(|known| known.table == table);
-        for write in rows.flat_map(|known| &mut known.writes) {
-            write.truncated |= truncate.removes(write.version);
-        }
+        self.writes.record(table, TableEvent::Truncated(truncate.version, truncate.removed()));
         let truncates = self.truncates.entry(table).or_default();
         if truncates.iter().all(|known| known.version != truncate.version) {
             truncates.push(truncate);
@@ -142,39 +129,19 @@ impl History {
     /// `cut` is up to where the spools tell nothing any more. What had not seen that was looked at before it was cut,
     /// and others that it met may be missing.
     pub fn uncertain(&self, cut: &VersionVector) -> Vec<(Digest, RowVersion)> {
-        let latest = |(row, known): (&Digest, &KnownRow)| {
-            let (latest, others) = known.writes.split_last()?;
-            let write = latest.as_write();
-            let met = others.iter().any(|other| write.is_concurrent_with(&other.as_write()));
+        let latest = |(row, last): (Digest, Vec<RowVersion>)| {
+            let last = last.into_iter().filter_map(|version| self.writes.find(row, version));
+            let latest = last.map(|entry| entry.write).max_by_key(|write| write.version)?;
+            let unseen = self.writes.read(row, |origin| latest.seen_through(origin));
+            let met = unseen.iter().any(|other| !other.as_write().covers(latest.version));
             let version = latest.version;
             let has_seen = |(origin, lsn)| match origin == version.origin {
                 true => version.lsn > lsn,
                 false => latest.vector.get(origin) >= lsn,
             };
-            (met && cut.iter().all(has_seen)).then_some((*row, version))
+            (met && cut.iter().all(has_seen)).then_some((row, version))
         };
-        self.writes.iter().filter_map(latest).collect()
-    }
-}
-
-impl KnownRow {
-    /// Whether the write of this version is retained.
-    pub(super) fn has(&self, version: RowVersion) -> bool {
-        self.writes.binary_search_by_key(&version, |known| known.version).is_ok()
-    }
-
-    /// Forgets the writes that nothing can come without any more: see [`policy::forgettable`]. While the policy
-    /// changes, not all of them count, so that they go together.
-    pub(super) fn forget(
-        &mut self,
-        is_stable: impl Fn(RowVersion) -> bool,
-        is_applied: impl Fn(RowVersion) -> bool,
-        policy_changes: bool,
-    ) {
-        let writes: Vec<_> = self.writes.iter().map(KnownWrite::as_write).collect();
-        let is_applied = |version| !policy_changes && is_applied(version);
-        let past = policy::forgettable(&writes, is_stable, is_applied);
-        self.writes.drain(..past);
+        self.writes.shared_rows().filter_map(latest).collect()
     }
 }
 

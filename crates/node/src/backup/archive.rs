@@ -1,5 +1,6 @@
 //! Archives the WAL of this node's server as it is written, while the newest backup is of this node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,10 +10,9 @@ use synapsedb_pg::base_backup::{self, Wal};
 use synapsedb_pg::{Config as PgConfig, client, replication};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::received;
 use super::shared::Shared;
 use super::store::Store;
-use super::wal;
+use super::{orphan_periods, received, wal};
 use crate::tasks::Shutdown;
 
 /// The slot that keeps the WAL until it is archived.
@@ -128,6 +128,7 @@ async fn archive(shared: &Shared, local: &PgConfig) -> Result<()> {
         ));
     }
     let mut received = received::Archive::new(&store, (node, incarnation)).await?;
+    let mut periods = BTreeSet::new();
     let mut stream = Wal::start(local, SLOT, from, timeline).await?;
     let life = wal::life(node, incarnation);
     let mut piece = Piece { store, life, timeline, start: from, bytes: Vec::new() };
@@ -153,6 +154,9 @@ async fn archive(shared: &Shared, local: &PgConfig) -> Result<()> {
         if is_due && !piece.bytes.is_empty() {
             shared.metrics.wal_bytes.inc_by(piece.bytes.len() as u64);
             let put = async {
+                let life = (node, incarnation);
+                orphan_periods::put_new(&piece.store, life, &shared.replication, &mut periods)
+                    .await?;
                 piece.put().await?;
                 received.put_new(&shared.replication).await
             };

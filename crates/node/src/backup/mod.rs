@@ -7,8 +7,8 @@
 //! then the copied node has applied whatever any node had committed when the point was asked for. Nobody waits for it.
 //!
 //! **Layers:** `census` · `config` · `cut` · `restoring` · `seal` ← `store` ← `drill` · `hold` · `record` ← `points` ←
-//! `body` · `parts` ← `wal` ← `received` ← `shared` ← `archive` · `expire` · `increment` · `mark` · `verify` ← `take` ←
-//! `api` · `task`
+//! `body` · `parts` ← `wal` ← `received` ← `orphan_periods` · `shared` ← `archive` · `expire` · `increment` ·
+//! `mark` · `verify` ← `take` ← `api` · `task`
 
 pub(crate) mod api;
 mod archive;
@@ -21,6 +21,7 @@ pub(crate) mod expire;
 pub(crate) mod hold;
 mod increment;
 mod mark;
+pub(crate) mod orphan_periods;
 pub(crate) mod parts;
 pub(crate) mod points;
 pub(crate) mod received;

@@ -3,7 +3,8 @@
 //!
 //! An object holds frames as the spools have them. Its name says with which transaction it begins, the last one that
 //! is complete with it, the last one of which it has anything, and when it was written. A transaction that an archiver
-//! left unfinished begins anew in the next object.
+//! left unfinished begins anew in the next object. Orphans are left out, and a transaction that may still become one
+//! waits.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -15,8 +16,8 @@ use synapsedb_core::lsn::Lsn;
 
 use super::store::Store;
 use super::wal;
-use crate::replication;
 use crate::replication::spool::{Frame, Reader, Spool, SpoolError};
+use crate::replication::{self, Verdict};
 
 /// The folder of what was received.
 pub(crate) const RECEIVED: &str = "received";
@@ -131,7 +132,7 @@ impl Archive {
             }
             let Some(followed) = self.followed.get_mut(&life) else { continue };
             let folder = format!("{}/{}-{}", self.folder, life.0, life.1);
-            match followed.put_new(&self.store, &folder).await {
+            match followed.put_new(&self.store, &folder, replication).await {
                 Ok(()) => self.known.insert(life, followed.complete),
                 // All nodes have applied what is gone.
                 Err(error) if matches!(error.downcast_ref(), Some(SpoolError::Gone { .. })) => {
@@ -150,7 +151,12 @@ impl Archive {
 
 /// A spool that is being archived.
 struct Followed {
+    spool: Spool,
     reader: Reader,
+    /// The first frame of a transaction that may still become an orphan.
+    undecided: Option<Frame>,
+    /// Whether the transaction that was read last is an orphan.
+    is_orphan: bool,
     /// The transaction that was read last, and the last one that was read to its end.
     last: Lsn,
     complete: Lsn,
@@ -162,14 +168,40 @@ impl Followed {
             Err(SpoolError::Gone { first_available }) => spool.reader_after(first_available)?,
             reader => reader?,
         };
-        Ok(Self { reader, last: after, complete: after })
+        let (spool, undecided) = (spool.clone(), None);
+        Ok(Self { spool, reader, undecided, is_orphan: false, last: after, complete: after })
     }
 
-    async fn put_new(&mut self, store: &Store, folder: &str) -> Result<()> {
+    /// The next frame that can be archived now.
+    async fn next(&mut self, replication: &replication::Handle) -> Result<Option<Frame>> {
+        loop {
+            let undecided = self.undecided.take().map(Ok);
+            let next = undecided.or_else(|| self.reader.try_next().transpose());
+            let Some(frame) = next.transpose()? else { return Ok(None) };
+            if let Some(lsn) = frame.commit_lsn() {
+                let verdict = replication.verdict(&self.spool, lsn, &frame).await?;
+                if verdict == Verdict::Wait {
+                    self.undecided = Some(frame);
+                    return Ok(None);
+                }
+                self.is_orphan = verdict == Verdict::Skip;
+            }
+            if !self.is_orphan {
+                return Ok(Some(frame));
+            }
+        }
+    }
+
+    async fn put_new(
+        &mut self,
+        store: &Store,
+        folder: &str,
+        replication: &replication::Handle,
+    ) -> Result<()> {
         for _ in 0..OBJECTS_AT_ONCE {
             let (mut first, mut bytes) = (None, Vec::new());
             while bytes.len() < OBJECT_BYTES
-                && let Some(frame) = self.reader.try_next()?
+                && let Some(frame) = self.next(replication).await?
             {
                 self.last = frame.commit_lsn().unwrap_or(self.last);
                 first.get_or_insert(self.last);

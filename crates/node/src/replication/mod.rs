@@ -48,9 +48,12 @@ use this_node::space::Space;
 
 pub use config::{Config, DurabilityConfig};
 pub(crate) use life::{seed, upgrade};
+pub(crate) use recent::marking::MarkingRules;
 pub(crate) use recent::outcome;
 pub use show::Handle;
+pub(crate) use show::orphan_periods::{Moment, OrphanPeriod};
 pub(crate) use show::position::Position;
+pub(crate) use terms::Verdict;
 pub(crate) use this_node::clock::sql_time;
 
 /// Makes the component.

@@ -398,6 +398,7 @@ async fn progress(recent: &Recent) -> Result<()> {
         if looked.is_none_or(|at| at.elapsed() >= LOCAL_LOOKED_AT_EVERY) {
             looked = Some(Instant::now());
             look_at_local(recent, &client).await?;
+            recent.marking.check(&client).await?;
             count_unresolved(&recent.node, &client).await?;
         }
         if trimmed.elapsed() >= CONFLICTS_TRIMMED_EVERY {

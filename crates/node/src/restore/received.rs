@@ -11,7 +11,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
 
-use super::{Plan, Target};
+use super::{Plan, Target, timestamp};
 use crate::backup::received::{self, Life};
 use crate::files::remove;
 use crate::identity::Identity;
@@ -38,10 +38,7 @@ pub(super) async fn lay_out(
     let until = match &plan.target {
         // A restore point is made when the copied node has applied everything.
         Target::Backup | Target::Point(_) | Target::Before(_) => return Ok(None),
-        Target::Time(at) => {
-            let us = i64::try_from(at.unix_timestamp_nanos() / 1000).unwrap_or(i64::MAX);
-            Some(Timestamp::from_unix_us(us))
-        }
+        Target::Time(at) => Some(timestamp(*at)),
         Target::Latest => None,
     };
     let copied = (plan.record.node, plan.record.incarnation);

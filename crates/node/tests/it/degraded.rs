@@ -41,6 +41,15 @@ async fn lag_makes_a_node_unready_only_while_a_majority_is_up_to_date() {
     lags(second, 200).await;
     lags(third, 200).await;
     says(&cluster, &["status"], "DEGRADED").await;
+    // With all peers behind, the primary serves the reads too.
+    cluster.write_endpoint().sql("insert into locked values (3)").await;
+    eventually("only the primary is read from", NOTICED, async || {
+        for _ in 0..12 {
+            cluster.read_endpoint().shows("select node from synapsedb.node", &["1"]).await?;
+        }
+        Ok(())
+    })
+    .await;
 
     drop((second_lock, third_lock));
     says(&cluster, &["resume"], "Failover is on").await;

@@ -2,6 +2,7 @@
 
 use synapsedb_dev::{Cluster, eventually};
 
+use crate::bad_input::only_here;
 use crate::conflicts::concurrently;
 use crate::{NOTICED, cluster};
 
@@ -119,4 +120,26 @@ async fn sets_change_exactly_the_rows_that_single_statements_would() {
         cluster.node(2).shows("select min(n), max(n), count(*) from chain", &["3|9|7"]).await
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_slow_path_applies_sets_and_finds_the_change_that_fails() {
+    const ROWS: u64 = 5000;
+    let cluster = cluster(2).await;
+    let load =
+        format!("create table plain (n int); insert into plain select generate_series(1, {ROWS})");
+    cluster.node(1).sql(&load).await;
+    let inserted = "select n_tup_ins from pg_stat_user_tables where relname = 'plain'";
+    eventually("node 2 reports the load", NOTICED, async || {
+        cluster.node(2).shows(inserted, &[&ROWS.to_string()]).await
+    })
+    .await;
+    only_here(cluster.node(2), "alter table plain add check (n <> -1500) not valid").await;
+    let changes = "update plain set n = -n where n <= 2000; delete from plain where n > 3000";
+    let read = rows_read(&cluster, "plain", changes).await;
+    assert!(read <= 40 * ROWS, "{read} rows were read");
+    let rows =
+        "select count(*), count(*) filter (where n < 0), min(n) filter (where n > 0) from plain";
+    assert_eq!(cluster.node(2).value(rows).await, "3001|1999|1500");
+    assert_eq!(cluster.node(2).value("select count(*) from synapsedb.quarantine").await, "1");
 }

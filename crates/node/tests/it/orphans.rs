@@ -10,6 +10,7 @@ use self::bank::{BOOKS, Bank, Stalled, deposit, wait_received, waiting_session, 
 use crate::NOTICED;
 use crate::failover::says;
 
+mod backups;
 mod bank;
 mod interrupted;
 mod takeover;
@@ -293,4 +294,31 @@ async fn former_primary_with_orphaned_ddl_is_not_ready_until_reseeded() {
     bank.wait_ready().await;
     bank.assert_books("100 105 100 100", "2").await;
     bank.assert_rows("select * from accounts where id = 1", &["1|100"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn direct_write_that_arrives_after_the_revert_is_resolved_as_on_the_other_nodes() {
+    let bank = Bank::start(3, |_| {}).await;
+    let old = bank.stall_primary().await;
+    let third = bank.others(old.node)[1];
+    bank.command(&["node", "drain", &third.number().to_string()]);
+    third.pause_decoding().await;
+    third
+        .sql("update accounts set balance = 7 where id < 4; update counters set hits = hits + 1")
+        .await;
+    let orphan = "update accounts set balance = 0 where id < 3; delete from accounts where id = 3;
+        update counters set hits = hits + 10";
+    bank.local_session(old.node).await.rows(orphan).await.unwrap();
+    let new = bank.replace(&old).await;
+    bank.endpoint(new).sql(&deposit(1, 1, 5)).await;
+    old.node.start();
+    eventually("the former primary has reverted its orphan", NOTICED, async || {
+        old.node.shows(BOOKS, &["105 100 100 100", "1"]).await
+    })
+    .await;
+
+    // The direct write loses to the new primary's later one, but not to the orphan.
+    third.resume_decoding().await;
+    bank.assert_books("105 7 7 100", "1").await;
+    bank.assert_rows("select hits from counters", &["1"]).await;
 }

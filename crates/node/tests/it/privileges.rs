@@ -111,6 +111,36 @@ async fn database_settings_do_not_affect_the_agent() {
     cluster.command(&["verify"]);
 }
 
+/// PostgreSQL 17 introduced the setting.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_transaction_timeout_of_the_database_does_not_affect_the_agent() {
+    let versions = std::env::var(crate::update::UPGRADE).unwrap_or_default();
+    let Some((_, newer)) = versions.split_once(':') else {
+        return crate::skip("no PostgreSQL 17 is named");
+    };
+    let cluster = crate::binary().lay_out(2);
+    cluster.nodes().iter().for_each(|node| node.configure("postgres.bin_dir", newer));
+    cluster.start().await;
+    let (writer, reader) = (cluster.node(1).session().await, cluster.node(2).session().await);
+    let arrives = async |sql: &str| {
+        let is_true = async || {
+            let rows = reader.rows(sql).await.unwrap();
+            if rows == ["t"] { Ok(()) } else { Err(format!("{rows:?}")) }
+        };
+        eventually(sql, NOTICED, is_true).await;
+    };
+    writer.rows("create table t (id int primary key)").await.unwrap();
+    writer.rows("alter database synapsedb set transaction_timeout = 1").await.unwrap();
+    arrives("select exists (select from pg_db_role_setting where setrole = 0)").await;
+    for node in cluster.nodes() {
+        node.kill_agent();
+        node.start();
+    }
+    cluster.wait_ready().await;
+    writer.rows("insert into t select generate_series(1, 20000)").await.unwrap();
+    arrives("select count(*) = 20000 from t").await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_administrator_is_a_replicated_superuser() {
     let (cluster, _turn) = cluster().await;

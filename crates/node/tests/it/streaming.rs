@@ -2,6 +2,7 @@
 
 use synapsedb_dev::{Cluster, eventually};
 
+use crate::bad_input::only_here;
 use crate::conflicts::concurrently;
 use crate::{NOTICED, binary};
 
@@ -89,4 +90,27 @@ async fn an_applied_transaction_is_not_published_again_and_counts_as_seen() {
         .await;
     cluster.all_show("select count(*) from t", &["0"]).await;
     cluster.assert_equal_rows().await;
+}
+
+/// A change that is retried commits under its origin, but not at the next position of that origin.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_streamed_transaction_of_unknown_origin_is_decoded_again() {
+    let cluster = streaming_cluster().await;
+    let peer = cluster.node(2);
+    only_here(peer, "alter table t add constraint short check (length(v) < 10)").await;
+    let large =
+        "insert into t select 1, string_agg(md5(i::text), '') from generate_series(1, 20000) i";
+    cluster.node(1).sql(large).await;
+    let quarantined =
+        async || peer.shows("select count(*) from synapsedb.quarantine", &["1"]).await;
+    eventually("node 2 quarantines the row", NOTICED, quarantined).await;
+    only_here(peer, "alter table t drop constraint short").await;
+    let id = peer.value("select id from synapsedb.quarantine").await;
+    cluster.command(&["repl", "retry", &format!("2/{id}")]);
+    peer.sql("insert into t values (2, 'later')").await;
+    cluster.all_show("select id, length(v) from t order by id", &["1|640000", "2|5"]).await;
+    assert!(peer.log().contains("decoding it again without streaming"), "{}", peer.log_tail());
+    cluster
+        .all_show("select count(*) from synapsedb.conflict where table_name = 't'", &["0"])
+        .await;
 }

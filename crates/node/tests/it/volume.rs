@@ -107,6 +107,8 @@ async fn conflicts_are_resolved_from_the_history_on_disk() {
     }
     cluster.start().await;
     let table = "create table t (id int primary key, token text unique, v text);
+        create table counters (id int primary key, hits int); insert into counters values (1, 0);
+        select synapsedb.set_policy('counters', 'last_write_wins, delta(hits)');
         insert into t select i, 'old ' || i from generate_series(1, 3) i";
     cluster.node(1).sql(table).await;
     cluster.all_show("select count(*) from t", &["3"]).await;
@@ -114,6 +116,7 @@ async fn conflicts_are_resolved_from_the_history_on_disk() {
     away.kill_agent();
     away.sql("update t set v = 'lost' where id in (1, 2); insert into t values (4, 'contested')")
         .await;
+    away.sql("update counters set hits = hits + 10000").await;
     // Only the history knows of the delete, and that a later row has held the unique value.
     for sql in [
         "delete from t where id = 1",
@@ -121,7 +124,8 @@ async fn conflicts_are_resolved_from_the_history_on_disk() {
         "insert into t values (5, 'contested')",
         "update t set token = 'released' where id = 5",
         "do $$ begin for i in 100..3000 loop
-            insert into t values (i, i::text); delete from t where id = i; commit;
+            insert into t values (i, i::text); delete from t where id = i;
+            update counters set hits = hits + 1; commit;
         end loop; end $$",
         "update t set v = 'last' where id = 3",
     ] {
@@ -138,6 +142,7 @@ async fn conflicts_are_resolved_from_the_history_on_disk() {
     away.start();
     let expected = ["2|old 2|won", "3|old 3|last", "5|released|"];
     cluster.all_show("select * from t order by id", &expected).await;
+    cluster.all_show("select hits from counters", &["12901"]).await;
     cluster.assert_equal_rows().await;
     eventually("the history is pruned", NOTICED, async || {
         match counter(cluster.node(1), "remembered_writes").await {
@@ -146,4 +151,23 @@ async fn conflicts_are_resolved_from_the_history_on_disk() {
         }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_beyond_the_size_limit_is_reported_and_not_lost() {
+    let cluster = binary().lay_out(2);
+    let limit = |bytes: i64| {
+        for node in cluster.nodes() {
+            node.configure("replication.spool.frame_bytes_max", bytes);
+        }
+    };
+    limit(4 << 20);
+    cluster.start().await;
+    cluster.node(1).sql("create table t (id int primary key, v text)").await;
+    cluster.node(1).sql("insert into t values (1, repeat('x', 5000000)), (2, 'after')").await;
+    says(&cluster, &["status"], "replication.spool.frame_bytes_max is raised").await;
+    cluster.stop();
+    limit(8 << 20);
+    cluster.start().await;
+    cluster.all_show("select length(v) from t order by id", &["5000000", "5"]).await;
 }

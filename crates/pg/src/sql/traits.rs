@@ -176,6 +176,8 @@ struct Scan {
     is_callable: bool,
     /// Whether the token before is a point.
     is_qualified: bool,
+    /// The previous token was a closing parenthesis.
+    follows_parenthesis: bool,
     call: Call,
     updates: bool,
     has_settings_view: bool,
@@ -242,6 +244,11 @@ impl Scan {
             _ => false,
         };
         self.is_qualified = token.kind == Kind::Symbol(b'.');
+        if self.is_qualified && self.follows_parenthesis {
+            // `(value).name` can mean `name(value)`.
+            self.flags |= Flags::CALLS;
+        }
+        self.follows_parenthesis = token.kind == Kind::Symbol(b')');
         self.previous = word;
         self.tokens += 1;
     }

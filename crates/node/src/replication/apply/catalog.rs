@@ -80,6 +80,7 @@ impl Lane<'_> {
             .context("write down the settings of a statement")?;
         let run = [&ddl.role, &ddl.search_path, statement, &settings];
         let run = run.map(|text| Parameter::Text(text.as_bytes()));
+        self.recent.marking.note_ddl(&ddl.tag);
         // An index or a new column may take hours.
         self.limit_statements(0)?;
         self.session.expect_owner_code();

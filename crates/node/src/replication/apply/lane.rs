@@ -34,7 +34,8 @@ pub(super) const UNSENT_BYTES: usize = 64 << 10;
 pub(super) const UNMET: &str = "SY001";
 
 /// The statements that every lane needs.
-pub(super) const STATEMENTS: [(&str, &str); 10] = [
+pub(super) const STATEMENTS: [(&str, &str); 11] = [
+    ("share_definitions", include_str!("../sql/share_definitions.sql")),
     ("begin", include_str!("../sql/begin_apply.sql")),
     ("end", include_str!("../sql/end_apply.sql")),
     ("end_first", include_str!("../sql/end_first.sql")),
@@ -371,6 +372,7 @@ impl Lane<'_> {
             let previous = self.sent.0.to_be_bytes();
             self.session.execute("begin", &[Parameter::Binary(&previous)], Purpose::Other)?;
         }
+        self.session.execute("share_definitions", &[], Purpose::Other)?;
         Ok(())
     }
 

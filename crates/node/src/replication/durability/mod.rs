@@ -209,8 +209,8 @@ impl Durability {
     }
 
     /// Whether commits wait for a quorum that other peers have been completing before this one. It may then receive
-    /// transactions in batches; should another peer stall, this one overtakes it and is no longer spare.
-    pub(crate) fn is_spare(&self, node: NodeId) -> bool {
+    /// transactions in batches; should another peer stall, this one overtakes it and joins the quorum.
+    pub(crate) fn is_outside_quorum(&self, node: NodeId) -> bool {
         if self.hurry() != Class::Quorum {
             return false;
         }

@@ -37,6 +37,7 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
         ("what was hidden", include_str!("../sql/reveal.sql")),
         ("schema synapsedb", include_str!("../sql/schema.sql")),
         ("the detection of user code", include_str!("../sql/user_code.sql")),
+        ("the lock on definitions", include_str!("../sql/definition_lock.sql")),
         ("the owner functions", include_str!("../sql/as_owner.sql")),
         ("the administrator", include_str!("../sql/admin.sql")),
         ("what all databases share", include_str!("../sql/globals.sql")),
@@ -78,7 +79,7 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
             .await
             .with_context(|| format!("create role {}", admin::ROLE))?;
     }
-    recent.outcomes.look_whether_allowed(&client).await?;
+    recent.marking.check(&client).await?;
     client
         .query(include_str!("../sql/adopt_existing.sql"), &[])
         .await

@@ -194,10 +194,7 @@ fn settled_by(
     let Some(keys) = RowKeys::new(relation, &table.keys) else { return By::Time };
     let history = recent.history();
     let mut rows = rows.iter().flatten().filter_map(|row| keys.row(row));
-    let is_noted = |row: Digest| {
-        let mut writes = history.writes(row).iter();
-        writes.any(|write| write.version == recheck.version)
-    };
+    let is_noted = |row: Digest| history.has_write(row, recheck.version);
     let RowVersion { origin, lsn, .. } = recheck.version;
     match (rows.any(is_noted), history.remembers(origin, lsn)) {
         (true, _) => By::Policy,

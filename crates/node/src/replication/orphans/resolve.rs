@@ -84,7 +84,7 @@ impl Resolver<'_> {
                 member.status == MemberStatus::Removed || member.incarnation > term.incarnation
             });
         let spool = open.map(|(_, spool)| spool).or_else(|| recent.spools.ended().remove(&life));
-        let mut finished_at = None;
+        let (mut finished_at, mut has_orphans) = (None, false);
         if let Some(spool) = spool {
             let is_own = term.node == recent.node.identity.node;
             let through = match is_own || has_departed {
@@ -94,6 +94,7 @@ impl Resolver<'_> {
             let recorded = self.progress.entry(term.id).or_default().recorded;
             let scan = recent.terms.scan(&spool, through).await?;
             finished_at = scan.finished_at(term.id).filter(|at| *at <= through);
+            has_orphans = !scan.orphans().is_empty();
             let later =
                 scan.orphans().iter().filter(|(lsn, _)| recorded < **lsn && **lsn <= through);
             let pending = later.map(|(lsn, orphan)| (*lsn, *orphan)).filter(|(_, orphan)| {
@@ -107,7 +108,9 @@ impl Resolver<'_> {
                 self.resolve(term, &spool, &pending, is_complete).await?;
             }
         }
-        if finished_at.is_some() || has_departed {
+        // Until no write can arrive that is concurrent with an orphan, conflict resolution must know the orphans.
+        let stable = recent.history().forgotten().get(term.node);
+        if has_departed || finished_at.is_some_and(|at| !has_orphans || at <= stable) {
             self.prune(term, finished_at.filter(|_| !has_departed)).await?;
         }
         Ok(())
@@ -160,7 +163,7 @@ impl Resolver<'_> {
         Ok(())
     }
 
-    /// Prunes a finished term once every member has applied its last transaction and the records of its orphans.
+    /// Prunes a finished term once every member has applied what this node has now, including the orphans' records.
     async fn prune(&mut self, term: &Term, finished_at: Option<Lsn>) -> Result<()> {
         let node = &self.recent.node;
         let progress = self.progress.entry(term.id).or_default();
@@ -169,9 +172,11 @@ impl Resolver<'_> {
             else {
                 return Ok(());
             };
+            let members = node.other_members();
+            let applied = own.applied.iter().filter(|(origin, _)| members.contains_key(origin));
             let target =
                 [(term.node, finished_at.unwrap_or_default()), (node.identity.node, own.published)];
-            progress.finished = Some((Instant::now(), target.into_iter().collect()));
+            progress.finished = Some((Instant::now(), applied.chain(target).collect()));
         }
         let Some((since, target)) = &progress.finished else { return Ok(()) };
         let view = node.gossip.view();

@@ -19,10 +19,11 @@ use super::snapshot::{Snapshot, TableName};
 use super::table;
 use crate::replication::mend::api::sql_words;
 use crate::replication::recent::Recent;
-use crate::replication::show::Handle;
+use crate::replication::show::{Handle, orphan_periods};
 use crate::replication::spool::Spool;
 use crate::replication::terms::OwnState;
 use crate::replication::terms::marker::{self, Marker, REVERT_ORIGIN};
+use crate::replication::this_node::clock::sql_time;
 use crate::replication::this_node::origin;
 
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -66,6 +67,7 @@ pub(crate) async fn run(recent: &Recent, replication: &Handle) -> Result<()> {
         } else if !orphans.is_empty() {
             reverter.attempt(orphans.len()).await;
         } else {
+            recent.node.shared_sql().await?.execute(include_str!("end_revert.sql"), &[]).await?;
             recent.terms.own.send_if_modified(|own| std::mem::take(own) != OwnState::Clean);
             if unclosed.is_empty() {
                 states.changed().await.context("the cluster state is gone")?;
@@ -153,8 +155,34 @@ impl Reverter<'_> {
             affected.check_untouched(spool, position.get(*origin), &[]).await?;
         }
         let rows = affected.replace(&client, &mut snapshot).await?;
+        let first = *orphans.first().context("there are no orphans left")?;
+        self.record(&client, first, &position, &tables).await?;
+        // Before the commit, which may succeed although this attempt is interrupted. If it fails, the next attempt
+        // also replaces the rows whose conflicts were resolved in between.
+        orphans.iter().for_each(|lsn| recent.history().retract(here, *lsn));
+        recent.catalog_changed();
         self.commit(&client, Marker::Reverted).await?;
         Ok(rows)
+    }
+
+    /// Records, in the open transaction, that it reverts the orphans from `first` on by a snapshot at `position`.
+    async fn record(
+        &self,
+        client: &Client,
+        first: Lsn,
+        position: &VersionVector,
+        tables: &[TableName],
+    ) -> Result<()> {
+        let (lsn, time) = orphan_periods::commit_of(&self.spool, first).await?;
+        let node = i32::from(self.here.get());
+        let incarnation = i64::from(self.spool.id().incarnation.0);
+        let tables: Vec<_> =
+            tables.iter().map(|table| quote::qualified(&table.0, &table.1)).collect();
+        let (snapshot, lsn, time) =
+            (serde_json::to_string(position)?, lsn.to_string(), sql_time(time));
+        let sql = include_str!("record_revert.sql");
+        client.execute(sql, &[&node, &incarnation, &snapshot, &lsn, &time, &tables]).await?;
+        Ok(())
     }
 
     /// The orphans that this node contains, including any that committed just now.

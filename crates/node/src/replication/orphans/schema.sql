@@ -21,6 +21,21 @@ create table if not exists synapsedb.orphan_statement (
     primary key (node, commit_lsn, part)
 );
 
+-- Each revert of orphans on this node. Not replicated.
+create table if not exists synapsedb.revert (
+    node integer not null,
+    incarnation bigint not null,
+    -- The transaction that replaced the rows, and the position of the primary's snapshot as JSON.
+    transaction_id xid8 not null,
+    snapshot text not null,
+    -- The node contained orphans from the commit of the first one until before the end, which is set after the commit.
+    start_lsn pg_lsn not null,
+    start_time timestamptz not null,
+    end_lsn pg_lsn,
+    end_time timestamptz,
+    primary key (node, incarnation, transaction_id)
+);
+
 do $grant$
 begin
     execute (select pg_catalog.format('grant select on synapsedb.orphan to %I', pg_catalog.pg_get_userbyid(datdba))

@@ -17,7 +17,7 @@ const STREAMING_PAUSE: Duration = Duration::from_secs(300);
 pub(crate) enum Decoding {
     /// Large transactions are streamed before they commit, if that is configured.
     #[default]
-    Usual,
+    Streaming,
     /// Transactions are sent at their commit, until both the position and the time have passed.
     AtCommit { through: Lsn, until: Instant },
     /// Values are sent in binary form, until a row has arrived that is too long for its text form.
@@ -34,7 +34,7 @@ impl Decoding {
     }
 
     fn streams(self, config: &Config) -> bool {
-        matches!(self, Self::Usual) && config.streaming_threshold_bytes > 0
+        matches!(self, Self::Streaming) && config.streaming_threshold_bytes > 0
     }
 
     /// The form in which the stream can get past this error, if there is one.
@@ -59,7 +59,7 @@ impl Decoding {
     /// Whether the usual form can resume between two transactions.
     pub(super) fn is_over(self, read: Lsn, met_long_row: bool) -> bool {
         match self {
-            Self::Usual => false,
+            Self::Streaming => false,
             Self::AtCommit { through, until } => read > through && Instant::now() >= until,
             Self::Binary => met_long_row,
         }

@@ -81,8 +81,10 @@ pub(crate) async fn run(
 ) -> Result<()> {
     loop {
         *decoding = match read(recent, durability, writer, *decoding, stop).await {
-            Ok(()) if stop.is_cancelled() || matches!(decoding, Decoding::Usual) => return Ok(()),
-            Ok(()) => Decoding::Usual,
+            Ok(()) if stop.is_cancelled() || matches!(decoding, Decoding::Streaming) => {
+                return Ok(());
+            }
+            Ok(()) => Decoding::Streaming,
             Err(error) => decoding.after(&error, &recent.node.config).ok_or(error)?,
         };
     }
@@ -232,7 +234,7 @@ impl<'a> Publisher<'a> {
             durability,
             writer,
             stream,
-            decoding: Decoding::Usual,
+            decoding: Decoding::Streaming,
             streamed: Streamed::new(recent.spools.folder().to_owned()),
             relations: BTreeMap::new(),
             open: OpenTransaction::Idle,
@@ -508,6 +510,7 @@ impl<'a> Publisher<'a> {
         self.recent.catalog_changed();
         let row = std::str::from_utf8(row)?.parse()?;
         let Some(told) = self.ddl_texts.tell(row, payload)? else { return Ok(()) };
+        self.recent.marking.note_ddl(&ddl::Ddl::parse(&told)?.tag);
         let message = ddl::message(&told);
         self.spool(&message)?;
         self.relations.values_mut().for_each(|relation| relation.told_in = 0);

@@ -5,6 +5,7 @@ pub(crate) mod foreign_keys;
 pub(crate) mod inherited;
 pub(crate) mod keys;
 pub(crate) mod maintenance;
+pub(crate) mod marking;
 pub(crate) mod orphans;
 pub(crate) mod outcome;
 pub(crate) mod policies;
@@ -44,8 +45,9 @@ use rewrites::Rewrites;
 use truncated::Truncated;
 use visible::OwnCommits;
 
-/// The memory that the history needs per [`Overflow::entries_max`]: a delete, a unique value, and a share of commits.
-const HISTORY_ENTRY_BYTES: usize = 256;
+/// The memory that the history needs per [`Overflow::entries_max`]: a delete, a unique value, a write under a policy,
+/// and a share of commits.
+const HISTORY_ENTRY_BYTES: usize = 384;
 
 /// What is remembered on this node, and what of it is to be looked at again.
 pub(crate) struct Recent {
@@ -61,6 +63,8 @@ pub(crate) struct Recent {
     pub(crate) own_commits: OwnCommits,
     pub(crate) outcomes: Outcomes,
     pub(crate) rewrites: Rewrites,
+    /// Shared with the routers.
+    pub(crate) marking: Arc<marking::MarkingRules>,
     pub(crate) truncated: Truncated,
     pub(crate) orphans: OrphanChecks,
     pub(crate) rechecks: Rechecks,
@@ -97,6 +101,7 @@ impl Recent {
             own_commits: OwnCommits::default(),
             outcomes: Outcomes::new(config.outcomes_max, config.outcomes_keep_ms),
             rewrites: Rewrites::default(),
+            marking: Arc::default(),
             truncated: Truncated::default(),
             orphans: OrphanChecks::default(),
             rechecks: Rechecks::default(),
@@ -326,10 +331,8 @@ pub(crate) fn unseen_by(
     if let Some(left) = left {
         unseen.merge(&history.arrivals_before(left, writer.version));
     }
-    for write in left.into_iter().chain(made).flat_map(|row| history.writes(row)) {
-        if !writer.has_seen(&write.version) {
-            unseen.advance(write.version.origin, write.version.lsn);
-        }
+    for write in left.into_iter().chain(made).flat_map(|row| history.writes_unseen(row, writer)) {
+        unseen.advance(write.version.origin, write.version.lsn);
     }
     if let Some((new, row)) = new.zip(made) {
         for value in keys.claims(new) {
@@ -389,7 +392,7 @@ pub(crate) fn old_values<'a, 'b>(old: &'b OldTuple<'a>) -> &'b [Value<'a>] {
 
 /// How many writes under a policy are forgotten before others may look again: some tenths of a millisecond
 /// where they are no longer in the processor's cache. Whatever is written or applied then waits for it.
-const FORGOTTEN_AT_ONCE: usize = 512;
+const FORGOTTEN_AT_ONCE: usize = 2048;
 
 /// Who only yields has the lock again before an applier that waits for it was woken.
 const FORGETTING_PAUSE: Duration = Duration::from_millis(1);

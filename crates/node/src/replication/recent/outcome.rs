@@ -1,7 +1,6 @@
 //! What became of transactions whose COMMIT was interrupted: remembers the markers of the routers that were read, here
 //! from the local WAL and from what peers sent, and answers who asks for one.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -57,8 +56,6 @@ pub(crate) struct Outcomes {
     keep_ms: u64,
     /// The commit time of the first transaction that the own spool held at the start.
     spool_begins: Mutex<Option<Timestamp>>,
-    /// Whether everybody may write markers.
-    allowed: Arc<AtomicBool>,
     /// Asks the local server, for one question at a time.
     session: tokio::sync::Mutex<Option<Client>>,
     /// Where that session lives: questions come from other threads too.
@@ -72,8 +69,6 @@ impl Outcomes {
             begun: Instant::now(),
             keep_ms,
             spool_begins: Mutex::new(None),
-            // Until the server has been asked, an unmarked write would be worse than a refused one.
-            allowed: Arc::new(AtomicBool::new(true)),
             session: tokio::sync::Mutex::default(),
             runtime: tokio::runtime::Handle::try_current().ok(),
         }
@@ -124,21 +119,6 @@ impl Outcomes {
         let known_ms = begins.map_or(0, age_ms).min(self.keep_ms);
         let since_ms = self.now_ms() - known_ms;
         self.index().filled_from(since_ms);
-    }
-
-    /// Asks the server whether everybody may write markers: where somebody has taken that away, none are written.
-    ///
-    /// # Errors
-    /// The server cannot be asked.
-    pub(crate) async fn look_whether_allowed(&self, client: &Client) -> Result<()> {
-        let row = client.query_one(include_str!("../sql/may_mark.sql"), &[]).await?;
-        self.allowed.store(row.get(0), Ordering::Release);
-        Ok(())
-    }
-
-    /// Whether markers may be written by everybody, as far as is known.
-    pub(crate) fn allowed(&self) -> Arc<AtomicBool> {
-        self.allowed.clone()
     }
 
     /// What the index says now, and whether it would know a transaction of this age.

@@ -160,6 +160,7 @@ async fn read_spool(
     if is_own && spool.first_available() == Lsn::ZERO {
         recent.outcomes.spool_is_whole();
     }
+    let absent = recent.terms.absent_orphans(spool).await?;
     let mut reader = spool.reader_after(spool.first_available())?;
     let mut by_raw: HashMap<Bytes, Option<NotedRelation>> = HashMap::new();
     let mut current: HashMap<u32, Bytes> = HashMap::new();
@@ -175,9 +176,7 @@ async fn read_spool(
             let alone = !frame.is_last();
             note_commit_of(&mut recent.history(), origin, &header, seen, alone);
             current.clear();
-            // The rows of another node's orphan were never applied here.
-            let is_skipped = !is_own && recent.terms.is_orphan(spool, header.commit_lsn).await?;
-            open = (!is_skipped).then_some(header);
+            open = (!absent.contains(&header.commit_lsn)).then_some(header);
         }
         for raw in frame.messages().filter(|raw| raw.first() == Some(&b'R')) {
             let copy = Bytes::copy_from_slice(&raw);

@@ -1,13 +1,14 @@
 //! Who wrote rows, where the server does not tell: read from the spools, which hold every transaction that somebody may
 //! not have seen.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
 use synapsedb_core::change::Change;
 use synapsedb_core::group::{Nobody, Span};
 use synapsedb_core::history::Digest;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
 use synapsedb_core::rewrite::Writers;
 use synapsedb_core::version::RowVersion;
 use synapsedb_pg::pgoutput::{self, Message};
@@ -56,7 +57,8 @@ pub(crate) fn of_stamp(
     let ended = ended.map(|(_, spool)| spool);
     let spools: Vec<Spool> =
         ended.chain(recent.spools.get(origin).map(|(_, spool)| spool)).collect();
-    let reading = Reading { origin, span: stamped.span, table };
+    // An orphan is never applied, so no group includes one.
+    let reading = Reading { origin, span: stamped.span, table, absent: &BTreeSet::new() };
     let mut writers = Writers::default();
     for spool in &spools {
         reading.read(spool, &mut writers)?;
@@ -80,14 +82,17 @@ pub(crate) async fn last(
 ) -> Result<Writers> {
     let ended = recent.spools.ended().into_iter().map(|((origin, _), spool)| (origin, spool));
     let open = recent.spools.all().into_iter().map(|(origin, (_, spool))| (origin, spool));
-    let spools: Vec<(NodeId, Spool)> = ended.chain(open).collect();
+    let mut spools = Vec::new();
+    for (origin, spool) in ended.chain(open).collect::<Vec<_>>() {
+        spools.push((origin, recent.terms.absent_orphans(&spool).await?, spool));
+    }
     let read = move || {
         // The lives of an origin follow each other; of several origins the latest write counts.
         let mut of_origins: BTreeMap<NodeId, Writers> = BTreeMap::new();
-        for (origin, spool) in spools {
+        for (origin, absent, spool) in spools {
             let Some(span) = span(origin) else { continue };
             let writers = of_origins.entry(origin).or_default();
-            Reading { origin, span, table: &table }.read(&spool, writers)?;
+            Reading { origin, span, table: &table, absent: &absent }.read(&spool, writers)?;
         }
         let mut all = Writers::default();
         of_origins.into_values().for_each(|writers| all.merge(writers));
@@ -101,6 +106,8 @@ struct Reading<'r> {
     origin: NodeId,
     span: Span,
     table: &'r Table,
+    /// The transactions that have no effect on this node.
+    absent: &'r BTreeSet<Lsn>,
 }
 
 impl Reading<'_> {
@@ -131,7 +138,8 @@ impl Reading<'_> {
                 if header.commit_lsn > self.span.through {
                     break;
                 }
-                version = Some(recent::version(self.origin, &header));
+                let has_effect = !self.absent.contains(&header.commit_lsn);
+                version = has_effect.then(|| recent::version(self.origin, &header));
             }
             let Some(version) = version else { continue };
             for raw in frame.messages() {

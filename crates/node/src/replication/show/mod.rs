@@ -4,6 +4,7 @@ pub mod api;
 pub(crate) mod conflicts;
 pub(crate) mod lag;
 mod lock_holders;
+pub(crate) mod orphan_periods;
 pub(crate) mod position;
 pub(crate) mod probe;
 pub(crate) mod status;
@@ -12,10 +13,11 @@ mod takeover;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
+use anyhow::Result;
 use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
 use synapsedb_core::outcome::Answer;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
@@ -24,11 +26,14 @@ use tokio::sync::watch;
 use super::durability::Durability;
 use super::mend::verify::Comparisons;
 use super::recent::Recent;
+use super::recent::marking::MarkingRules;
 use super::recent::outcome::{self, Question};
-use super::spool::Spool;
+use super::spool::{Frame, Spool};
+use super::terms::{TermTracker, Verdict};
 use super::this_node::progress::Applied;
 use crate::peers::CallError;
 use api::StatusBody;
+use orphan_periods::OrphanPeriod;
 
 /// The parts of replication that others ask.
 pub(crate) struct Parts {
@@ -79,6 +84,13 @@ impl Handle {
                  `synapsedb orphans ls`"
             ));
         }
+        if !self.parts.recent.marking.is_allowed() {
+            warnings.push(
+                "endpoint transactions cannot be marked, so a failover can split them: GRANT EXECUTE ON FUNCTION \
+                 pg_logical_emit_message TO PUBLIC, for each of its signatures"
+                    .to_owned(),
+            );
+        }
         warnings
     }
 
@@ -98,6 +110,23 @@ impl Handle {
         let others = recent.spools.all().into_iter();
         let others = others.filter(|(origin, _)| *origin != recent.node.identity.node);
         others.map(|(origin, (life, spool))| ((origin, life), spool)).collect()
+    }
+
+    /// Whether the complete transaction of another node that begins with `first` takes effect.
+    ///
+    /// # Errors
+    /// The spool cannot be read.
+    pub(crate) async fn verdict(&self, spool: &Spool, lsn: Lsn, first: &Frame) -> Result<Verdict> {
+        let stamp = TermTracker::stamp(spool, lsn, first.is_last().then_some(first)).await?;
+        self.parts.recent.terms.decide(spool, lsn, stamp).await
+    }
+
+    /// The periods in which this node contained orphans.
+    ///
+    /// # Errors
+    /// The server or the spool reports an error.
+    pub(crate) async fn orphan_periods(&self) -> Result<Vec<OrphanPeriod>> {
+        orphan_periods::all(&self.parts.recent).await
     }
 
     /// The last transaction of every origin that is in a spool here. It needs no server.
@@ -127,9 +156,9 @@ impl Handle {
         self.parts.recent.node.space.told().is_some()
     }
 
-    /// Whether markers may be written by everybody, as far as is known.
-    pub(crate) fn may_mark(&self) -> Arc<AtomicBool> {
-        self.parts.recent.outcomes.allowed()
+    /// What routers must know to mark endpoint transactions.
+    pub(crate) fn marking_rules(&self) -> Arc<MarkingRules> {
+        self.parts.recent.marking.clone()
     }
 
     /// What `node`'s agent knows of a transaction; from any thread.

@@ -174,7 +174,8 @@ pub enum SpoolError {
     FrameRefused(String),
     /// A message larger than a frame may be. The transaction was undone.
     #[error(
-        "a message of {got} bytes exceeds the limit of {max} bytes (frame_bytes_max); the transaction was undone"
+        "a message of {got} bytes exceeds the limit of {max} bytes; its transaction is not replicated until \
+         replication.spool.frame_bytes_max is raised on all nodes"
     )]
     TooLarge {
         /// Bytes of the frame with the message.

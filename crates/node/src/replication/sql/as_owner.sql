@@ -256,13 +256,15 @@ begin
 end
 $role$;
 
--- Runs a statement on tables: as their owner if they have user code, otherwise as the caller. See call_as() for `columns`.
--- With `deferred`, the caller must call finish_owner_code() before it commits.
-create or replace function synapsedb.as_owner(relations regclass[], statement text, columns text, always boolean,
+-- Runs a statement on the tables with these quoted, qualified names: as their owner if they may have user code, otherwise as
+-- the caller. See call_as() for `columns`. With `deferred`, the caller must call finish_owner_code() before it commits.
+create or replace function synapsedb.as_owner(names text[], statement text, columns text, always boolean,
     deferred boolean, path text) returns setof record
 language plpgsql set search_path = pg_catalog, pg_temp as $owner$
 declare
-    role constant oid := synapsedb.role_for(relations, always);
+    relations constant regclass[] := array(select synapsedb.lock_by_name(quoted) from unnest(names) quoted);
+    -- The transaction's snapshot would hide user code that was added after it was taken.
+    role constant oid := synapsedb.role_for(relations, always or current_setting('transaction_isolation') <> 'read committed');
     processed bigint;
     privileges aclitem[];
 begin
@@ -302,7 +304,6 @@ begin
     perform synapsedb.owner_function(synapsedb.role_for(array[relation], true)) from (
         select min(c.oid)::regclass as relation from pg_class c
         where c.relkind in ('r', 'p', 'm') and c.relpersistence = 'p'
-            and case when c.relforcerowsecurity then synapsedb.plain_signature(c.oid) is null else true end
         group by c.relowner, c.relrowsecurity and c.relforcerowsecurity) examples;
 end
 $prepare$;
@@ -323,15 +324,15 @@ create or replace function synapsedb.typed_as_owner(schema_name text, table_name
 language plpgsql set search_path = pg_catalog, pg_temp as $typed$
 declare
     result jsonb := content;
-    relation constant regclass := to_regclass(format('%I.%I', schema_name, table_name));
+    quoted constant text := format('%I.%I', schema_name, table_name);
 begin
-    if content is null or relation is null then
+    if content is null or to_regclass(quoted) is null then
         return result;
-    elsif synapsedb.plain_signature(relation) is not null then
+    elsif synapsedb.plain_signature(synapsedb.lock_by_name(quoted)) is not null then
         return synapsedb.typed(schema_name, table_name, content);
     end if;
     begin
-        select r.typed into result from synapsedb.as_owner(array[relation],
+        select r.typed into result from synapsedb.as_owner(array[quoted],
             format('select synapsedb.typed(%L, %L, %L)', schema_name, table_name, content), 'typed jsonb', true, true, null)
             as r (typed jsonb);
         -- Rolls back all side effects. The variable keeps its value.
@@ -347,7 +348,7 @@ revoke all on function synapsedb.owner_function_body(oid), synapsedb.owner_funct
     synapsedb.create_owner_function(oid, text), synapsedb.bypass_role(oid), synapsedb.role_for(regclass[], boolean),
     synapsedb.call_as(oid, text, text, text), synapsedb.protocol_statements(), synapsedb.session_state(),
     synapsedb.leave_owner_code(oid, text, text[]), synapsedb.finish_owner_code(), synapsedb.as_role(oid, text, text, text),
-    synapsedb.as_owner(regclass[], text, text, boolean, boolean, text), synapsedb.prepare_owner_functions(),
+    synapsedb.as_owner(text[], text, text, boolean, boolean, text), synapsedb.prepare_owner_functions(),
     synapsedb.in_owner_code(), synapsedb.typed_as_owner(text, text, text)
     from public;
 

@@ -38,6 +38,11 @@ begin
             execute function synapsedb.note_dropped_columns();
         alter event trigger synapsedb_note_dropped_columns enable always;
     end if;
+    if not exists (select from pg_event_trigger where evtname = 'synapsedb_lock_definitions') then
+        create event trigger synapsedb_lock_definitions on ddl_command_start
+            when tag in ('CREATE STATISTICS', 'CREATE INDEX', 'ALTER SCHEMA') execute function synapsedb.lock_definitions();
+        alter event trigger synapsedb_lock_definitions enable always;
+    end if;
     if not exists (select from pg_publication where pubname = 'synapsedb') then
         create publication synapsedb for all tables;
     end if;

@@ -124,7 +124,8 @@ begin
     loop
         continue when statement is null;
         -- A default is user code even in a table that has no other.
-        perform from synapsedb.as_owner(array[relation], statement, null, statement like 'update %', true, null) as r (n bigint);
+        perform from synapsedb.as_owner(array[relation::text], statement, null, statement like 'update %', true, null)
+            as r (n bigint);
     end loop;
     drop table pg_temp.synapsedb_given, pg_temp.synapsedb_taken;
     perform synapsedb.finish_owner_code();

@@ -105,22 +105,20 @@ async fn serve(recent: &Recent, durability: &Durability, stream: PeerStream) -> 
     let acknowledged = own.then(|| durability.connect(peer, incarnation));
     let spool = own.then(|| recent.spools.get(request.origin)).flatten().map(|(_, spool)| spool);
     // Both at once: who stops reading the acknowledgements while it writes may wait for a peer that waits for it.
-    let confirmations = request.confirmations.then_some((peer, request.origin));
     let replicated = || recent.terms.own_stream_replicated(durability.majority_position());
     tokio::select! {
-        ended = send(recent, &mut io, reader, own.then_some((durability, peer)), confirmations) => ended,
+        ended = send(recent, &mut io, reader, (peer, &request), own.then_some(durability)) => ended,
         ended = receive_acks(&mut from, acknowledged, spool.as_ref(), replicated) => ended,
     }
 }
 
-/// Sends what a peer asked for; `awaited` has the peer if commits may wait for its acknowledgments.
-/// `confirmations` has the peer and the stream's origin if the peer is sent confirmed positions.
+/// Sends what a peer asked for; `durability` is given if commits may wait for its acknowledgments.
 async fn send<W>(
     recent: &Recent,
     io: &mut W,
     mut reader: Reader,
-    awaited: Option<(&Durability, NodeId)>,
-    confirmations: Option<(NodeId, NodeId)>,
+    (peer, request): (NodeId, &SpoolRequest),
+    durability: Option<&Durability>,
 ) -> Result<()>
 where
     W: tokio::io::AsyncWrite + Unpin,
@@ -129,11 +127,11 @@ where
     reader.read_open(Duration::MAX);
     let alive = Duration::from_millis(recent.node.config.stream_timeout_ms / 5 + 1);
     let (mut sent, mut confirmed) = (false, recent.terms.watch_confirmed());
-    let (mut sent_confirmed, durability) = (Default::default(), awaited.map(|(it, _)| it));
+    let mut sent_confirmed = Default::default();
     let (gather, mut next_batch) =
         (Duration::from_millis(recent.node.config.gather_max_ms), Instant::now());
     loop {
-        if Instant::now() < next_batch && awaited.is_some_and(|(it, peer)| it.is_spare(peer)) {
+        if Instant::now() < next_batch && durability.is_some_and(|it| it.is_outside_quorum(peer)) {
             tokio::time::sleep_until(next_batch).await;
         }
         next_batch = Instant::now() + gather;
@@ -151,19 +149,16 @@ where
             }
         }
         let (state, (term, lsn)) = (recent.node.raft.state(), *confirmed.borrow_and_update());
-        let of_primary = confirmations.filter(|(_, origin)| state.primary == Some(*origin));
-        if of_primary.is_some()
-            && std::mem::replace(&mut sent_confirmed, (term, lsn)) != (term, lsn)
-        {
+        let of_primary = request.confirmations && state.primary == Some(request.origin);
+        if of_primary && std::mem::replace(&mut sent_confirmed, (term, lsn)) != (term, lsn) {
             io.write_u32_le(CONFIRMED).await?;
             io.write_u64_le(term.0).await?;
             io.write_u64_le(lsn.0).await?;
         }
         io.flush().await?;
         // A peer that confirms the primary's stream by itself gets the position with the next frame.
-        let is_awaited = of_primary.is_some_and(|(peer, _)| {
-            durability.is_none() || !TermTracker::confirms_alone(&state, peer)
-        });
+        let is_awaited =
+            of_primary && (durability.is_none() || !TermTracker::confirms_alone(&state, peer));
         tokio::select! {
             piece = tokio::time::timeout(alive, reader.next_piece()) => match piece {
                 Ok(piece) => {

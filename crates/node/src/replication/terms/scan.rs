@@ -97,6 +97,13 @@ impl Scan {
         later.filter(|(_, orphan)| !self.finished.contains_key(&orphan.term))
     }
 
+    /// The orphans that their node has reverted.
+    pub(super) fn reverted(&self) -> impl Iterator<Item = Lsn> + '_ {
+        let first = self.unreverted().next().map_or(Lsn(u64::MAX), |(lsn, _)| lsn);
+        let is_reverted = move |lsn: Lsn, term| lsn < first || self.finished.contains_key(term);
+        self.orphans.iter().filter_map(move |(lsn, it)| is_reverted(*lsn, &it.term).then_some(*lsn))
+    }
+
     /// The ended terms whose node has not yet declared that their sessions are gone.
     pub(crate) fn unclosed(&self) -> Vec<Epoch> {
         self.ends.keys().filter(|term| !self.closed.contains(term)).copied().collect()

@@ -1,6 +1,6 @@
 //! What this node knows of terms and orphans; shared by the publisher, the streams and the apply workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -156,17 +156,31 @@ impl TermTracker {
         lsn: Lsn,
         stamp: Option<Epoch>,
     ) -> Result<Verdict> {
-        let (state, SpoolId { origin, .. }) = (self.node.raft.state(), spool.id());
+        let verdict = self.decide(spool, lsn, stamp).await?;
+        let may_start = verdict != Verdict::Wait && self.limit.try_start(spool.id().origin, lsn);
+        Ok(if may_start { verdict } else { Verdict::Wait })
+    }
+
+    /// Like [`Self::verdict`], whether or not the apply workers are paused.
+    ///
+    /// # Errors
+    /// The spool cannot be read.
+    pub(crate) async fn decide(
+        &self,
+        spool: &Spool,
+        lsn: Lsn,
+        stamp: Option<Epoch>,
+    ) -> Result<Verdict> {
+        let state = self.node.raft.state();
         let place = |term: Epoch| state.terms.place(term, lsn, self.confirmed.of(term));
         if stamp.map(place) == Some(Placement::Undecided) {
             self.confirm();
         }
-        let placement = stamp.map(place);
-        if placement == Some(Placement::Undecided) || !self.limit.try_start(origin, lsn) {
-            return Ok(Verdict::Wait);
-        }
-        let is_orphan = placement != Some(Placement::Within) && self.is_orphan(spool, lsn).await?;
-        Ok(if is_orphan { Verdict::Skip } else { Verdict::Apply })
+        Ok(match stamp.map(place) {
+            Some(Placement::Undecided) => Verdict::Wait,
+            Some(Placement::Beyond) | None if self.is_orphan(spool, lsn).await? => Verdict::Skip,
+            Some(Placement::Within | Placement::Beyond) | None => Verdict::Apply,
+        })
     }
 
     /// Returns when a verdict of [`Verdict::Wait`] may have changed. Changes count from this call on.
@@ -191,6 +205,19 @@ impl TermTracker {
             return Ok(false);
         }
         Ok(self.scan(spool, lsn).await?.orphans().contains_key(&lsn))
+    }
+
+    /// The orphans of a spool whose changes this node does not contain: it never applied them, or has reverted them.
+    ///
+    /// # Errors
+    /// The spool cannot be read.
+    pub(crate) async fn absent_orphans(&self, spool: &Spool) -> Result<BTreeSet<Lsn>> {
+        let (scan, id, own) =
+            (self.scan(spool, Lsn(u64::MAX)).await?, spool.id(), &self.node.identity);
+        Ok(match (id.origin, id.incarnation) == (own.node, own.incarnation) {
+            true => scan.reverted().collect(),
+            false => scan.orphans().keys().copied().collect(),
+        })
     }
 
     /// The orphans of a spool, at least up to `through`.

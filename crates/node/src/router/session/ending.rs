@@ -19,7 +19,11 @@ use crate::router::servers::traffic::Flow;
 
 impl Session {
     /// What follows from a turn that is no plain end of a transaction.
-    pub(super) async fn stopped(&mut self, turn: Stop, lent: Lent) -> Result<Option<Lent>, Ended> {
+    pub(super) async fn stopped(
+        &mut self,
+        turn: Stop,
+        mut lent: Lent,
+    ) -> Result<Option<Lent>, Ended> {
         match turn {
             Stop::Quiet => {
                 self.end_lent(lent);
@@ -52,6 +56,10 @@ impl Session {
                 Ok(None)
             }
             Stop::Told(end) => self.end_soon(end, lent).await,
+            Stop::NeedsBracket => match self.open_bracket_for(&mut lent.server).await {
+                Ok(()) => Ok(Some(lent)),
+                Err(failure) => Box::pin(self.stopped(Stop::Violation(failure), lent)).await,
+            },
             Stop::MustCatchUp => match self.catch_up(&lent).await {
                 Ok(()) => Ok(Some(lent)),
                 Err(ended) => {

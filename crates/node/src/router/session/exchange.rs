@@ -33,6 +33,8 @@ pub(super) enum Stop {
     Misjudged,
     /// A transaction begins that must wait until the node shows what it must see.
     MustCatchUp,
+    /// The next request needs an endpoint bracket that its own connection cannot open.
+    NeedsBracket,
     Violation(Failure),
 }
 
@@ -226,6 +228,9 @@ impl Session {
         sent.map_err(lost)?;
         if terminated {
             return Err(Stop::ClientLost(EndedBy::Client));
+        }
+        if std::mem::take(&mut self.marking.awaits_bracket) {
+            return Err(Stop::NeedsBracket);
         }
         Ok(true)
     }

@@ -4,7 +4,6 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
@@ -16,7 +15,7 @@ use synapsedb_pg::sql::traits::Flags;
 use super::Session;
 use super::lost::LostConnection;
 use super::statements::{Facts, Statement, Statements};
-use crate::replication::{self, outcome::Question};
+use crate::replication::{self, MarkingRules, outcome::Question};
 use crate::router::config::Consistency;
 use crate::router::route::cluster::Cluster;
 
@@ -43,17 +42,17 @@ pub(super) struct Markers {
     /// Room for what is under way.
     #[allow(clippy::vec_box, reason = "the boxes are what is used again")]
     spare: RefCell<Vec<Box<Pending>>>,
-    /// The database whose WAL is read, and whether everybody may write markers there; nothing if none are written.
-    written: Option<(String, Arc<AtomicBool>)>,
+    /// The database whose WAL is read, and its rules for markers; nothing if none are written.
+    written: Option<(String, Arc<MarkingRules>)>,
 }
 
 impl Markers {
     pub(super) fn new(cluster: &Cluster, resolves: bool) -> Self {
         let replication = cluster.replication.as_ref();
         let local = cluster.local.as_ref();
-        let written = replication
-            .zip(local)
-            .map(|(replication, local)| (local.control.database.clone(), replication.may_mark()));
+        let written = replication.zip(local).map(|(replication, local)| {
+            (local.control.database.clone(), replication.marking_rules())
+        });
         let (count, statement, spare) = (Cell::new(0), OnceCell::new(), RefCell::default());
         let (own, life, endpoint_statement) = (cluster.own, rand::random(), OnceCell::new());
         Self { own, life, count, statement, endpoint_statement, resolves, spare, written }
@@ -61,8 +60,17 @@ impl Markers {
 
     /// Whether markers are written in this database.
     pub(super) fn may_mark(&self, database: &str) -> bool {
+        self.rules(database).is_some_and(MarkingRules::is_allowed)
+    }
+
+    /// Whether any query in this database may write.
+    pub(super) fn may_queries_write(&self, database: &str) -> bool {
+        self.rules(database).is_some_and(MarkingRules::may_queries_write)
+    }
+
+    fn rules(&self, database: &str) -> Option<&MarkingRules> {
         let written = self.written.as_ref().filter(|(replicated, _)| replicated == database);
-        written.is_some_and(|(_, allowed)| allowed.load(Ordering::Relaxed))
+        written.map(|(_, rules)| &**rules)
     }
 
     pub(super) fn next(&self) -> Id {

@@ -306,6 +306,77 @@ async fn code_that_is_added_during_apply_runs_as_the_owner() {
     }
 }
 
+/// The statement by which `verify`, repair and backups read a table.
+fn read_as_agent(table: &str) -> String {
+    format!(
+        "select * from synapsedb.as_owner('{{public.{table}}}', 'select count(*) from public.{table}', 'n bigint', \
+         false, false, null) as r (n bigint)"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_that_is_added_after_the_snapshot_or_under_the_same_name_runs_as_the_owner() {
+    let (cluster, _turn) = cluster().await;
+    let two = cluster.node(2);
+    replicate(&cluster, include_str!("probe.sql")).await;
+    let tables = "create table indexed_later (id int primary key); create table swapped (id int primary key)";
+    replicate(&cluster, tables).await;
+    let index = |table: &str| format!("create index on {table} (id) where immutable_probe()");
+    let reader = two.agent_server().session().await;
+
+    let after_snapshot = async {
+        reader.rows("select synapsedb.prepare_owner_functions()").await.unwrap();
+        reader.rows("begin isolation level repeatable read; select 1").await.unwrap();
+        two.sql(&index("indexed_later")).await;
+        reader.rows(&format!("{}; commit", read_as_agent("indexed_later"))).await.unwrap();
+    };
+    assert_unprivileged(&cluster, "snapshot", after_snapshot).await;
+
+    let same_name = async {
+        let owner = two.session().await;
+        let swap = "begin; alter table swapped rename to swapped_out; create table swapped (id int primary key)";
+        owner.rows(&format!("{swap}; {}", index("swapped"))).await.unwrap();
+        let commit = async {
+            let waits = "select count(*) from pg_locks where relation = 'swapped'::regclass and not granted";
+            eventually("the agent waits", NOTICED, async || two.shows(waits, &["1"]).await).await;
+            owner.rows("commit").await.unwrap();
+        };
+        let sql = read_as_agent("swapped");
+        tokio::join!(reader.rows(&sql), commit).0.unwrap();
+    };
+    assert_unprivileged(&cluster, "same name", same_name).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_without_a_conflicting_table_lock_waits_for_the_apply_worker() {
+    let (cluster, _turn) = cluster().await;
+    let two = cluster.node(2);
+    let setup = "create schema held; create table held.t (id int primary key, v int);
+        create table held.other (id int primary key, v int); insert into held.t values (1, 0)";
+    replicate(&cluster, setup).await;
+    let (blocker, owner) = (two.session().await, two.session().await);
+    blocker.rows("begin; select from held.t for update").await.unwrap();
+    cluster.node(1).sql("update held.t set v = 1").await;
+    let waits = "select count(*) from pg_locks where locktype = 'transactionid' and not granted";
+    eventually("the apply worker waits", NOTICED, async || two.shows(waits, &["1"]).await).await;
+    owner.rows("set lock_timeout = 50").await.unwrap();
+    let statements = [
+        "create statistics held.sums on (id + v), v from held.other",
+        "create index concurrently on held.other ((id + v))",
+        "alter schema held rename to released",
+    ];
+    for statement in statements {
+        let error = format!("{:?}", owner.rows(statement).await.unwrap_err());
+        assert!(error.contains("lock timeout") && error.contains("definition_lock"), "{error}");
+    }
+    blocker.rows("commit").await.unwrap();
+    for statement in statements {
+        replicate(&cluster, statement).await;
+    }
+    cluster.all_show("select v from released.t", &["1"]).await;
+    assert_no_quarantine(&cluster).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn forced_row_security_and_revoked_privileges_hide_no_row() {
     let (cluster, _turn) = cluster().await;

@@ -9,6 +9,7 @@ use synapsedb_dev::{Cluster, eventually};
 use super::markers::{TABLES, batch, batches};
 use super::script::{Part, Step, bind_to, execute, parse, q, raw, same_in, sync, until, x};
 use super::wire::Wire;
+use crate::failover::says;
 use crate::{NOTICED, binary};
 
 const ROUTINES: &str = "create table t (v text);
@@ -19,8 +20,18 @@ const ROUTINES: &str = "create table t (v text);
     create constraint trigger warn after insert on children initially deferred for each row execute function warn()";
 const EXACT: &str = "insert into t values ('exact')";
 const BRACKET: &str = "insert into t values ('bracket')";
-/// The number of rows with these values that the steps commit.
-const EXPECTED: (usize, usize) = (28, 11);
+/// Objects through which a query writes without naming a function.
+const HIDDEN_WRITES: &str = "create function hidden(t) returns int language sql as
+        $$ insert into t values ('exact') returning 1 $$;
+    create view writing as select hidden(null)";
+
+/// The objects to create, the steps, and how many rows with each value they commit.
+struct Script(String, Vec<Step>, (usize, usize));
+
+fn all_protocols(first: &str) -> Script {
+    let steps = [vec![q(first)], autocommit_queries(), copies(), internal_commits(), pipelines()];
+    Script(ROUTINES.to_owned(), steps.into_iter().flatten().collect(), (29, 15))
+}
 
 fn query(sql: &str) -> Part {
     raw(b'Q', &[sql.as_bytes(), b"\0"].concat())
@@ -32,6 +43,7 @@ fn autocommit_queries() -> Vec<Step> {
         q("select put('exact'), set_config('timezone', 'Asia/Tokyo', false)"),
         q(&format!("{EXACT}; select 1; do $$ begin raise notice 'n'; end $$; {EXACT} returning v")),
         q("do $$ begin insert into t values ('exact'); end $$"),
+        q("select ('exact'::text).put"),
         q("create table made as select 'exact' as v"),
         // The router prepares this statement again on the connection that executes it.
         x([parse("put", EXACT), sync()]),
@@ -115,22 +127,30 @@ fn internal_commits() -> Vec<Step> {
         batches(&["create index concurrently on t (v)"]).shows(&["C CREATE INDEX"]),
         q("begin"),
         q("set transaction isolation level serializable; select quote_ident('a'); commit"),
+        // The session's own connection cannot open these brackets.
+        q("begin"),
+        q(&format!("set transaction isolation level serializable; {BRACKET}; commit")),
+        q("begin"),
+        q(&format!("begin; lock t; {BRACKET}; commit")),
+        q("begin; select 1 / 0").shows(&["Z E"]),
+        q(&format!("rollback; {BRACKET}")).shows(&["C INSERT 0 1", "Z I"]),
+        q("begin; savepoint a; select 1 / 0").shows(&["Z E"]),
+        x([query(&format!("rollback to a; {BRACKET}; commit")), query("select 1")]),
     ]
 }
 
 /// Runs the steps directly and through `endpoint`, compares the responses, and checks the WAL.
-async fn check(cluster: &Cluster, name: &str, endpoint: Server, first: &str) {
+async fn check(cluster: &Cluster, name: &str, endpoint: Server, script: Script) {
+    let Script(objects, steps, expected) = script;
     let (node, agent) = (cluster.node(1), cluster.node(1).agent_server());
     let (direct, routed) = (format!("{name}_direct"), format!("{name}_routed"));
     for schema in [&direct, &routed] {
         node.sql(&format!(
-            "create schema {schema}; set search_path = {schema}; {TABLES}; {ROUTINES}"
+            "create schema {schema}; set search_path = {schema}; {TABLES}; {objects}"
         ))
         .await;
     }
     agent.sql("select pg_create_logical_replication_slot('marks', 'test_decoding')").await;
-    let steps = [vec![q(first)], autocommit_queries(), copies(), internal_commits(), pipelines()];
-    let steps: Vec<Step> = steps.into_iter().flatten().collect();
     same_in(&agent, (&direct, node.server().clone()), (&routed, endpoint), &steps).await;
     // No bracket is left open that would enclose this transaction.
     node.sql(&format!("insert into {direct}.t values ('last')")).await;
@@ -162,7 +182,7 @@ async fn check(cluster: &Cluster, name: &str, endpoint: Server, first: &str) {
             transaction.push(line);
         }
     }
-    assert_eq!(counts, EXPECTED, "{name}");
+    assert_eq!(counts, expected, "{name}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,9 +190,10 @@ async fn pooled_and_pinned_writes_are_marked() {
     let cluster = binary().lay_out(1);
     cluster.switch_split_on();
     cluster.start().await;
-    check(&cluster, "write", cluster.write_endpoint(), "select 1").await;
-    check(&cluster, "split", cluster.split_endpoint(), "select 1").await;
-    check(&cluster, "pinned", cluster.write_endpoint(), "create temp table pin ()").await;
+    check(&cluster, "write", cluster.write_endpoint(), all_protocols("select 1")).await;
+    check(&cluster, "split", cluster.split_endpoint(), all_protocols("select 1")).await;
+    check(&cluster, "pinned", cluster.write_endpoint(), all_protocols("create temp table pin ()"))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -181,7 +202,43 @@ async fn writes_are_marked_in_session_pooling_without_outcome_markers() {
     cluster.node(1).configure("router.pool_mode", "session");
     cluster.node(1).configure("router.resolve_commits", false);
     cluster.start().await;
-    check(&cluster, "session", cluster.write_endpoint(), "select 1").await;
+    check(&cluster, "session", cluster.write_endpoint(), all_protocols("select 1")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queries_that_write_without_naming_a_function_are_marked() {
+    let cluster = binary().lay_out(1);
+    cluster.start().await;
+    let steps = vec![
+        // Outlasts the period after DDL in which all queries are marked.
+        q("select from pg_sleep(3)"),
+        q("table writing"),
+        batches(&["select * from writing"]),
+        q("begin"),
+        q("select * from writing"),
+        q("commit"),
+        q("select t.hidden from t limit 1"),
+    ];
+    let script = Script(format!("{ROUTINES}; {HIDDEN_WRITES}"), steps, (4, 0));
+    check(&cluster, "hidden", cluster.write_endpoint(), script).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_warns_while_markers_are_forbidden() {
+    let cluster = binary().lay_out(1);
+    cluster.start().await;
+    let (agent, function) = (cluster.node(1).agent_server(), "pg_logical_emit_message");
+    let each = |command: &str| {
+        format!(
+            "do $$ declare f regprocedure; begin for f in select oid from pg_proc where proname = '{function}' loop
+             execute format('{command}', f); end loop; end $$"
+        )
+    };
+    agent.sql(&each("revoke all on function %s from public")).await;
+    says(&cluster, &["status"], &format!("GRANT EXECUTE ON FUNCTION {function}")).await;
+    cluster.write_endpoint().sql("create table t (); insert into t default values").await;
+    agent.sql(&each("grant all on function %s to public")).await;
+    says(&cluster, &["status"], "HEALTHY").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

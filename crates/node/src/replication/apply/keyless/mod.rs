@@ -13,13 +13,13 @@ use synapsedb_core::change::Change;
 
 use super::lane::{Lane, Step};
 use super::plan::Plan;
-use super::session::{Parameter, Purpose};
-use set::ChangeSet;
+use super::session::Purpose;
+pub(super) use set::ChangeSet;
 
 /// Fewer changes than this are applied individually.
 const SET_ROWS_MIN: usize = 4;
 /// How many bytes of changes are collected at most. Applying them takes several times as much memory.
-const PENDING_BYTES_MAX: usize = 16 << 20;
+pub(super) const PENDING_BYTES_MAX: usize = 16 << 20;
 /// What a value counts in addition to its size.
 const VALUE_OVERHEAD_BYTES: usize = 4;
 
@@ -28,6 +28,11 @@ const VALUE_OVERHEAD_BYTES: usize = 4;
 pub(super) struct Pending {
     changes: BTreeMap<usize, Vec<Bytes>>,
     bytes: usize,
+}
+
+/// What a collected change counts towards [`PENDING_BYTES_MAX`].
+pub(super) fn pending_bytes(plan: &Plan, raw: &[u8]) -> usize {
+    raw.len() + VALUE_OVERHEAD_BYTES * plan.width()
 }
 
 impl Lane<'_> {
@@ -39,19 +44,14 @@ impl Lane<'_> {
         }
         // A slice would keep its whole block of the spool in memory.
         self.keyless.changes.entry(plan).or_default().push(Bytes::copy_from_slice(raw));
-        self.keyless.bytes += raw.len() + VALUE_OVERHEAD_BYTES * self.plans[plan].width();
+        self.keyless.bytes += pending_bytes(&self.plans[plan], raw);
         if self.keyless.bytes >= PENDING_BYTES_MAX { self.flush_all() } else { Ok(()) }
     }
 
-    /// Sends the collected changes that a change of this plan must not overtake: those of the same table, and all if
-    /// user code could observe the order.
+    /// Sends the collected changes that a change of this plan must not overtake.
     pub(super) fn flush_keyless_before(&mut self, plan: usize) -> Step<()> {
-        let next = &self.plans[plan];
-        let precedes = |earlier: &Plan| {
-            earlier.digest == next.digest || earlier.has_user_code() || next.has_user_code()
-        };
-        let pending = self.keyless.changes.keys().copied();
-        let due: Vec<usize> = pending.filter(|earlier| precedes(&self.plans[*earlier])).collect();
+        let precedes = |earlier: &usize| self.plans[*earlier].must_precede(&self.plans[plan]);
+        let due: Vec<usize> = self.keyless.changes.keys().copied().filter(precedes).collect();
         due.into_iter().try_for_each(|plan| self.flush_keyless(plan))
     }
 
@@ -77,8 +77,7 @@ impl Lane<'_> {
         };
         drop(messages);
         let sql = sql::apply_set(described, &set);
-        let parameters: Vec<_> =
-            set.arrays.iter().map(|array| Parameter::Text(array.as_bytes())).collect();
+        let parameters = set.parameters();
         if described.has_user_code() {
             return self.execute_as_owner(plan, &sql, &parameters, Purpose::Other);
         }
@@ -91,6 +90,12 @@ impl Lane<'_> {
 }
 
 impl Plan {
+    /// Whether its collected changes must be applied before a change of `next`: the table is the same, or user code
+    /// could observe the order.
+    pub(super) fn must_precede(&self, next: &Self) -> bool {
+        self.digest == next.digest || self.has_user_code() || next.has_user_code()
+    }
+
     /// Whether the change can be applied as part of a set: it carries the whole old row, and no trigger observes it.
     pub(super) fn takes_sets(&self, change: &Change<'_>) -> bool {
         let is_whole = |row: &[_]| row.len() == self.width();

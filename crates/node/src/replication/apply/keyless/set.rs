@@ -8,12 +8,13 @@ use synapsedb_pg::pgoutput::{self, Message};
 
 use crate::postgres::as_owner::TextArray;
 use crate::replication::apply::plan::{Plan, parameter};
+use crate::replication::apply::session::Parameter;
 
 /// Changes of one kind, each of which concerns a different row.
-pub(super) struct ChangeSet {
+pub(crate) struct ChangeSet {
     pub(super) is_update: bool,
     /// One array of the old rows, each as the text of an array. For updates, one array per column follows.
-    pub(super) arrays: Vec<String>,
+    arrays: Vec<String>,
     pub(super) rows: usize,
     /// Whether several updates were combined into one. That is equivalent to the originals only if no row is missing.
     pub(super) is_combined: bool,
@@ -21,7 +22,7 @@ pub(super) struct ChangeSet {
 
 impl ChangeSet {
     /// `None` if a value has no text form.
-    pub(super) fn new(plan: &Plan, messages: &[Bytes]) -> Option<Self> {
+    pub(in crate::replication::apply) fn new(plan: &Plan, messages: &[Bytes]) -> Option<Self> {
         let mut old_rows = TextArray::default();
         // For each row, the message with its final values.
         let mut last_changes: Vec<usize> = Vec::new();
@@ -54,6 +55,11 @@ impl ChangeSet {
             rows: last_changes.len(),
             is_combined: last_changes.len() < messages.len(),
         })
+    }
+
+    /// The parameters of its statement.
+    pub(in crate::replication::apply) fn parameters(&self) -> Vec<Parameter<'_>> {
+        self.arrays.iter().map(|array| Parameter::Text(array.as_bytes())).collect()
     }
 }
 

@@ -55,7 +55,7 @@ pub(in crate::replication::apply) fn find_one(
 }
 
 /// The statement that applies a set, whose arrays are its parameters. It returns the number of missing rows.
-pub(super) fn apply_set(plan: &Plan, set: &ChangeSet) -> String {
+pub(in crate::replication::apply) fn apply_set(plan: &Plan, set: &ChangeSet) -> String {
     let table = plan.table();
     let change = match set.is_update {
         true => {

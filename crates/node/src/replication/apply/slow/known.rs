@@ -61,7 +61,7 @@ impl Lane<'_> {
         let writes = {
             let mut history = self.recent.history();
             history.set_settled(row, incoming, true);
-            history.writes(row).to_vec()
+            history.writes(row)
         };
         self.await_those_on_their_way(&writes)?;
         let applied = self.applied_now().await?;
@@ -121,7 +121,7 @@ impl Lane<'_> {
     /// there.
     pub(super) async fn is_still_so(&mut self, row: Digest, known: &KnownWrites) -> Settled<()> {
         self.await_decoded().await?;
-        let now = local(self.recent.node.identity.node, self.recent.history().writes(row));
+        let now = local(self.recent.node.identity.node, &self.recent.history().writes(row));
         match now == known.local {
             true => Ok(()),
             false => Err(Trouble::unmet("the row has been written just now")),

@@ -11,6 +11,7 @@ mod epochs;
 mod exact;
 mod grouped;
 mod keyless;
+mod keyless_sets;
 mod known;
 mod left_out;
 mod log;
@@ -64,12 +65,13 @@ pub(super) struct SlowPath {
     /// The session that takes the WAL to the disk for a missing row.
     flusher: Option<Client>,
     own: own::OwnWrites,
+    sets: keyless_sets::KeylessSets,
 }
 
 impl SlowPath {
     /// A transaction begins.
     fn begin(&mut self) {
-        (self.awaits, self.contents, self.own.found) = Default::default();
+        (self.awaits, self.contents, self.own.found, self.sets) = Default::default();
     }
 }
 
@@ -244,10 +246,14 @@ impl Lane<'_> {
         loop {
             for raw in frame.messages() {
                 if raw.first() == Some(&b'R') {
+                    // Collected changes are decoded by the description that they came with.
+                    if !self.flush_sets(plans).await? {
+                        return Ok(Attempt::Doubtful);
+                    }
                     self.plans.name(raw);
                     continue;
                 }
-                if !self.guarded(&raw, position, plans).await? {
+                if !self.collect_or_apply(&raw, position, plans).await? {
                     return Ok(Attempt::Doubtful);
                 }
                 position += 1;
@@ -256,6 +262,9 @@ impl Lane<'_> {
                 break;
             }
             frame = self.feed.next().await?;
+        }
+        if !self.flush_sets(plans).await? {
+            return Ok(Attempt::Doubtful);
         }
         if !self.slow.own.found.is_empty() {
             return Ok(Attempt::Premature);
@@ -304,7 +313,7 @@ impl Lane<'_> {
         self.plans.begin();
         self.slow.begin();
         self.session.fire_triggers_immediately(matches!(constraints, Constraints::Immediate));
-        for sql in ["begin", timing] {
+        for sql in ["begin", timing, include_str!("../../sql/share_definitions.sql")] {
             self.session.queue(sql, &[])?;
         }
         let previous = self.sent.to_string();
@@ -426,10 +435,14 @@ impl Lane<'_> {
         reason: &str,
         sqlstate: Option<&str>,
     ) -> Step<()> {
+        self.undo_change().await?;
+        self.quarantine(raw, position, reason, sqlstate).await
+    }
+
+    async fn undo_change(&mut self) -> Step<()> {
         let unprepared = self.session.reset().await?;
         self.plans.forget_statements(&unprepared);
-        self.must("rollback to savepoint change", &[]).await?;
-        self.quarantine(raw, position, reason, sqlstate).await
+        self.must("rollback to savepoint change", &[]).await.map(drop)
     }
 
     async fn change(&mut self, raw: &Bytes) -> Settled<()> {

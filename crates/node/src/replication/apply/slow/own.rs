@@ -140,7 +140,9 @@ impl Lane<'_> {
     pub(super) async fn write_own(&mut self) -> Step<()> {
         let mut session = start::open(self.recent, "synapsedb own writes").await?;
         for statements in std::mem::take(&mut self.slow.own).found {
-            session.query("begin").await?;
+            session
+                .query(concat!("begin;", include_str!("../../sql/share_definitions.sql")))
+                .await?;
             for statement in statements {
                 match session.run(&statement.sql, &statement.parameters()).await? {
                     Ok(answer) if answer.affected > 0 => continue,

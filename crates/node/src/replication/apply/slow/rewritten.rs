@@ -10,6 +10,7 @@ use synapsedb_core::version::RowVersion;
 
 use super::{Settled, Trouble, column};
 use crate::replication::apply::lane::Lane;
+use crate::replication::apply::session::Parameter;
 use crate::replication::recent::rewrites::{self, Rewritten};
 
 impl Lane<'_> {
@@ -22,6 +23,9 @@ impl Lane<'_> {
         // The fast way would fail at the next of these rows too.
         self.way.met_conflict();
         let Some(digest) = self.digest_told(plan, row) else { return Ok((None, false, false)) };
+        if self.has_seen_revert(row).await? {
+            return Ok((None, false, false));
+        }
         let writers = self.writers_before(plan, row).await?;
         let Some(header) = &self.header else { return Ok((None, false, false)) };
         let forgotten = self.is_forgotten();
@@ -36,6 +40,20 @@ impl Lane<'_> {
             None if forgotten => self.writer_of(plan, row),
             None => Ok((None, false, false)),
         }
+    }
+
+    /// Whether the row was copied in a revert of orphans, from a snapshot of which the open transaction had seen
+    /// everything. That is the usual case, and saves reading the spools.
+    async fn has_seen_revert(&mut self, row: &[Option<Bytes>]) -> Settled<bool> {
+        let xmin = [Parameter::Text(column(row, 0)?.as_bytes())];
+        let answer = self.ask(include_str!("../../sql/revert_snapshot.sql"), &xmin).await?;
+        let (Some(found), Some(header)) = (answer.rows.first(), &self.header) else {
+            return Ok(false);
+        };
+        let mut seen = header.vector.clone();
+        seen.advance(self.source.origin, header.commit_lsn);
+        let snapshot = serde_json::from_str(column(found, 0)?);
+        Ok(snapshot.is_ok_and(|snapshot| seen.covers(&snapshot)))
     }
 
     /// Who wrote the rows of a table before the rewrite that this row tells.

@@ -3,7 +3,8 @@
 //!
 //! Where the router sees the commit coming, the marker precedes it. An autocommit Query is run inside a hidden
 //! transaction block (see `wrapper`). A request that commits at a point where no statement can be inserted is enclosed
-//! in a bracket of two non-transactional messages.
+//! in a bracket of two non-transactional messages. If its own connection cannot run a statement first, a second
+//! connection opens the bracket.
 
 use synapsedb_pg::sql::commits::{Commits, Shape};
 use synapsedb_pg::sql::traits::Flags;
@@ -11,9 +12,10 @@ use synapsedb_pg::sql::traits::Flags;
 use super::Up;
 use super::mark::WROTE;
 use crate::router::config::Endpoint;
-use crate::router::servers::connection::Connection;
+use crate::router::servers::baseline::Baseline;
+use crate::router::servers::connection::{self, Connection};
 use crate::router::session::Session;
-use crate::router::wire::messages::put_message;
+use crate::router::wire::messages::{Failure, put_message};
 
 const MARKER: &str = include_str!("../endpoint_marker.sql");
 const OPEN_BRACKET: &str = include_str!("../bracket_open.sql");
@@ -30,6 +32,8 @@ pub(crate) struct Marking {
     wrote: bool,
     /// A complete request without a response may begin or end a transaction block.
     has_pending_control: bool,
+    /// The next request waits until a second connection has opened a bracket.
+    pub(crate) awaits_bracket: bool,
     batch: Batch,
     portals: Vec<Portal>,
 }
@@ -92,6 +96,44 @@ impl Session {
             && self.worker.markers.may_mark(&self.account.database)
     }
 
+    /// Whether a statement with these traits may write.
+    fn may_write(&self, traits: Flags) -> bool {
+        traits.has(WROTE)
+            || self.hides_write()
+            || self.worker.markers.may_queries_write(&self.account.database)
+    }
+
+    /// Opens a bracket for `server` on a second connection, and lets the waiting request continue.
+    ///
+    /// # Errors
+    /// The server refuses the connection or the statement.
+    pub(crate) async fn open_bracket_for(
+        &mut self,
+        server: &mut Connection,
+    ) -> Result<(), Failure> {
+        let (servers, key) = (&self.worker.servers, &server.cancel);
+        let opened = async {
+            let pid = key.data.first_chunk().map_or(0, |pid| i32::from_be_bytes(*pid));
+            let sql = OPEN_BRACKET.replace("pg_catalog.pg_backend_pid()", &pid.to_string());
+            let (baseline, keys) = (Baseline::plain(servers, &self.account), self.account.keys());
+            let second =
+                connection::open(&key.address, &baseline.parameters, keys.as_ref(), servers);
+            let mut second = second.await.map_err(|error| error.to_string())?.server;
+            second.ask(&sql).await.map_err(|error| error.to_string())
+        };
+        opened.await.map_err(|why| Failure {
+            sqlstate: "08006",
+            message: format!(
+                "this query string needs a second server connection, which could not be opened: {why}; the string \
+                 was not run, and the open transaction is rolled back"
+            ),
+            hint: "Send its statements separately.".to_owned(),
+        })?;
+        (server.is_bracketed, self.pacing.waits) = (true, false);
+        self.inbox.set_fresh(true);
+        Ok(())
+    }
+
     /// Closes the connection's bracket. No request may be in progress.
     pub(crate) async fn close_bracket(&mut self, server: &mut Connection) {
         (server.is_bracketed, server.unnamed) = (false, None);
@@ -113,7 +155,7 @@ pub(super) fn prepared_shape<'a>(traits: Flags, text: impl FnOnce() -> &'a [u8])
 impl Up<'_, '_> {
     /// Decides what precedes a Query. `text` is opaque if it is incomplete, or if the server reads it differently.
     pub(super) fn plan_query(&mut self, text: &[u8], seen: Flags, is_opaque: bool) -> Plan {
-        let writes = is_opaque || seen.has(WROTE) || self.session.hides_write();
+        let writes = is_opaque || self.session.may_write(seen);
         self.session.marking.wrote |= writes;
         if !self.session.marking.wrote || !self.session.marks_endpoint() {
             return Plan::Nothing;
@@ -136,8 +178,13 @@ impl Up<'_, '_> {
         // No statement can run in a failed transaction, and opening a bracket takes the snapshot of an open one.
         let has_failed = self.server.status == b'E' && !executed;
         let is_open = in_block == Some(true) || self.session.marking.batch.bound;
-        if has_failed || is_open && shape.precedes_snapshot || self.server.expected.is_copying() {
+        if self.server.expected.is_copying() {
             return Plan::Nothing;
+        }
+        if has_failed || is_open && shape.precedes_snapshot {
+            let may_commit = commits == Commits::Explicitly || executed;
+            self.session.marking.awaits_bracket = may_commit && !self.server.is_bracketed;
+            return if self.session.marking.awaits_bracket { Plan::Wait } else { Plan::Nothing };
         }
         match commits {
             _ if in_batch => Plan::Bracket,
@@ -181,7 +228,7 @@ impl Up<'_, '_> {
                 Some(true) => {}
             }
         }
-        self.session.marking.wrote |= traits.has(WROTE) || self.session.hides_write();
+        self.session.marking.wrote |= self.session.may_write(traits);
         self.session.marking.batch.bound = true;
         true
     }
