@@ -7,6 +7,7 @@ use synapsedb_dev::{HttpPort, Node, eventually};
 
 use crate::cli::{Place, succeeded};
 use crate::failover::says;
+use crate::repl::run;
 use crate::{NOTICED, binary, cluster};
 
 /// The script also runs against the Compose cluster, in `scripts/test-docker.sh`.
@@ -26,6 +27,11 @@ async fn lag_makes_a_node_unready_only_while_a_majority_is_up_to_date() {
     let (first, second, third) = (cluster.node(1), cluster.node(2), cluster.node(3));
     first.sql("create table locked (id int primary key)").await;
     cluster.all_show("select count(*) from locked", &["0"]).await;
+    eventually("node 1 is the primary", NOTICED, async || {
+        run(&cluster, &["switchover"], &["--to", "1"]);
+        cluster.write_endpoint().shows("select node from synapsedb.node", &["1"]).await
+    })
+    .await;
     // A failover would cancel the sessions that block replication.
     says(&cluster, &["pause"], "Failover is paused").await;
     let lock = "begin; lock table locked";
