@@ -432,3 +432,33 @@ async fn a_row_that_an_alteration_had_not_seen_keeps_its_values() {
     cluster.all_show("select v from unseen where id = 2", &["zwei"]).await;
     cluster.assert_equal_rows().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_follow_their_tables_when_schemas_swap_names() {
+    let cluster = cluster(2).await;
+    let (one, two) = (cluster.node(1), cluster.node(2));
+    let setup = "create schema live; create table live.t (id int primary key); insert into live.t values (1);
+        create schema stage; create table stage.t (id int primary key)";
+    one.sql(setup).await;
+    cluster.all_show("table live.t", &["1"]).await;
+    two.sql("insert into live.t values (2)").await;
+    cluster.all_show("select count(*) from live.t", &["2"]).await;
+
+    // A transaction that has written under the old name commits before the rename.
+    let writer = one.session().await;
+    writer.rows("begin; insert into live.t values (3)").await.unwrap();
+    let commit = async {
+        let waits =
+            "select count(*) from pg_locks where relation = 'live.t'::regclass and not granted";
+        eventually("the rename waits", NOTICED, async || one.shows(waits, &["1"]).await).await;
+        writer.rows("commit").await.unwrap();
+    };
+    tokio::join!(
+        one.sql("alter schema live rename to old; alter schema stage rename to live"),
+        commit
+    );
+    cluster.all_show("select count(*) from old.t", &["3"]).await;
+    one.sql("insert into old.t values (4)").await;
+    two.sql("insert into old.t values (5); insert into live.t values (6)").await;
+    cluster.all_show("select (select sum(id) from old.t), sum(id) from live.t", &["15|6"]).await;
+}

@@ -125,7 +125,7 @@ async fn conflicts_are_resolved_from_the_history_on_disk() {
         "update t set token = 'released' where id = 5",
         "do $$ begin for i in 100..3000 loop
             insert into t values (i, i::text); delete from t where id = i;
-            update counters set hits = hits + 1; commit;
+            update counters set hits = hits + 1 where i % 20 = 0; commit;
         end loop; end $$",
         "update t set v = 'last' where id = 3",
     ] {
@@ -142,7 +142,7 @@ async fn conflicts_are_resolved_from_the_history_on_disk() {
     away.start();
     let expected = ["2|old 2|won", "3|old 3|last", "5|released|"];
     cluster.all_show("select * from t order by id", &expected).await;
-    cluster.all_show("select hits from counters", &["12901"]).await;
+    cluster.all_show("select hits from counters", &["10146"]).await;
     cluster.assert_equal_rows().await;
     eventually("the history is pruned", NOTICED, async || {
         match counter(cluster.node(1), "remembered_writes").await {

@@ -37,6 +37,23 @@ begin
 end
 $note$;
 
+-- The stream names a table by its schema, but renaming a schema neither waits for the writers of its tables nor invalidates
+-- them, so that logical decoding would keep sending the old name. An update of a table's catalog row invalidates it.
+create or replace function synapsedb.refresh_schema_tables() returns event_trigger
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $refresh$
+declare
+    relation regclass;
+begin
+    for relation in
+        select c.oid from pg_class c join pg_event_trigger_ddl_commands() command on c.relnamespace = command.objid
+        where c.relkind in ('r', 'p') and c.relpersistence = 'p' order by c.oid
+    loop
+        execute format('lock table only %s in share mode', relation);
+        update pg_class set relnatts = relnatts where oid = relation;
+    end loop;
+end
+$refresh$;
+
 -- The transactions that have rewritten a table or what inherits from it, as of now. Called when a statement is planned,
 -- whose snapshot may be older than the lock for which it has waited: a volatile function takes its own.
 create or replace function synapsedb.rewriters_now(relation oid) returns xid[]
