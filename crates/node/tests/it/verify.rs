@@ -54,7 +54,8 @@ async fn hot_rows(cluster: &Cluster) -> JoinSet<()> {
     for node in cluster.nodes() {
         let (session, number) = (node.session().await, node.number());
         writers.spawn(async move {
-            for round in 0.. {
+            // Bounded, because a comparison waits for lagging nodes while the writers add to their lag.
+            for round in 0..200 {
                 let (hot, job) = (round % 20 + 1, round % 7);
                 let update = format!("update hot set v = {round} * 3 + {number} where id = {hot}");
                 session.rows(&update).await.unwrap();
