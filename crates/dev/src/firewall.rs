@@ -88,16 +88,7 @@ impl Cut {
     /// # Errors
     /// When nft refuses the rules.
     pub fn port(table: &str, port: u16) -> Result<Self> {
-        let rules = format!(
-            "table inet {table} {{
-                chain sent {{
-                    type filter hook output priority 0; policy accept;
-                    tcp sport {port} drop
-                    tcp dport {port} drop
-                }}
-            }}"
-        );
-        Self::by(table, &rules)
+        Self::dropping(table, &[format!("tcp sport {port}"), format!("tcp dport {port}")])
     }
 
     /// Drops the packets of one TCP connection. Other connections may have the same client port.
@@ -105,16 +96,11 @@ impl Cut {
     /// # Errors
     /// When nft refuses the rules.
     pub fn connection(table: &str, client_port: u16, server_port: u16) -> Result<Self> {
-        let rules = format!(
-            "table inet {table} {{
-                chain sent {{
-                    type filter hook output priority 0; policy accept;
-                    tcp sport {client_port} tcp dport {server_port} drop
-                    tcp sport {server_port} tcp dport {client_port} drop
-                }}
-            }}"
-        );
-        Self::by(table, &rules)
+        let direction = |from, to| format!("tcp sport {from} tcp dport {to}");
+        Self::dropping(
+            table,
+            &[direction(client_port, server_port), direction(server_port, client_port)],
+        )
     }
 
     /// Drops the packets longer than `bytes` that a TCP port of this machine sends: short messages still pass, while a
@@ -123,11 +109,17 @@ impl Cut {
     /// # Errors
     /// When nft refuses the rules.
     pub fn large_packets(table: &str, port: u16, bytes: u16) -> Result<Self> {
+        Self::dropping(table, &[format!("tcp sport {port} meta length > {bytes}")])
+    }
+
+    /// Drops the outgoing packets that meet any of these conditions.
+    fn dropping(table: &str, conditions: &[String]) -> Result<Self> {
+        let drops = conditions.join(" drop\n");
         let rules = format!(
             "table inet {table} {{
                 chain sent {{
                     type filter hook output priority 0; policy accept;
-                    tcp sport {port} meta length > {bytes} drop
+                    {drops} drop
                 }}
             }}"
         );
