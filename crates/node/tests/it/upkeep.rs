@@ -1,6 +1,6 @@
 //! What an agent does in its server by itself gets in no user's way.
 
-use crate::shared;
+use crate::{cluster, shared};
 
 /// Statements that lock a table, its sequence or its role: each mode of a table's lock, and what changes what agents
 /// look after.
@@ -46,4 +46,25 @@ async fn a_client_by_itself_may_lock_anything_in_any_order() {
             }
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_restarts_beside_an_open_migration() {
+    let cluster = cluster(3).await;
+    let node = cluster.node(2);
+    let migration = node.server().session().await;
+    for sql in [
+        "begin",
+        "create table first_step (id serial primary key)",
+        "select count(*) from synapsedb.subscription, synapsedb.conflict",
+    ] {
+        migration.rows(sql).await.unwrap();
+    }
+    node.kill_agent();
+    node.start();
+    cluster.wait_ready().await;
+    for sql in ["create table second_step (id serial primary key)", "commit"] {
+        migration.rows(sql).await.unwrap();
+    }
+    cluster.all_show("select count(*) from first_step, second_step", &["0"]).await;
 }

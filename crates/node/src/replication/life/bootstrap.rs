@@ -32,6 +32,9 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
     client
         .batch_execute("set session_replication_role = replica; set client_min_messages = warning")
         .await?;
+    // Clients keep running while an agent restarts. An upgrade of the schema takes exclusive locks: it fails and is
+    // retried before a client's deadlock_timeout expires.
+    client.batch_execute("set lock_timeout = '100ms'").await?;
     for (what, sql) in [
         // Until the end it is seen by dumps, and may be changed.
         ("what was hidden", include_str!("../sql/reveal.sql")),
@@ -58,6 +61,7 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
     ] {
         client.batch_execute(sql).await.with_context(|| format!("install {what}"))?;
     }
+    client.batch_execute("reset lock_timeout").await?;
     let stride = i32::from(recent.node.config.sequence_stride);
     let node = i32::from(identity.node.get());
     let (cluster, incarnation) =

@@ -360,10 +360,12 @@ $changed$;
 
 -- This node, and a text that changes whenever a role or a membership does: asked with every DDL statement, and so in one
 -- query.
-create or replace view synapsedb.node_and_roles as select node, pg_catalog.concat(
+call synapsedb.ensure_view('synapsedb.node_and_roles', $query$
+    select node, pg_catalog.concat(
         (select pg_catalog.sum(xmin::text::bigint + 10000000000) from pg_catalog.pg_authid), ' ',
         (select pg_catalog.sum(xmin::text::bigint + 10000000000) from pg_catalog.pg_auth_members)) as roles
-    from synapsedb.node;
+    from synapsedb.node
+$query$);
 
 create or replace function synapsedb.roles_mark(of_cluster boolean) returns text language plpgsql
 set search_path = pg_catalog, pg_temp as $mark$
@@ -420,7 +422,7 @@ end
 $note$;
 
 -- The objects that somebody here has given to another owner, which nobody has been told yet.
-create or replace view synapsedb.given as
+call synapsedb.ensure_view('synapsedb.given', $query$
     select d.classid as class, d.objid as object, i.type, i.identity, pg_catalog.pg_get_userbyid(d.refobjid) as owner
     from pg_catalog.pg_shdepend d left join synapsedb.owned k on (k.class, k.object) = (d.classid, d.objid)
     cross join lateral pg_catalog.pg_identify_object(d.classid, d.objid, 0) i
@@ -440,7 +442,8 @@ create or replace view synapsedb.given as
         and i.type in ('table', 'view', 'materialized view', 'sequence', 'foreign table', 'schema', 'type', 'domain',
             'composite type', 'function', 'procedure', 'aggregate', 'operator', 'operator class', 'operator family',
             'conversion', 'collation', 'text search dictionary', 'text search configuration', 'statistics object',
-            'language', 'server', 'foreign-data wrapper', 'publication');
+            'language', 'server', 'foreign-data wrapper', 'publication')
+$query$);
 
 -- Tells of them. Answers how many.
 create or replace function synapsedb.tell_owners() returns bigint language plpgsql set search_path = pg_catalog, pg_temp as $tell$

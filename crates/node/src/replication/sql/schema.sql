@@ -1,6 +1,29 @@
 -- The internal schema: what the event triggers need to know of this node. Idempotent; runs at every start.
 create schema if not exists synapsedb;
 
+-- ADD COLUMN IF NOT EXISTS and CREATE OR REPLACE VIEW take an exclusive lock even if they change nothing, and would wait for
+-- every open transaction that has run DDL. These two lock only when there is something to change.
+create or replace procedure synapsedb.ensure_column(relation regclass, name text, type regtype)
+language plpgsql set search_path = pg_catalog, pg_temp as $column$
+begin
+    if not exists (select from pg_attribute where attrelid = relation and attname = name) then
+        execute format('alter table %s add column %I %s', relation, name, type);
+    end if;
+end
+$column$;
+
+create or replace procedure synapsedb.ensure_view(name text, query text)
+language plpgsql set search_path = pg_catalog, pg_temp as $view$
+begin
+    execute 'create view synapsedb.candidate_view as ' || query;
+    if pg_get_viewdef(to_regclass(name)) is distinct from pg_get_viewdef(to_regclass('synapsedb.candidate_view')) then
+        execute format('create or replace view %s as %s', name, query);
+    end if;
+    drop view synapsedb.candidate_view;
+end
+$view$;
+revoke all on procedure synapsedb.ensure_column(regclass, text, regtype), synapsedb.ensure_view(text, text) from public;
+
 create table if not exists synapsedb.node (
     only_row boolean primary key default true check (only_row),
     node integer not null,
@@ -115,7 +138,7 @@ create table if not exists synapsedb.conflict (
     detail text
 );
 -- Which writes on which row were settled together by a policy: after a start nobody does it again.
-alter table synapsedb.conflict add column if not exists settled text;
+call synapsedb.ensure_column('synapsedb.conflict', 'settled', 'text');
 create index if not exists conflict_at on synapsedb.conflict (at);
 
 -- Rows and statements of other nodes that could not be applied here. Not replicated.

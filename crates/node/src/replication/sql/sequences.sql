@@ -2,10 +2,10 @@
 -- decides when a sequence moves to others; here is what must be known when one is made.
 
 -- Who made the sequence, the run of blocks in which it was left, and the number from which on it is looked at again.
-alter table synapsedb.sequence add column if not exists creator integer;
-alter table synapsedb.sequence add column if not exists low bigint;
-alter table synapsedb.sequence add column if not exists high bigint;
-alter table synapsedb.sequence add column if not exists watch bigint;
+call synapsedb.ensure_column('synapsedb.sequence', 'creator', 'integer');
+call synapsedb.ensure_column('synapsedb.sequence', 'low', 'bigint');
+call synapsedb.ensure_column('synapsedb.sequence', 'high', 'bigint');
+call synapsedb.ensure_column('synapsedb.sequence', 'watch', 'bigint');
 
 -- What every node has told of the numbers that it takes. Replicated.
 create table if not exists synapsedb.sequence_taken (

@@ -1,11 +1,12 @@
 -- What comes here from the other nodes, for whoever asks as one asks pglogical. One row for each of them.
-create or replace view synapsedb.subscription as
+call synapsedb.ensure_view('synapsedb.subscription', $query$
     select 'node_' || p.node as subscription_name,
         case when clock_timestamp() - p.written_at < interval '15 seconds' then 'replicating' else 'down' end as status,
         1 as worker_count,
         p.written_at as last_seen
     from synapsedb.probe p
-    where p.node <> (select n.node from synapsedb.node n);
+    where p.node <> (select n.node from synapsedb.node n)
+$query$);
 grant select on synapsedb.subscription to public;
 
 -- Under pglogical's own name where that extension is installed and nobody has created it.
