@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -90,7 +90,7 @@ const ELECTION_IN_WRITES: u64 = 6;
 /// The limit of a replication call by the time of a write, which the follower does before it answers.
 const CALL_IN_WRITES: u64 = 2;
 
-/// How long a node stays ready after a readiness check last found a leader.
+/// How long a node stays ready after it last knew a leader.
 const ELECTION_GRACE: Duration = Duration::from_secs(5);
 
 impl Config {
@@ -192,6 +192,10 @@ struct Shared {
     silenced: AtomicBool,
     /// When a leader was heard last.
     led_at: watch::Sender<Instant>,
+    /// The highest commit index that a leader has reported since the agent started; 0 if none has.
+    leader_commit: AtomicU64,
+    /// When this node last knew a leader, which may be itself.
+    leader_seen: Mutex<Option<Instant>>,
 }
 
 /// Proposes commands and reads the replicated state.
@@ -250,6 +254,8 @@ pub async fn new(
         state,
         silenced: AtomicBool::new(false),
         led_at: watch::Sender::new(Instant::now()),
+        leader_commit: AtomicU64::new(0),
+        leader_seen: Mutex::new(None),
     });
     acknowledged::serve(&shared);
     network::serve(&shared);
@@ -276,12 +282,8 @@ pub async fn new(
 /// The readiness check for a majority. It tolerates an election: the loss of the leader would otherwise make all nodes
 /// unready at the same time.
 fn leader_check(raft: Handle) -> impl Fn() -> Option<String> {
-    let last_seen: Mutex<Option<Instant>> = Mutex::new(None);
     move || {
-        let mut last_seen = last_seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if raft.leader().is_some() {
-            *last_seen = Some(Instant::now());
-        }
+        let last_seen = raft.shared.observe_leader();
         let is_recent = last_seen.is_some_and(|seen| seen.elapsed() < ELECTION_GRACE);
         (!is_recent).then(|| "no leader is known".to_owned())
     }
@@ -316,6 +318,20 @@ impl Handle {
     /// The leader as this node knows it; `None` while there is none, or when this node leads without a majority.
     pub fn leader(&self) -> Option<NodeId> {
         self.shared.leader()
+    }
+
+    /// Whether [`Handle::state`] includes everything that was committed before the agent started. Until then it is the
+    /// state that was stored on disk, and [`Handle::leader`] is the leader of that time.
+    pub fn has_caught_up(&self) -> bool {
+        let Shared { raft, leader_commit, .. } = &*self.shared;
+        let (leads, committed) = (self.is_leader(), leader_commit.load(Ordering::Acquire));
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow();
+        // A leader knows what its predecessors committed only once an entry of its own term is committed.
+        metrics.last_applied.is_some_and(|applied| {
+            applied.leader_id.term == metrics.current_term
+                && (leads || (1..=applied.index).contains(&committed))
+        })
     }
 
     /// Stands for election as soon as the others may vote, for one who knows that the leader is gone. By itself Raft
@@ -354,6 +370,14 @@ impl Shared {
     fn leader(&self) -> Option<NodeId> {
         let leader = self.raft.metrics().borrow().current_leader.and_then(node_id)?;
         (leader != self.identity.node || self.leads()).then_some(leader)
+    }
+
+    /// Records whether a leader is known now, and returns when one last was.
+    fn observe_leader(&self) -> Option<Instant> {
+        let now = self.leader().map(|_| Instant::now());
+        let mut seen = self.leader_seen.lock().unwrap_or_else(PoisonError::into_inner);
+        *seen = now.or(*seen);
+        *seen
     }
 
     fn attempt_timeout(&self) -> Duration {

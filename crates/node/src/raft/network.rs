@@ -2,6 +2,7 @@
 //! neither votes nor counts under a number that the cluster knows as another's.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -141,8 +142,10 @@ impl RaftNetwork<Types> for Client {
 
 /// Answers the messages of the other members.
 pub(super) fn serve(shared: &Arc<Shared>) {
-    register(shared, APPEND, |shared, request| async move {
+    register(shared, APPEND, |shared, request: AppendEntriesRequest<Types>| async move {
         shared.led_at.send_replace(Instant::now());
+        let committed = request.leader_commit.map_or(0, |entry| entry.index);
+        shared.leader_commit.fetch_max(committed, Ordering::AcqRel);
         shared.raft.append_entries(request).await
     });
     register(shared, VOTE, |shared, request| async move { shared.raft.vote(request).await });

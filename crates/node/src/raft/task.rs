@@ -83,6 +83,7 @@ impl Task {
             }
             leads_others = self.guard(&mut leading_since);
             self.be_heard(&mut heard).await;
+            self.shared.observe_leader();
             self.measure();
         }
         // It panics only if Raft's own task has: then there is nothing left to stop.

@@ -56,6 +56,7 @@ pub(crate) async fn run(recent: &Recent, replication: &Handle) -> Result<()> {
     let (mut states, mut ended_since) = (recent.node.raft.watch(), BTreeMap::new());
     loop {
         states.mark_unchanged();
+        let has_current_state = recent.node.raft.has_caught_up();
         let scan = recent.terms.scan(&reverter.spool, Lsn(u64::MAX)).await?;
         let (orphans, unclosed) = (scan.unreverted().collect::<Vec<_>>(), scan.unclosed());
         drop(scan);
@@ -66,9 +67,19 @@ pub(crate) async fn run(recent: &Recent, replication: &Handle) -> Result<()> {
             sleep(RETRY_PAUSE).await;
         } else if !orphans.is_empty() {
             reverter.attempt(orphans.len()).await;
-        } else {
-            recent.node.shared_sql().await?.execute(include_str!("end_revert.sql"), &[]).await?;
-            recent.terms.own.send_if_modified(|own| std::mem::take(own) != OwnState::Clean);
+        } else if recent.terms.is_checked()
+            // The last commits before a restart may not be in the spool yet.
+            || has_current_state && (unclosed.is_empty() || reverter.orphans().await?.is_empty())
+        {
+            if *recent.terms.own.borrow() != OwnState::Clean {
+                recent
+                    .node
+                    .shared_sql()
+                    .await?
+                    .execute(include_str!("end_revert.sql"), &[])
+                    .await?;
+                recent.terms.own.send_replace(OwnState::Clean);
+            }
             if unclosed.is_empty() {
                 states.changed().await.context("the cluster state is gone")?;
                 continue;

@@ -61,7 +61,14 @@ impl Handle {
 
     /// Why this node is not ready, or nothing: replication must run, and must not lag behind an up-to-date majority.
     pub fn not_ready(&self) -> Option<String> {
-        self.parts.recent.terms.own_orphans().or_else(|| status::not_ready(&self.parts))
+        let terms = &self.parts.recent.terms;
+        // Read first: the check may find orphans between the two reads.
+        let unchecked =
+            (!terms.is_checked()).then_some("the node has not been checked for orphans yet");
+        terms
+            .own_orphans()
+            .or_else(|| status::not_ready(&self.parts))
+            .or(unchecked.map(str::to_owned))
     }
 
     /// The running members that this node has not caught up with, a sentence each.

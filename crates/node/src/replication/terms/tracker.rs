@@ -37,7 +37,9 @@ pub(crate) enum Verdict {
 /// Whether this node's own data contains orphans.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum OwnState {
+    /// The agent has started, and has not yet learned whether a failover took place while it was down.
     #[default]
+    Unknown,
     Clean,
     /// It does; the text explains what is being done about them.
     Orphaned(String),
@@ -255,9 +257,14 @@ impl TermTracker {
     /// Why this node must not serve clients, if its data contains orphans.
     pub(crate) fn own_orphans(&self) -> Option<String> {
         match &*self.own.borrow() {
-            OwnState::Clean => None,
+            OwnState::Unknown | OwnState::Clean => None,
             OwnState::Orphaned(reason) => Some(reason.clone()),
         }
+    }
+
+    /// Whether this node has been checked for orphans since the agent started.
+    pub(crate) fn is_checked(&self) -> bool {
+        *self.own.borrow() != OwnState::Unknown
     }
 
     fn ends(&self, id: SpoolId) -> BTreeMap<Epoch, Lsn> {
