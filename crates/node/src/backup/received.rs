@@ -7,6 +7,7 @@
 //! waits.
 
 use std::collections::BTreeMap;
+use std::io::{self, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail};
@@ -16,13 +17,13 @@ use synapsedb_core::lsn::Lsn;
 
 use super::store::Store;
 use super::wal;
-use crate::replication::spool::{Frame, Reader, Spool, SpoolError};
+use crate::replication::spool::{Frame, Piece, Reader, Spool, SpoolError};
 use crate::replication::{self, Verdict};
 
 /// The folder of what was received.
 pub(crate) const RECEIVED: &str = "received";
 /// An object has about so much before it is compressed, or one frame more.
-const OBJECT_BYTES: usize = 8 << 20;
+const OBJECT_BYTES: u64 = 8 << 20;
 /// So many objects are written before the WAL has its turn again.
 const OBJECTS_AT_ONCE: usize = 8;
 
@@ -173,11 +174,15 @@ impl Followed {
     }
 
     /// The next frame that can be archived now.
-    async fn next(&mut self, replication: &replication::Handle) -> Result<Option<Frame>> {
+    async fn next(&mut self, replication: &replication::Handle) -> Result<Option<Piece>> {
         loop {
-            let undecided = self.undecided.take().map(Ok);
-            let next = undecided.or_else(|| self.reader.try_next().transpose());
-            let Some(frame) = next.transpose()? else { return Ok(None) };
+            let undecided = self.undecided.take().map(|frame| Ok(Piece::Frame(frame)));
+            let next = undecided.or_else(|| self.reader.try_next_piece().transpose());
+            let frame = match next.transpose()? {
+                Some(Piece::Frame(frame)) => frame,
+                Some(Piece::Large(_)) if self.is_orphan => continue,
+                other => return Ok(other),
+            };
             if let Some(lsn) = frame.commit_lsn() {
                 let verdict = replication.verdict(&self.spool, lsn, &frame).await?;
                 if verdict == Verdict::Wait {
@@ -187,7 +192,7 @@ impl Followed {
                 self.is_orphan = verdict == Verdict::Skip;
             }
             if !self.is_orphan {
-                return Ok(Some(frame));
+                return Ok(Some(Piece::Frame(frame)));
             }
         }
     }
@@ -199,25 +204,46 @@ impl Followed {
         replication: &replication::Handle,
     ) -> Result<()> {
         for _ in 0..OBJECTS_AT_ONCE {
-            let (mut first, mut bytes) = (None, Vec::new());
-            while bytes.len() < OBJECT_BYTES
-                && let Some(frame) = self.next(replication).await?
+            let (mut first, mut pieces, mut bytes) = (None, Vec::new(), 0);
+            while bytes < OBJECT_BYTES
+                && let Some(piece) = self.next(replication).await?
             {
-                self.last = frame.commit_lsn().unwrap_or(self.last);
-                first.get_or_insert(self.last);
-                bytes.extend_from_slice(&frame.raw);
-                if frame.is_last() {
-                    self.complete = self.last;
+                match &piece {
+                    Piece::Frame(frame) => {
+                        self.last = frame.commit_lsn().unwrap_or(self.last);
+                        if frame.is_last() {
+                            self.complete = self.last;
+                        }
+                        bytes += frame.raw.len() as u64;
+                    }
+                    Piece::Large(large) => bytes += large.unread_bytes(),
                 }
+                first.get_or_insert(self.last);
+                pieces.push(piece);
             }
             let Some(first) = first else { break };
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
             let (complete, last) = (self.complete.0, self.last.0);
             let name = format!("{folder}/{:016X}-{complete:016X}-{last:016X}-{now:X}.zst", first.0);
-            store.put(&name, wal::packed(store, bytes).await?).await?;
+            store.put(&name, wal::packed(store, |out| write_pieces(pieces, out)).await?).await?;
         }
         Ok(())
     }
+}
+
+/// Writes frames as the spool has them. Large ones are copied in parts.
+fn write_pieces(pieces: Vec<Piece>, out: &mut dyn Write) -> io::Result<()> {
+    for piece in pieces {
+        match piece {
+            Piece::Frame(frame) => out.write_all(&frame.raw)?,
+            Piece::Large(mut large) => {
+                while let Some(part) = large.next_part()? {
+                    out.write_all(&part)?;
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The archived WAL: pieces of it as they were written, each an object whose name says from where to where.
 
 use std::fs::File;
+use std::io::{self, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -57,18 +58,21 @@ pub(super) async fn put(
     bytes: Vec<u8>,
 ) -> Result<Lsn> {
     let end = Lsn(start.0 + bytes.len() as u64);
-    let packed = packed(store, bytes).await?;
+    let packed = packed(store, move |out| out.write_all(&bytes)).await?;
     store.put(&format!("{life}/{}", name(timeline, start, end)), packed).await?;
     Ok(end)
 }
 
-/// Compresses what is to be stored, and encrypts it where the store has a key.
-pub(super) async fn packed(store: &Store, bytes: Vec<u8>) -> Result<Vec<u8>> {
+/// Compresses what `write` writes, and encrypts it where the store has a key.
+pub(super) async fn packed(
+    store: &Store,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
+) -> Result<Vec<u8>> {
     let key = store.key().clone();
     let packed = tokio::task::spawn_blocking(move || {
-        let mut sealing = Sealing::new(Vec::new(), &key)?;
-        zstd::stream::copy_encode(&bytes[..], &mut sealing, LEVEL)?;
-        sealing.finish()
+        let mut encoder = zstd::Encoder::new(Sealing::new(Vec::new(), &key)?, LEVEL)?;
+        write(&mut encoder)?;
+        encoder.finish()?.finish()
     });
     packed.await.context("the compression was interrupted")?.context("compress the WAL")
 }

@@ -29,6 +29,7 @@ mod dial;
 mod frame;
 mod hello;
 mod link;
+mod messages;
 mod metrics;
 mod serve;
 #[cfg(test)]

@@ -13,10 +13,20 @@ pub(crate) const FINISH: &str = "select synapsedb.finish_owner_code()";
 /// Must be committed before a read-only transaction runs statements as owners, because it cannot create functions.
 pub(crate) const PREPARE: &str = "select synapsedb.prepare_owner_functions()";
 
+/// What replaces a placeholder of an [`OwnerStatement`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Argument<'a> {
+    /// A value, or NULL.
+    Literal(Option<&'a str>),
+    /// The outer query's parameter of this number. The server quotes it, so the agent need not copy a large value.
+    Parameter(usize),
+}
+
 /// A statement that runs as the owner of its table if the table has user code, and otherwise as the agent.
 #[derive(Clone, Debug)]
 pub(crate) struct OwnerStatement {
     tables: Vec<String>,
+    /// An SQL expression for the text of the statement.
     statement: String,
     always: bool,
     deferred: bool,
@@ -27,9 +37,15 @@ impl OwnerStatement {
     /// `table` is a quoted, qualified name. The parameters replace `$1`, `$2`, … in `sql` as untyped literals, whose
     /// types the server infers like those of untyped parameters.
     pub(crate) fn new(table: &str, sql: &str, parameters: &[Option<&str>]) -> Self {
+        let arguments: Vec<_> = parameters.iter().copied().map(Argument::Literal).collect();
+        Self::with_arguments(table, sql, &arguments)
+    }
+
+    /// Like [`OwnerStatement::new`], but some values may be parameters of the outer query.
+    pub(crate) fn with_arguments(table: &str, sql: &str, arguments: &[Argument<'_>]) -> Self {
         Self {
             tables: vec![table.to_owned()],
-            statement: bind(sql, parameters),
+            statement: bind(sql, arguments),
             // By now the name of the type may denote a domain, whatever the table's columns are.
             always: casts_to_user_type(sql),
             deferred: false,
@@ -76,7 +92,7 @@ impl OwnerStatement {
         format!(
             "synapsedb.as_owner({}, {}, {columns}, {}, {}, {})",
             quote::literal(&array(self.tables.iter().map(|table| Some(table.as_str())))),
-            quote::literal(&self.statement),
+            self.statement,
             self.always,
             self.deferred,
             literal(self.search_path.as_deref()),
@@ -136,17 +152,25 @@ fn tokens(sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Replaces the placeholders. The server rejects a placeholder for which there is no parameter.
-fn bind(sql: &str, parameters: &[Option<&str>]) -> String {
-    let mut bound = String::with_capacity(sql.len());
+/// An expression for the text with its placeholders replaced. The server rejects a placeholder without an argument.
+fn bind(sql: &str, arguments: &[Argument<'_>]) -> String {
+    let (mut parts, mut text) = (Vec::new(), String::with_capacity(sql.len()));
     for token in tokens(sql) {
         let number = token.strip_prefix('$').and_then(|digits| digits.parse::<usize>().ok());
-        match number.and_then(|number| parameters.get(number.checked_sub(1)?)) {
-            Some(value) => bound.push_str(&literal(*value)),
-            None => bound.push_str(token),
+        match number.and_then(|number| arguments.get(number.checked_sub(1)?)) {
+            Some(Argument::Literal(value)) => text.push_str(&literal(*value)),
+            Some(Argument::Parameter(number)) => {
+                parts.push(quote::literal(&std::mem::take(&mut text)));
+                parts.push(format!("pg_catalog.quote_literal(${number}::pg_catalog.text)"));
+            }
+            None => text.push_str(token),
         }
     }
-    bound
+    let last = quote::literal(&text);
+    if parts.is_empty() {
+        return last;
+    }
+    format!("pg_catalog.array_to_string(array[{}, {last}], '')", parts.join(", "))
 }
 
 /// Whether the statement casts to a type outside `pg_catalog`; the names of all such types are qualified.
@@ -167,8 +191,8 @@ mod tests {
     fn only_placeholders_are_replaced() {
         let sql = "-- it's $1\nselect $1, '$1''$2', \"$2\", a$1, $2::text, $3";
         assert_eq!(
-            bind(sql, &[Some("it's $2"), None]),
-            "-- it's $1\nselect 'it''s $2', '$1''$2', \"$2\", a$1, null::text, $3"
+            bind(sql, &[Some("it's $2"), None].map(Argument::Literal)),
+            quote::literal("-- it's $1\nselect 'it''s $2', '$1''$2', \"$2\", a$1, null::text, $3")
         );
     }
 

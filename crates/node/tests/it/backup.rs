@@ -120,7 +120,7 @@ async fn a_restore_has_what_was_not_applied_yet_where_it_was_archived() {
     first
         .sql(
             "create table late (id int primary key, v text);
-             create table other (id int primary key);
+             create table other (id int primary key, large text);
              insert into late values (1, 'one')",
         )
         .await;
@@ -139,6 +139,7 @@ async fn a_restore_has_what_was_not_applied_yet_where_it_was_archived() {
         .sql("update late set v = v || '!'; create table made (id int primary key)")
         .await;
     cluster.node(3).sql("insert into made values (1)").await;
+    cluster.node(3).sql("insert into other values (1, repeat('x', 10000000))").await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     let moment = rfc3339(SystemTime::now());
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -154,6 +155,7 @@ async fn a_restore_has_what_was_not_applied_yet_where_it_was_archived() {
     restore(&cluster, &moment).await;
     cluster.all_show(text, &["1one! 2two!"]).await;
     cluster.all_show("select id from made", &["1"]).await;
+    cluster.all_show("select octet_length(large) from other", &["10000000"]).await;
     for node in cluster.nodes() {
         let number = node.number();
         node.sql(&format!("insert into made values (1{number}); update late set v = '{number}'"))
@@ -364,11 +366,8 @@ async fn a_backup_without_a_store_is_none() {
     let error = refused(&cluster, &["backup", "now"], &["--node", "1"]);
     assert!(error.contains("was not made"), "{error}");
     eventually("the node warns of it", NOTICED, async || {
-        let ready = cluster.node(1).http(synapsedb_dev::HttpPort::Raft, "/ready").await;
-        match ready["warnings"].to_string().contains("was not made") {
-            true => Ok(()),
-            false => Err(ready.to_string()),
-        }
+        let (status, text) = cluster.node(1).try_http(HttpPort::Raft, "/ready").await.unwrap();
+        if status == 200 && text.contains("was not made") { Ok(()) } else { Err(text) }
     })
     .await;
     std::fs::remove_file(&base).unwrap();

@@ -32,6 +32,7 @@ mod join;
 mod keyless;
 mod lanes;
 mod large;
+mod large_values;
 mod listening;
 mod machines;
 mod manual;
@@ -65,7 +66,7 @@ use std::time::Duration;
 
 use synapsedb_dev::client::Server;
 use synapsedb_dev::shared::Borrowed;
-use synapsedb_dev::{Binary, Cluster, Node, Shared};
+use synapsedb_dev::{Binary, Cluster, HttpPort, Node, Shared};
 
 /// How long a change may take to be seen: so long that it says nothing of how fast the machine is, or how busy.
 const NOTICED: Duration = Duration::from_secs(120);
@@ -79,7 +80,19 @@ fn binary() -> Binary {
 
 /// The cluster that all tests share which break nothing.
 async fn shared() -> Borrowed {
-    CLUSTER.configured(binary(), Cluster::switch_split_on).await
+    let configure = |cluster: &Cluster| {
+        cluster.switch_split_on();
+        for node in cluster.nodes() {
+            node.configure("router.write_wait_ms", 60_000);
+            node.configure("router.read_wait_ms", 60_000);
+        }
+    };
+    let cluster = CLUSTER.configured(binary(), configure).await;
+    // Its tests rely on one primary.
+    if cluster.node(1).http(HttpPort::Raft, "/raft/status").await["state"]["paused"] != true {
+        failover::pause(&cluster).await;
+    }
+    cluster
 }
 
 /// A cluster of a test's own.

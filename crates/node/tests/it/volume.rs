@@ -1,4 +1,4 @@
-//! Wide tables, large values and a long history neither stall replication nor exhaust the agents' memory.
+//! Wide tables and a long history neither stall replication nor exhaust the agents' memory.
 
 use synapsedb_dev::{Cluster, Node, eventually};
 
@@ -62,34 +62,6 @@ async fn an_apply_error_that_repeats_is_reported() {
     agent(peer).sql("update public.switch set is_on = false").await;
     cluster.all_show("select count(*) from t", &["1"]).await;
     says(&cluster, &["status"], "HEALTHY").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_large_value_is_in_memory_once_and_is_released() {
-    const VALUE_BYTES: u64 = 64 << 20;
-    /// What the agents' other work may add.
-    const SLACK_BYTES: u64 = VALUE_BYTES / 2;
-    let cluster = cluster(3).await;
-    let table =
-        "create table t (id int primary key, v text); alter table t alter v set storage external";
-    cluster.node(1).sql(table).await;
-    cluster.all_show("select count(*) from t", &["0"]).await;
-    cluster.nodes().iter().for_each(Node::reset_memory_peak);
-    let before: Vec<u64> = cluster.nodes().iter().map(Node::agent_rss_bytes).collect();
-    let insert =
-        format!("insert into t values (1, 'a'), (2, repeat('x', {VALUE_BYTES})), (3, 'b')");
-    cluster.node(1).sql(&insert).await;
-    cluster.all_show("select sum(octet_length(v)) - 2 from t", &[&VALUE_BYTES.to_string()]).await;
-    for (node, before) in cluster.nodes().iter().zip(before) {
-        let grown = node.agent_memory().peak_bytes.saturating_sub(before);
-        assert!(grown <= VALUE_BYTES + SLACK_BYTES, "node {}: {grown} bytes", node.number());
-        eventually("the memory is released", NOTICED, async || {
-            let kept = node.agent_rss_bytes().saturating_sub(before);
-            if kept <= SLACK_BYTES { Ok(()) } else { Err(format!("{kept} bytes")) }
-        })
-        .await;
-    }
-    cluster.assert_equal_rows().await;
 }
 
 /// Whether the agent has a temporary file open.

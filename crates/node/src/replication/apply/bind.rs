@@ -7,7 +7,31 @@ use synapsedb_pg::conn::Writer;
 use super::session::Parameter;
 
 /// A value of this size or more is not copied if that can be avoided.
-const SHARED_BYTES_MIN: usize = 64 << 10;
+pub(super) const SHARED_BYTES_MIN: usize = 64 << 10;
+
+/// Buffers whose large values can be sent without a copy.
+#[derive(Default)]
+pub(super) struct SharedBuffers(Vec<Bytes>);
+
+impl SharedBuffers {
+    pub(super) fn add(&mut self, buffer: &Bytes) {
+        if buffer.len() >= SHARED_BYTES_MIN {
+            self.0.push(buffer.clone());
+        }
+    }
+
+    /// The value as a part of its buffer, if it is large and lies within one.
+    pub(super) fn slice(&self, value: &[u8]) -> Option<Bytes> {
+        if value.len() < SHARED_BYTES_MIN {
+            return None;
+        }
+        let range = value.as_ptr_range();
+        let contains = |buffer: &&Bytes| {
+            buffer.as_ptr_range().start <= range.start && range.end <= buffer.as_ptr_range().end
+        };
+        self.0.iter().rfind(contains).map(|buffer| buffer.slice_ref(value))
+    }
+}
 
 /// Binds the unnamed portal to a statement, with results in text form. Large values that lie within `shared` are sent
 /// from there.
@@ -18,7 +42,7 @@ pub(super) fn write(
     writer: &mut Writer,
     statement: &str,
     parameters: &[Parameter<'_>],
-    shared: &Bytes,
+    shared: &SharedBuffers,
 ) -> Result<()> {
     let too_large = |_| anyhow!("a row has more columns or bytes than the protocol can carry");
     let values = parameters.iter().map(|parameter| match parameter {
@@ -43,10 +67,9 @@ pub(super) fn write(
     for value in values {
         writer.buffer().put_i32(value.map_or(-1, |bytes| bytes.len() as i32));
         let bytes = value.unwrap_or_default();
-        if bytes.len() >= SHARED_BYTES_MIN && shared.as_ptr_range().contains(&bytes.as_ptr()) {
-            writer.append_shared(shared.slice_ref(bytes));
-        } else {
-            writer.buffer().put_slice(bytes);
+        match shared.slice(bytes) {
+            Some(bytes) => writer.append_shared(bytes),
+            None => writer.buffer().put_slice(bytes),
         }
     }
     writer.buffer().put_u16(0);

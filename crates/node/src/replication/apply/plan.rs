@@ -9,6 +9,7 @@ use synapsedb_core::history::Digest;
 use synapsedb_pg::quote;
 
 use super::array::Array;
+use super::bind::SHARED_BYTES_MIN;
 use super::check::VersionCheck;
 use super::column::{Access, Local, LocalColumn, PlanColumn};
 use super::element::Element;
@@ -16,7 +17,7 @@ use super::keyless;
 use super::session::Parameter;
 use super::shape::ValueSource;
 pub(crate) use super::shape::{RowChange, Shape};
-use crate::postgres::as_owner::{self, OwnerStatement};
+use crate::postgres::as_owner::{self, Argument, OwnerStatement};
 use crate::replication::recent::foreign_keys::ForeignKeys;
 use crate::replication::recent::keys::{LocalKeys, RowKeys, UniqueIndex, table_digest};
 use crate::replication::recent::old_values;
@@ -226,20 +227,31 @@ impl Plan {
         self.access == Access::Owner
     }
 
-    /// The statement as it runs with the privileges of the table's owner.
+    /// The statement as it runs with the privileges of the table's owner, and its parameters, which are the large ones.
     ///
     /// # Errors
     /// A parameter is not text.
-    pub(super) fn for_owner(
+    pub(super) fn for_owner<'a>(
         &self,
         sql: &str,
-        parameters: &[Parameter<'_>],
-    ) -> Result<OwnerStatement> {
+        parameters: &[Parameter<'a>],
+    ) -> Result<(OwnerStatement, Vec<Parameter<'a>>)> {
         let texts =
             parameters.iter().copied().map(Parameter::to_text).collect::<Result<Vec<_>>>()?;
-        let texts: Vec<_> = texts.iter().map(Option::as_deref).collect();
-        let statement = OwnerStatement::new(&self.table, sql, &texts).always();
-        Ok(if self.searches_schema { statement.searching(&self.schema) } else { statement })
+        let mut large = Vec::new();
+        let arguments = texts.iter().zip(parameters).map(|(text, parameter)| match text {
+            Some(text) if text.len() >= SHARED_BYTES_MIN => {
+                large.push(*parameter);
+                Argument::Parameter(large.len())
+            }
+            _ => Argument::Literal(text.as_deref()),
+        });
+        let arguments: Vec<_> = arguments.collect();
+        let mut statement = OwnerStatement::with_arguments(&self.table, sql, &arguments).always();
+        if self.searches_schema {
+            statement = statement.searching(&self.schema);
+        }
+        Ok((statement, large))
     }
 
     /// SQL that finds the row; its parameters begin with number `first`.

@@ -10,7 +10,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::conn::{Connection, Reader, Writer};
 use synapsedb_pg::wire::backend::ServerError;
 
-use super::bind;
+use super::bind::{self, SharedBuffers};
 use crate::postgres::as_owner::{self, OwnerStatement};
 
 /// One parameter of a statement.
@@ -112,8 +112,7 @@ pub(crate) struct ApplySession {
     /// The named statements.
     named: HashMap<String, NamedStatement>,
     owner_code: OwnerCode,
-    /// Large parameters within these bytes are sent without a copy.
-    shared: Bytes,
+    shared: SharedBuffers,
 }
 
 struct NamedStatement {
@@ -161,13 +160,23 @@ impl ApplySession {
             skips: false,
             named: HashMap::new(),
             owner_code: OwnerCode::default(),
-            shared: Bytes::new(),
+            shared: SharedBuffers::default(),
         }
     }
 
-    /// Announces that the parameters of the next statements may be slices of these bytes.
-    pub(crate) fn share(&mut self, bytes: Bytes) {
-        self.shared = bytes;
+    /// Announces that parameters may be slices of these bytes, until [`ApplySession::unshare`].
+    pub(crate) fn share(&mut self, bytes: &Bytes) {
+        self.shared.add(bytes);
+    }
+
+    /// Releases the bytes that were shared.
+    pub(crate) fn unshare(&mut self) {
+        self.shared = SharedBuffers::default();
+    }
+
+    /// Keeps a value for later, without a copy if it lies within shared bytes.
+    pub(crate) fn retain(&self, value: &[u8]) -> Bytes {
+        self.shared.slice(value).unwrap_or_else(|| Bytes::copy_from_slice(value))
     }
 
     /// Announces that the next statement may run code of an ordinary role.

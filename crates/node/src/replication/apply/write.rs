@@ -114,9 +114,9 @@ impl Lane<'_> {
         self.flush_batch()?;
         self.fits(plan, change)?;
         self.note(plan, std::slice::from_ref(change))?;
-        self.session.share(raw.clone());
+        self.session.share(raw);
         let sent = self.one(plan, change);
-        self.session.share(Bytes::new());
+        self.session.unshare();
         sent
     }
 
@@ -263,10 +263,10 @@ impl Lane<'_> {
         purpose: Purpose,
     ) -> Step<()> {
         let statement = self.plans[plan].for_owner(sql, parameters);
-        let statement = statement.map_err(|error| self.refuse(error.to_string()))?;
+        let (statement, large) = statement.map_err(|error| self.refuse(error.to_string()))?;
         let sql = self.session.owner_statement(statement).count();
         self.session.prepare("", &sql)?;
-        Ok(self.session.execute("", &[], purpose)?)
+        Ok(self.session.execute("", &large, purpose)?)
     }
 
     pub(super) fn flush_batch(&mut self) -> Step<()> {

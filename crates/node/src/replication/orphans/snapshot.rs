@@ -8,13 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::TryStreamExt as _;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 
@@ -30,8 +28,6 @@ use crate::replication::terms::rows::Key;
 const SERVICE: &str = "replication.snapshot";
 /// How long the primary may take to apply and resolve what the former primary has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long one side waits for the next message of the other.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long writers of the tables may be kept waiting for the position.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lock timeouts of successive attempts, in milliseconds. All are below the default `deadlock_timeout`.
@@ -75,8 +71,8 @@ impl Snapshot {
         contains: VersionVector,
     ) -> Result<Self> {
         let mut stream = recent.node.peers.open(primary, SERVICE).await?;
-        send(&mut stream, &Open { tables, contains }).await?;
-        let position = timeout(2 * CATCH_UP_TIMEOUT, response(&mut stream)).await;
+        stream.send_json(&Open { tables, contains }).await?;
+        let position = timeout(2 * CATCH_UP_TIMEOUT, stream.response()).await;
         Ok(Self {
             position: position.context("the primary did not take a snapshot in time")??,
             stream,
@@ -85,12 +81,12 @@ impl Snapshot {
 
     /// Requests rows, which [`Snapshot::next_rows`] then returns.
     pub(super) async fn request(&mut self, read: &Read) -> Result<()> {
-        send(&mut self.stream, read).await
+        self.stream.send_json(read).await
     }
 
     /// The next rows, each as a list of SQL literals; empty after the last.
     pub(super) async fn next_rows(&mut self) -> Result<Vec<String>> {
-        response(&mut self.stream).await
+        self.stream.response().await
     }
 }
 
@@ -102,14 +98,14 @@ pub(crate) fn serve(recent: &Arc<Recent>, replication: &Handle) {
         Box::pin(async move {
             if let Err(error) = session(&recent, &replication, &mut stream).await {
                 // The peer has usually closed the stream.
-                let _ = send(&mut stream, &Err::<(), _>(sql_words(&error))).await;
+                let _ = stream.send_json(&Err::<(), _>(sql_words(&error))).await;
             }
         })
     });
 }
 
 async fn session(recent: &Recent, replication: &Handle, stream: &mut PeerStream) -> Result<()> {
-    let Open { tables, contains } = receive(stream).await?;
+    let Open { tables, contains } = stream.receive_json().await?;
     let (here, peer) = (recent.node.identity.node, stream.peer);
     ensure!(recent.terms.takes_writes(), "node {here} does not take writes yet");
     let mut resolved = recent.terms.resolved.subscribe();
@@ -125,9 +121,9 @@ async fn session(recent: &Recent, replication: &Handle, stream: &mut PeerStream)
     caught_up.context("the primary has not replayed or discarded them yet")??;
     let client = table::connect(&recent.node, "snapshot").await?;
     let position = begin(recent, replication, &client, tables).await?;
-    send(stream, &Ok::<_, String>(position)).await?;
+    stream.send_json(&Ok::<_, String>(position)).await?;
     loop {
-        let read = receive(stream).await?;
+        let read = stream.receive_json().await?;
         send_rows(&client, stream, &read).await?;
     }
 }
@@ -205,37 +201,13 @@ async fn send_rows(client: &Client, stream: &mut PeerStream, read: &Read) -> Res
         bytes += row.len() + 1;
         batch.push(row);
         if bytes >= BATCH_BYTES {
-            send(stream, &Ok::<_, String>(std::mem::take(&mut batch))).await?;
+            stream.send_json(&Ok::<_, String>(std::mem::take(&mut batch))).await?;
             bytes = 0;
             tokio::task::yield_now().await;
         }
     }
     if !batch.is_empty() {
-        send(stream, &Ok::<_, String>(batch)).await?;
+        stream.send_json(&Ok::<_, String>(batch)).await?;
     }
-    send(stream, &Ok::<[String; 0], String>([])).await
-}
-
-async fn send(stream: &mut PeerStream, message: &(impl Serialize + Sync)) -> Result<()> {
-    let json = serde_json::to_vec(message)?;
-    let sent = async {
-        stream.io.write_u32_le(u32::try_from(json.len())?).await?;
-        stream.io.write_all(&json).await?;
-        Ok(stream.io.flush().await?)
-    };
-    timeout(MESSAGE_TIMEOUT, sent).await.context("the peer does not read")?
-}
-
-async fn receive<T: DeserializeOwned>(stream: &mut PeerStream) -> Result<T> {
-    let received = async {
-        let length = stream.io.read_u32_le().await?;
-        let mut json = Vec::new();
-        (&mut stream.io).take(u64::from(length)).read_to_end(&mut json).await?;
-        Ok(serde_json::from_slice(&json)?)
-    };
-    timeout(MESSAGE_TIMEOUT, received).await.context("the peer does not respond")?
-}
-
-async fn response<T: DeserializeOwned>(stream: &mut PeerStream) -> Result<T> {
-    receive::<Result<T, String>>(stream).await?.map_err(|why| anyhow!(why))
+    stream.send_json(&Ok::<[String; 0], String>([])).await
 }

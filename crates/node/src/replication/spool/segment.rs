@@ -262,12 +262,17 @@ pub struct LargeFrame {
 }
 
 impl LargeFrame {
+    /// How many bytes [`LargeFrame::next_part`] has yet to return.
+    pub fn unread_bytes(&self) -> u64 {
+        self.unread.end - self.unread.start
+    }
+
     /// The next bytes of the frame; `None` at its end.
     ///
     /// # Errors
     /// The file cannot be read, or the frame's transaction was undone.
     pub fn next_part(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let mut part = vec![0; (self.unread.end - self.unread.start).min(BLOCK_BYTES) as usize];
+        let mut part = vec![0; self.unread_bytes().min(BLOCK_BYTES) as usize];
         self.file.read_exact_at(&mut part, self.unread.start)?;
         self.unread.start += part.len() as u64;
         Ok(Some(part).filter(|part| !part.is_empty()))

@@ -28,6 +28,7 @@ impl Lane<'_> {
         // The lane has other things to do: it is asked again.
         self.ask(LOCKS_WITHIN, &[]).await?;
         self.name(anew.relation.clone());
+        self.session.share(&anew.change);
         self.ask("savepoint change", &[]).await?;
         match self.rule_again(&anew.change).await {
             Ok(()) => {}

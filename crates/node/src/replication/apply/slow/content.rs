@@ -16,7 +16,7 @@ use crate::replication::apply::lane::{Lane, Stop};
 use crate::replication::apply::plan::Plan;
 use crate::replication::recent::keys::{LocalKeys, RowKeys};
 use crate::replication::recent::{old_values, relation_id};
-use crate::replication::spool::{Spool, SpoolError};
+use crate::replication::spool::{LARGE_BYTES, Spool, SpoolError};
 
 /// The bytes of rows that are kept of what was read for the open transaction: a large one is read once, and not for
 /// each of its rows. What is beyond is read again.
@@ -155,7 +155,7 @@ impl<'p> ContentReading<'p> {
                 let decoded = pgoutput::decode(raw).context("decode a spooled message")?;
                 if let Message::Change(change) = decoded {
                     self.bytes += raw.len();
-                    self.change(&change);
+                    self.change(raw, &change);
                 }
                 Ok(())
             }
@@ -179,12 +179,17 @@ impl<'p> ContentReading<'p> {
         Ok(())
     }
 
-    fn change(&mut self, change: &Change<'_>) {
+    fn change(&mut self, raw: &Bytes, change: &Change<'_>) {
         let Some((keys, places)) = self.relations.get(&change.relation()) else { return };
+        // A slice of a small message would keep its whole block of the spool in memory.
+        let keep = |value: &[u8]| match value.len() < LARGE_BYTES {
+            true => Bytes::copy_from_slice(value),
+            false => raw.slice_ref(value),
+        };
         let left = |tuple: &[Value<'_>]| -> Vec<Left> {
             let value = |place: &Option<usize>| match place.and_then(|place| tuple.get(place)) {
-                Some(Value::Text(text)) => Left::Text(Bytes::copy_from_slice(text)),
-                Some(Value::Binary(bytes)) => Left::Binary(Bytes::copy_from_slice(bytes)),
+                Some(Value::Text(text)) => Left::Text(keep(text)),
+                Some(Value::Binary(bytes)) => Left::Binary(keep(bytes)),
                 Some(Value::Null) => Left::Null,
                 Some(Value::Unchanged) | None => Left::Untold,
             };

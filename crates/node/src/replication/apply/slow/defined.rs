@@ -5,6 +5,7 @@
 //! What such an index has held before is not remembered, so a node may get the earlier row when the later one is gone
 //! again. But the node that wrote the earlier row always meets both, and deletes it for all.
 
+use bytes::Bytes;
 use synapsedb_core::change::Value;
 use synapsedb_core::version::RowVersion;
 use synapsedb_pg::quote;
@@ -111,7 +112,7 @@ impl Lane<'_> {
         plan: usize,
         new: &[Value<'_>],
         index: &str,
-    ) -> Settled<Vec<Option<String>>> {
+    ) -> Settled<Vec<Option<Bytes>>> {
         if !new.contains(&Value::Unchanged) {
             return Ok(Vec::new());
         }
@@ -125,7 +126,7 @@ impl Lane<'_> {
             return Ok(Vec::new());
         }
         match self.read_row(plan, new).await?.filter(|here| !here.concurrent) {
-            Some(here) => Ok(here.texts()),
+            Some(here) => Ok(here.values),
             None => self.fetch_left_out(plan, new).await,
         }
     }

@@ -1,5 +1,6 @@
 //! TOASTed values that an update left out, since it did not change them, and that the row here does not have.
 
+use bytes::Bytes;
 use synapsedb_core::change::{Tuple, Value};
 
 use super::{Settled, Trouble};
@@ -13,7 +14,7 @@ impl Lane<'_> {
         &mut self,
         plan: usize,
         new: &[Value<'_>],
-    ) -> Settled<Vec<Option<String>>> {
+    ) -> Settled<Vec<Option<Bytes>>> {
         let described = &self.plans[plan];
         let keys = described.columns.iter().zip(new).filter(|(column, _)| column.key);
         let key = keys.filter_map(|(column, value)| match value {
@@ -26,6 +27,7 @@ impl Lane<'_> {
             schema: described.schema.clone(),
             table: described.name.clone(),
             key: key.collect(),
+            can_stream: true,
         };
         let answered = row_of::ask(&self.recent.node, self.source.origin, &asked).await;
         let mut answered = answered.map_err(|error| Trouble::Row {
@@ -36,13 +38,13 @@ impl Lane<'_> {
             ),
             sqlstate: Some(UNANSWERED.to_owned()),
         })?;
+        answered.values().flatten().for_each(|value| self.session.share(value));
         let columns = self.plans[plan].columns.iter();
         Ok(columns.map(|column| answered.remove(&column.local.name).flatten()).collect())
     }
 }
 
 /// The values as the stream would have them.
-pub(super) fn texts(values: &[Option<String>]) -> Tuple<'_> {
-    let texts = values.iter().map(Option::as_deref);
-    texts.map(|text| text.map_or(Value::Null, |text| Value::Text(text.as_bytes()))).collect()
+pub(super) fn texts(values: &[Option<Bytes>]) -> Tuple<'_> {
+    values.iter().map(|value| value.as_deref().map_or(Value::Null, Value::Text)).collect()
 }

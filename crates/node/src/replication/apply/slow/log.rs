@@ -2,7 +2,9 @@
 
 use synapsedb_core::change::Value;
 use synapsedb_core::version::RowVersion;
+use synapsedb_pg::quote;
 
+use super::logged_row::LoggedRow;
 use super::own::OwnStatement;
 use super::row::LocalRow;
 use super::{Settled, Trouble, statement};
@@ -11,12 +13,11 @@ use crate::replication::apply::session::Parameter;
 use crate::replication::this_node::clock::sql_time;
 
 /// What is to be written down.
-pub(super) struct Conflict {
+pub(super) struct Conflict<'a> {
     kind: &'static str,
     resolution: &'static str,
-    /// The incoming row, as JSON, and its key.
-    remote: Option<Vec<Option<Vec<u8>>>>,
-    local_json: Option<String>,
+    remote_row: Option<&'a [Value<'a>]>,
+    local_row: Option<&'a LocalRow>,
     local: Option<RowVersion>,
     detail: Option<&'static str>,
     policy: Option<String>,
@@ -24,14 +25,14 @@ pub(super) struct Conflict {
     settled: Option<String>,
 }
 
-impl Conflict {
+impl<'a> Conflict<'a> {
     /// A conflict of this kind with this outcome.
     pub(super) fn new(kind: &'static str, resolution: &'static str) -> Self {
         Self {
             kind,
             resolution,
-            remote: None,
-            local_json: None,
+            remote_row: None,
+            local_row: None,
             local: None,
             detail: None,
             policy: None,
@@ -40,19 +41,15 @@ impl Conflict {
     }
 
     /// The incoming row; of an update, without what it did not send.
-    pub(super) fn remote(mut self, row: &[Value<'_>]) -> Self {
-        let value = |value: &Value<'_>| match value {
-            Value::Text(text) => Some(text.to_vec()),
-            Value::Null | Value::Unchanged | Value::Binary(_) => None,
-        };
-        self.remote = Some(row.iter().map(value).collect());
+    pub(super) fn remote(mut self, row: &'a [Value<'a>]) -> Self {
+        self.remote_row = Some(row).filter(|row| !row.is_empty());
         self
     }
 
     /// The row that was here.
-    pub(super) fn local(mut self, row: Option<&LocalRow>) -> Self {
+    pub(super) fn local(mut self, row: Option<&'a LocalRow>) -> Self {
         if let Some(row) = row {
-            self.local_json = Some(row.json.clone());
+            self.local_row = Some(row);
             self.local = row.version;
         }
         self
@@ -78,7 +75,7 @@ impl Conflict {
 }
 
 impl Lane<'_> {
-    pub(super) async fn log(&mut self, plan: usize, conflict: Conflict) -> Settled<()> {
+    pub(super) async fn log(&mut self, plan: usize, conflict: Conflict<'_>) -> Settled<()> {
         let table = format!("{}.{}", self.plans[plan].schema, self.plans[plan].name);
         if table == "synapsedb.global_object" {
             // It holds the passwords' verifiers, and who may read the log may not read those.
@@ -93,14 +90,15 @@ impl Lane<'_> {
     }
 
     /// The statement that writes it down.
-    pub(super) fn entry(&self, plan: usize, conflict: &Conflict) -> Settled<OwnStatement> {
+    pub(super) fn entry(&self, plan: usize, conflict: &Conflict<'_>) -> Settled<OwnStatement> {
         let described = &self.plans[plan];
         let (schema, table) = (described.schema.clone(), described.name.clone());
-        let owned = conflict.remote.as_deref().unwrap_or_default();
-        let remote: Vec<Value<'_>> =
-            owned.iter().map(|value| value.as_deref().map_or(Value::Null, Value::Text)).collect();
-        let row = (!remote.is_empty()).then(|| statement::json(described, &remote, false));
-        let key = (!remote.is_empty()).then(|| statement::json(described, &remote, true));
+        let remote = conflict.remote_row.map(|row| LoggedRow::new(described, row));
+        let key = conflict.remote_row.map(|row| statement::json(described, row, true));
+        let local_json = conflict.local_row.and_then(|row| row.json.as_deref());
+        let large_local = conflict.local_row.filter(|row| row.json.is_none());
+        let large_local = large_local.map(|row| LoggedRow::new(described, &row.tuple()));
+        let detail = detail(conflict.detail, [("local", &large_local), ("remote", &remote)]);
         let header = self.header.as_ref().ok_or_else(|| Trouble::row("no transaction is open"))?;
         let vector = serde_json::to_string(&header.vector).unwrap_or_else(|_| "{}".to_owned());
         let (lsn, time) = (header.commit_lsn.to_string(), sql_time(header.commit_time));
@@ -115,8 +113,8 @@ impl Lane<'_> {
             Some(conflict.resolution),
             Some(conflict.policy.as_deref().unwrap_or("last_write_wins")),
             key.as_deref(),
-            conflict.local_json.as_deref(),
-            row.as_deref(),
+            large_local.as_ref().map(|row| row.json.as_str()).or(local_json),
+            remote.as_ref().map(|row| row.json.as_str()),
             local_node.as_deref(),
             local_lsn.as_deref(),
             local_time.as_deref(),
@@ -124,12 +122,27 @@ impl Lane<'_> {
             Some(lsn.as_str()),
             Some(time.as_str()),
             Some(vector.as_str()),
-            conflict.detail,
+            detail.as_deref(),
             conflict.settled.as_deref(),
         ];
-        Ok(OwnStatement::new(
-            include_str!("../../sql/put_conflict.sql"),
-            &texts.map(Parameter::optional),
-        ))
+        let mut parameters = Vec::from(texts.map(Parameter::optional));
+        let local_sql = large_local.as_ref().map(|row| row.sql(7, &mut parameters));
+        let remote_sql = remote.as_ref().map(|row| row.sql(8, &mut parameters));
+        let rows = [
+            ("local_row", local_sql.as_deref().unwrap_or("$7::jsonb")),
+            ("remote_row", remote_sql.as_deref().unwrap_or("$8::jsonb")),
+        ];
+        let sql = quote::fill(include_str!("../../sql/put_conflict.sql"), &rows);
+        Ok(self.own_statement(sql, &parameters))
     }
+}
+
+/// Adds to the detail of a conflict which values were too large for the log.
+fn detail(detail: Option<&str>, rows: [(&str, &Option<LoggedRow<'_>>); 2]) -> Option<String> {
+    let omitted = rows.into_iter().filter_map(|(side, row)| {
+        let columns = &row.as_ref().filter(|row| !row.omitted.is_empty())?.omitted;
+        Some(format!("too large for {side}_row: {}", columns.join(", ")))
+    });
+    let parts: Vec<_> = detail.map(str::to_owned).into_iter().chain(omitted).collect();
+    (!parts.is_empty()).then(|| parts.join("; "))
 }

@@ -15,6 +15,7 @@ mod keyless_sets;
 mod known;
 mod left_out;
 mod log;
+mod logged_row;
 mod made;
 mod own;
 mod path;
@@ -387,13 +388,13 @@ impl Lane<'_> {
         columns: usize,
     ) -> Settled<StatementAnswer> {
         let statement = self.plans[plan].for_owner(sql, parameters);
-        let statement = statement.map_err(|error| Trouble::row(error.to_string()))?;
+        let (statement, large) = statement.map_err(|error| Trouble::row(error.to_string()))?;
         let statement = self.session.owner_statement(statement);
         let sql = match columns {
             0 => statement.count(),
             _ => statement.rows(&vec!["text"; columns]),
         };
-        self.ask(&sql, &[]).await
+        self.ask(&sql, &large).await
     }
 
     /// A question whose parameters are schema and name of a plan's table.
@@ -406,6 +407,18 @@ impl Lane<'_> {
     /// A change within a savepoint: if it cannot be applied, it goes to the quarantine and the transaction goes on,
     /// unless that may be for a plan which a change of the table has made wrong: then the answer is false.
     async fn guarded(&mut self, raw: &Bytes, position: u32, plans: PlansAre) -> Step<bool> {
+        self.session.share(raw);
+        let is_done = self.within_savepoint(raw, position, plans).await;
+        self.session.unshare();
+        is_done
+    }
+
+    async fn within_savepoint(
+        &mut self,
+        raw: &Bytes,
+        position: u32,
+        plans: PlansAre,
+    ) -> Step<bool> {
         self.session.queue("savepoint change", &[])?;
         let changed = self.change(raw).await;
         match changed {

@@ -3,6 +3,7 @@
 //! The transaction is tried, which finds them, and rolled back. They commit without an origin and reach all nodes as
 //! any write does, so the nodes agree whatever is written here. Then the transaction is applied.
 
+use bytes::Bytes;
 use synapsedb_core::change::Value;
 
 use super::Settled;
@@ -17,31 +18,10 @@ use crate::replication::apply::start;
 pub(super) struct OwnStatement {
     pub(super) sql: String,
     /// Each with whether it is in binary form.
-    parameters: Vec<Option<(Vec<u8>, bool)>>,
+    parameters: Vec<Option<(Bytes, bool)>>,
 }
 
 impl OwnStatement {
-    pub(super) fn new(sql: &str, parameters: &[Parameter<'_>]) -> Self {
-        let owned = |parameter: &Parameter<'_>| match parameter {
-            Parameter::Null => None,
-            Parameter::Text(bytes) => Some((bytes.to_vec(), false)),
-            Parameter::Binary(bytes) => Some((bytes.to_vec(), true)),
-        };
-        Self { sql: sql.into(), parameters: parameters.iter().map(owned).collect() }
-    }
-
-    /// A statement that writes to a plan's table.
-    fn on_table(plan: &Plan, sql: &str, parameters: &[Parameter<'_>]) -> Self {
-        if !plan.has_user_code() {
-            return Self::new(sql, parameters);
-        }
-        match plan.for_owner(sql, parameters) {
-            Ok(statement) => Self::new(&statement.count(), &[]),
-            // The server would refuse such a value too.
-            Err(_) => Self::new("select synapsedb.unmet()", &[]),
-        }
-    }
-
     pub(super) fn parameters(&self) -> Vec<Parameter<'_>> {
         let all = self.parameters.iter().map(|parameter| match parameter {
             None => Parameter::Null,
@@ -62,6 +42,27 @@ pub(super) struct OwnWrites {
 }
 
 impl Lane<'_> {
+    pub(super) fn own_statement(&self, sql: String, parameters: &[Parameter<'_>]) -> OwnStatement {
+        let owned = |parameter: &Parameter<'_>| match parameter {
+            Parameter::Null => None,
+            Parameter::Text(bytes) => Some((self.session.retain(bytes), false)),
+            Parameter::Binary(bytes) => Some((self.session.retain(bytes), true)),
+        };
+        OwnStatement { sql, parameters: parameters.iter().map(owned).collect() }
+    }
+
+    /// A statement that writes to a plan's table.
+    fn on_table(&self, plan: &Plan, sql: &str, parameters: &[Parameter<'_>]) -> OwnStatement {
+        if !plan.has_user_code() {
+            return self.own_statement(sql.to_owned(), parameters);
+        }
+        match plan.for_owner(sql, parameters) {
+            Ok((statement, large)) => self.own_statement(statement.count(), &large),
+            // The server would refuse such a value too.
+            Err(_) => self.own_statement("select synapsedb.unmet()".to_owned(), &[]),
+        }
+    }
+
     /// Whether the open transaction may be what a former primary has committed after its time.
     pub(super) fn may_be_straggler(&self) -> bool {
         self.slow.own.are_sought
@@ -80,11 +81,8 @@ impl Lane<'_> {
         }
         let mut key = Vec::new();
         described.push_key(&here.tuple(), &mut key);
-        let update = OwnStatement::on_table(
-            described,
-            &described.unchecked(&Shape::Update(Vec::new())),
-            &key,
-        );
+        let update =
+            self.on_table(described, &described.unchecked(&Shape::Update(Vec::new())), &key);
         self.slow.own.found.push(vec![update]);
         true
     }
@@ -111,14 +109,15 @@ impl Lane<'_> {
         let insert = format!("{} on conflict do nothing", described.unchecked(&Shape::Insert));
         let mut key = Vec::new();
         described.push_key(&new, &mut key);
-        self.slow.own.found.push(vec![
-            OwnStatement::on_table(
+        let statements = vec![
+            self.on_table(
                 described,
                 &insert,
                 &described.parameters(&RowChange::Insert(&new), None),
             ),
-            OwnStatement::on_table(described, &described.unchecked(&Shape::Delete), &key),
-        ]);
+            self.on_table(described, &described.unchecked(&Shape::Delete), &key),
+        ];
+        self.slow.own.found.push(statements);
         Ok(true)
     }
 
@@ -132,7 +131,7 @@ impl Lane<'_> {
             self.plans[plan].unchecked(&Shape::Delete),
             parameters.len()
         );
-        let delete = OwnStatement::on_table(&self.plans[plan], &delete, &parameters);
+        let delete = self.on_table(&self.plans[plan], &delete, &parameters);
         self.slow.own.found.push(vec![delete, entry]);
     }
 
@@ -144,6 +143,7 @@ impl Lane<'_> {
                 .query(concat!("begin;", include_str!("../../sql/share_definitions.sql")))
                 .await?;
             for statement in statements {
+                statement.parameters.iter().flatten().for_each(|(value, _)| session.share(value));
                 match session.run(&statement.sql, &statement.parameters()).await? {
                     Ok(answer) if answer.affected > 0 => continue,
                     Ok(_) => {}

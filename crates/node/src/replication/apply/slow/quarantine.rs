@@ -17,6 +17,7 @@ use crate::replication::apply::session::{Parameter, text};
 use crate::replication::ddl::{Ddl, PREFIX as DDL_PREFIX};
 use crate::replication::recent::keys::{LocalKeys, RowKeys};
 use crate::replication::recent::old_values;
+use crate::replication::spool::LARGE_BYTES;
 use crate::replication::this_node::clock::sql_time;
 
 /// A change as people read it.
@@ -164,6 +165,10 @@ fn json(relation: &Relation, row: &[Value<'_>]) -> String {
     let entries = relation.columns.iter().zip(row).filter_map(|(column, value)| {
         let value = match value {
             Value::Null => serde_json::Value::Null,
+            // The message is stored as well, and has the complete value.
+            Value::Text(text) if text.len() >= LARGE_BYTES => {
+                format!("({} bytes)", text.len()).into()
+            }
             Value::Text(text) => String::from_utf8_lossy(text).into_owned().into(),
             Value::Unchanged | Value::Binary(_) => return None,
         };

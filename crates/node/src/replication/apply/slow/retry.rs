@@ -23,6 +23,7 @@ impl Lane<'_> {
         };
         (self.open, self.slow.late) = (None, None);
         self.plans.begin();
+        self.session.unshare();
         let failed = match done {
             Ok(()) => None,
             Err(Trouble::Row { reason, .. }) => Some(reason),
@@ -103,6 +104,7 @@ impl Lane<'_> {
         let header = remembered.unwrap_or(forgotten);
         self.open_slowly(&header, Constraints::Immediate).await?;
         self.name(relation);
+        self.session.share(&message);
         self.ask("savepoint change", &[]).await?;
         match origin == self.source.origin {
             true => self.change(&message).await?,

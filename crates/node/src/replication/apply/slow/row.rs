@@ -34,23 +34,17 @@ pub(super) struct LocalRow {
     undecoded: bool,
     /// Whether a later transaction of the same origin wrote it, which only what comes late can meet.
     overtaken: bool,
-    /// The row as JSON.
-    pub(super) json: String,
+    /// The row as JSON, unless it is large.
+    pub(super) json: Option<String>,
     /// The transaction that has written it here.
     pub(super) xmin: String,
-    values: Vec<Option<Bytes>>,
+    pub(super) values: Vec<Option<Bytes>>,
 }
 
 impl LocalRow {
-    /// Its values as a peer would answer them.
-    pub(super) fn texts(&self) -> Vec<Option<String>> {
-        let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
-        self.values.iter().map(|value| value.as_ref().map(text)).collect()
-    }
-
     /// Its values as the stream would have them.
     pub(super) fn tuple(&self) -> Tuple<'_> {
-        self.values.iter().map(|value| value.as_deref().map_or(Value::Null, Value::Text)).collect()
+        texts(&self.values)
     }
 }
 
@@ -145,7 +139,7 @@ impl Lane<'_> {
         plan: usize,
         row: Vec<Option<Bytes>>,
     ) -> Settled<LocalRow> {
-        let (xmin, json) = (column(&row, 0)?.to_owned(), column(&row, 3)?.to_owned());
+        let (xmin, json) = (column(&row, 0)?.to_owned(), column(&row, 3).ok().map(str::to_owned));
         let (version, concurrent, undecoded) = match column(&row, 5)? {
             "true" => self.writer_before(plan, &row).await?,
             _ => match self.writer_of(plan, &row)? {
@@ -156,7 +150,8 @@ impl Lane<'_> {
                 told => told,
             },
         };
-        let values = row.into_iter().skip(VALUES_FROM).collect();
+        let values: Vec<_> = row.into_iter().skip(VALUES_FROM).collect();
+        values.iter().flatten().for_each(|value| self.session.share(value));
         let overtaken = version.map_or(Ok(false), |version| self.is_overtaken_by(version))?;
         Ok(LocalRow { version, concurrent, undecoded, overtaken, json, xmin, values })
     }

@@ -6,10 +6,11 @@ use synapsedb_core::change::Value;
 use synapsedb_pg::quote;
 
 use crate::replication::apply::plan::Plan;
+use crate::replication::spool::LARGE_BYTES;
 
 /// Columns of a row that [`read`] puts before its values: `xmin`, the number of the writer's origin, its commit time in
-/// microseconds since 1970, the row as JSON, the node that wrote it if it has no origin, and whether that only rewrote
-/// it.
+/// microseconds since 1970, the row as JSON unless it is large, the node that wrote it if it has no origin, and whether
+/// that only rewrote it.
 pub(super) const VALUES_FROM: usize = 6;
 
 /// Reads and locks the rows that `condition` finds. The values are those of the plan's columns in the type's own text
@@ -27,7 +28,8 @@ pub(super) fn read(plan: &Plan, condition: &str) -> String {
          (pg_catalog.pg_xact_commit_timestamp_origin(t.xmin)).roident::text, \
          (extract(epoch from (pg_catalog.pg_xact_commit_timestamp_origin(t.xmin)).\"timestamp\") \
          * 1000000)::bigint::text, \
-         pg_catalog.to_jsonb(t)::text, ({})::text, \
+         (select whole::text from pg_catalog.row_to_json(t.*) whole \
+         where pg_catalog.octet_length(whole::text) < {LARGE_BYTES}), ({})::text, \
          (exists (select from synapsedb.altered r where r.xmin = t.xmin and r.dropped_column is null))::text{values} \
          from only {} as t where {condition}{} for update of t",
         plan.check.without_origin("t"),

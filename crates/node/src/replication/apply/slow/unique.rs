@@ -44,7 +44,7 @@ impl Lane<'_> {
         plan: usize,
         holder: &LocalRow,
         incoming: RowVersion,
-        conflict: Conflict,
+        conflict: Conflict<'_>,
     ) -> Settled<()> {
         let row = holder.tuple();
         self.delete_here(plan, &row).await?;

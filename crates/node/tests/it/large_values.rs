@@ -1,0 +1,111 @@
+//! A large value replicates on every apply path, costs an agent at most twice its size, and the memory is released.
+
+use synapsedb_dev::{Cluster, Node, eventually};
+
+use crate::conflicts::concurrently;
+use crate::{NOTICED, cluster};
+
+const VALUE_BYTES: u64 = 64 << 20;
+/// What the agents' other work may add.
+const SLACK_BYTES: u64 = VALUE_BYTES / 2;
+
+async fn cluster_with_table(nodes: u16, constraint: &str) -> Cluster {
+    let cluster = cluster(nodes).await;
+    let table = format!(
+        "create function is_valid(text) returns bool language plpgsql as 'begin return true; end';
+         create table t (id int primary key, title text, v text {constraint});
+         alter table t alter v set storage external"
+    );
+    cluster.node(1).sql(&table).await;
+    cluster.all_show("select count(*) from t", &["0"]).await;
+    cluster
+}
+
+/// Runs `work`, during which no agent may grow by more than this many values.
+async fn assert_copies(cluster: &Cluster, copies: u64, work: impl Future<Output = ()>) {
+    cluster.nodes().iter().for_each(Node::reset_memory_peak);
+    let before: Vec<u64> = cluster.nodes().iter().map(Node::agent_rss_bytes).collect();
+    work.await;
+    for (node, before) in cluster.nodes().iter().zip(before) {
+        let grown = node.agent_memory().peak_bytes.saturating_sub(before);
+        assert!(
+            grown <= copies * VALUE_BYTES + SLACK_BYTES,
+            "node {}: {grown} bytes",
+            node.number()
+        );
+        eventually("the memory is released", NOTICED, async || {
+            let kept = node.agent_rss_bytes().saturating_sub(before);
+            if kept <= SLACK_BYTES { Ok(()) } else { Err(format!("{kept} bytes")) }
+        })
+        .await;
+    }
+}
+
+async fn insert_is_in_memory_once(cluster: &Cluster) {
+    assert_copies(cluster, 1, async {
+        let value = format!("'it''s \\' || repeat('x', {VALUE_BYTES} - 6)");
+        let insert = format!("insert into t (id, v) values (1, 'a'), (2, {value}), (3, 'b')");
+        cluster.node(1).sql(&insert).await;
+        cluster
+            .all_show("select sum(octet_length(v)) - 2 from t", &[&VALUE_BYTES.to_string()])
+            .await;
+    })
+    .await;
+    cluster.all_show("select left(v, 7) from t where id = 2", &["it's \\x"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_value_is_in_memory_once_and_is_released() {
+    let cluster = cluster_with_table(3, "").await;
+    insert_is_in_memory_once(&cluster).await;
+    cluster.assert_equal_rows().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_value_is_in_memory_once_in_a_table_with_user_code() {
+    insert_is_in_memory_once(&cluster_with_table(2, "check (is_valid(v))").await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_conflict_of_large_values_keeps_the_losing_one_in_the_log() {
+    let cluster = cluster_with_table(2, "").await;
+    let insert =
+        |letter| format!("insert into t values (1, '{letter}', repeat('{letter}', {VALUE_BYTES}))");
+    // An agent may publish its node's value while it compares that value with the other.
+    assert_copies(&cluster, 3, async {
+        concurrently(&cluster, &[(1, &insert('x')), (2, &insert('y'))]).await;
+        cluster.all_show("select title, right(v, 1) from t", &["y|y"]).await;
+        cluster.all_show("select type from synapsedb.conflict", &["insert_insert"]).await;
+    })
+    .await;
+    let logged = "select local_row -> 'id', local_row ->> 'title', octet_length(local_row ->> 'v'),
+        octet_length(remote_row ->> 'v'), detail is null from synapsedb.conflict";
+    assert_eq!(cluster.node(1).value(logged).await, format!("1|x|{VALUE_BYTES}|{VALUE_BYTES}|t"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unchanged_large_value_is_fetched_for_a_concurrent_update() {
+    let cluster = cluster_with_table(2, "").await;
+    let length = (VALUE_BYTES + 1).to_string();
+    let rows = "select title, octet_length(v) from t";
+    assert_copies(&cluster, 1, async {
+        cluster
+            .node(1)
+            .sql(&format!("insert into t values (1, 'old', repeat('x', {length}))"))
+            .await;
+        cluster.all_show(rows, &[&format!("old|{length}")]).await;
+    })
+    .await;
+    assert_copies(&cluster, 2, async {
+        concurrently(
+            &cluster,
+            &[(1, "update t set title = 'lost'"), (2, "update t set title = 'won'")],
+        )
+        .await;
+        cluster.all_show(rows, &[&format!("won|{length}")]).await;
+        let logged = "select detail, local_row ? 'title', local_row ? 'v' from synapsedb.conflict";
+        cluster.all_show(logged, &["too large for local_row: v|t|f"]).await;
+    })
+    .await;
+    cluster.all_show("select count(*) from synapsedb.quarantine", &["0"]).await;
+}
