@@ -50,6 +50,17 @@ pub fn reached(acknowledged: impl IntoIterator<Item = Lsn>, needed: usize) -> Op
     Some(sorted.get(nth).copied().unwrap_or(Lsn::ZERO))
 }
 
+/// Whether the origin and the peers that are ahead of one peer form a quorum without it. The first peer is never
+/// outside, nor is one that only ties with others.
+pub fn is_outside_quorum<P: Ord>(
+    own: &P,
+    peers: impl IntoIterator<Item = P>,
+    needed: usize,
+) -> bool {
+    let ahead = peers.into_iter().filter(|peer| peer > own).count();
+    ahead > 0 && ahead + 1 >= needed
+}
+
 /// A commit, or several that are answered for together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Commit {
@@ -195,6 +206,19 @@ impl Watch {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn only_peers_that_the_quorum_does_not_need_are_outside() {
+        let outside = |peers: &[u64], needed| -> Vec<u64> {
+            let is_outside = |own: &u64| is_outside_quorum(own, peers.iter().copied(), needed);
+            peers.iter().copied().filter(is_outside).collect()
+        };
+        assert_eq!(outside(&[9, 7], 2), [7]);
+        assert_eq!(outside(&[9, 9], 2), [0; 0]);
+        assert_eq!(outside(&[9, 7], 3), [0; 0]);
+        assert_eq!(outside(&[9, 8, 7, 6], 3), [7, 6]);
+        assert_eq!(outside(&[9, 7], 1), [7]);
+    }
 
     #[test]
     fn a_majority_is_more_than_half() {

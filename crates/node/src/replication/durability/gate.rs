@@ -182,8 +182,8 @@ fn tell(durability: &Durability, class: Class, state: Quorum, facts: Facts) {
                 connected,
                 needed,
                 waiting_ms,
-                ?state,
-                "the members that acknowledge commits"
+                is_available = matches!(state, Quorum::Met),
+                "the availability of a durability class has changed"
             );
         }
     }

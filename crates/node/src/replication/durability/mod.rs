@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use synapsedb_core::durability::{Class, OnLostQuorum, Quorum, needed, reached};
+use synapsedb_core::durability::{Class, OnLostQuorum, Quorum, is_outside_quorum, needed, reached};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{ClusterState, MemberStatus};
@@ -218,8 +218,8 @@ impl Durability {
         let progress = |peer: &Peer| (peer.ack.durable, Reverse(peer.acknowledged));
         let own = known.get(&node).map(progress);
         let others = members.peers.keys().filter_map(|other| known.get(other));
-        let ahead = others.filter(|other| other.connected && Some(progress(other)) > own).count();
-        ahead > 0 && ahead + 1 >= members.needed
+        let connected = others.filter(|other| other.connected).map(|other| Some(progress(other)));
+        is_outside_quorum(&own, connected, members.needed)
     }
 
     /// Up to where a majority of the voters has this node's transactions on disk.
