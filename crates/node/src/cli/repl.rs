@@ -243,6 +243,7 @@ fn quarantine(
 ) -> Result<ExitCode> {
     let query = [("limit", limit.to_string())];
     let answers = ask::get_all(cluster, node, "/replication/quarantine", &query)?;
+    let more = answers.iter().any(|(_, body)| body.as_ref().is_ok_and(|body| body["more"] == true));
     let (entries, unreachable) = gather(answers, "quarantined")?;
     if output == Output::Json {
         let shown = json!({ "quarantined": entries, "unreachable": unreachable });
@@ -265,6 +266,11 @@ fn quarantine(
         let header = header.iter().map(ToString::to_string).collect();
         super::say(ask::table(header, entries.iter().map(line).collect()));
         super::say("");
+        if more {
+            super::say(
+                "More changes are quarantined than are listed and counted here; raise --limit to see them.",
+            );
+        }
         super::say(causes::render(&entries));
         super::say("All of them are tried again, in their order, by `synapsedb repl retry --all`.");
     }
