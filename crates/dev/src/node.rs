@@ -291,6 +291,24 @@ impl Node {
         }
     }
 
+    /// Pauses the agent at a moment at which it holds no lock on a user's table, so that the test can still write to,
+    /// alter and truncate every table of this node.
+    ///
+    /// # Panics
+    /// When the agent does not run, or does not release its locks.
+    pub async fn pause_idle_agent(&self) {
+        let locks = "select count(*) from pg_locks l join pg_stat_activity a using (pid)
+            join pg_class c on c.oid = l.relation
+            where a.application_name like 'synapsedb %'
+                and c.relnamespace not in ('pg_catalog'::regnamespace, 'synapsedb'::regnamespace)
+                and c.relkind in ('r', 'p', 'S')";
+        crate::eventually("the agent holds no lock", crate::cluster::EQUAL_TIMEOUT, async || {
+            self.pause_agent();
+            self.agent_server().shows(locks, &["0"]).await.inspect_err(|_| self.resume())
+        })
+        .await;
+    }
+
     /// Lets a paused agent go on.
     pub fn resume(&self) {
         self.signal(Signal::CONT);

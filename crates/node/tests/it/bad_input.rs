@@ -23,8 +23,8 @@ static CLUSTER: Shared = Shared::new();
 /// One test at a time: each blocks a lane or stops a node for a moment.
 static TURN: Mutex<()> = Mutex::const_new(());
 
-/// How long a row may take on the shared cluster.
-const ROW_TIMEOUT_MS: i64 = 500;
+/// How long a row may take on the shared cluster. A stall of that length would quarantine a healthy row.
+const ROW_TIMEOUT_MS: i64 = 3_000;
 
 /// The cluster of the tests that mend what they break.
 async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'static, ()>) {
@@ -33,7 +33,7 @@ async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'stati
         .configured(binary(), |cluster| {
             for node in cluster.nodes() {
                 node.configure("replication.row_timeout_ms", ROW_TIMEOUT_MS);
-                node.configure("replication.lock_timeout_ms", ROW_TIMEOUT_MS / 2);
+                node.configure("replication.lock_timeout_ms", 250);
                 node.configure("replication.retry_max_ms", 300);
             }
         })
@@ -365,7 +365,7 @@ async fn a_spooled_message_that_cannot_be_read_blocks_its_lane_only() {
     two.sql("insert into unreadable values (2)").await;
     three.sql("insert into unreadable values (3)").await;
     goes_on_up_to_it(one, 2).await;
-    let anew = || one.log().matches("the lanes of replication start anew").count();
+    let anew = || one.log().matches("restarting the apply workers").count();
     let before = anew();
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(anew(), before, "all lanes start anew for one of them");

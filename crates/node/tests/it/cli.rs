@@ -96,8 +96,12 @@ async fn up_makes_a_cluster_and_finds_it_again() {
 
     let again = succeeded(&place.up());
     assert!(again.contains("runs") || again.contains("running"), "{again}");
-    let status = succeeded(&place.run(&["status"]));
-    assert!(status.contains(&format!("split: {split}")), "{status}");
+    synapsedb_dev::eventually("the cluster is healthy", crate::NOTICED, async || {
+        let output = place.run(&["status"]);
+        let (is_healthy, status) = (output.status.success(), text(&output));
+        if is_healthy && status.contains(&format!("split: {split}")) { Ok(()) } else { Err(status) }
+    })
+    .await;
     let other = text(&place.run(&["up", "--detach", "--split-port", "5003"]));
     assert!(other.contains(&format!("made with --split-port {split}. Nothing was")), "{other}");
 

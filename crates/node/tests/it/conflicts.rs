@@ -20,7 +20,7 @@ async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'stati
 /// later commit time.
 pub(crate) async fn concurrently(cluster: &Cluster, statements: &[(u16, &str)]) {
     for node in cluster.nodes() {
-        node.pause_agent();
+        node.pause_idle_agent().await;
     }
     for (number, sql) in statements {
         cluster.node(*number).sql(sql).await;
@@ -264,7 +264,7 @@ async fn a_large_value_whose_origin_does_not_answer_comes_when_it_does() {
     here.sql("insert into awaited values (1, 'old', repeat(md5('old'), 2000))").await;
     cluster.all_show("select count(*) from awaited", &["1"]).await;
     for node in cluster.nodes() {
-        node.pause_agent();
+        node.pause_idle_agent().await;
     }
     here.sql("delete from awaited").await;
     tokio::time::sleep(Duration::from_millis(5)).await;
@@ -350,7 +350,7 @@ async fn delete_under_an_insert_on_its_way(
     // What node 2 has not seen of node 3 is later than row 2 then: its transaction is not looked at closely.
     cluster.node(3).sql(&format!("insert into {table} values (4, 'seen')")).await;
     cluster.all_show(&format!("select count(*) from {table}"), &["2"]).await;
-    origin.pause_agent();
+    origin.pause_idle_agent().await;
     let insert = format!("insert into {table} values (1, 'older'), (8, 'taken')");
     origin
         .sql(&format!("begin; {insert}; update {table} set v = 'two' where id = 2; commit"))

@@ -71,7 +71,9 @@ async fn meet(
     cluster.node(1).sql(&began).await;
     let here = format!("select count(*) from met_round where node = 0 and round = {round}");
     cluster.all_show(&here, &["1"]).await;
-    cluster.nodes().iter().for_each(Node::pause_agent);
+    for node in cluster.nodes() {
+        node.pause_idle_agent().await;
+    }
     let second = (times == Times::AtOnce).then(|| stop_clocks(cluster));
     for (index, case) in cases.iter().enumerate() {
         for (place, (node, sql)) in case.writes.iter().enumerate() {

@@ -133,17 +133,18 @@ async fn progress_that_no_commit_stands_behind_is_taken_back() {
     // Node 2 gets rows and cannot apply them.
     let lock = agent(two).session().await;
     lock.rows("begin; lock table told in exclusive mode").await.unwrap();
+    let mut written = String::new();
     for id in 2..=4 {
+        written = one.value("select pg_current_wal_insert_lsn()::text").await;
         one.sql(&format!("insert into told values ({id})")).await;
     }
     let mut received = String::new();
     eventually("node 2 has received the rows", NOTICED, async || {
-        let written = one.value("select pg_current_wal_lsn()::text").await;
         let status = two.http(HttpPort::Raft, "/replication/status").await;
         let lanes = status["lanes"].as_array().unwrap();
         let lane = lanes.iter().find(|lane| lane["origin"] == 1).unwrap();
         received = lane["received_lsn"].as_str().unwrap().to_owned();
-        let behind = format!("select '{received}'::pg_lsn >= '{written}'::pg_lsn - 65536");
+        let behind = format!("select '{received}'::pg_lsn > '{written}'::pg_lsn");
         match one.value(&behind).await.as_str() {
             "t" if lane["applied_lsn"] != lane["received_lsn"] => Ok(()),
             _ => Err(lane.to_string()),

@@ -421,7 +421,7 @@ async fn a_row_that_an_alteration_had_not_seen_keeps_its_values() {
     )
     .await;
     cluster.all_show("select count(*) from unseen", &["1"]).await;
-    here.pause_agent();
+    here.pause_idle_agent().await;
     there.sql("insert into unseen values (2, 'two')").await;
     let alter = "alter table unseen alter column v type varchar(40), add column luck float8 default random()";
     here.sql(alter).await;

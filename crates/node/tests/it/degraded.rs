@@ -6,8 +6,7 @@ use synapsedb_dev::binary::root;
 use synapsedb_dev::{HttpPort, Node, eventually};
 
 use crate::cli::{Place, succeeded};
-use crate::failover::says;
-use crate::repl::run;
+use crate::failover::{make_primary, pause, resume, says};
 use crate::{NOTICED, binary, cluster};
 
 /// The script also runs against the Compose cluster, in `scripts/test-docker.sh`.
@@ -27,13 +26,9 @@ async fn lag_makes_a_node_unready_only_while_a_majority_is_up_to_date() {
     let (first, second, third) = (cluster.node(1), cluster.node(2), cluster.node(3));
     first.sql("create table locked (id int primary key)").await;
     cluster.all_show("select count(*) from locked", &["0"]).await;
-    eventually("node 1 is the primary", NOTICED, async || {
-        run(&cluster, &["switchover"], &["--to", "1"]);
-        cluster.write_endpoint().shows("select node from synapsedb.node", &["1"]).await
-    })
-    .await;
     // A failover would cancel the sessions that block replication.
-    says(&cluster, &["pause"], "Failover is paused").await;
+    pause(&cluster).await;
+    make_primary(&cluster, 1).await;
     let lock = "begin; lock table locked";
     let (second_lock, third_lock) = (second.session().await, third.session().await);
 
@@ -58,7 +53,7 @@ async fn lag_makes_a_node_unready_only_while_a_majority_is_up_to_date() {
     .await;
 
     drop((second_lock, third_lock));
-    says(&cluster, &["resume"], "Failover is on").await;
+    resume(&cluster).await;
     says(&cluster, &["status"], "HEALTHY").await;
     second.kill_agent();
     third.kill_agent();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use synapsedb_dev::disk::SmallDisk;
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
-use crate::{NOTICED, cluster, skip};
+use crate::{NOTICED, cluster, failover, skip};
 
 /// The size of the small disk: enough for an empty spool or Raft log.
 const DISK_BYTES: u64 = 64 << 20;
@@ -112,19 +112,21 @@ async fn a_primary_whose_disk_is_nearly_full_gives_way() {
         Err(reason) => return skip(&format!("{reason:#}")),
     };
     cluster.start().await;
-    let number = first.number().to_string();
-    if primary().await != first.number() {
-        cluster.command(&["switchover", "--to", &number]);
-    }
+    failover::pause(&cluster).await;
+    failover::make_primary(&cluster, first.number()).await;
     disk.fill(2 << 20).unwrap();
+    eventually("the node is ready and warns", NOTICED, async || {
+        let (status, text) = first.try_http(HttpPort::Raft, "/ready").await.unwrap();
+        if status == 200 && text.contains("MB left") { Ok(()) } else { Err(text) }
+    })
+    .await;
+    failover::resume(&cluster).await;
     eventually("another node is the primary", NOTICED, async || {
         if primary().await == first.number() { Err("it is not".to_owned()) } else { Ok(()) }
     })
     .await;
     let told = cluster.command(&["history"]);
     assert!(told.contains("its disk is nearly full"), "{told}");
-    let ready = first.http(HttpPort::Raft, "/ready").await.to_string();
-    assert!(ready.contains("MB left"), "{ready}");
     // What is mounted cannot be removed with the rest of the node.
     drop(disk);
     drop(cluster);

@@ -224,12 +224,20 @@ async fn blocks(cluster: &Cluster) {
 
 async fn degrades(cluster: &Cluster) {
     let node = cluster.node(2);
+    // It may have been degraded already while the other agents were restarting.
+    let degradations = "synapsedb_replication_durability_degradations_total";
+    let before = node.metric(degradations, "").await;
+    is(node, "met").await;
     cluster.node(1).kill_agent();
     cluster.node(3).kill_agent();
     let (_, degraded) = insert(node, "insert into rows values (4, 'degraded')");
     tokio::time::timeout(NOTICED, degraded).await.unwrap().unwrap();
     is(node, "degraded").await;
-    shows_metric(node, "degradations_total", 1.0).await;
+    eventually("the degradation is counted", NOTICED, async || {
+        let count = node.metric(degradations, "").await;
+        if count > before { Ok(()) } else { Err(format!("the count is {count}")) }
+    })
+    .await;
     shows_metric(node, "degraded", 1.0).await;
     sql_says(node, "degraded").await;
     postgres_log_says(node, "WARNING:  durability is DEGRADED to local since").await;
@@ -327,7 +335,11 @@ async fn an_acknowledged_row_survives_the_disk_of_its_origin() {
             })
         })
         .collect();
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    eventually("enough rows are acknowledged", NOTICED, async || {
+        let count = acknowledged.lock().unwrap().len();
+        if count > 200 { Ok(()) } else { Err(format!("only {count} rows")) }
+    })
+    .await;
     let node = cluster.node(1);
     node.kill_agent();
     node.kill_postgres();
@@ -343,7 +355,6 @@ async fn an_acknowledged_row_survives_the_disk_of_its_origin() {
     }
     lock.rows("rollback").await.unwrap();
     let rows = acknowledged.lock().unwrap().clone();
-    assert!(rows.len() > 20, "only {} rows were acknowledged: the test shows little", rows.len());
     let ids: Vec<_> = rows.iter().map(i64::to_string).collect();
     let lost = format!(
         "select count(*) from unnest('{{{}}}'::bigint[]) id where id not in (select id from precious)",

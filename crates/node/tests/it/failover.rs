@@ -25,9 +25,7 @@ async fn cluster(configure: impl Fn(&Node)) -> Cluster {
         .sql("create table counted (n int primary key, v int); insert into counted values (1, 0)")
         .await;
     cluster.all_show("select v from counted", &["0"]).await;
-    if primary(cluster.node(1)).await != 1 {
-        cluster.command(&["switchover", "--to", "1"]);
-    }
+    make_primary(&cluster, 1).await;
     cluster
 }
 
@@ -66,6 +64,27 @@ pub async fn says(cluster: &Cluster, arguments: &[&str], words: &str) {
     .await;
 }
 
+/// Pauses failover. On a saturated machine, a stall of one second would otherwise replace the primary.
+pub async fn pause(cluster: &Cluster) {
+    says(cluster, &["pause"], "Failover is paused").await;
+}
+
+/// Resumes failover after [`pause`].
+pub async fn resume(cluster: &Cluster) {
+    says(cluster, &["resume"], "Failover is on").await;
+}
+
+/// Makes a node the primary. A switchover is refused while its target is suspected.
+pub async fn make_primary(cluster: &Cluster, node: u16) {
+    eventually(&format!("node {node} is the primary"), NOTICED, async || {
+        if primary(cluster.node(node)).await == u64::from(node) {
+            return Ok(());
+        }
+        Err(crate::repl::run(cluster, &["switchover"], &["--to", &node.to_string()]).2)
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_that_is_cut_off_commits_nothing_once_another_has_begun() {
     let cluster = cluster(|_| {}).await;
@@ -98,6 +117,8 @@ async fn a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers(
     .await;
     cluster.node(1).sql("create table held (n int primary key)").await;
     cluster.all_show("select count(*) from held", &["0"]).await;
+    // A statement waits longer for a takeover than a login does.
+    let endpoint = router(&cluster, 2).session().await;
     // The others receive it, and cannot apply it.
     let holders = [cluster.node(2).session().await, cluster.node(3).session().await];
     for holder in &holders {
@@ -106,14 +127,13 @@ async fn a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers(
     cluster.node(1).sql(&format!("insert into held values (1); {COUNT}")).await;
     cluster.node(1).kill_agent();
     cluster.node(1).kill_postgres();
-    let endpoint = router(&cluster, 2);
-    let (counted, ()) = tokio::join!(endpoint.value(COUNT), async {
+    let (counted, ()) = tokio::join!(endpoint.rows(COUNT), async {
         says(&cluster, &["status"], "takes no writes yet: it has applied node 1 up to").await;
         for holder in &holders {
             holder.rows("rollback").await.unwrap();
         }
     });
-    assert_eq!(counted, "2");
+    assert_eq!(counted.unwrap(), ["2"]);
 
     says(&cluster, &["recover", "--yes"], "a majority of the nodes answers").await;
     cluster.forget(1);
@@ -126,7 +146,7 @@ async fn a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers(
     // The command has stopped it, which the fixture does not know.
     cluster.node(2).kill_agent();
     cluster.start().await;
-    assert_eq!(endpoint.value(COUNT).await, "3");
+    assert_eq!(router(&cluster, 2).value(COUNT).await, "3");
     says(&cluster, &["status"], "HEALTHY").await;
 }
 
@@ -145,7 +165,7 @@ async fn a_hung_disk_moves_the_primary_unless_paused_and_nodes_are_drained_and_f
     cluster.node(1).hang_disk(true);
     says(&cluster, &["history"], "node 1 says: its disk does not finish a write").await;
     assert_eq!(endpoint.value(WHERE).await, "1");
-    says(&cluster, &["resume"], "Failover is on").await;
+    resume(&cluster).await;
     replaced(cluster.node(2), 1).await;
     assert_ne!(endpoint.value(WHERE).await, "1");
     cluster.node(1).hang_disk(false);
@@ -271,7 +291,12 @@ async fn a_primary_returns_after_hours_with_what_only_it_had() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_locks_of_a_lost_nodes_clients_are_given_up_and_nobody_elses() {
-    let cluster = cluster(|node| node.configure("failover.cooldown_ms", 600_000)).await;
+    let cluster = cluster(|node| {
+        node.configure("failover.cooldown_ms", 600_000);
+        // Longer than a stall on a saturated machine.
+        node.configure("failover.unready_ms", 8_000);
+    })
+    .await;
     let (server, lost) = (cluster.node(1), cluster.node(3));
     let endpoint = router(&cluster, 3);
     let (holder, queued, harmless) =

@@ -55,8 +55,8 @@ async fn a_row_that_came_with_later_ones_gives_way_to_a_write_in_between() {
     let [origin, receiver, other] = [1, 2, 3].map(|number| cluster.node(number));
     let mut met = false;
     for first in (0..TRIES).map(|attempt| 100 * attempt + 1) {
-        origin.pause_agent();
-        other.pause_agent();
+        origin.pause_idle_agent().await;
+        other.pause_idle_agent().await;
         let insert = "insert into in_between values (i, 'early')";
         repeat(origin, first, first + 9, insert).await;
         // Seen by nobody of the others: as late as it commits, it is between the rows of node 1.
@@ -89,7 +89,7 @@ async fn a_truncate_removes_of_a_group_what_it_had_seen() {
         let insert = "insert into emptied_between values (i, 'x')";
         repeat(origin, first, first + 9, insert).await;
         shows(other, &format!("select v from emptied_between where id = {}", first + 9), "x").await;
-        other.pause_agent();
+        other.pause_idle_agent().await;
         repeat(origin, first + 10, first + 19, insert).await;
         other.sql("truncate emptied_between").await;
         receiver.resume();
@@ -116,7 +116,7 @@ async fn a_delete_that_is_decoded_late_removes_an_older_row_of_a_group() {
     let [origin, receiver] = [1, 2].map(|number| cluster.node(number));
     let mut met = false;
     for first in (0..TRIES).map(|attempt| 100 * attempt + 1) {
-        origin.pause_agent();
+        origin.pause_idle_agent().await;
         receiver.pause_decoding().await;
         let insert = "insert into deleted_between values (i, 'x')";
         repeat(origin, first, first + 9, insert).await;
@@ -151,7 +151,7 @@ async fn a_group_that_meets_a_lock_lets_go_of_its_own() {
     shows(receiver, "select v from locked_between where id = 20", "x").await;
     let user = receiver.session().await;
     user.batch_execute("begin; update locked_between set v = 'mine' where id = 10").await.unwrap();
-    origin.pause_agent();
+    origin.pause_idle_agent().await;
     repeat(origin, 1, 20, "update locked_between set v = 'y' where id = i").await;
     origin.resume();
     let seen = "select count(*) from locked_between where v = 'y'";

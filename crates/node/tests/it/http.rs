@@ -1,9 +1,9 @@
 //! The HTTP ports: what every one of them answers, and what those of later components say.
 
 use serde_json::Value;
-use synapsedb_dev::HttpPort;
+use synapsedb_dev::{HttpPort, eventually};
 
-use crate::shared;
+use crate::{NOTICED, shared};
 
 const PORTS: [HttpPort; 4] =
     [HttpPort::Raft, HttpPort::Gossip, HttpPort::Deadlock, HttpPort::Backup];
@@ -13,7 +13,12 @@ async fn every_port_tells_health_readiness_status_and_metrics() {
     let cluster = shared().await;
     for node in cluster.nodes() {
         for port in PORTS {
-            for path in ["/health", "/ready", "/status", "/openapi.json"] {
+            eventually("the node is ready", NOTICED, async || {
+                let (status, text) = node.try_http(port, "/ready").await.unwrap();
+                if status == 200 && text.starts_with('{') { Ok(()) } else { Err(text) }
+            })
+            .await;
+            for path in ["/health", "/status", "/openapi.json"] {
                 let body = node.http(port, path).await;
                 assert!(body.is_object(), "{port:?} {path}: {body}");
             }

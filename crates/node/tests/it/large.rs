@@ -78,10 +78,14 @@ async fn a_load_that_empties_its_table_first(cluster: &Cluster) {
     assert_eq!([slowly(2).await, slowly(3).await], before, "they went row by row");
 }
 
-/// Waits until node 2 has begun to write to the table.
-async fn begun(cluster: &Cluster, table: &str) {
+/// How often a step is repeated that needs a transaction to be still in transfer.
+const ATTEMPTS: u32 = 5;
+
+/// Waits until node 2 has begun to write to the table, or already has the row with the last ID.
+async fn begun(cluster: &Cluster, table: &str, last: u32) {
     let held = format!(
-        "select count(*) > 0 from pg_locks join pg_stat_activity using (pid)
+        "select count(*) > 0 or exists (select from {table} where id = {last})
+         from pg_locks join pg_stat_activity using (pid)
          where relation = '{table}'::regclass and mode = 'RowExclusiveLock'
          and application_name like 'synapsedb apply%'"
     );
@@ -103,46 +107,58 @@ async fn a_large_transaction_is_applied_while_it_comes() {
     let early = async |number| {
         cluster.node(number).metric("synapsedb_replication_early_transactions_total", "").await
     };
-    let before = [early(2).await, early(3).await];
     let mut rows = 1;
-    let insert = |from: u32| {
-        format!(
-            "insert into comes select n, md5(n::text) from generate_series({from}, {}) n",
-            from + ROWS_THAT_COME - 1
-        )
+    let insert = async |from: u32| {
+        let last = from + ROWS_THAT_COME - 1;
+        let sql = format!(
+            "insert into comes select n, md5(n::text) from generate_series({from}, {last}) n"
+        );
+        cluster.node(1).sql(&sql).await;
+        last + 1
     };
-    cluster.node(1).sql(&insert(1)).await;
-    rows += ROWS_THAT_COME;
-    cluster.all_show("select count(*) from comes", &[&rows.to_string()]).await;
-    assert_eq!([early(2).await, early(3).await], before.map(|before| before + 1.0));
+    let count = "select count(*) from comes";
+    // After a stall of replication.apply_open_pause_ms, a transaction is rightly applied only once it is complete.
+    let mut was_early = [false; 2];
+    for _ in 0..ATTEMPTS {
+        let before = [early(2).await, early(3).await];
+        rows = insert(rows).await;
+        cluster.all_show(count, &[&rows.to_string()]).await;
+        was_early[0] |= early(2).await == before[0] + 1.0;
+        was_early[1] |= early(3).await == before[1] + 1.0;
+        if was_early == [true; 2] {
+            break;
+        }
+    }
+    assert_eq!(was_early, [true; 2]);
 
     // Nothing more comes: its locks are given back, and it is applied when the rest is there.
-    cluster.node(1).sql(&insert(ROWS_THAT_COME + 1)).await;
-    begun(&cluster, "comes").await;
-    cluster.node(1).pause_agent();
-    let table = "select count(*) from pg_locks where relation = 'comes'::regclass";
-    eventually("the locks are given back", EQUAL_TIMEOUT, async || {
-        cluster.node(2).shows(table, &["0"]).await
-    })
-    .await;
-    let there = cluster.node(2).value("select count(*) from comes").await;
-    cluster.node(1).resume();
-    rows += ROWS_THAT_COME;
-    cluster.all_show("select count(*) from comes", &[&rows.to_string()]).await;
-    assert_eq!(
-        there,
-        (rows - ROWS_THAT_COME).to_string(),
-        "it had come before the agent stood still"
-    );
+    for attempt in 1.. {
+        let before = rows;
+        rows = insert(rows).await;
+        begun(&cluster, "comes", rows - 1).await;
+        cluster.node(1).pause_agent();
+        let table = "select count(*) from pg_locks where relation = 'comes'::regclass";
+        eventually("the locks are given back", EQUAL_TIMEOUT, async || {
+            cluster.node(2).shows(table, &["0"]).await
+        })
+        .await;
+        let there = cluster.node(2).value(count).await;
+        cluster.node(1).resume();
+        cluster.all_show(count, &[&rows.to_string()]).await;
+        if there == before.to_string() {
+            break;
+        }
+        assert_eq!(there, rows.to_string(), "a part of the transaction was visible");
+        assert!(attempt < ATTEMPTS, "every transaction arrived before the agent was paused");
+    }
 
     // What is undone at the origin comes again.
-    cluster.node(1).sql(&insert(2 * ROWS_THAT_COME + 1)).await;
-    begun(&cluster, "comes").await;
+    rows = insert(rows).await;
+    begun(&cluster, "comes", rows - 1).await;
     cluster.node(1).kill_agent();
     cluster.node(1).start();
     cluster.wait_ready().await;
-    rows += ROWS_THAT_COME;
-    cluster.all_show("select count(*) from comes", &[&rows.to_string()]).await;
+    cluster.all_show(count, &[&rows.to_string()]).await;
     cluster.assert_equal_rows().await;
 }
 

@@ -8,7 +8,7 @@ use synapsedb_dev::{HttpPort, Node, eventually};
 
 use self::bank::{BOOKS, Bank, Stalled, deposit, wait_received, waiting_session, wal_end};
 use crate::NOTICED;
-use crate::failover::says;
+use crate::failover::{resume, says};
 
 mod backups;
 mod bank;
@@ -124,7 +124,7 @@ async fn conflicting_orphan_is_discarded_in_either_arrival_order_and_reported() 
         wait_unresolved(node, 0.0).await;
     }
     assert_eq!(list(0)["orphans"], serde_json::json!([]));
-    says(&bank, &["resume"], "Failover is on").await;
+    resume(&bank).await;
     says(&bank, &["status"], "HEALTHY").await;
 }
 

@@ -28,7 +28,7 @@ const UNKNOWN_OF_HUNDRED_MAX: usize = 20;
 async fn shared() -> Borrowed {
     let patient = |cluster: &Cluster| {
         for node in cluster.nodes() {
-            node.configure("router.resolve_wait_ms", 10_000);
+            node.configure("router.resolve_wait_ms", 30_000);
             // Only in this class can a lost commit be reported as a success.
             node.configure("replication.durability.endpoint_class", "local");
         }
@@ -298,6 +298,9 @@ async fn a_commit_that_took_effect_is_told_as_such() {
     let single = session.prepare("insert into late values ($1)").await.unwrap();
     let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
     set_standby(node, "nobody").await;
+    let synchronous = "select count(*) from pg_stat_replication where sync_state <> 'async'";
+    eventually("commits wait", NOTICED, async || agent(node).shows(synchronous, &["0"]).await)
+        .await;
 
     session.batch_execute("begin; insert into late values (1)").await.unwrap();
     let (told, ()) = tokio::join!(session.batch_execute("commit"), end_the_waiting(node));

@@ -189,7 +189,7 @@ async fn what_is_truncated_does_not_come_back_with_a_start() {
     let [first, second, third] = [1, 2, 3].map(|number| cluster.node(number));
     // Nothing is forgotten while a member has not seen it.
     third.stop();
-    first.pause_agent();
+    first.pause_idle_agent().await;
     second.sql("insert into emptied values (1, 'two'), (2, 'two')").await;
     first.sql("insert into emptied values (1, 'one')").await;
     first.resume();

@@ -103,7 +103,9 @@ async fn database_settings_do_not_affect_the_agent() {
         node.kill_agent();
         node.start();
     }
-    cluster.wait_ready().await;
+    for node in [one, two] {
+        eventually("the agent is ready", NOTICED, async || node.ready().await).await;
+    }
     let write =
         r"alter table pinned add n int; insert into pinned values (1, 'a\b', '2001-02-03', 4)";
     writer.rows(write).await.unwrap();

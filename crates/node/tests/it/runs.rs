@@ -151,7 +151,9 @@ async fn columns_come_and_go_while_peers_who_have_not_heard_of_it_write() {
     cluster.node(1).sql("create table evolving (id int primary key, a text, b text)").await;
     cluster.node(1).sql("insert into evolving values (1, 'old', 'old'), (5, 'old', 'old')").await;
     cluster.all_show("select count(*) from evolving", &["2"]).await;
-    cluster.nodes().iter().for_each(Node::pause_agent);
+    for node in cluster.nodes() {
+        node.pause_idle_agent().await;
+    }
     let writes = "insert into evolving values (2, 'two', 'lost');
                   update evolving set a = 'new', b = 'lost' where id = 1;
                   update evolving set b = 'lost' where id = 5";
@@ -179,7 +181,9 @@ async fn a_column_that_is_made_anew_takes_nothing_that_was_written_to_the_old_on
     cluster.node(1).sql("create table remade (id int primary key, a text, b text)").await;
     cluster.node(1).sql("insert into remade values (1, 'old', 'old'), (5, 'old', 'old')").await;
     cluster.all_show("select count(*) from remade", &["2"]).await;
-    cluster.nodes().iter().for_each(Node::pause_agent);
+    for node in cluster.nodes() {
+        node.pause_idle_agent().await;
+    }
     let writes = "insert into remade values (2, 'two', 'lost');
                   update remade set a = 'new', b = 'lost' where id = 1;
                   update remade set b = 'lost' where id = 5";

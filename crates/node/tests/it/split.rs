@@ -106,7 +106,12 @@ async fn a_session_reads_what_it_has_written() {
         session.rows(&format!("insert into split_own.item values ({register}, 0)")).await.unwrap();
         let mut elsewhere = 0;
         let primary = primary(&cluster).await;
-        for round in 1..=40 {
+        let begun = std::time::Instant::now();
+        // Under load, the other nodes may not have caught up in time for any of the first reads.
+        for round in 1.. {
+            if round > 40 && (elsewhere > 0 || begun.elapsed() > crate::NOTICED) {
+                break;
+            }
             let update = format!("update split_own.item set v = {round} where id = {register}");
             session.rows(&update).await.unwrap();
             let read = format!("select v, {NODE} from split_own.item where id = {register}");

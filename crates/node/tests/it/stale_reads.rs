@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::{NOTICED, binary};
+use crate::{NOTICED, binary, failover};
 
 /// How long each level is tried at least.
 const TRIED: Duration = Duration::from_secs(4);
@@ -244,6 +244,7 @@ async fn reads_show_what_their_level_promises() {
         node.configure("replication.durability.endpoint_class", "local");
     }
     cluster.start().await;
+    failover::pause(&cluster).await;
     let port = cluster.write_endpoint().value("select current_setting('port')").await;
     let is_primary = |node: &&Node| node.server().port.to_string() == port;
     let primary = cluster.nodes().iter().find(is_primary).unwrap();
@@ -355,6 +356,7 @@ async fn a_silent_member_is_named_and_its_tokens_hold(cluster: &Cluster, lost: &
     cluster.all_show("select v from register where id = 0", &["1000000"]).await;
     // So long that every agent has heard how far it was.
     tokio::time::sleep(Duration::from_secs(1)).await;
+    failover::resume(cluster).await;
     lost.kill_agent();
     lost.kill_postgres();
     let read = cluster.read_endpoint();

@@ -27,6 +27,7 @@ fn insert(table: &str, from: u32, value: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_committed_parts_of_streamed_transactions_arrive() {
     let cluster = streaming_cluster().await;
+    crate::failover::pause(&cluster).await;
     let endpoint = cluster.write_endpoint();
     let (kept, aborted) = (endpoint.session().await, endpoint.session().await);
     let by_value = "select v, count(*) from t group by v order by v";

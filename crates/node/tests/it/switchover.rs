@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::Value;
 use synapsedb_dev::{Cluster, HttpPort, eventually};
 
+use crate::failover::{make_primary, says};
 use crate::{NOTICED, cluster};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,12 +36,10 @@ async fn a_switchover_costs_no_client_an_error() {
     let first =
         cluster.node(1).http(HttpPort::Raft, "/raft/status").await["state"]["primary"].as_u64();
     for to in (1..=3).filter(|node| Some(*node) != first).chain(first) {
-        let said = cluster.command(&["switchover", "--to", &to.to_string()]);
-        assert!(said.contains(&format!("Node {to} is the primary now")), "{said}");
+        let done = format!("Node {to} is the primary now");
+        says(&cluster, &["switchover", "--to", &to.to_string()], &done).await;
     }
-    if first != Some(1) {
-        cluster.command(&["switchover", "--to", "1"]);
-    }
+    make_primary(&cluster, 1).await;
     stop.store(true, Ordering::Relaxed);
     let mut written = 0;
     for client in clients {

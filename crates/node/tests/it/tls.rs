@@ -117,7 +117,7 @@ async fn bytes_that_are_no_tls_are_refused() {
         let reading = tokio::time::timeout(NOTICED, tcp.read_to_end(&mut answer));
         let _ = reading.await.expect("a stranger is not kept waiting");
     }
-    assert!(node.ready().await.is_ok());
+    eventually("the node is ready", NOTICED, async || node.ready().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_dev::client::{Server, Session};
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually, process};
 
-use crate::failover::says;
+use crate::failover::{pause, resume};
 use crate::{NOTICED, binary};
 
 /// All balances, then the numbers of all ledger entries.
@@ -43,7 +43,7 @@ impl Bank {
         let policies =
             "select policy ~ 'delta' from synapsedb.policies() where relation::text = 'counters'";
         bank.all_show(policies, &["t"]).await;
-        says(&bank, &["pause"], "Failover is paused").await;
+        pause(&bank).await;
         bank
     }
 
@@ -102,9 +102,9 @@ impl Bank {
             let primary = status["state"]["primary"].as_u64().map(|node| node as u16);
             primary.filter(|node| *node != old.number()).ok_or_else(|| status.to_string())
         };
-        says(self, &["resume"], "Failover is on").await;
+        resume(self).await;
         eventually("the primary is replaced", NOTICED, async || appointed().await.map(drop)).await;
-        says(self, &["pause"], "Failover is paused").await;
+        pause(self).await;
         self.node(appointed().await.unwrap())
     }
 

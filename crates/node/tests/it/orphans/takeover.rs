@@ -49,14 +49,17 @@ async fn new_primary_applies_everything_received_before_its_first_write() {
     // Ordinary apply lag is waited for.
     let old = bank.primary(bank.node(1)).await;
     let lag = on_followers(&bank, old, "select pg_advisory_lock(7)").await;
+    // A statement waits longer for a takeover than a login does.
+    let session = bank.endpoint(bank.others(old)[0]).session().await;
     commit_and_send(&bank, old, &["insert into slow values (1)", &deposit(1, 1, -30)]).await;
     old.kill_agent();
     let new = bank.fail_over(old, bank.others(old)[0]).await;
-    let (endpoint, transaction) = (bank.endpoint(new), deposit(2, 1, 5));
-    tokio::join!(endpoint.sql(&transaction), async {
+    let transaction = deposit(2, 1, 5);
+    let (committed, ()) = tokio::join!(session.rows(&transaction), async {
         says(&bank, &["status"], NO_WRITES_YET).await;
         drop(lag);
     });
+    committed.unwrap();
     old.start();
     bank.wait_ready().await;
     bank.assert_books("75 100 100 100", "1 2").await;

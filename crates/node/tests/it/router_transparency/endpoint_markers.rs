@@ -258,6 +258,11 @@ async fn the_bracket_of_an_ended_session_expires_after_a_restart() {
     let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
     wire.send(&q("do $$ begin commit; perform pg_sleep(600); end $$").into_bytes()).await;
     recorded_as_open(true).await;
+    let sleeps = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'";
+    eventually("the session sleeps", NOTICED, async || {
+        node.agent_server().shows(sleeps, &["1"]).await
+    })
+    .await;
     // The stream resumes after this transaction, and so after the message that opened the bracket.
     node.sql("set synchronous_commit = on; create table later (v int)").await;
     node.kill_agent();
