@@ -19,10 +19,10 @@ const IDLE_WITHIN: Duration = Duration::from_secs(5);
 /// The arguments of `agent`.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
-    /// The agent's TOML file
+    /// Path of the agent's TOML configuration file
     #[arg(long, value_name = "FILE", env = "SYNAPSEDB_CONFIG")]
     config: PathBuf,
-    /// Checks the file and the PostgreSQL server once, and starts nothing
+    /// Check the configuration and the PostgreSQL server, then exit
     #[arg(long)]
     check: bool,
 }

@@ -21,9 +21,9 @@ pub(super) const LONG: Duration = Duration::from_secs(60);
 /// How something is printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Output {
-    /// For people.
+    /// Aligned text
     Table,
-    /// For programs.
+    /// JSON
     Json,
 }
 

@@ -29,25 +29,26 @@ const OWN_POINTS_SHOWN: usize = 12;
 /// The verbs of `backup`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Makes a backup of the cluster
+    /// Take a backup of the cluster
     Now(Now),
-    /// Lists the backups, the newest first
+    /// List backups, newest first
     Ls(List),
-    /// Shows a backup with all its parts
+    /// Show a backup and its parts
     Show(Which),
-    /// Reads a backup as a restore would, and checks every file
+    /// Read a backup and verify the checksum of every file
     Verify(Which),
-    /// Removes all but the newest backups, and the WAL that they alone needed
+    /// Remove old backups, and the WAL that only they need
     Expire(Expire),
-    /// Makes a restore point: a moment to which `restore` can return, such as before a migration
+    /// Create a named restore point, for example before a migration
     Point(Point),
-    /// Lists the restore points, the newest first
+    /// List restore points, newest first
     Points(List),
-    /// Restores a backup into a scratch server, checks every table and index, and compares the rows with its node's
+    /// Test a restore: restore a backup into a temporary server, check every table and index, and compare the rows with
+    /// the source node
     Drill(Which),
-    /// Prints tables out of a backup, or all of it, as SQL
+    /// Dump a backup, or some of its tables, as SQL
     Dump(Dump),
-    /// Writes the data directory of a single PostgreSQL server, which replays its WAL when it is started
+    /// Extract the data directory of a standalone PostgreSQL server, which replays its WAL at startup
     Extract(Extract),
 }
 
@@ -55,10 +56,10 @@ pub(super) enum Command {
 pub(super) struct Now {
     #[command(flatten)]
     data: Data,
-    /// The node that is copied [default: one that is not the primary]
+    /// Node to back up [default: a node other than the primary]
     #[arg(long)]
     node: Option<u16>,
-    /// Does not wait until it is complete
+    /// Do not wait for the backup to complete
     #[arg(long)]
     detach: bool,
 }
@@ -67,7 +68,7 @@ pub(super) struct Now {
 pub(super) struct List {
     #[command(flatten)]
     data: Data,
-    /// How they are printed
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
@@ -76,7 +77,7 @@ pub(super) struct List {
 pub(super) struct Which {
     #[command(flatten)]
     data: Data,
-    /// The backup [default: the newest]
+    /// Backup ID [default: the newest]
     id: Option<String>,
 }
 
@@ -84,7 +85,7 @@ pub(super) struct Which {
 pub(super) struct Point {
     #[command(flatten)]
     data: Data,
-    /// What it is called
+    /// Name of the restore point
     name: String,
 }
 
@@ -92,12 +93,12 @@ pub(super) struct Point {
 pub(super) struct Dump {
     #[command(flatten)]
     data: Data,
-    /// A backup, a restore point, a moment, or `latest`, as for `restore`
+    /// Recovery target: a backup, a restore point, a point in time, or `latest`, as for `restore`
     what: String,
-    /// Only this table, as pg_dump takes it; several may be named
+    /// Dump only tables that match this pg_dump pattern; can be repeated
     #[arg(long, short, value_name = "TABLE")]
     table: Vec<String>,
-    /// Only the rows
+    /// Dump only the data, not the schema
     #[arg(long)]
     data_only: bool,
 }
@@ -106,10 +107,10 @@ pub(super) struct Dump {
 pub(super) struct Expire {
     #[command(flatten)]
     data: Data,
-    /// How many stay [default: backup.keep of the configuration]
+    /// Number of backups to retain [default: backup.keep]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     keep: Option<u64>,
-    /// Does not ask
+    /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
 }
@@ -118,9 +119,9 @@ pub(super) struct Expire {
 pub(super) struct Extract {
     #[command(flatten)]
     data: Data,
-    /// The backup
+    /// Backup ID
     id: String,
-    /// The directory, which is empty or does not exist
+    /// Target directory, which must be empty or not exist
     #[arg(value_name = "DIR")]
     into: PathBuf,
 }

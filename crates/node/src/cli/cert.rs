@@ -12,36 +12,36 @@ use crate::tls::authority;
 /// What to make.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Makes the authority of a cluster
+    /// Create the certificate authority (CA) of a cluster
     Ca {
-        /// The directory that gets ca.crt and ca.key
+        /// Directory in which to write ca.crt and ca.key
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
-        /// The cluster's name
+        /// Cluster name
         #[arg(long, default_value = "synapsedb")]
         name: String,
-        /// The cluster's UUID [default: a new one, which is printed]
+        /// Cluster UUID [default: generate and print a new one]
         #[arg(long, value_name = "UUID")]
         cluster_id: Option<Uuid>,
     },
-    /// Makes the certificate of a node
+    /// Issue a node certificate
     Issue {
-        /// The directory of the authority
+        /// Directory that contains ca.crt and ca.key
         #[arg(long, value_name = "DIR")]
         ca: PathBuf,
-        /// The directory that gets node.crt and node.key
+        /// Directory in which to write node.crt and node.key
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
-        /// The cluster's UUID
+        /// Cluster UUID
         #[arg(long, value_name = "UUID")]
         cluster_id: Uuid,
-        /// The node, 1 to 16
+        /// Node ID, 1 to 16
         #[arg(long, value_name = "N")]
         node: NodeId,
-        /// A name or address under which clients reach the node; may be repeated
+        /// Host name or address at which clients reach the node; can be repeated
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
-        /// How long the certificate holds, in days
+        /// Validity of the certificate, in days
         #[arg(long, value_name = "DAYS", default_value_t = 365)]
         #[arg(value_parser = clap::value_parser!(u32).range(1..=36_500))]
         days: u32,

@@ -13,9 +13,9 @@ use crate::http::api::rfc3339;
 /// The verbs of `conflicts`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Lists the conflicts, the newest first
+    /// List conflicts, newest first
     Ls(List),
-    /// Shows a conflict with both rows
+    /// Show a conflict and both rows
     Show(Show),
 }
 
@@ -24,22 +24,22 @@ pub(super) enum Command {
 pub(super) struct List {
     #[command(flatten)]
     data: Data,
-    /// Settled on this node only
+    /// Show only conflicts that this node resolved
     #[arg(long)]
     node: Option<u16>,
-    /// Of this table, with or without its schema
+    /// Show only this table, optionally schema-qualified
     #[arg(long)]
     table: Option<String>,
-    /// Of this type, such as update_update
+    /// Show only this type, such as update_update
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
-    /// Settled since: how long ago (30s, 10m, 2h, 7d), or an instant
+    /// Show only conflicts since a timestamp or within an interval (30s, 10m, 2h, 7d)
     #[arg(long)]
     since: Option<String>,
-    /// How many at most
+    /// Maximum number of conflicts
     #[arg(long, default_value_t = 50)]
     limit: u32,
-    /// How they are printed
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
@@ -49,9 +49,9 @@ pub(super) struct List {
 pub(super) struct Show {
     #[command(flatten)]
     data: Data,
-    /// Which: node and number, such as 2/17
+    /// Conflict identifier: node and number, such as 2/17
     id: Entry,
-    /// The node, if it is not in the number
+    /// Node ID, if the identifier does not include it
     #[arg(long)]
     node: Option<u16>,
 }

@@ -18,10 +18,10 @@ use crate::supervisor::{self, AGENT_STOP, SERVER_STOP};
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// Removes the cluster's directory: all its data, for ever
+    /// Permanently delete the cluster's directory and the data in it
     #[arg(long)]
     destroy: bool,
-    /// Does not ask
+    /// Do not prompt for confirmation
     #[arg(long, requires = "destroy")]
     yes: bool,
 }

@@ -17,10 +17,10 @@ use crate::http::api::rfc3339;
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// Only what is younger: 1h, 30m, 2d, or a moment such as 2025-05-17T08:00:00Z
+    /// Show only events since a timestamp (2025-05-17T08:00:00Z) or within an interval (30m, 1h, 2d)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// How it is printed
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }

@@ -14,20 +14,20 @@ use crate::postgres::DEFAULT_PASSWORD;
 pub(super) struct Shape {
     #[command(flatten)]
     pub(super) data: Data,
-    /// Gives each node a host for itself, by which the others reach it; once for each node. HOST=SERVER:PORT attaches
-    /// its agent to a server that is there
+    /// Host at which the other nodes reach a node; specify once per node. HOST=SERVER:PORT attaches the node's agent to
+    /// an existing server
     #[arg(long = "host", value_name = "HOST", conflicts_with_all = ["nodes", "port_base"])]
     pub(super) hosts: Vec<Host>,
-    /// How many nodes a new cluster gets, 1 to 16 [default: 3]
+    /// Number of nodes in a new cluster, 1 to 16 [default: 3]
     #[arg(long, value_name = "N")]
     nodes: Option<u16>,
-    /// Counts the ports of a new cluster from here instead of taking the well-known ones
+    /// Number the ports of a new cluster from this base instead of using the default ports
     #[arg(long, value_name = "PORT")]
     port_base: Option<u16>,
-    /// Gives a new cluster an endpoint on this port that takes reads and writes and splits them
+    /// Give a new cluster a read/write splitting endpoint on this port
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..))]
     split_port: Option<u16>,
-    /// Where PostgreSQL's programs are [default: the newest supported ones found]
+    /// Directory of the PostgreSQL binaries [default: the newest supported installation]
     #[arg(long, value_name = "DIR")]
     pub(super) bin_dir: Option<PathBuf>,
 }
@@ -37,7 +37,7 @@ pub(super) struct Shape {
 pub(super) struct Arguments {
     #[command(flatten)]
     shape: Shape,
-    /// Prints the layout as JSON
+    /// Print the layout as JSON
     #[arg(long)]
     json: bool,
 }

@@ -20,15 +20,15 @@ const TAIL_BYTES: u64 = 1024 * 1024;
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// The node, 1 to 16 [default: all]
+    /// Node ID, 1 to 16 [default: all nodes]
     node: Option<u16>,
-    /// Goes on with what is written
+    /// Keep printing new lines as they are written
     #[arg(long, short)]
     follow: bool,
-    /// The PostgreSQL server's log instead of the agent's
+    /// Print the PostgreSQL server log instead of the agent's
     #[arg(long)]
     postgres: bool,
-    /// How many lines of the past
+    /// Number of existing lines to print
     #[arg(long, short = 'n', default_value_t = 50)]
     lines: usize,
 }

@@ -14,7 +14,7 @@ use crate::layout::Cluster;
 /// The arguments of the verbs for one node.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
-    /// The node
+    /// Node ID
     node: u16,
     #[command(flatten)]
     data: Data,

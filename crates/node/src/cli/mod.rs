@@ -47,10 +47,10 @@ const DEGRADED: u8 = 3;
 /// Exit code of `verify`: the nodes do not hold the same rows.
 const DIFFERENT: u8 = 4;
 
-/// One database made of stock PostgreSQL servers.
+/// Multi-master replication and high availability for stock PostgreSQL servers.
 ///
-/// Exit codes: 0 done, 1 failed, 2 wrong usage, 3 (status, repl, conflicts) works, but not all of it, 4 (verify) the
-/// nodes differ.
+/// Exit status: 0 success, 1 failure, 2 usage error, 3 degraded (status, repl, conflicts, orphans), 4 the nodes differ
+/// (verify).
 #[derive(Parser)]
 #[command(name = "synapsedb", version, disable_help_subcommand = true)]
 struct Cli {
@@ -60,71 +60,71 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Makes, if there is none, and runs a cluster on this machine
+    /// Start the cluster on this host, creating it if necessary
     Up(up::Arguments),
-    /// Stops the cluster on this machine
+    /// Stop the cluster on this host
     Down(down::Arguments),
-    /// Drops the sample tables of a new cluster
+    /// Drop the sample tables of a new cluster
     DropSample(sample::Arguments),
-    /// Shows how the cluster is
+    /// Show the health of the cluster
     Status(status::Arguments),
-    /// Opens psql on an endpoint or a node
+    /// Run psql on an endpoint or a node
     Psql(psql::Arguments),
-    /// Shows how far the nodes are behind each other, and what could not be applied
+    /// Show replication lag, and manage quarantined changes
     Repl(repl::Arguments),
-    /// Shows conflicts and how they were settled
+    /// Show conflicts and their resolutions
     #[command(subcommand)]
     Conflicts(conflicts::Command),
     /// List, export or dismiss the transactions that a former primary committed too late
     #[command(subcommand)]
     Orphans(orphans::Command),
-    /// Compares the rows of all nodes
+    /// Compare the rows of all nodes, and optionally repair differences
     Verify(verify::Arguments),
-    /// Makes, shows, checks and removes backups
+    /// Take, list, verify and expire backups
     #[command(subcommand)]
     Backup(backup::Command),
-    /// Returns the cluster to a backup, or to a moment since
+    /// Restore the cluster to a backup or a point in time
     Restore(restore::Arguments),
-    /// Shows who saw what when, and what was decided about the primary
+    /// Show failures, failovers and other cluster events
     History(history::Arguments),
-    /// Makes another node the primary; no client gets an error
+    /// Make another node the primary without client errors
     Switchover(switchover::Arguments),
-    /// Switches automatic failover off
+    /// Pause automatic failover
     Pause(Data),
-    /// Switches automatic failover on again
+    /// Resume automatic failover
     Resume(Data),
-    /// Goes on without nodes that are lost for good, when those that are left are no majority
+    /// Restore quorum after the permanent loss of a majority of nodes
     Recover(recover::Arguments),
-    /// Brings new versions to the nodes, one after the other
+    /// Perform a rolling upgrade
     #[command(subcommand)]
     Update(update::Command),
-    /// Prints the logs of the agents or of the PostgreSQL servers
+    /// Print the logs of the agents or the PostgreSQL servers
     Logs(logs::Arguments),
-    /// Makes the directory of a cluster without starting anything
+    /// Create the directory of a cluster without starting it
     Init(init::Arguments),
-    /// Runs one agent
+    /// Run one agent
     Agent(agent::Arguments),
-    /// Lists, adds, drains, re-seeds and removes nodes of the running cluster
+    /// List, add, drain, reseed and remove nodes
     #[command(subcommand)]
     Node(node::Command),
-    /// Works on configuration files
+    /// Check configuration files
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Makes certificates
+    /// Create certificates
     #[command(subcommand)]
     Cert(cert::Command),
-    /// Runs the agents of a cluster: what `up --detach` leaves behind
+    /// Run the supervisor of a cluster, as `up --detach` does
     #[command(hide = true)]
     Supervise(Data),
-    /// Prints the version
+    /// Print the version
     Version,
 }
 
 #[derive(Subcommand)]
 enum ConfigCommand {
-    /// Prints OK, or everything that is wrong with a file
+    /// Print OK, or every error in a configuration file
     Check {
-        /// The agent's TOML file
+        /// Path of the agent's TOML configuration file
         file: PathBuf,
     },
 }
@@ -132,7 +132,7 @@ enum ConfigCommand {
 /// Where the cluster is.
 #[derive(Args, Clone, Debug)]
 struct Data {
-    /// The cluster's directory [default: /var/lib/synapsedb as root, else ~/.local/share/synapsedb]
+    /// Cluster directory [default: /var/lib/synapsedb for root, otherwise ~/.local/share/synapsedb]
     #[arg(long = "data", value_name = "DIR", env = "SYNAPSEDB_DATA")]
     dir: Option<PathBuf>,
 }

@@ -14,16 +14,16 @@ use crate::postgres::{Binaries, DEFAULT_PASSWORD, admin};
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// The read endpoint
+    /// Connect to the read endpoint
     #[arg(long, conflicts_with = "write")]
     read: bool,
-    /// The write endpoint
+    /// Connect to the write endpoint
     #[arg(long)]
     write: bool,
     /// Connect as the superuser synapsedb_admin, with the password from the node's secrets/admin.password
     #[arg(long)]
     admin: bool,
-    /// The node, 1 to 16 [default: the write endpoint]; all else is given to psql, such as -c 'select 1'
+    /// Node ID, 1 to 16 [default: the write endpoint]; other arguments are passed to psql, such as -c 'select 1'
     #[arg(
         value_name = "NODE | PSQL ARGUMENTS",
         trailing_var_arg = true,

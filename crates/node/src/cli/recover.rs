@@ -24,10 +24,10 @@ const PATIENCE: Duration = Duration::from_secs(120);
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// Only says what would be done, and what it may cost
+    /// Show what would be done and what might be lost, without changing anything
     #[arg(long)]
     plan: bool,
-    /// Does not ask
+    /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
 }

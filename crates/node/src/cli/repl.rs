@@ -28,48 +28,48 @@ pub(super) struct Arguments {
 struct Shown {
     #[command(flatten)]
     data: Data,
-    /// How it is printed
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Lists the changes that could not be applied
+    /// List quarantined changes, which could not be applied
     Quarantine {
         #[command(flatten)]
         shown: Shown,
-        /// Of this node only
+        /// Show only this node
         #[arg(long)]
         node: Option<u16>,
-        /// How many of each node
+        /// Maximum number of changes per node
         #[arg(long, default_value_t = 100)]
         limit: u32,
     },
-    /// Tries a change again that could not be applied, or all of them in their order
+    /// Retry one quarantined change, or all of them in order
     Retry {
         #[command(flatten)]
         data: Data,
-        /// Which: node and number, such as 2/17
+        /// Change identifier: node and number, such as 2/17
         #[arg(required_unless_present = "all")]
         id: Option<Entry>,
-        /// All that wait, the oldest first, as long as that leads to anything
+        /// Retry all changes, oldest first, for as long as any succeeds
         #[arg(long, conflicts_with = "id")]
         all: bool,
-        /// The node, if it is not in the number; with --all only its changes
+        /// Node ID, if the identifier does not include it; with --all, retry only this node's changes
         #[arg(long)]
         node: Option<u16>,
     },
-    /// Gives a change up that could not be applied
+    /// Discard a quarantined change
     Skip {
         #[command(flatten)]
         data: Data,
-        /// Which: node and number, such as 2/17
+        /// Change identifier: node and number, such as 2/17
         id: Entry,
-        /// The node, if it is not in the number
+        /// Node ID, if the identifier does not include it
         #[arg(long)]
         node: Option<u16>,
-        /// Does not ask
+        /// Do not prompt for confirmation
         #[arg(long)]
         yes: bool,
     },

@@ -32,21 +32,21 @@ pub(super) const MARKER: &str = "restore.unfinished";
 /// The arguments of `restore`.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
-    /// A backup, a restore point, a moment (2025-05-17T08:00:00Z, or 10m for ten minutes ago), or `latest` for all that
-    /// is archived
+    /// Recovery target: a backup, a restore point, a point in time (2025-05-17T08:00:00Z, or 10m for ten minutes ago),
+    /// or `latest` for the end of the archive
     what: String,
     #[command(flatten)]
     shape: init::Shape,
-    /// Takes the backup from here, for a new cluster: a directory, or s3://BUCKET/PREFIX
+    /// Restore into a new cluster from this store: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "STORE")]
     from: Option<String>,
-    /// With --from: the file with the key of encrypted backups
+    /// With --from: the key file for encrypted backups
     #[arg(long, value_name = "FILE", requires = "from")]
     key_file: Option<PathBuf>,
-    /// Only says what would be done, and whether everything is there for it
+    /// Show what would be done and check that the backup and WAL exist, without changing anything
     #[arg(long)]
     plan: bool,
-    /// Does not ask
+    /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
 }

@@ -29,7 +29,7 @@ const GONE: &[u8] = b"There are no sample tables.\n";
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// Drops them although they hold rows
+    /// Drop the tables even if they contain rows
     #[arg(long)]
     yes: bool,
 }

@@ -23,7 +23,7 @@ const POST_TIMEOUT: Duration = Duration::from_secs(12);
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// How it is printed
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     output: Output,
 }

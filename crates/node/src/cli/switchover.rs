@@ -13,13 +13,13 @@ use super::{Data, say};
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// The node that becomes the primary [default: the one that is least behind]
+    /// Node to make the primary [default: the node with the least lag]
     #[arg(long, value_name = "N")]
     to: Option<u16>,
-    /// Also if transactions on the old primary do not end within 15 seconds: they are rolled back
+    /// Roll back transactions on the old primary that do not finish within 15 seconds
     #[arg(long)]
     force: bool,
-    /// How it is printed
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
 }

@@ -31,13 +31,13 @@ const LOG_LINES: usize = 15;
 pub(super) struct Arguments {
     #[command(flatten)]
     shape: init::Shape,
-    /// Returns when the cluster is ready, and leaves it running
+    /// Return when the cluster is ready, and leave it running in the background
     #[arg(long, short)]
     detach: bool,
-    /// Makes no sample tables (users and orders) in a new cluster
+    /// Do not create the sample tables (users and orders) in a new cluster
     #[arg(long)]
     no_sample: bool,
-    /// How long the cluster may take to become ready, in seconds
+    /// Time to wait for the cluster to become ready, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 180)]
     timeout: u64,
 }

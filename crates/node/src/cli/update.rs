@@ -36,10 +36,11 @@ const LONG_TRANSACTION_MS: u64 = 3_000;
 /// What is done about updates.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Starts the nodes of this machine anew, one after the other, with the programs that are installed now
+    /// Restart the nodes of this host one at a time with the installed binaries
     ///
-    /// Install the new version of synapsedb or of PostgreSQL before. Each node is drained first; the primary comes
-    /// last. If a node does not get well, the update stops, and that node gets its former agent back.
+    /// Install the new version of synapsedb or PostgreSQL first. Each node is drained before its restart, and the
+    /// primary is restarted last. If a node does not become healthy, the upgrade stops and that node returns to its
+    /// previous agent.
     Run(Arguments),
 }
 
@@ -48,16 +49,16 @@ pub(super) enum Command {
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// Starts only the PostgreSQL servers anew
+    /// Restart only the PostgreSQL servers
     #[arg(long)]
     only_postgres: bool,
-    /// Takes PostgreSQL's programs from here; a newer major version upgrades the data, by pg_upgrade
+    /// Use the PostgreSQL binaries in this directory; a newer major version upgrades the data with pg_upgrade
     #[arg(long, value_name = "DIR", conflicts_with = "only_postgres")]
     bin_dir: Option<PathBuf>,
-    /// Only this node
+    /// Restart only this node
     #[arg(long, value_name = "N")]
     node: Option<u16>,
-    /// How long a node may take to get well, in seconds
+    /// Time to wait for each node to become healthy, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
     timeout: u32,
 }

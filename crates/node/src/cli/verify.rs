@@ -21,21 +21,21 @@ const SHOWN_MAX: usize = 20;
 pub(super) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// The table, with or without its schema [default: all tables]
+    /// Table to compare, optionally schema-qualified [default: all tables]
     table: Option<String>,
-    /// Sets the rows that differ as they are on the node that --from names
+    /// Overwrite differing rows with those of the node that --from specifies
     #[arg(long, requires = "from")]
     repair: bool,
-    /// The node that is right
+    /// Node whose rows are correct
     #[arg(long, value_name = "NODE", requires = "repair")]
     from: Option<u16>,
-    /// Does not ask before it repairs
+    /// Do not prompt for confirmation before repairing
     #[arg(long, requires = "repair")]
     yes: bool,
-    /// The node that coordinates [default: the first that answers]
+    /// Node that coordinates the comparison [default: the first that responds]
     #[arg(long)]
     node: Option<u16>,
-    /// How it is printed
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     output: Output,
 }

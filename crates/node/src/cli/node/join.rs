@@ -26,13 +26,13 @@ use crate::supervisor;
 pub(in crate::cli) struct Arguments {
     #[command(flatten)]
     data: Data,
-    /// The node whose server is copied [default: the first that is ready]
+    /// Node to copy [default: the first ready node]
     #[arg(long, value_name = "N")]
     source: Option<u16>,
-    /// Joins the cluster of other machines by a token of `node token`; - reads it from standard input
+    /// Join a cluster on other hosts with a file from `node token`; - reads standard input
     #[arg(long, value_name = "FILE", conflicts_with = "source")]
     token: Option<PathBuf>,
-    /// With --token: leaves it to systemd or a container to run `synapsedb up`
+    /// With --token: do not start the node, so that systemd or a container can run `synapsedb up`
     #[arg(long, requires = "token")]
     no_start: bool,
     #[command(flatten)]

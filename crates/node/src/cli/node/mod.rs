@@ -22,21 +22,21 @@ use agents::Agents;
 /// The verbs.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Lists the members as the cluster has agreed
+    /// List the members of the cluster
     Ls(Data),
-    /// Adds a node to the running cluster: a copy of another node, while all go on
+    /// Add a node to the running cluster by copying another node
     Join(join::Arguments),
-    /// Prints what another machine needs to join a cluster whose nodes have a host each
+    /// Print the token with which another host can join a multi-host cluster
     Token(remote::Arguments),
-    /// Throws a node's data away and gives it a copy of another node's
+    /// Replace a node's data with a copy of another node's
     Reseed(reseed::Arguments),
-    /// Takes a node out of the cluster for good
+    /// Permanently remove a node from the cluster
     Part(part::Arguments),
-    /// Leads the endpoints away from a node, and waits for its transactions; no client gets an error
+    /// Route clients away from a node and wait for its transactions, without client errors
     Drain(maintenance::Arguments),
-    /// Leads the endpoints away from a node at once, and ends their sessions there
+    /// Route clients away from a node immediately, and terminate their sessions on it
     Fence(maintenance::Arguments),
-    /// Puts a drained or fenced node back into service
+    /// Return a drained or fenced node to service
     Resume(maintenance::Arguments),
 }
 
@@ -56,7 +56,7 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
 /// How long the others may take to do their part.
 #[derive(clap::Args)]
 struct Patience {
-    /// How long the whole may take, in seconds
+    /// Timeout for the operation, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     timeout: u64,
 }

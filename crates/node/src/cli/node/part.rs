@@ -16,7 +16,7 @@ use crate::raft::api::ChangeBody;
 /// The arguments of `node part`.
 #[derive(clap::Args)]
 pub(in crate::cli) struct Arguments {
-    /// The node
+    /// Node ID
     node: u16,
     #[command(flatten)]
     data: Data,

@@ -27,10 +27,10 @@ const STARTING: Duration = Duration::from_secs(10);
 /// The arguments of `node token`.
 #[derive(clap::Args)]
 pub(in crate::cli) struct Arguments {
-    /// The name or address of the machine that joins, by which the others reach it
+    /// Host name or address at which the other nodes reach the joining host
     #[arg(long, value_name = "HOST")]
     host: Host,
-    /// The node whose server is copied [default: the first of this machine]
+    /// Node to copy [default: the first node of this host]
     #[arg(long, value_name = "N")]
     source: Option<NodeId>,
     #[command(flatten)]

@@ -26,16 +26,16 @@ use crate::vote::{self, Vote};
 /// The arguments of `node reseed`.
 #[derive(clap::Args)]
 pub(in crate::cli) struct Arguments {
-    /// The node
+    /// Node ID
     node: u16,
     #[command(flatten)]
     data: Data,
-    /// The node whose server is copied [default: the first that is ready]
+    /// Node to copy [default: the first ready node]
     #[arg(long, value_name = "N")]
     source: Option<u16>,
     #[command(flatten)]
     stored: FromStore,
-    /// Does not ask
+    /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

@@ -22,11 +22,10 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Where the backups are.
 #[derive(clap::Args)]
 pub(super) struct FromStore {
-    /// Takes the rows from the newest backup in this store, which spares the running servers: a directory, or
-    /// s3://BUCKET/PREFIX
+    /// Copy the newest backup in this store instead of a running server: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "STORE", conflicts_with = "source")]
     from: Option<String>,
-    /// With --from: the file with the key of encrypted backups
+    /// With --from: the key file for encrypted backups
     #[arg(long, value_name = "FILE", requires = "from")]
     key_file: Option<PathBuf>,
 }
