@@ -9,6 +9,10 @@ use crate::ids::NodeId;
 use crate::lsn::Lsn;
 use crate::time::Timestamp;
 
+/// The commit time, 2000-01-02, under which a node reverts orphans and closes terms. The spool records these
+/// transactions with the time at which they were published.
+const BACKDATED: Timestamp = Timestamp(86_400_000_000);
+
 /// A transaction by which two histories of one origin are told apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
@@ -19,9 +23,12 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// Whether a transaction with this commit LSN, time and id can be the marked one.
+    /// Whether a transaction of the WAL with this commit LSN, time and id can be the marked one.
     pub fn is(&self, commit_lsn: Lsn, time: Timestamp, xid: u32) -> bool {
-        self.commit_lsn == commit_lsn && self.content.is_none_or(|content| content == (time, xid))
+        let matches = |(marked_time, marked_xid)| {
+            marked_xid == xid && (marked_time == time || time == BACKDATED)
+        };
+        self.commit_lsn == commit_lsn && self.content.is_none_or(matches)
     }
 }
 
@@ -180,6 +187,7 @@ mod tests {
         assert!(mark(70).is(Lsn(70), Timestamp(1), 7));
         assert!(!mark(70).is(Lsn(70), Timestamp(2), 7));
         assert!(!mark(70).is(Lsn(70), Timestamp(1), 8));
+        assert!(mark(70).is(Lsn(70), BACKDATED, 7) && !mark(70).is(Lsn(70), BACKDATED, 8));
         let unknown = Mark { content: None, ..mark(70) };
         assert!(unknown.is(Lsn(70), Timestamp(2), 8) && !unknown.is(Lsn(71), Timestamp(2), 8));
     }

@@ -1,9 +1,11 @@
-//! Nodes that fail while orphans are replayed or reverted.
+//! Nodes that fail while orphans are replayed or reverted, or just after a term is closed.
 
-use synapsedb_dev::Node;
+use synapsedb_dev::{HttpPort, Node, eventually};
 
 use super::bank::{Bank, deposit, waiting_session};
 use super::{DISCARDED, REPLAYED};
+use crate::NOTICED;
+use crate::failover::make_primary;
 
 /// Restarts the former primary, and kills `victim` when its agent is in the middle of writing the table `slow`.
 async fn kill_while_writing(former_primary: &Node, victim: &Node) {
@@ -38,4 +40,33 @@ async fn replay_and_revert_resume_after_a_crash() {
     bank.restart(&old, &[DISCARDED]).await;
     bank.assert_books("106 101 101 100", "1 2 3 5").await;
     bank.assert_rows(keyless, &["2", "9"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn former_primary_restarts_when_its_last_transaction_closed_its_term() {
+    // A probe row would be a later transaction.
+    let bank = Bank::start(3, |node| {
+        node.configure("replication.probe_interval_ms", 600_000);
+        node.configure("router.read_lag_max_ms", 1_200_000);
+    })
+    .await;
+    let old = bank.primary(bank.node(1)).await;
+    make_primary(&bank, bank.others(old)[0].number()).await;
+    eventually("the end of the term is published", NOTICED, async || {
+        let status = old.http(HttpPort::Raft, "/replication/status").await;
+        let is_published = format!(
+            "select local_lsn between '0/1' and '{}' from pg_replication_origin_status
+             where external_id = 'synapsedb_revert'",
+            status["publisher"]["confirmed_lsn"].as_str().unwrap()
+        );
+        old.agent_server().shows(&is_published, &["t"]).await
+    })
+    .await;
+    // After a crash, the slot is back at a position before that transaction.
+    old.kill_agent();
+    old.kill_postgres();
+    old.start();
+    bank.wait_ready().await;
+    old.sql(&deposit(1, 1, 5)).await;
+    bank.assert_books("105 100 100 100", "1").await;
 }
