@@ -342,13 +342,15 @@ fn drops_what_is_left_of_the_cluster(pgdata: &Path) {
     let mut command = postgres::as_user(&program);
     command.args(["--single", "-j", "-D"]).arg(pgdata).arg("synapsedb").stdin(Stdio::piped());
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let sql = b"drop schema synapsedb cascade;\n\n\
+    let sql = b"select 1 / count(*) from pg_event_trigger;\n\n\
+        drop schema synapsedb cascade;\n\n\
         select 1 / count(*) from pg_namespace where nspname ~ 'synapsedb';\n\n";
     child.stdin.take().unwrap().write_all(sql).unwrap();
     let output = child.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     let errors: Vec<&str> = said.lines().filter(|line| line.contains("ERROR")).collect();
-    assert!(errors.len() == 1 && errors[0].contains("division by zero"), "{said}");
+    let found_nothing = errors.iter().all(|error| error.contains("division by zero"));
+    assert!(errors.len() == 2 && found_nothing, "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -111,24 +111,31 @@ async fn send_large(this: &ThisNode, stream: &mut PeerStream) -> Result<()> {
 /// # Errors
 /// The node cannot be asked, or has no such row.
 pub(crate) async fn ask(this: &ThisNode, node: NodeId, asked: &RowKey) -> Result<Values> {
-    let body = Bytes::from(serde_json::to_vec(asked)?);
     let mut tries = 0;
     let values = loop {
         tries += 1;
-        match this.peers.call(node, SERVICE, body.clone()).await {
-            Ok(answer) => break parse(&answer)?,
-            // Reading a large row can take longer than a call may.
-            Err(CallError::Remote { .. } | CallError::Timeout { .. }) if tries == 1 => {
-                if let Ok(stream) = this.peers.open(node, LARGE_SERVICE).await {
-                    let received = timeout(LARGE_TIMEOUT, receive_large(stream, asked)).await;
-                    break received.context("the transfer of the row timed out")??;
-                }
-            }
-            Err(error) if tries >= TRIES_MAX => return Err(error.into()),
+        match request(this, node, asked).await {
+            Ok(values) => break values,
+            Err(error) if tries >= TRIES_MAX => return Err(error),
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     };
     values.ok_or_else(|| anyhow!("node {node} has no such row any more"))
+}
+
+async fn request(this: &ThisNode, node: NodeId, asked: &RowKey) -> Result<Option<Values>> {
+    match this.peers.call(node, SERVICE, serde_json::to_vec(asked)?.into()).await {
+        Ok(answer) => parse(&answer),
+        // Reading a large row can take longer than a call may.
+        Err(error @ (CallError::Remote { .. } | CallError::Timeout { .. })) => {
+            let Ok(stream) = this.peers.open(node, LARGE_SERVICE).await else {
+                return Err(error.into());
+            };
+            let received = timeout(LARGE_TIMEOUT, receive_large(stream, asked)).await;
+            received.context("the transfer of the row timed out")?
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn parse(answer: &[u8]) -> Result<Option<Values>> {

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use synapsedb_core::guard::Mark;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::{Config as PgConfig, client, replication};
 use tokio_postgres::Row;
@@ -99,11 +100,11 @@ pub(crate) struct Given {
 /// # Errors
 /// The server does not say.
 pub(crate) async fn given(server: &PgConfig, last: Mark) -> Result<Option<Vec<Given>>> {
-    let Some((time, xid)) = last.content else { return Ok(None) };
+    let Some((_, xid)) = last.content else { return Ok(None) };
     let client = client::connect(&server.named("synapsedb seed")).await?;
-    let xid = xid.to_string();
-    let met = client.query_one(include_str!("../sql/commit_time.sql"), &[&xid]).await?;
-    if met.get::<_, Option<i64>>(0) != Some(time.unix_us()) {
+    let met = client.query_one(include_str!("../sql/commit_time.sql"), &[&xid.to_string()]).await?;
+    let time = met.get::<_, Option<i64>>(0).map(Timestamp::from_unix_us);
+    if !time.is_some_and(|time| last.is(last.commit_lsn, time, xid)) {
         return Ok(None);
     }
     let rows = client.query(include_str!("../sql/seed_given.sql"), &[]).await?;

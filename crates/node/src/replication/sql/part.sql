@@ -8,5 +8,7 @@ drop event trigger if exists synapsedb_before_extension;
 drop event trigger if exists synapsedb_note_drop;
 drop event trigger if exists synapsedb_note_rewrite;
 drop event trigger if exists synapsedb_note_dropped_columns;
+drop event trigger if exists synapsedb_lock_definitions;
+drop event trigger if exists synapsedb_refresh_schema_tables;
 drop publication if exists synapsedb;
 drop schema if exists pg_synapsedb cascade

@@ -72,7 +72,14 @@ create table if not exists synapsedb.probe (
     boot uuid not null,
     written_at timestamptz not null
 );
-alter table synapsedb.probe set (autovacuum_vacuum_threshold = 20, fillfactor = 50);
+do $options$
+begin
+    -- The lock would conflict with autovacuum.
+    if (select reloptions from pg_catalog.pg_class where oid = 'synapsedb.probe'::pg_catalog.regclass) is null then
+        alter table synapsedb.probe set (autovacuum_vacuum_threshold = 20, fillfactor = 50);
+    end if;
+end
+$options$;
 
 grant usage on schema synapsedb to public;
 grant select on synapsedb.probe, synapsedb.node, synapsedb.inherited to public;
@@ -139,7 +146,14 @@ create table if not exists synapsedb.conflict (
 );
 -- Which writes on which row were settled together by a policy: after a start nobody does it again.
 call synapsedb.ensure_column('synapsedb.conflict', 'settled', 'text');
-create index if not exists conflict_at on synapsedb.conflict (at);
+do $index$
+begin
+    -- IF NOT EXISTS would lock the table first.
+    if pg_catalog.to_regclass('synapsedb.conflict_at') is null then
+        create index conflict_at on synapsedb.conflict (at);
+    end if;
+end
+$index$;
 
 -- Rows and statements of other nodes that could not be applied here. Not replicated.
 create table if not exists synapsedb.quarantine (
