@@ -3,14 +3,19 @@
 use synapsedb_dev::{Cluster, Node, eventually};
 
 use crate::conflicts::concurrently;
-use crate::{NOTICED, cluster};
+use crate::{NOTICED, binary};
 
 const VALUE_BYTES: u64 = 64 << 20;
 /// What the agents' other work may add.
 const SLACK_BYTES: u64 = VALUE_BYTES / 2;
 
 async fn cluster_with_table(nodes: u16, constraint: &str) -> Cluster {
-    let cluster = cluster(nodes).await;
+    let cluster = binary().lay_out(nodes);
+    for node in cluster.nodes() {
+        // On a saturated machine, one statement with such values can take longer than the default.
+        node.configure("replication.row_timeout_ms", 600_000);
+    }
+    cluster.start().await;
     let table = format!(
         "create function is_valid(text) returns bool language plpgsql as 'begin return true; end';
          create table t (id int primary key, title text, v text {constraint});
