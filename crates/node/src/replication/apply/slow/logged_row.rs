@@ -9,8 +9,8 @@ use crate::replication::apply::bind::SHARED_BYTES_MIN;
 use crate::replication::apply::plan::Plan;
 use crate::replication::apply::session::Parameter;
 
-/// The total size of a row's large values in the log. A `jsonb` value is limited to 256 MiB, and the server needs several
-/// times its size to build it.
+/// The total size of a row's large values in the log. A `jsonb` value is limited to 256 MiB, and the server needs
+/// several times its size to build it.
 const LOGGED_BYTES_MAX: usize = 64 << 20;
 
 /// See the [module](self).
@@ -44,8 +44,8 @@ impl<'a> LoggedRow<'a> {
         Self { json: statement::json(plan, &small, false), large, omitted }
     }
 
-    /// Appends the large values to `parameters`, and returns a `jsonb` expression for the row. Parameters 1 and 2 are the
-    /// schema and the table, and parameter `json` is [`LoggedRow::json`].
+    /// Appends the large values to `parameters`, and returns a `jsonb` expression for the row. Parameters 1 and 2 are
+    /// the schema and the table, and parameter `json` is [`LoggedRow::json`].
     pub(super) fn sql(&self, json: usize, parameters: &mut Vec<Parameter<'a>>) -> String {
         if self.large.is_empty() {
             return format!("synapsedb.typed_as_owner($1, $2, ${json})");
