@@ -1,4 +1,4 @@
-//! A large value replicates on every apply path, costs an agent at most twice its size, and the memory is released.
+//! The memory that a large value costs in an insert, with user code and in a conflict, and its release.
 
 use synapsedb_dev::{Cluster, Node, eventually};
 
