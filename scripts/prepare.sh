@@ -235,6 +235,6 @@ target_folder() { printf '%s' "${CARGO_TARGET_DIR:-$ROOT/target}"; }
 # Whether $1 is missing or older than a source.
 is_stale() {
     [ -x "$1" ] || return 0
-    [ -n "$(find "$ROOT/Cargo.toml" "$ROOT/Cargo.lock" "$ROOT"/crates/{core,pg,node} -type f \
-        ! -path '*/tests/*' -newer "$1" -print -quit)" ]
+    [ -n "$(find "$ROOT/Cargo.toml" "$ROOT/Cargo.lock" "$ROOT/crates" -type f \
+        ! -path '*/tests/*' ! -path "$ROOT/crates/dev/*" -newer "$1" -print -quit)" ]
 }

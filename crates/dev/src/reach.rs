@@ -50,7 +50,12 @@ pub fn reached(root: &Path, files: &[String]) -> Result<Reached> {
     for file in files {
         if let Some(module) = file.strip_prefix(CLUSTER_TESTS).and_then(module) {
             reached.cluster.insert(module);
-        } else if let Some((_, inside)) = file.split_once("/src/") {
+        } else if let Some((package, inside)) = file.split_once("/src/") {
+            // A crate that is one component has cluster tests under its own name.
+            let name = package.trim_start_matches("crates/");
+            if root.join(CLUSTER_TESTS).join(name).with_extension("rs").is_file() {
+                reached.cluster.insert(name.to_owned());
+            }
             reached.sources.extend(module(inside));
         }
     }

@@ -4,18 +4,22 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use synapsedb_backup as backup;
+use synapsedb_cluster::component::Components;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::runtime::data_runtime::DataRuntime;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::watchdog;
+use synapsedb_cluster::{
+    duplicate_agent, gossip, http, members, peers, planned, postgres, raft, tls,
+};
 use synapsedb_core::durability::Class;
 use synapsedb_core::state::Addresses;
-
-use crate::component::Components;
-use crate::config::AgentConfig;
-use crate::data_runtime::DataRuntime;
-use crate::identity::Identity;
-use crate::tasks::Shutdown;
-use crate::{
-    abandoned, backup, failover, gossip, http, lease, members, peers, planned, postgres, raft,
-    remote_seed, replication, router, switchover, tls, twin, watchdog,
-};
+use synapsedb_ha::{abandoned, failover, lease, switchover};
+use synapsedb_ops::config::AgentConfig;
+use synapsedb_ops::remote_seed;
+use synapsedb_replication as replication;
+use synapsedb_router as router;
 
 /// Runs the agent of this configuration, which is in `file`, until `stop` is cancelled or a component fails.
 /// Answers its clients if they are to go on at the next agent.
@@ -93,7 +97,10 @@ async fn start(
     ));
 
     // Where applications connect.
-    let (seen, settings) = ((&gossip, &peers, &replication), (read_again, development));
+    let (seen, settings) = (
+        (&gossip, &peers, std::sync::Arc::new(replication.clone()) as _),
+        (read_again, development),
+    );
     let world =
         router::World::new(&config.router, &identity, &raft, seen, &postgres, &tls, settings);
     let router = agent.add(router::new(config.router, world)?);
@@ -155,7 +162,7 @@ impl Agreement {
         // The only way to other agents.
         let (me, all) = own();
         let peers = agent.add(peers::new(config.peers.clone(), me, all, &tls)?);
-        agent.add(twin::new(&peers, identity.node).await?);
+        agent.add(duplicate_agent::new(&peers, identity.node).await?);
 
         // Who is alive: evidence, never a decision.
         let (me, all) = own();

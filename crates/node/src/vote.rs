@@ -5,11 +5,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use synapsedb_cluster::component::Components;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_ops::config::AgentConfig;
 
-use crate::component::Components;
-use crate::config::AgentConfig;
 use crate::node::{Agreement, Heard};
-use crate::tasks::Shutdown;
 
 /// The node votes until this is dropped. It has no server, answers no HTTP, and does not count as alive.
 ///

@@ -177,7 +177,7 @@ async fn on_a_plain_server(programs: &Path, source: &Path, tests: &[String]) -> 
     let mut server = plain.server().clone();
     server.sql(DATABASE).await;
     server.database = "synapsedb".to_owned();
-    server.sql(include_str!("../../../node/src/postgres/add_vector.sql")).await;
+    server.sql(include_str!("../../../cluster/src/postgres/add_vector.sql")).await;
     suite::set_up(&server).await;
     Ok(suite::run(programs, source, &server, tests).await?.printed)
 }

@@ -21,6 +21,8 @@ const IMPURE: [&str; 12] = [
     "await",
     "rand",
 ];
+/// The crates that are a single component.
+const COMPONENT_CRATES: [&str; 3] = ["crates/backup/", "crates/replication/", "crates/router/"];
 /// What `pg` may know of `core`.
 const PG_MAY_USE: [&str; 3] = ["lsn", "time", "change"];
 
@@ -79,18 +81,22 @@ fn modules(path: &str) -> Vec<String> {
     words
 }
 
-/// Whether this is the face of a component of `node`: a folder of it that others know by a handle.
+/// Whether this is the root file of a component: a crate or a top-level module that others use through a handle.
 fn is_component(file: &Source) -> bool {
-    let inside = file.path.strip_prefix("crates/node/src/");
-    let face = inside.and_then(|path| path.strip_suffix("/mod.rs"));
+    let Some((_, inside)) = file.path.split_once("/src/") else { return false };
+    let module = inside.strip_suffix("/mod.rs");
+    let is_root = inside == "lib.rs" || module.is_some_and(|module| !module.contains('/'));
     let names_handle = |line: &str| {
         line.starts_with("pub struct Handle")
             || (line.starts_with("pub use ") && has_word(line, "Handle"))
     };
-    face.is_some_and(|folder| !folder.contains('/')) && file.text.lines().any(names_handle)
+    // In these crates, the handle that a module defines is the crate's.
+    let is_part = module.is_some()
+        && COMPONENT_CRATES.iter().any(|directory| file.path.starts_with(directory));
+    is_root && !is_part && file.text.lines().any(names_handle)
 }
 
-/// Every component of `node` says in its face where it runs and what it keeps.
+/// The root file of every component states where it runs and its invariant.
 pub(super) fn components(files: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for face in files.iter().filter(|file| is_component(file)) {
@@ -175,6 +181,8 @@ mod tests {
         assert_eq!(found("crates/node/src/a/mod.rs", half), 1);
         assert_eq!(found("crates/node/src/a/mod.rs", no_component), 0);
         assert_eq!(found("crates/node/src/a/b/mod.rs", half), 0);
+        assert_eq!(found("crates/router/src/lib.rs", half), 1);
+        assert_eq!(found("crates/router/src/a/mod.rs", half), 0);
     }
 
     #[test]

@@ -5,13 +5,14 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_cluster::postgres::{self, Binaries, Mode};
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::watchdog;
+use synapsedb_ops::config::AgentConfig;
+use synapsedb_router as router;
 
 use super::FAILURE;
-use crate::config::AgentConfig;
-use crate::pid_file::PidFile;
-use crate::postgres::{self, Binaries, Mode};
-use crate::tasks::Shutdown;
-use crate::{router, watchdog};
 
 /// How long the threads of an agent may take to end, before the next one starts beside it.
 const IDLE_WITHIN: Duration = Duration::from_secs(5);

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use serde_json::Value;
-
-use crate::component::Port;
-use crate::layout::{Cluster, Node};
+use synapsedb_cluster::component::Port;
+use synapsedb_ops::layout::{Cluster, Node};
 
 /// How long an agent may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use serde_json::{Value, json};
+use synapsedb_backup::body::{BackupBody, PointBody};
+use synapsedb_backup::record::{self, Record};
+use synapsedb_backup::store::Store;
+use synapsedb_backup::{expire, points, verify};
+use synapsedb_ops::config::AgentConfig;
+use synapsedb_ops::layout::Cluster;
 
 use super::ask::{self, Output, field};
 use super::node::load;
 use super::progress::Progress;
 use super::{Data, restore, say};
-use crate::backup::body::{BackupBody, PointBody};
-use crate::backup::record::{self, Record};
-use crate::backup::store::Store;
-use crate::backup::{expire, points, verify};
-use crate::config::AgentConfig;
-use crate::layout::Cluster;
 
 /// How often a backup that is being made is asked for.
 const POLL: Duration = Duration::from_millis(100);

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
+use synapsedb_cluster::tls::authority;
 use synapsedb_core::ids::NodeId;
 use uuid::Uuid;
-
-use crate::tls::authority;
 
 /// What to make.
 #[derive(clap::Subcommand)]

@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
+use synapsedb_cluster::http::api::rfc3339;
 
 use super::ask::{self, Entry, Output, field};
 use super::{Data, repl};
-use crate::http::api::rfc3339;
 
 /// The verbs of `conflicts`.
 #[derive(clap::Subcommand)]

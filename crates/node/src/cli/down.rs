@@ -7,11 +7,11 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, bail};
 use rustix::process::Signal;
 use synapsedb_core::ids::NodeId;
+use synapsedb_ops::layout::{self, CLUSTER_FILE, Cluster};
+use synapsedb_ops::supervisor::{self, AGENT_STOP, SERVER_STOP};
 
 use super::progress::Progress;
 use super::{Data, ask, restore, sample, update};
-use crate::layout::{self, CLUSTER_FILE, Cluster};
-use crate::supervisor::{self, AGENT_STOP, SERVER_STOP};
 
 /// The arguments of `down`.
 #[derive(clap::Args)]
@@ -44,7 +44,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     ));
     if arguments.destroy {
         destroy(&cluster)?;
-        let backups = data.join(crate::backup::FOLDER);
+        let backups = data.join(synapsedb_backup::FOLDER);
         // Only an empty one goes.
         let _ = std::fs::remove_dir(&backups);
         let _ = std::fs::remove_dir(&data);
@@ -116,7 +116,7 @@ pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
     }
     for node in &cluster.nodes {
         let pgdata = cluster.node_dir(node.id).join("pgdata");
-        stopped |= crate::postgres::stop_leftover(&pgdata, SERVER_STOP)?.is_some();
+        stopped |= synapsedb_cluster::postgres::stop_leftover(&pgdata, SERVER_STOP)?.is_some();
     }
     progress.clear();
     Ok(stopped)
@@ -156,5 +156,5 @@ fn destroy(cluster: &Cluster) -> Result<()> {
 }
 
 fn remove(path: &Path) -> Result<()> {
-    crate::files::remove(path).context("run `synapsedb down --destroy` again")
+    synapsedb_cluster::os::files::remove(path).context("run `synapsedb down --destroy` again")
 }

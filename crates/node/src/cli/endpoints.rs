@@ -1,7 +1,7 @@
 //! Where a cluster is reached, with a line to try for each.
 
-use crate::config::AgentConfig;
-use crate::layout::Cluster;
+use synapsedb_ops::config::AgentConfig;
+use synapsedb_ops::layout::Cluster;
 
 /// A URL of the database; `login` is a role, or `role:password`.
 pub(super) fn url(login: &str, host: &str, port: u16) -> String {
@@ -35,7 +35,7 @@ pub(super) fn list(cluster: &Cluster) -> String {
             format!("curl http://{raft}/raft/status http://{gossip}/gossip/members"),
         );
     }
-    let stats = crate::layout::ports::stats(cluster.port_base);
+    let stats = synapsedb_ops::layout::ports::stats(cluster.port_base);
     row("router", format!("curl 'http://{}/stats;csv'", first.at(stats)));
     if default_password && !cluster.is_spread() {
         lines.push(

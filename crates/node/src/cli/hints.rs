@@ -1,8 +1,9 @@
 //! The next steps that `synapsedb status` suggests, one per problem.
 
+use synapsedb_ops::layout::{Cluster, Node};
+use synapsedb_ops::supervisor;
+
 use super::status::NodeReport;
-use crate::layout::{Cluster, Node};
-use crate::supervisor;
 
 /// Returns the hints for a cluster. Warnings get none, because each warning contains its own hint.
 pub(super) fn collect(cluster: &Cluster, reports: &[NodeReport]) -> Vec<String> {

@@ -5,12 +5,12 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, bail};
 use serde_json::{Value, json};
+use synapsedb_cluster::http::api::rfc3339;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::ask::{self, Output, field, table};
 use super::{Data, conflicts, say, tell};
-use crate::http::api::rfc3339;
 
 /// The arguments of `history`.
 #[derive(clap::Args)]

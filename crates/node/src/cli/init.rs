@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
+use synapsedb_cluster::postgres::DEFAULT_PASSWORD;
+use synapsedb_ops::layout::{self, Cluster, Host, Options};
 
 use super::Data;
-use crate::layout::{self, Cluster, Host, Options};
-use crate::postgres::DEFAULT_PASSWORD;
 
 /// The arguments of `init`; `up` has them too.
 #[derive(clap::Args)]

@@ -1,9 +1,8 @@
 //! Checks whether a stored password is still valid: any role's password can be changed by SQL.
 
+use synapsedb_cluster::postgres::DEFAULT_PASSWORD;
+use synapsedb_ops::layout::Cluster;
 use synapsedb_pg::{Config, ErrorKind, Host, client};
-
-use crate::layout::Cluster;
-use crate::postgres::DEFAULT_PASSWORD;
 
 /// How long one server may take to accept or reject a login.
 const TIMEOUT_MS: u64 = 2_000;

@@ -6,10 +6,10 @@ use anyhow::Result;
 use serde_json::json;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::Maintenance;
+use synapsedb_ops::layout::Cluster;
 
 use super::progress::Progress;
 use super::{Data, ask, say};
-use crate::layout::Cluster;
 
 /// The arguments of the verbs for one node.
 #[derive(clap::Args)]

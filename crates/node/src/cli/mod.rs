@@ -11,6 +11,7 @@ mod endpoints;
 mod hints;
 mod history;
 mod init;
+mod logging;
 mod login;
 mod logs;
 mod maintenance;
@@ -36,9 +37,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand};
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_ops::layout::{self, Cluster};
 
-use crate::layout::{self, Cluster};
-use crate::tasks::Shutdown;
+use logging::log_to_stderr;
 
 /// Exit code: it failed, or the answer is no.
 const FAILURE: u8 = 1;
@@ -224,19 +226,6 @@ fn say(line: impl std::fmt::Display) {
 /// Prints a line for the person who waits. A terminal that has gone is no error.
 fn tell(line: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr(), "{line}");
-}
-
-/// Writes events to stderr. `SYNAPSEDB_LOG` chooses which: `info`, `debug`, `synapsedb::raft=trace,info`, …
-fn log_to_stderr(default: &str) {
-    let filter = std::env::var("SYNAPSEDB_LOG").unwrap_or_else(|_| default.to_owned());
-    let filter = tracing_subscriber::EnvFilter::try_new(&filter)
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(default));
-    // A second call (in tests) keeps the first one's choice.
-    let _ = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal())
-        .try_init();
 }
 
 /// The runtime of the agent and of the supervisor.

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use synapsedb_ops::layout::{Cluster, Node};
 
 use super::ask::{self, Output, field};
 use super::{DEGRADED, Data};
-use crate::layout::{Cluster, Node};
 
 const PATH: &str = "/replication/orphans";
 

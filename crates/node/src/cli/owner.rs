@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use crate::layout::CLUSTER_FILE;
+use synapsedb_ops::layout::CLUSTER_FILE;
 
 /// Where root's clusters are, which a package may have given to another user.
 pub(super) const SYSTEM_DATA: &str = "/var/lib/synapsedb";

@@ -4,10 +4,10 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use synapsedb_cluster::postgres::{Binaries, DEFAULT_PASSWORD, admin};
+use synapsedb_ops::layout::Cluster;
 
 use super::{Data, endpoints, login};
-use crate::layout::Cluster;
-use crate::postgres::{Binaries, DEFAULT_PASSWORD, admin};
 
 /// The arguments of `psql`.
 #[derive(clap::Args)]

@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
+use synapsedb_cluster::raft;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
+use synapsedb_ops::layout::{self, Cluster, Node};
+use synapsedb_ops::supervisor;
 
 use super::node::agents::Agents;
 use super::node::{load, stop};
 use super::progress::Progress;
 use super::{Data, ask, say, status};
-use crate::layout::{self, Cluster, Node};
-use crate::{raft, supervisor};
 
 /// How long the nodes that are left may take to apply what they have, and to be ready afterwards.
 const PATIENCE: Duration = Duration::from_secs(120);

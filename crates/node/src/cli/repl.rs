@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use synapsedb_ops::layout::Cluster;
 
 use super::ask::{self, Entry, Output, field};
 use super::progress::Progress;
 use super::{DEGRADED, Data, causes};
-use crate::layout::Cluster;
 
 /// How many changes are asked for to be tried again.
 const RETRIED_AT_ONCE: u32 = 1000;
@@ -279,7 +279,7 @@ fn quarantine(
 
 /// The entries of all nodes, each with its node, and the nodes that did not answer.
 pub(super) fn gather(
-    answers: Vec<(&crate::layout::Node, Result<Value>)>,
+    answers: Vec<(&synapsedb_ops::layout::Node, Result<Value>)>,
     key: &str,
 ) -> Result<(Vec<Value>, Vec<Value>)> {
     let (mut entries, mut unreachable) = (Vec::new(), Vec::new());

@@ -5,7 +5,19 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use futures_util::future::try_join_all;
+use synapsedb_backup::Config as StoreConfig;
+use synapsedb_backup::points;
+use synapsedb_backup::record::{self, Record, seconds};
+use synapsedb_backup::store::Store;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_cluster::postgres::Mode;
+use synapsedb_cluster::raft;
 use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_ops::layout::{self, Cluster};
+use synapsedb_ops::restore::machines::Restore;
+use synapsedb_ops::restore::{NewData, Plan, Target, next_life};
+use synapsedb_replication::seed::Copied;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -13,18 +25,6 @@ use super::backup::{pick, size, store};
 use super::node::load;
 use super::progress::Progress;
 use super::{ask, conflicts, down, init, sample, say, status, up};
-use crate::backup::Config as StoreConfig;
-use crate::backup::points;
-use crate::backup::record::{self, Record, seconds};
-use crate::backup::store::Store;
-use crate::identity::Identity;
-use crate::layout::{self, Cluster};
-use crate::pid_file::PidFile;
-use crate::postgres::Mode;
-use crate::raft;
-use crate::replication::seed::Copied;
-use crate::restore::machines::Restore;
-use crate::restore::{NewData, Plan, Target, next_life};
 
 /// Is there while the nodes get their new data: then no agent may be started on what there is.
 pub(super) const MARKER: &str = "restore.unfinished";
@@ -412,7 +412,7 @@ async fn restore(
     let mut short: Vec<_> =
         try_join_all(nodes.iter().map(|node| node.begin(copied, used))).await?.concat();
     let marker = cluster.data.join(MARKER);
-    crate::files::write_atomic(&marker, order.asked().as_bytes(), 0o644)?;
+    synapsedb_cluster::os::files::write_atomic(&marker, order.asked().as_bytes(), 0o644)?;
     for node in &nodes {
         node.take_place()?;
         // Nodes may have joined or left since the file was written, and nobody else tells the new Raft of them.

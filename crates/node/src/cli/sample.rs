@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use synapsedb_cluster::os::files::write_atomic;
+use synapsedb_cluster::postgres::as_owner::OwnerStatement;
+use synapsedb_ops::layout::{Cluster, Node};
 use synapsedb_pg::{Config, Host, client};
 
 use super::Data;
-use crate::files::write_atomic;
-use crate::layout::{Cluster, Node};
-use crate::postgres::as_owner::OwnerStatement;
 
 /// How long the tables may take to reach every node.
 const ARRIVAL: Duration = Duration::from_secs(60);
@@ -120,7 +120,7 @@ fn agent(cluster: &Cluster, node: &Node) -> Result<Config> {
     let password = std::fs::read_to_string(&file)
         .with_context(|| format!("{} cannot be read", file.display()))?;
     let (host, port) = node.server();
-    Ok(crate::postgres::settings::pinned(&Config {
+    Ok(synapsedb_cluster::postgres::settings::pinned(&Config {
         host: Host::Tcp(host.to_owned()),
         port,
         user: "synapsedb_agent".to_owned(),

@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::Result;
 use serde::Serialize;
 use serde_json::Value;
+use synapsedb_cluster::component::LAG_WARNING;
+use synapsedb_ops::layout::{Cluster, Node};
+use synapsedb_ops::supervisor;
 
 use super::{DEGRADED, Data, FAILURE, ask, hints, table};
-use crate::component::LAG_WARNING;
-use crate::layout::{Cluster, Node};
-use crate::supervisor;
 
 /// How long a node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(2);

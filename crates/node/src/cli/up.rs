@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use sd_notify::NotifyState;
+use synapsedb_cluster::os::process::{Process, own_program};
+use synapsedb_cluster::postgres::Binaries;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_ops::layout::{self, Cluster, Node, ports};
+use synapsedb_ops::supervisor;
 
 use super::progress::Progress;
 use super::{Data, FAILURE, endpoints, init, logs, restore, sample, status};
-use crate::layout::{self, Cluster, Node, ports};
-use crate::postgres::Binaries;
-use crate::process::{Process, own_program};
-use crate::supervisor;
-use crate::tasks::Shutdown;
 
 /// How often the nodes are asked.
 const POLL: Duration = Duration::from_millis(250);
@@ -196,7 +196,9 @@ fn refuse_taken_ports(cluster: &Cluster) -> Result<()> {
         .iter()
         .filter(|node| {
             supervisor::running_agent(cluster, node).is_some()
-                || crate::postgres::is_running(&cluster.node_dir(node.id).join("pgdata"))
+                || synapsedb_cluster::postgres::is_running(
+                    &cluster.node_dir(node.id).join("pgdata"),
+                )
         })
         .map(|node| node.id)
         .collect();

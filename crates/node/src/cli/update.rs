@@ -8,21 +8,21 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use rustix::process::Signal;
 use serde_json::json;
+use synapsedb_cluster::os::files::remove;
+use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_cluster::postgres::{self, Binaries, Mode};
+use synapsedb_cluster::raft::api::ChangeBody;
+use synapsedb_cluster::runtime::watchdog::EXCHANGED;
 use synapsedb_core::state::{Level, Maintenance};
+use synapsedb_ops::config::AgentConfig;
+use synapsedb_ops::layout::{self, Cluster, Node};
+use synapsedb_ops::supervisor::{self, AGENT_STOP, FALLBACK, SERVER_STOP};
+use synapsedb_ops::upgrade;
 
 use super::node::agents::Agents;
 use super::node::{load, stop};
 use super::progress::Progress;
 use super::{Data, ask, maintenance, say, status};
-use crate::config::AgentConfig;
-use crate::files::remove;
-use crate::layout::{self, Cluster, Node};
-use crate::pid_file::PidFile;
-use crate::postgres::{self, Binaries, Mode};
-use crate::raft::api::ChangeBody;
-use crate::supervisor::{self, AGENT_STOP, FALLBACK, SERVER_STOP};
-use crate::upgrade;
-use crate::watchdog::EXCHANGED;
 
 /// Held in the cluster's directory while an update runs.
 pub(super) const LOCK: &str = "update.pid";

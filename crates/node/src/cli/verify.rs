@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
+use synapsedb_ops::layout::{Cluster, Node};
 
 use super::ask::{self, Output, field};
 use super::progress::Progress;
 use super::{DIFFERENT, Data, FAILURE};
-use crate::layout::{Cluster, Node};
 
 /// How often is asked how far it is.
 const POLL: Duration = Duration::from_millis(200);

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
-use synapsedb::http::api::rfc3339;
+use synapsedb_cluster::http::api::rfc3339;
 use synapsedb_dev::disk::SmallDisk;
 use synapsedb_dev::s3::{self, S3};
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
@@ -179,7 +179,7 @@ async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
     // PostgreSQL's own program finds nothing wrong with what is extracted.
     let dir = cluster.data().join("extracted");
     done(&cluster, &["backup", "extract"], &[&backup, dir.to_str().unwrap()]);
-    let programs = synapsedb::postgres::Binaries::find(None, None).unwrap();
+    let programs = synapsedb_cluster::postgres::Binaries::find(None, None).unwrap();
     let checked = Command::new(programs.program("pg_verifybackup"))
         .args(["--ignore=postgresql.auto.conf", "--ignore=recovery.signal"])
         .arg(&dir)

@@ -38,6 +38,13 @@ async fn the_description_names_every_route_that_answers() {
     for path in ["/health", "/ready", "/status", "/raft/status", "/gossip/members"] {
         assert!(paths.contains_key(path), "{path} is not described: {:?}", paths.keys());
     }
+    for path in ["/backup/status", "/backup/list", "/backup/create", "/backup/restore/{id}"] {
+        assert!(paths.contains_key(path), "{path} is not described: {:?}", paths.keys());
+    }
+    for reference in document.to_string().split("\"#/").skip(1) {
+        let pointer = format!("/{}", reference.split('"').next().unwrap());
+        assert!(document.pointer(&pointer).is_some(), "{pointer} is not defined");
+    }
     let (status, _) = node.try_http(HttpPort::Raft, "/raft/status").await.unwrap();
     assert_eq!(status, 200);
     let (status, _) = node.try_http(HttpPort::Gossip, "/gossip/members").await.unwrap();

@@ -159,7 +159,7 @@ async fn writer(node: &Node, id: u32) -> String {
     let without_origin = "(select coalesce((select i.node from synapsedb.inherited i
         where age(t.xmin) > age((i.before_xid::text::numeric % 4294967296)::text::xid)
         order by before_xid limit 1), 3))";
-    let place = include_str!("../../src/replication/sql/place.sql")
+    let place = include_str!("../../../replication/src/repair/sql/place.sql")
         .replace("{table}", "versioned")
         .replace("{found}", &format!("t.id = {id}"))
         .replace("{without_origin}", without_origin)

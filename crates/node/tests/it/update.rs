@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use synapsedb::pid_file::holder;
+use synapsedb_cluster::os::pid_file::holder;
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 use tokio_postgres::NoTls;
 
@@ -128,8 +128,9 @@ async fn clients_keep_their_sessions_while_all_agents_are_exchanged() {
     plain.batch_execute("set synapsedb.consistency = eventual").await.unwrap();
     let count =
         plain.prepare("update kept set v = v + current_setting('app.step')::int").await.unwrap();
-    let mut psql =
-        Command::new(synapsedb::postgres::Binaries::find(None, None).unwrap().program("psql"));
+    let mut psql = Command::new(
+        synapsedb_cluster::postgres::Binaries::find(None, None).unwrap().program("psql"),
+    );
     psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", &url]).env("PGSSLMODE", "require");
     let encrypted = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let say = |sql: &str| writeln!(encrypted.stdin.as_ref().unwrap(), "{sql};").unwrap();

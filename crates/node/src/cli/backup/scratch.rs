@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
+use synapsedb_backup::body::CensusBody;
+use synapsedb_backup::census::{Census, Compared};
+use synapsedb_backup::drill::{self, Drill};
+use synapsedb_backup::hold::Hold;
+use synapsedb_backup::record::Record;
+use synapsedb_backup::store::Store;
+use synapsedb_cluster::postgres::{self, Binaries};
+use synapsedb_ops::layout::Cluster;
+use synapsedb_ops::restore::{Plan, Scratch, Target};
 use synapsedb_pg::Host;
 use time::OffsetDateTime;
 
 use super::{Dump, POLL, Which, config, find, size};
-use crate::backup::body::CensusBody;
-use crate::backup::census::{Census, Compared};
-use crate::backup::drill::{self, Drill};
-use crate::backup::hold::Hold;
-use crate::backup::record::Record;
-use crate::backup::store::Store;
 use crate::cli::progress::Progress;
 use crate::cli::{ask, restore, runtime, say};
-use crate::layout::Cluster;
-use crate::postgres::{self, Binaries};
-use crate::restore::{Plan, Scratch, Target};
 
 /// How long a node may take to hear what came of a drill.
 const TOLD_WITHIN: Duration = Duration::from_secs(5);

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use serde_json::Value;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::raft::api::ChangeBody;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{ClusterState, Member, MemberStatus};
+use synapsedb_ops::layout::{Cluster, Node};
 
 use crate::cli::progress::Progress;
 use crate::cli::status;
-use crate::identity::Identity;
-use crate::layout::{Cluster, Node};
-use crate::raft::api::ChangeBody;
 
 /// How often is looked whether something is done.
 const POLL: Duration = Duration::from_millis(250);

@@ -4,22 +4,22 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_cluster::postgres::copy::Original;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, MemberStatus};
+use synapsedb_ops::config::AgentConfig;
+use synapsedb_ops::layout::{self, Cluster, Node};
+use synapsedb_ops::seed::{self, EarlierLives, From};
+use synapsedb_ops::supervisor;
+use synapsedb_replication::seed::Copied;
 
 use super::agents::Agents;
 use super::stored::{Backup, FromStore};
 use super::{Patience, remote};
 use crate::cli::progress::Progress;
 use crate::cli::{Data, runtime, say, status};
-use crate::config::AgentConfig;
-use crate::identity::Identity;
-use crate::layout::{self, Cluster, Node};
-use crate::pid_file::PidFile;
-use crate::postgres::copy::Original;
-use crate::replication::seed::Copied;
-use crate::seed::{self, EarlierLives, From};
-use crate::supervisor;
 
 /// The arguments of `node join`.
 #[derive(clap::Args)]

@@ -3,15 +3,15 @@
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
+use synapsedb_cluster::raft::api::ChangeBody;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::MemberStatus;
+use synapsedb_ops::layout;
 
 use super::Patience;
 use super::agents::Agents;
 use crate::cli::progress::Progress;
 use crate::cli::{Data, say};
-use crate::layout;
-use crate::raft::api::ChangeBody;
 
 /// The arguments of `node part`.
 #[derive(clap::Args)]

@@ -7,7 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use synapsedb_cluster::os::files::clear_partial;
+use synapsedb_cluster::os::pid_file::PidFile;
 use synapsedb_core::ids::NodeId;
+use synapsedb_ops::layout::{self, Host, Joining};
+use synapsedb_ops::seed::EarlierLives;
+use synapsedb_ops::{remote_seed, supervisor};
 
 use super::Patience;
 use super::agents::Agents;
@@ -15,11 +20,6 @@ use super::join::{Source, await_active, copy, load};
 use super::stored::FromStore;
 use crate::cli::progress::Progress;
 use crate::cli::{Data, say, tell, up};
-use crate::files::clear_partial;
-use crate::layout::{self, Host, Joining};
-use crate::pid_file::PidFile;
-use crate::seed::EarlierLives;
-use crate::{remote_seed, supervisor};
 
 /// How long the supervisor may take to begin.
 const STARTING: Duration = Duration::from_secs(10);

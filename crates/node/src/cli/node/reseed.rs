@@ -6,9 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use rustix::process::Signal;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::os::pid_file::PidFile;
 use synapsedb_core::ids::Incarnation;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
+use synapsedb_ops::layout::{self, Cluster, Node};
+use synapsedb_ops::seed::EarlierLives;
+use synapsedb_ops::supervisor::{self, AGENT_STOP, SERVER_STOP};
 
 use super::Patience;
 use super::agents::Agents;
@@ -16,11 +21,6 @@ use super::join::{Source, await_active, copy, load};
 use super::stored::FromStore;
 use crate::cli::progress::Progress;
 use crate::cli::{Data, FAILURE, say};
-use crate::identity::Identity;
-use crate::layout::{self, Cluster, Node};
-use crate::pid_file::PidFile;
-use crate::seed::EarlierLives;
-use crate::supervisor::{self, AGENT_STOP, SERVER_STOP};
 use crate::vote::{self, Vote};
 
 /// The arguments of `node reseed`.
@@ -204,7 +204,7 @@ pub(in crate::cli) fn stop(cluster: &Cluster, node: &Node) -> Result<PidFile> {
             lock => break lock?,
         }
     };
-    crate::postgres::stop_leftover(&dir.join("pgdata"), SERVER_STOP)?;
+    synapsedb_cluster::postgres::stop_leftover(&dir.join("pgdata"), SERVER_STOP)?;
     Ok(lock)
 }
 

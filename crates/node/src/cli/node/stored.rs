@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
+use synapsedb_backup::Config;
+use synapsedb_backup::record::{self, Record};
+use synapsedb_backup::store::Store;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
+use synapsedb_ops::layout::Cluster;
+use synapsedb_ops::restore::{Plan, Target};
 
 use super::agents::Agents;
-use crate::backup::Config;
-use crate::backup::record::{self, Record};
-use crate::backup::store::Store;
 use crate::cli::{ask, runtime};
-use crate::layout::Cluster;
-use crate::restore::{Plan, Target};
 
 /// The pause before the archive is asked again.
 const PAUSE: Duration = Duration::from_millis(500);

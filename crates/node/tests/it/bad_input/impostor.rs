@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use synapsedb::identity::Identity;
-use synapsedb::layout;
-use synapsedb::peers::{self, CallError, PeerAddress, PeerStream};
-use synapsedb::replication::spool::{self, Header, SpoolId};
-use synapsedb::tasks::Shutdown;
-use synapsedb::tls;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::peers::{self, CallError, PeerAddress, PeerStream};
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::tls;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
 use synapsedb_dev::{Cluster, Node, eventually};
+use synapsedb_ops::layout;
+use synapsedb_replication::spool::{self, Header, SpoolId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinHandle;
 

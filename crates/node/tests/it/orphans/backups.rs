@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use synapsedb::http::api::rfc3339;
+use synapsedb_cluster::http::api::rfc3339;
 
 use super::DISCARDED;
 use super::bank::{Bank, deposit};

@@ -1,0 +1,77 @@
+//! Records in the store when the archiving node contained orphans, so that no restore returns to such a moment.
+//!
+//! As with restore points, the name of an object holds all its data.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::time::Timestamp;
+use synapsedb_replication::{self as replication, Moment, OrphanPeriod, sql_time};
+
+use super::received::Life;
+use super::store::Store;
+
+/// The target of a restore, in the WAL of the node that was copied.
+pub enum Target {
+    /// A WAL position.
+    Position(Lsn),
+    /// A point in time.
+    Time(Timestamp),
+}
+
+/// Writes the periods that are not among those already `written`.
+pub(super) async fn put_new(
+    store: &Store,
+    life: Life,
+    replication: &replication::Handle,
+    written: &mut BTreeSet<OrphanPeriod>,
+) -> Result<()> {
+    for period in replication.orphan_periods().await? {
+        if !written.contains(&period) {
+            let moments = [period.start].into_iter().chain(period.end);
+            let name: Vec<_> = moments.map(|(lsn, time)| format!("{}={}", lsn.0, time.0)).collect();
+            store.put(&format!("{}/{}", folder(life), name.join("=")), Vec::new()).await?;
+            written.insert(period);
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a target at which the node contained orphans.
+///
+/// # Errors
+/// It did, or the store does not respond.
+pub async fn check(store: &Store, life: Life, target: &Target) -> Result<()> {
+    let listed = store.list(&folder(life)).await?;
+    let periods: Vec<_> = listed.iter().filter_map(|(name, _)| parse(name)).collect();
+    let follows = |(lsn, time): Moment| match target {
+        Target::Position(at) => *at > lsn,
+        Target::Time(at) => *at >= time,
+    };
+    for OrphanPeriod { start, .. } in &periods {
+        let end = periods.iter().filter(|other| other.start == *start).find_map(|other| other.end);
+        if follows(*start) && !end.is_some_and(follows) {
+            let after = end.map(|(_, time)| format!(" or after {}", sql_time(time)));
+            bail!(
+                "at that moment node {}, whose backup this is, contained transactions that the cluster did not accept \
+                 after a failover. Restore to a time before {}{}, or from a backup of another node",
+                life.0,
+                sql_time(start.1),
+                after.unwrap_or_default()
+            );
+        }
+    }
+    Ok(())
+}
+
+fn folder((node, incarnation): Life) -> String {
+    format!("orphans/{node}-{incarnation}")
+}
+
+fn parse(name: &str) -> Option<OrphanPeriod> {
+    let mut numbers = name.rsplit('/').next()?.split('=');
+    let mut moment =
+        || Some((Lsn(numbers.next()?.parse().ok()?), Timestamp(numbers.next()?.parse().ok()?)));
+    Some(OrphanPeriod { start: moment()?, end: moment() })
+}

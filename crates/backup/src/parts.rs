@@ -1,0 +1,233 @@
+//! The objects that a backup consists of: pieces of tar archives, compressed, each by itself.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::{Component, Path};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use bytes::{Buf as _, Bytes};
+use object_store::buffered::BufWriter;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_util::io::SyncIoBridge;
+
+use super::cut::Cut;
+use super::record::{Content, Part};
+use super::seal::{Opening, Sealing};
+use super::store::Store;
+
+/// A part is closed at the first file that ends behind this.
+const PART_BYTES: u64 = 16 << 20;
+/// Much faster than the server sends, and half as large.
+const LEVEL: i32 = 1;
+/// How much of a file is written at once.
+const COPIED_BYTES: usize = 1 << 20;
+/// How many messages of the server wait for the compression.
+const QUEUE: usize = 64;
+
+/// What is written.
+pub(super) enum Fed {
+    /// Something else begins.
+    Begin(Content),
+    /// Bytes of what has begun.
+    Bytes(Bytes),
+}
+
+/// Writes parts into the folder of a backup, as long as it is fed.
+pub(super) fn write(store: Store) -> (mpsc::Sender<Fed>, JoinHandle<Result<Vec<Part>>>) {
+    let (feed, fed) = mpsc::channel(QUEUE);
+    (feed, tokio::task::spawn_blocking(move || write_all(&store, fed)))
+}
+
+fn write_all(store: &Store, mut fed: mpsc::Receiver<Fed>) -> Result<Vec<Part>> {
+    let (mut parts, mut open) = (Vec::new(), None);
+    let (mut content, mut cut) = (Content::Data, Cut::default());
+    while let Some(next) = fed.blocking_recv() {
+        let mut bytes = match next {
+            Fed::Bytes(bytes) => bytes,
+            Fed::Begin(next) => {
+                parts.extend(open.take().map(Open::finish).transpose()?);
+                (content, cut) = (next, Cut::default());
+                continue;
+            }
+        };
+        while bytes.has_remaining() {
+            let part: &mut Open = match &mut open {
+                Some(part) => part,
+                None => open.insert(Open::new(store, parts.len() + 1, &content)?),
+            };
+            let is_archive = content != Content::Manifest;
+            let length = if is_archive { cut.pass(&bytes) } else { bytes.len() };
+            part.take(&bytes[..length])?;
+            bytes.advance(length);
+            if is_archive && cut.is_between() && part.part.bytes >= PART_BYTES {
+                parts.extend(open.take().map(Open::finish).transpose()?);
+            }
+        }
+    }
+    parts.extend(open.take().map(Open::finish).transpose()?);
+    Ok(parts)
+}
+
+/// A part that is being written.
+struct Open {
+    part: Part,
+    encoder: zstd::Encoder<'static, Sealing<Summed<SyncIoBridge<BufWriter>>>>,
+}
+
+impl Open {
+    fn new(store: &Store, number: usize, content: &Content) -> Result<Self> {
+        let name = match content {
+            Content::Manifest => "backup_manifest.zst".to_owned(),
+            Content::Data | Content::Tablespace(_) => format!("part-{number:05}.tar.zst"),
+        };
+        let object = Summed::new(SyncIoBridge::new(store.writer(&name)));
+        let object = Sealing::new(object, store.key()).context("begin the encryption")?;
+        let encoder = zstd::Encoder::new(object, LEVEL).context("start the compression")?;
+        let content = content.clone();
+        Ok(Self { part: Part { name, content, bytes: 0, stored_bytes: 0, crc32c: 0 }, encoder })
+    }
+
+    fn take(&mut self, bytes: &[u8]) -> Result<()> {
+        self.part.bytes += bytes.len() as u64;
+        self.encoder
+            .write_all(bytes)
+            .with_context(|| format!("cannot write {} of the backup", self.part.name))
+    }
+
+    fn finish(self) -> Result<Part> {
+        let Self { mut part, encoder } = self;
+        let written = encoder.finish().and_then(Sealing::finish).and_then(|mut object| {
+            object.inner.shutdown()?;
+            Ok((object.bytes, object.crc32c))
+        });
+        let failed = || format!("cannot write {} of the backup", part.name);
+        (part.stored_bytes, part.crc32c) = written.with_context(failed)?;
+        Ok(part)
+    }
+}
+
+/// Counts and sums up what passes.
+struct Summed<T> {
+    inner: T,
+    bytes: u64,
+    crc32c: u32,
+}
+
+impl<T> Summed<T> {
+    fn new(inner: T) -> Self {
+        Self { inner, bytes: 0, crc32c: 0 }
+    }
+
+    fn pass(&mut self, bytes: &[u8]) {
+        self.bytes += bytes.len() as u64;
+        self.crc32c = crc32c::crc32c_append(self.crc32c, bytes);
+    }
+}
+
+impl<T: Write> Write for Summed<T> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.inner.write(bytes)?;
+        self.pass(&bytes[..written]);
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+impl<T: Read> Read for Summed<T> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(bytes)?;
+        self.pass(&bytes[..read]);
+        Ok(read)
+    }
+}
+
+/// Hands what a part holds to `take`, and checks that the object is as it was written.
+///
+/// # Errors
+/// It is not there, cut or changed, or `take` fails.
+pub async fn read<T: Send + 'static>(
+    store: &Store,
+    part: &Part,
+    take: impl FnOnce(&mut dyn Read) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let object = store.reader(&part.name).await?;
+    let (part, key) = (part.clone(), store.key().clone());
+    let reading = tokio::task::spawn_blocking(move || {
+        let damaged = || format!("{} of the backup is damaged", part.name);
+        let mut object = Summed::new(object);
+        let opened = Opening::new(&mut object, &key);
+        let opened = opened.with_context(|| format!("cannot read {} of the backup", part.name))?;
+        let mut decoder = zstd::Decoder::new(opened).context("start the decompression")?;
+        let taken = take(&mut decoder);
+        // What is wrong with the object explains what is wrong with its content.
+        let rest = io::copy(&mut decoder, &mut io::sink());
+        drop(decoder);
+        io::copy(&mut object, &mut io::sink()).with_context(damaged)?;
+        ensure!(
+            (object.bytes, object.crc32c) == (part.stored_bytes, part.crc32c),
+            "{} of the backup is damaged: it has {} bytes with the sum {:08x}, and was written with {} and {:08x}",
+            part.name,
+            object.bytes,
+            object.crc32c,
+            part.stored_bytes,
+            part.crc32c
+        );
+        rest.with_context(damaged)?;
+        taken
+    });
+    reading.await.context("the reading was interrupted")?
+}
+
+fn copy(from: &mut impl Read, mut to: File, buffer: &mut [u8]) -> io::Result<()> {
+    loop {
+        match from.read(buffer)? {
+            0 => return Ok(()),
+            read => to.write_all(&buffer[..read])?,
+        }
+    }
+}
+
+/// Makes a file. Its directory may be an entry of another part, which is unpacked at the same time.
+fn create(path: &Path) -> io::Result<File> {
+    match (File::create(path), path.parent()) {
+        (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
+            std::fs::create_dir_all(dir)?;
+            File::create(path)
+        }
+        (made, _) => made,
+    }
+}
+
+/// Unpacks an archive into a directory. A name that leads out of it is refused.
+///
+/// # Errors
+/// The archive is no archive, or the disk does not take it.
+pub fn unpack(from: &mut dyn Read, into: &Path) -> Result<()> {
+    let mut archive = tar::Archive::new(from);
+    let mut buffer = vec![0; COPIED_BYTES];
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let name = entry.path()?.into_owned();
+        let is_below =
+            |part: Component<'_>| matches!(part, Component::Normal(_) | Component::CurDir);
+        if !name.components().all(is_below) {
+            bail!("the backup has a file {}, which is outside of its directory", name.display());
+        }
+        // Tablespaces become directories of the data directory: nodes of one machine would share them.
+        let kind = entry.header().entry_type();
+        if kind.is_symlink() {
+            continue;
+        }
+        let path = into.join(&name);
+        let unpacked = match kind.is_dir() {
+            true => std::fs::create_dir_all(&path),
+            false => create(&path).and_then(|file| copy(&mut entry, file, &mut buffer)),
+        };
+        unpacked.with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}

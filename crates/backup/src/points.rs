@@ -1,0 +1,108 @@
+//! Restore points: moments in the archived WAL by which the archiving node had applied whatever any node had committed.
+//!
+//! The name of its object says all of a restore point, so that one question lists them all.
+
+use anyhow::{Result, ensure};
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use time::OffsetDateTime;
+
+use super::store::Store;
+
+/// The folder of the restore points of a cluster.
+const POINTS: &str = "points";
+/// A server takes no longer name.
+const NAME_LENGTH_MAX: usize = 50;
+/// What the names of those begin with that the cluster makes by itself.
+pub const OWN: &str = "auto-";
+
+/// A restore point.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Point {
+    /// Its name.
+    pub name: String,
+    /// Everything committed until then, on any node, is before it.
+    pub at: OffsetDateTime,
+    /// The node in whose WAL it is.
+    pub node: NodeId,
+    /// The life of that node.
+    pub incarnation: Incarnation,
+    /// Its place there.
+    pub lsn: Lsn,
+}
+
+impl Point {
+    fn object(&self) -> String {
+        let micros = self.at.unix_timestamp_nanos() / 1000;
+        let Self { name, node, incarnation, lsn, .. } = self;
+        format!("{POINTS}/{name}={micros}={node}={incarnation}={:016X}", lsn.0)
+    }
+
+    fn read(object: &str) -> Option<Self> {
+        let mut parts = object.rsplit('/').next()?.split('=');
+        let name = parts.next()?.to_owned();
+        let micros: i128 = parts.next()?.parse().ok()?;
+        Some(Self {
+            name,
+            at: OffsetDateTime::from_unix_timestamp_nanos(micros * 1000).ok()?,
+            node: NodeId::new(parts.next()?.parse().ok()?)?,
+            incarnation: Incarnation(parts.next()?.parse().ok()?),
+            lsn: Lsn(u64::from_str_radix(parts.next()?, 16).ok()?),
+        })
+    }
+}
+
+/// The restore points, the newest first.
+pub async fn all(store: &Store) -> Result<Vec<Point>> {
+    let listed = store.list(POINTS).await?;
+    let mut points: Vec<_> = listed.iter().filter_map(|(name, _)| Point::read(name)).collect();
+    points.sort_by_key(|point| std::cmp::Reverse(point.at));
+    Ok(points)
+}
+
+/// The restore point of this name.
+pub async fn find(store: &Store, name: &str) -> Result<Option<Point>> {
+    Ok(all(store).await?.into_iter().find(|point| point.name == name))
+}
+
+pub(super) async fn write(store: &Store, point: &Point) -> Result<()> {
+    store.put(&point.object(), Vec::new()).await
+}
+
+pub(super) async fn remove(store: &Store, point: &Point) -> Result<()> {
+    store.delete(&point.object()).await
+}
+
+/// Refuses a name that cannot be one.
+pub fn check(name: &str) -> Result<()> {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+    ensure!(
+        (1..=NAME_LENGTH_MAX).contains(&name.len())
+            && name.chars().all(is_plain)
+            && name.starts_with(|letter: char| letter.is_ascii_alphanumeric()),
+        "a restore point cannot be called {name:?}: its name has up to {NAME_LENGTH_MAX} letters, digits, and . _ - \
+         after the first. None was made"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_name_of_the_object_says_all() {
+        let point = Point {
+            name: "before-2.0_x".to_owned(),
+            at: OffsetDateTime::from_unix_timestamp_nanos(1_766_447_223_123_456_000).unwrap(),
+            node: NodeId::new(2).unwrap(),
+            incarnation: Incarnation(3),
+            lsn: Lsn(0x1_0300_1978),
+        };
+        assert_eq!(Point::read(&point.object()), Some(point));
+        for name in ["", "a/b", "a=b", "-a", "a b", "ä"] {
+            assert!(check(name).is_err(), "{name}");
+        }
+    }
+}

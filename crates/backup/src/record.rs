@@ -1,0 +1,204 @@
+//! What is written down of a backup when it is complete: without this record there is none.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::store::Store;
+
+/// The form of a backup that is whole by itself.
+const WHOLE: u32 = 1;
+/// The form of one that needs another, which earlier versions cannot restore; the newest that this version reads.
+const INCREMENT: u32 = 2;
+/// The folder of the backups of a cluster.
+pub const BASE: &str = "base";
+/// The name of the record in the folder of its backup.
+const NAME: &str = "backup.json";
+
+/// A backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The form of this record.
+    pub format: u32,
+    /// Its name.
+    pub id: String,
+    /// The cluster.
+    pub cluster_id: uuid::Uuid,
+    /// The node whose server was copied.
+    pub node: NodeId,
+    /// The life of that node.
+    pub incarnation: Incarnation,
+    /// The lives of all nodes there ever were: what is restored begins others.
+    pub incarnations: BTreeMap<NodeId, Incarnation>,
+    /// The version of the server, such as 150018.
+    pub postgres_version: u32,
+    /// When it was begun.
+    #[serde(with = "time::serde::rfc3339")]
+    pub begun_at: OffsetDateTime,
+    /// Everything committed until then, on any node, is in it.
+    #[serde(with = "time::serde::rfc3339")]
+    pub point_at: OffsetDateTime,
+    /// The timeline of the WAL.
+    pub timeline: u32,
+    /// From where on its restore needs the WAL.
+    #[serde(with = "text")]
+    pub start_lsn: Lsn,
+    /// The restore point, up to where its restore needs it.
+    #[serde(with = "text")]
+    pub point_lsn: Lsn,
+    /// The size of a segment of the WAL.
+    pub segment_bytes: u64,
+    /// The backup before it, if it holds only what has changed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub based_on: Option<String>,
+    /// How large the server was then, if it holds less.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub whole_bytes: Option<u64>,
+    /// What it holds, uncompressed.
+    pub bytes: u64,
+    /// How large it is in the store.
+    pub stored_bytes: u64,
+    /// Its parts.
+    pub parts: Vec<Part>,
+}
+
+/// An object of a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    /// Its name in the folder of the backup.
+    pub name: String,
+    /// What it holds.
+    pub content: Content,
+    /// How large that is.
+    pub bytes: u64,
+    /// How large the object is.
+    pub stored_bytes: u64,
+    /// The CRC-32C of the object.
+    pub crc32c: u32,
+}
+
+/// What a part holds, compressed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Content {
+    /// Files of the data directory.
+    Data,
+    /// Files of the tablespace with this number.
+    Tablespace(u32),
+    /// The server's own list of all files.
+    Manifest,
+}
+
+impl Record {
+    /// The name of its restore point in the WAL.
+    pub fn label(&self) -> String {
+        label(&self.id)
+    }
+
+    /// How large it is when it is restored.
+    pub fn restored_bytes(&self) -> u64 {
+        self.whole_bytes.unwrap_or(self.bytes)
+    }
+
+    /// When it was begun, for people.
+    pub fn begun(&self) -> String {
+        seconds(self.begun_at)
+    }
+}
+
+/// What a restore point is called in the WAL.
+pub fn label(name: &str) -> String {
+    format!("synapsedb {name}")
+}
+
+/// A moment in UTC, to the second.
+pub fn seconds(at: OffsetDateTime) -> String {
+    let at = at.to_offset(time::UtcOffset::UTC).replace_nanosecond(0).unwrap_or(at);
+    at.format(&Rfc3339).unwrap_or_default()
+}
+
+/// Writes the record: from now on, the backup counts.
+pub(crate) async fn write(store: &Store, record: &Record) -> Result<()> {
+    let text = serde_json::to_vec_pretty(record)?;
+    store.put(&format!("{BASE}/{}/{NAME}", record.id), text).await
+}
+
+/// The form of a new record.
+pub(crate) fn format(based_on: Option<&Record>) -> u32 {
+    if based_on.is_some() { INCREMENT } else { WHOLE }
+}
+
+/// The backups that one needs beside itself, the whole one first.
+///
+/// # Errors
+/// One of them is not there, or the store does not answer.
+pub async fn needed_by(store: &Store, record: &Record) -> Result<Vec<Record>> {
+    let mut needed: Vec<Record> = Vec::new();
+    while let Some(id) = &needed.last().unwrap_or(record).based_on {
+        let before = find(store, id).await?;
+        let before = before.with_context(|| {
+            format!("backup {} holds only what has changed since {id}, which is gone", record.id)
+        })?;
+        ensure!(needed.iter().all(|known| known.id != before.id), "backup {id} needs itself");
+        needed.push(before);
+    }
+    needed.reverse();
+    Ok(needed)
+}
+
+/// Removes the record, and with it the backup. What it named is only waste then.
+pub(crate) async fn remove(store: &Store, id: &str) -> Result<()> {
+    store.delete(&format!("{BASE}/{id}/{NAME}")).await
+}
+
+/// The backup of this name, if it is complete.
+pub async fn find(store: &Store, id: &str) -> Result<Option<Record>> {
+    if id.is_empty() || id.contains(['/', '\\']) || id.starts_with('.') {
+        return Ok(None);
+    }
+    let name = format!("{BASE}/{id}/{NAME}");
+    let Some(bytes) = store.get(&name).await? else { return Ok(None) };
+    let place = || format!("{name} in {} is damaged", store.name());
+    let value: serde_json::Value = serde_json::from_slice(&bytes).with_context(place)?;
+    let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
+    if format > u64::from(INCREMENT) {
+        bail!(
+            "the backup {id} is of a later version of synapsedb (form {format}); update this one to use it"
+        );
+    }
+    Ok(Some(serde_json::from_value(value).with_context(place)?))
+}
+
+/// All complete backups, the newest first.
+pub async fn all(store: &Store) -> Result<Vec<Record>> {
+    among(store, &store.folders(BASE).await?).await
+}
+
+/// Those of these names that are complete, the newest first.
+pub(super) async fn among(store: &Store, ids: &[String]) -> Result<Vec<Record>> {
+    let mut records = Vec::new();
+    for id in ids {
+        records.extend(find(store, id).await?);
+    }
+    records.sort_by_key(|record| std::cmp::Reverse(record.point_at));
+    Ok(records)
+}
+
+/// A position as PostgreSQL writes it.
+mod text {
+    use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
+    use synapsedb_core::lsn::Lsn;
+
+    pub(super) fn serialize<S: Serializer>(lsn: &Lsn, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(lsn)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Lsn, D::Error> {
+        String::deserialize(from)?.parse().map_err(D::Error::custom)
+    }
+}

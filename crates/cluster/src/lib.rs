@@ -1,0 +1,25 @@
+//! What every component of the agent builds on: mutual TLS, connections to peers, gossip, Raft, the local PostgreSQL
+//! server and the HTTP listeners.
+//!
+//! A component is a module or a crate with the same structure: its root file (purpose, where it runs, its invariant;
+//! `Config`, `Handle`, `new`), `task.rs` (its loop) and `api.rs` (its routes and their JSON). See [`component`].
+//!
+//! **Layers:** `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `http` ←
+//! `planned` · `postgres` · `tls` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ← `members` · `replication_service`
+
+pub mod component;
+pub mod config_section;
+pub mod duplicate_agent;
+pub mod gossip;
+pub mod http;
+pub mod identity;
+pub mod members;
+pub mod metrics;
+pub mod os;
+pub mod peers;
+pub mod planned;
+pub mod postgres;
+pub mod raft;
+pub mod replication_service;
+pub mod runtime;
+pub mod tls;

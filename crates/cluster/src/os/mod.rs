@@ -1,0 +1,6 @@
+//! Operating system facilities: files, processes and sockets.
+
+pub mod files;
+pub mod pid_file;
+pub mod process;
+pub mod tcp;

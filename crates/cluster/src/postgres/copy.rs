@@ -1,0 +1,198 @@
+//! A physical copy of another server, and a server on it that only this process reaches.
+
+use std::path::{Path, PathBuf};
+use std::process::Output;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use synapsedb_core::lsn::Lsn;
+
+use super::probe::{Probe, probe};
+use super::server::{Server, stop_leftover};
+use super::{Binaries, Config, OsUser, data_dir, target};
+
+/// How often a server that starts is asked.
+const POLL: Duration = Duration::from_millis(100);
+/// The size of a WAL segment, which initdb is never told otherwise.
+const SEGMENT_BYTES: u64 = 16 << 20;
+
+/// A server to be copied.
+#[derive(Clone, Debug)]
+pub struct Original {
+    /// Its port on this machine.
+    pub port: u16,
+    /// The agent's superuser role there.
+    pub role: String,
+    /// The password of that role.
+    pub password: String,
+    /// Its major version.
+    pub major: u32,
+}
+
+/// What the names of unfinished copies begin with.
+const PARTIAL: &str = "pgdata.copy-";
+
+/// Another directory for every attempt: what an attempt that was killed still writes must not meet the next.
+pub fn partial(config: &Config) -> Config {
+    let name = format!("{PARTIAL}{}", uuid::Uuid::new_v4().simple());
+    Config {
+        data_dir: config.data_dir.with_file_name(name),
+        listen: String::new(),
+        ..config.clone()
+    }
+}
+
+/// Removes what attempts that were killed have left, as far as nobody writes there any more.
+pub fn clear(config: &Config) {
+    let timeout = Duration::from_millis(config.stop_timeout_ms);
+    let parent = config.data_dir.parent().map(std::fs::read_dir);
+    for entry in parent.into_iter().flatten().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with(PARTIAL) {
+            let left = stop_leftover(&entry.path(), timeout)
+                .and_then(|_| Ok(std::fs::remove_dir_all(entry.path())?));
+            if let Err(error) = left {
+                tracing::warn!("{} is left behind: {error:#}", entry.path().display());
+            }
+        }
+    }
+}
+
+/// Copies a running server with `pg_basebackup` into `config.data_dir`, which is made. Blocks for as long as it takes.
+///
+/// # Errors
+/// There are no programs of that version, the server refuses, or the disk does.
+pub fn base_backup(config: &Config, original: &Original) -> Result<()> {
+    let user = OsUser::for_server(&config.os_user)?;
+    let binaries = Binaries::find(config.bin_dir.as_deref(), Some(original.major))?;
+    let dir = &config.data_dir;
+    std::fs::create_dir(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    let mode = <std::fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode(0o700);
+    std::fs::set_permissions(dir, mode)?;
+    if let Some(user) = &user {
+        user.own(dir)?;
+    }
+    let output = data_dir::command(&binaries.program("pg_basebackup"), user.as_ref())
+        .env("PGPASSWORD", &original.password)
+        .arg("--pgdata")
+        .arg(dir)
+        .args(["--host=127.0.0.1", "--wal-method=stream", "--checkpoint=fast", "--no-password"])
+        .arg(format!("--port={}", original.port))
+        .arg(format!("--username={}", original.role))
+        .output()
+        .context("cannot run pg_basebackup")?;
+    succeeded("pg_basebackup", &output)
+}
+
+pub(super) fn succeeded(program: &str, output: &Output) -> Result<()> {
+    let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    ensure!(output.status.success(), "{program} failed: {said}");
+    Ok(())
+}
+
+/// Makes `dir`, which is empty, of a whole copy and what has changed since, each in a directory, the whole one first.
+/// Blocks for as long as it takes.
+///
+/// # Errors
+/// There are no programs of that version, or they refuse.
+pub fn combine(bin_dir: Option<&Path>, layers: &[PathBuf], dir: &Path) -> Result<()> {
+    let last = layers.last().context("there is nothing to put together")?;
+    let binaries = Binaries::find(bin_dir, Some(data_dir::major_of(last)?))?;
+    let output = data_dir::command(&binaries.program("pg_combinebackup"), None)
+        .args(layers)
+        .arg("-o")
+        .arg(dir)
+        .output()
+        .context("cannot run pg_combinebackup")?;
+    succeeded("pg_combinebackup", &output)
+}
+
+/// Makes a stopped server's WAL go on after `lsn`.
+///
+/// # Errors
+/// `pg_resetwal` fails.
+pub fn begin_wal_after(config: &Config, lsn: Lsn, timeline: u32) -> Result<()> {
+    let user = OsUser::for_server(&config.os_user)?;
+    let binaries =
+        Binaries::find(config.bin_dir.as_deref(), Some(data_dir::major_of(&config.data_dir)?))?;
+    let segment = lsn.0 / SEGMENT_BYTES + 2;
+    let name = segment_name(timeline, segment, SEGMENT_BYTES);
+    let output = data_dir::command(&binaries.program("pg_resetwal"), user.as_ref())
+        .arg("-l")
+        .arg(&name)
+        .arg("-D")
+        .arg(&config.data_dir)
+        .output()
+        .context("cannot run pg_resetwal")?;
+    succeeded("pg_resetwal", &output)
+}
+
+/// The name of a file of `pg_wal`.
+pub fn segment_name(timeline: u32, number: u64, segment_bytes: u64) -> String {
+    let per_log = (1_u64 << 32) / segment_bytes;
+    format!("{timeline:08X}{:08X}{:08X}", number / per_log, number % per_log)
+}
+
+/// A server on a copy.
+pub struct Private {
+    server: Server,
+    config: Config,
+    target: synapsedb_pg::Config,
+}
+
+impl Private {
+    /// Starts the server and waits until it takes sessions, its recovery included.
+    ///
+    /// # Errors
+    /// It ends, or takes longer than `postgres.start_timeout_ms`.
+    pub async fn start(config: Config) -> Result<Self> {
+        Self::begin(config, false).await
+    }
+
+    /// The same on a copy whose passwords are not known: it asks for none.
+    ///
+    /// # Errors
+    /// As [`Private::start`].
+    pub async fn start_trusting(config: Config) -> Result<Self> {
+        Self::begin(config, true).await
+    }
+
+    async fn begin(config: Config, trusting: bool) -> Result<Self> {
+        let user = OsUser::for_server(&config.os_user)?;
+        let target = target(&config)?;
+        let binaries = data_dir::prepare(&config, user.as_ref(), None)?;
+        if trusting {
+            data_dir::trust_socket(&config, user.as_ref())?;
+        }
+        let server = Server::adopt_or_start(&config, user.as_ref(), &binaries).await?;
+        let mut private = Self { server, config, target };
+        let deadline = Instant::now() + Duration::from_millis(private.config.start_timeout_ms);
+        loop {
+            let why = tokio::select! {
+                reason = private.server.exited(&private.config.log_file) => {
+                    bail!("the server on the copy ended: {reason}");
+                }
+                answer = probe(&private.target, private.config.probe_timeout_ms) => match answer {
+                    Probe::Alive(_) => return Ok(private),
+                    Probe::Busy => "it is busy".to_owned(),
+                    Probe::Starting(why) | Probe::Failed(why) => why,
+                }
+            };
+            if Instant::now() > deadline {
+                let log = private.config.log_file.display().to_string();
+                private.stop().await;
+                bail!("the server on the copy does not become ready ({why}); see {log}");
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// How it is reached.
+    pub fn target(&self) -> &synapsedb_pg::Config {
+        &self.target
+    }
+
+    /// Stops it in order.
+    pub async fn stop(mut self) {
+        self.server.stop(Duration::from_millis(self.config.stop_timeout_ms)).await;
+    }
+}

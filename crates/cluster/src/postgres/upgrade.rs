@@ -1,0 +1,64 @@
+//! A copy of a stopped server for a newer major version, by `pg_upgrade`, with the commit times of its rows.
+
+use std::fs::File;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::copy::succeeded;
+use super::{Binaries, Config, OsUser, data_dir, target};
+use crate::os::files::make_dir;
+
+/// Makes the data of `new` of that of `old`, which stays as it is. `commit_times` are the oldest and the newest
+/// transaction that has one. Blocks for as long as it takes.
+///
+/// # Errors
+/// What PostgreSQL's programs refuse, in their words.
+pub fn copy(old: &Config, new: &Config, commit_times: &str) -> Result<()> {
+    let (user, password) = (OsUser::for_server(&old.os_user)?, target(old)?.password);
+    let user = user.as_ref();
+    let from = Binaries::find(old.bin_dir.as_deref(), Some(data_dir::major_of(&old.data_dir)?))?;
+    let to = data_dir::prepare(new, user, password.as_deref())?;
+    // It leaves scripts where it runs.
+    let scratch = data_dir::sibling(&new.data_dir, "run");
+    make_dir(&scratch, 0o700)?;
+    user.map_or(Ok(()), |user| user.own(&scratch))?;
+    let mut command = data_dir::command(&to.program("pg_upgrade"), user);
+    command.current_dir(&scratch).env("PGPASSWORD", password.unwrap_or_default());
+    for (option, path) in [
+        ("--old-bindir", &from.dir),
+        ("--old-datadir", &old.data_dir),
+        ("--new-datadir", &new.data_dir),
+        ("--socketdir", &old.socket_dir),
+    ] {
+        command.arg(option).arg(path);
+    }
+    let output =
+        command.args(["--username", &old.agent_role]).output().context("cannot run pg_upgrade")?;
+    let said = [output.stdout, output.stderr].concat();
+    let said = String::from_utf8_lossy(&said);
+    let failure = said.rsplit(" ok\n").next().unwrap_or_default();
+    ensure!(output.status.success(), "pg_upgrade failed:\n{}", failure.trim());
+
+    // Transactions keep their numbers, and these files have had one form since PostgreSQL 9.5.
+    for entry in std::fs::read_dir(old.data_dir.join("pg_commit_ts"))? {
+        let entry = entry?;
+        overlay(&entry.path(), &new.data_dir.join("pg_commit_ts").join(entry.file_name()), user)?;
+    }
+    let settings = "postgresql.auto.conf";
+    std::fs::write(new.data_dir.join(settings), std::fs::read(old.data_dir.join(settings))?)?;
+    let mut command = data_dir::command(&to.program("pg_resetwal"), user);
+    command.args(["--commit-timestamp-ids", commit_times]).arg(&new.data_dir);
+    succeeded("pg_resetwal", &command.output().context("cannot run pg_resetwal")?)
+}
+
+/// Writes a file over the beginning of another: the pages that the new server has added behind it stay.
+fn overlay(from: &Path, to: &Path, user: Option<&OsUser>) -> Result<()> {
+    let write = || {
+        let mut file = File::options().create(true).truncate(false).write(true).open(to)?;
+        std::io::copy(&mut File::open(from)?, &mut file)?;
+        file.sync_all()
+    };
+    write().with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
+    user.map_or(Ok(()), |user| user.own(to))
+}

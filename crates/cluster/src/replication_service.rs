@@ -1,0 +1,109 @@
+//! The interface through which the router queries replication. Neither crate depends on the other.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::outcome::{Answer, Id};
+use synapsedb_core::version::VersionVector;
+
+use crate::peers::CallError;
+
+/// What the router needs from replication. The methods may be called from any thread and any executor.
+pub trait ReplicationService: Send + Sync {
+    /// Returns the position of a member as of some time after this call.
+    fn position_of(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Position, PositionError>>;
+
+    /// Waits until readers on a member can see every transaction up to `target`.
+    fn wait_for_position(
+        &self,
+        node: NodeId,
+        target: VersionVector,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<(), PositionError>>;
+
+    /// Asks the agent of `node` for the outcome of a transaction whose COMMIT was interrupted.
+    fn outcome<'a>(
+        &'a self,
+        node: NodeId,
+        query: &'a OutcomeQuery,
+    ) -> BoxFuture<'a, Result<Answer, CallError>>;
+
+    /// The default `synchronous_commit` at the write and split endpoints, if it differs from the server's.
+    fn endpoint_synchronous_commit(&self) -> Option<&'static str>;
+
+    /// Whether all roles may write transaction markers.
+    fn may_write_markers(&self) -> bool;
+
+    /// Whether a query may write although it names no function.
+    fn may_queries_write(&self) -> bool;
+}
+
+/// The replication position of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// Its WAL has been read up to here.
+    pub read: Lsn,
+    /// The last of its own transactions that had committed by then.
+    pub published: Lsn,
+    /// The last transaction of every other origin that its readers can have seen.
+    pub applied: VersionVector,
+    /// The last transaction of every origin that it can forward.
+    pub received: VersionVector,
+    /// For every origin, the WAL position up to which `received` is complete.
+    pub received_ends: VersionVector,
+}
+
+/// Why the position of a node is unknown, or has not reached a target. Shown after the name of the node.
+#[derive(Debug, thiserror::Error)]
+pub enum PositionError {
+    /// The call to its agent failed.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// A message between the agents is malformed.
+    #[error("invalid message: {0}")]
+    Message(#[from] serde_json::Error),
+    /// Its server reported an error or did not respond.
+    #[error("{0:#}")]
+    Server(anyhow::Error),
+    /// Its agent is stopping.
+    #[error("the agent is stopping")]
+    Stopping,
+    /// The target names a transaction of the node itself that it has not committed.
+    #[error("it has not committed a transaction at {0} in its own WAL")]
+    NotCommitted(Lsn),
+    /// It has not applied an origin up to the target.
+    #[error("it has applied node {origin} up to {applied}, not up to {target}")]
+    NotApplied {
+        /// The origin.
+        origin: NodeId,
+        /// The last applied transaction of the origin.
+        applied: Lsn,
+        /// The transaction of the origin that the target requires.
+        target: Lsn,
+    },
+    /// Its own commits are not visible to its readers yet.
+    #[error("its own commits up to {0} are not visible yet")]
+    NotVisible(Lsn),
+}
+
+/// Identifies a transaction whose outcome is requested.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OutcomeQuery {
+    /// The number in its marker.
+    pub id: Id,
+    /// The node on which it ran.
+    pub origin: NodeId,
+    /// The incarnation of that node.
+    pub incarnation: Incarnation,
+    /// The process ID of the backend that ran it.
+    pub pid: u32,
+    /// The time since its marker was sent.
+    pub age_ms: u64,
+}

@@ -1,0 +1,6 @@
+//! How the agent's loops are scheduled, stopped and monitored.
+
+pub mod data_runtime;
+pub mod tasks;
+pub mod tick;
+pub mod watchdog;

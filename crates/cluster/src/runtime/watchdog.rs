@@ -1,0 +1,99 @@
+//! How the supervisor knows that an agent runs: the agent sends a byte again and again, on a socket that it has as its
+//! standard input.
+//!
+//! An agent that stands still keeps its clients waiting, with their locks on the servers, and the kernel goes on giving
+//! it new ones. So it is killed, which ends all their sessions.
+//!
+//! An agent that is exchanged may live on as a relay for its clients. It says on the same socket that it has made way.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::net::{SendFlags, send};
+use tokio::io::AsyncReadExt as _;
+
+use crate::os::process::Process;
+use crate::runtime::tick;
+
+/// In a node's directory: the process id of an agent that is stopped only to be exchanged.
+pub const EXCHANGED: &str = "agent.exchanged";
+const MADE_WAY: u8 = b'!';
+/// The value of [`WATCHED`] under a supervisor that understands [`MADE_WAY`]. An older one waits for the process.
+const WITH_SUCCESSION: &str = "2";
+/// Set for an agent that is watched.
+const WATCHED: &str = "SYNAPSEDB_WATCHED";
+/// The time between two signs of life, and between two looks for one.
+const PULSE: Duration = Duration::from_millis(200);
+/// After so many looks in vain an agent is frozen. They are counted and not timed: a machine that has stood still as a
+/// whole has no frozen agent.
+const MISSED_MAX: u32 = 50;
+/// The same for one that the kernel shows as stopped, which is not merely busy.
+const MISSED_STOPPED_MAX: u32 = 3;
+
+/// The supervisor's end.
+pub struct Watchdog(tokio::net::UnixStream);
+
+/// Why a process that lives is no agent any more.
+pub enum Found {
+    /// It has stopped sending heartbeats.
+    Frozen,
+    /// It is handing its clients over to a new agent.
+    MadeWay,
+}
+
+impl Watchdog {
+    /// For the agent that this command starts.
+    ///
+    /// # Errors
+    /// There is no socket to be had.
+    pub fn over(agent: &mut Command) -> std::io::Result<Self> {
+        let (ours, theirs) = UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        agent.env(WATCHED, WITH_SUCCESSION).stdin(OwnedFd::from(theirs));
+        Ok(Self(tokio::net::UnixStream::from_std(ours)?))
+    }
+
+    /// Never returns for an agent of a version that sends nothing.
+    pub async fn watch(mut self, agent: Process) -> Found {
+        let (mut missed, mut signs) = (None, [0; 1024]);
+        while missed < Some(MISSED_MAX)
+            && (missed < Some(MISSED_STOPPED_MAX) || !agent.is_stopped())
+        {
+            missed = match tokio::time::timeout(PULSE, self.0.read(&mut signs)).await {
+                Ok(Ok(count)) if signs[..count].contains(&MADE_WAY) => return Found::MadeWay,
+                Ok(Ok(1..)) => Some(0),
+                // It has ended.
+                Ok(Ok(0) | Err(_)) => std::future::pending().await,
+                Err(_) => missed.map(|missed| missed + 1),
+            };
+        }
+        Found::Frozen
+    }
+}
+
+/// Whether this agent, which is told to stop, is followed by another at once.
+pub fn is_exchanged(node_dir: &Path) -> bool {
+    std::env::var(WATCHED).is_ok_and(|how| how == WITH_SUCCESSION)
+        && std::fs::read_to_string(node_dir.join(EXCHANGED))
+            .is_ok_and(|pid| pid.parse() == Ok(std::process::id()))
+}
+
+/// Has the supervisor start the next agent. One that has only adopted this agent finds its place free.
+pub fn make_way() {
+    let _ = send(std::io::stdin(), &[MADE_WAY], SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+}
+
+/// The agent's end: sends signs of life for as long as its runtime works.
+pub async fn pulse() {
+    if std::env::var_os(WATCHED).is_none() {
+        return;
+    }
+    loop {
+        // An agent outlives its supervisor.
+        let _ = send(std::io::stdin(), b".", SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+        tick::rest(PULSE).await;
+    }
+}

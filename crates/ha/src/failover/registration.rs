@@ -1,0 +1,118 @@
+//! This node's entry among the members: what it says, and whether the cluster must be told.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::{postgres, raft};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::{Addresses, ClusterState, Command, Member, MemberStatus};
+use synapsedb_replication as replication;
+use tokio::sync::watch;
+
+use super::Registration;
+
+/// The command that makes the cluster know this node as it is; `None` if it does.
+pub(super) fn due(
+    state: &ClusterState,
+    identity: &Identity,
+    registration: &Registration,
+) -> Option<Command> {
+    let removed = |known: &Member| known.status == MemberStatus::Removed;
+    // A node that was removed ends by itself, once its server is given back.
+    if registration.held || state.members.get(&identity.node).is_some_and(removed) {
+        return None;
+    }
+    let uuid = identity.uuid.to_string();
+    let known = state.members.get(&identity.node).is_some_and(|known| {
+        // What is not known yet is not told, and the cluster keeps what it has.
+        let same_server = registration.system_identifier.is_empty()
+            || known.system_identifier == registration.system_identifier;
+        let same_version = registration.postgres_version == 0
+            || known.postgres_version == registration.postgres_version;
+        known.uuid == uuid
+            && known.incarnation == identity.incarnation
+            && matches!(known.status, MemberStatus::Active | MemberStatus::Leaving)
+            && known.addresses == registration.addresses
+            && same_server
+            && same_version
+    });
+    if known {
+        return None;
+    }
+    Some(Command::RegisterMember {
+        node: identity.node,
+        uuid,
+        incarnation: identity.incarnation,
+        addresses: registration.addresses.clone(),
+        system_identifier: registration.system_identifier.clone(),
+        postgres_version: registration.postgres_version,
+    })
+}
+
+/// Learns the server's version and identity, and when the node may take part.
+pub(super) struct Task {
+    health: watch::Receiver<postgres::Health>,
+    /// Whether the peers have said that this node's data is what they know.
+    may_publish: watch::Receiver<bool>,
+    replication: replication::Handle,
+    raft: raft::Handle,
+    me: NodeId,
+    told: watch::Sender<Registration>,
+}
+
+/// What this node tells of itself, and the loop that keeps that true. `addresses` are where it listens.
+pub(super) fn of_this_node(
+    addresses: Addresses,
+    postgres: &postgres::Handle,
+    replication: &replication::Handle,
+    raft: &raft::Handle,
+    me: NodeId,
+) -> (watch::Receiver<Registration>, Task) {
+    let known = Registration { held: true, addresses, ..Registration::default() };
+    let (told, registration) = watch::channel(known);
+    let (health, may_publish) = (postgres.health(), replication.may_publish());
+    let (replication, raft) = (replication.clone(), raft.clone());
+    (registration, Task { health, may_publish, replication, raft, me, told })
+}
+
+/// How often a joining node looks whether it has caught up.
+const BEHIND_POLL: Duration = Duration::from_millis(250);
+
+impl Task {
+    /// Whether this node is joining and lacks rows of the others: it takes part when it has them. Before it follows a
+    /// leader it does not know what it is.
+    fn is_behind(&self) -> bool {
+        let joining = |me: &Member| me.status == MemberStatus::Joining;
+        let joining = self.raft.state().members.get(&self.me).is_some_and(joining);
+        self.raft.leader().is_none() || (joining && !self.replication.has_caught_up())
+    }
+
+    pub(super) async fn run(mut self, stop: Shutdown) -> Result<()> {
+        loop {
+            let health = self.health.borrow_and_update().clone();
+            let known = *self.may_publish.borrow_and_update();
+            let held = !known || self.is_behind();
+            self.told.send_if_modified(|told| {
+                let freed = told.held && !held;
+                told.held &= held;
+                let news = health.version != 0
+                    && (told.postgres_version, &told.system_identifier)
+                        != (health.version, &health.system_identifier);
+                if news {
+                    told.postgres_version = health.version;
+                    told.system_identifier = health.system_identifier;
+                }
+                news || freed
+            });
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return Ok(()),
+                () = tokio::time::sleep(BEHIND_POLL), if known && held => {}
+                changed = self.health.changed() => changed.context("the server's health is gone")?,
+                changed = self.may_publish.changed() => changed.context("replication is gone")?,
+            }
+        }
+    }
+}

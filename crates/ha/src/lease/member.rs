@@ -1,0 +1,196 @@
+//! What every member does: it grants the primary's lease, and closes it when the next primary asks.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_cluster::{peers, raft};
+use synapsedb_core::ids::{Epoch, NodeId};
+use synapsedb_core::lease::Promises;
+use synapsedb_core::state::Level;
+use synapsedb_core::version::VersionVector;
+use synapsedb_replication as replication;
+use synapsedb_router as router;
+use synapsedb_router::Permit;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::failover;
+
+/// The service that takes a [`Renewal`].
+pub(super) const RENEW: &str = "lease.renew";
+/// The service that takes the new epoch, and answers [`Closed`].
+pub(super) const CLOSE: &str = "lease.close";
+/// The service that takes the last primaries, and answers what there is of them.
+pub(super) const SPOOLED: &str = "lease.spooled";
+
+/// How long transactions on the last primary may take to end, and that one to read its WAL to the end.
+const ENDED_WITHIN: Duration = Duration::from_millis(300);
+const LOOKED_EVERY: Duration = Duration::from_millis(3);
+
+/// What the primary asks.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Renewal {
+    pub(super) epoch: Epoch,
+    pub(super) length_ms: u64,
+    /// Until when its lease holds so far, on the clock of the member that is asked.
+    pub(super) until_ms: u64,
+}
+
+/// What a member answers that agrees.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Granted {
+    pub(super) clock_ms: u64,
+    /// Its router gets no connection to the primary's server.
+    pub(super) cannot_reach: bool,
+}
+
+/// What a member answers whose router passes no write of an earlier epoch any more.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Closed {
+    /// For how long others still may, on its word.
+    pub(super) left_ms: BTreeMap<NodeId, u64>,
+    /// The last primary that it knows to have taken writes.
+    pub(super) last: Option<(Epoch, NodeId)>,
+}
+
+#[derive(Default)]
+struct Memory {
+    promises: Promises,
+    last: Option<(Epoch, NodeId)>,
+}
+
+/// This node's part.
+pub(super) struct Member {
+    pub(super) config: failover::Config,
+    pub(super) me: NodeId,
+    pub(super) peers: peers::Handle,
+    pub(super) raft: raft::Handle,
+    pub(super) replication: replication::Handle,
+    pub(super) router: router::Handle,
+    /// Why this node is the primary and takes no writes yet, once that has lasted.
+    pub(super) held_up: watch::Sender<Option<String>>,
+    /// The router's permit changes only under this lock.
+    memory: Mutex<Memory>,
+}
+
+impl Member {
+    /// Answers the others from now on.
+    pub(super) fn serve(
+        config: failover::Config,
+        me: NodeId,
+        (peers, raft): (&peers::Handle, &raft::Handle),
+        (replication, router): (&replication::Handle, &router::Handle),
+    ) -> Arc<Self> {
+        let member = Arc::new(Self {
+            config,
+            me,
+            peers: peers.clone(),
+            raft: raft.clone(),
+            replication: replication.clone(),
+            router: router.clone(),
+            held_up: watch::Sender::default(),
+            memory: Mutex::default(),
+        });
+        // The agent before this one may have promised anything.
+        let state = raft.state();
+        for (node, _) in state.present() {
+            member.promise(state.epoch, node, Permit::now_ms() + member.config.lease_ms);
+        }
+        peers.serve_json(RENEW, &member, async |member, from, renewal| member.grant(from, renewal));
+        peers.serve_json(CLOSE, &member, async |member, _, epoch| member.close(epoch).await);
+        peers.serve_json(SPOOLED, &member, async |member, _, of: Vec<NodeId>| {
+            Ok(member.spooled(&of).await)
+        });
+        member
+    }
+
+    /// Whether an agent of the cluster knows no leases: then nobody is bound by one.
+    pub(super) fn has_older_peer(&self) -> bool {
+        let is_older = |node| self.peers.level_of(node).is_some_and(|level| level < Level::LEASES);
+        self.raft.state().active_nodes().any(is_older)
+    }
+
+    /// Whether writes stop here when the lease ends. Of two nodes neither can replace the other without it.
+    pub(super) fn needs_majority(&self) -> bool {
+        self.raft.state().active_nodes().count() > 2 && !self.router.writes_without_majority()
+    }
+
+    /// Notes that a node is told to pass writes until then; false if it must not be.
+    pub(super) fn promise(&self, epoch: Epoch, node: NodeId, until_ms: u64) -> bool {
+        self.memory().promises.make(epoch, node, until_ms)
+    }
+
+    /// Lets this agent's router pass writes to the primary of an epoch, unless that is closed.
+    pub(super) fn permit(&self, epoch: Epoch, primary: NodeId, until_ms: u64) {
+        let mut memory = self.memory();
+        if memory.promises.make(epoch, self.me, until_ms) {
+            memory.last = Some((epoch, primary));
+            // Where no term is open and writes need no majority, no takeover depends on the end of this permit.
+            let is_bounded = self.needs_majority() || self.raft.state().terms.open().is_some();
+            self.replication
+                .set_permit(epoch, if is_bounded { until_ms } else { Permit::NEVER_MS });
+            match (self.has_older_peer(), self.needs_majority()) {
+                (true, _) => self.router.permit().give_unlimited(),
+                (false, true) => self.router.permit().give(primary, until_ms),
+                (false, false) => self.router.permit().give(primary, Permit::NEVER_MS),
+            }
+        }
+    }
+
+    fn grant(&self, primary: NodeId, renewal: Renewal) -> Result<Granted, String> {
+        let Renewal { epoch, length_ms, until_ms } = renewal;
+        let clock_ms = Permit::now_ms();
+        let end_ms = clock_ms.saturating_add(length_ms);
+        if !self.promise(epoch, primary, end_ms) {
+            return Err(format!("epoch {epoch} is over"));
+        }
+        // A later instant is one of the clock before this machine started anew.
+        self.permit(epoch, primary, if until_ms <= end_ms { until_ms } else { 0 });
+        Ok(Granted { clock_ms, cannot_reach: self.router.cannot_reach(primary) })
+    }
+
+    /// Ends the writes of the epochs before this one.
+    pub(super) async fn close(&self, epoch: Epoch) -> Result<Closed, String> {
+        // With the state it is on the disk: the next agent grants no earlier epoch either.
+        let mut state = self.raft.watch();
+        let known = async { state.wait_for(|state| state.epoch >= epoch).await.is_ok() };
+        if timeout(ENDED_WITHIN, known).await != Ok(true) {
+            return Err(format!("epoch {epoch} is not known here yet"));
+        }
+        let earlier = self.memory().last.filter(|(last, _)| *last < epoch);
+        if let Some((_, node)) = earlier {
+            let ended = async {
+                while self.router.permit().allows(node) && self.router.writing_at(node).await > 0 {
+                    sleep(LOOKED_EVERY).await;
+                }
+            };
+            // What has not ended by then gets no answer through any more.
+            let _ = timeout(ENDED_WITHIN, ended).await;
+        }
+        let mut memory = self.memory();
+        if memory.last.is_none_or(|(last, _)| last < epoch) {
+            self.router.permit().revoke();
+            self.replication.set_permit(epoch, 0);
+        }
+        memory.promises.close_before(epoch);
+        Ok(Closed { left_ms: memory.promises.left_ms(Permit::now_ms()), last: memory.last })
+    }
+
+    /// What this node can hand on of these origins.
+    pub(super) async fn spooled(&self, of: &[NodeId]) -> VersionVector {
+        if of.contains(&self.me) && !self.router.server_has_failed(self.me) {
+            // Then all its commits are in the spool. If its server has failed, there is no more to be had.
+            let _ = self.replication.position_of(self.me, ENDED_WITHIN).await;
+        }
+        self.replication.spooled().iter().filter(|(origin, _)| of.contains(origin)).collect()
+    }
+
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        memory.promises.close_before(self.raft.state().epoch);
+        memory
+    }
+}

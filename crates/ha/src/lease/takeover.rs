@@ -1,0 +1,167 @@
+//! What a new primary does before it takes a write: it waits for the end of the last one's lease, and catches up.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_core::ids::{Epoch, NodeId};
+use synapsedb_core::lease::Closings;
+use synapsedb_core::version::VersionVector;
+use synapsedb_router::Permit;
+use tokio::time::sleep;
+
+use super::member::{CLOSE, Closed, Member, SPOOLED};
+use super::term;
+
+/// How long one attempt at anything may take. Then all are asked anew: who had most may be gone.
+const ATTEMPT: Duration = Duration::from_secs(1);
+/// The pause before another one.
+const PAUSE: Duration = Duration::from_millis(20);
+/// How often sessions that block the apply workers are terminated once `failover.catch_up_ms` has passed.
+const BLOCKERS_ENDED_EVERY: Duration = Duration::from_millis(200);
+
+/// Returns when this node may take the writes of its epoch, with a sentence for the history if that is news.
+pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
+    let patience = Duration::from_millis(member.config.catch_up_ms);
+    // A standby cancels conflicting queries in the same way.
+    let end_blockers = async {
+        sleep(patience).await;
+        loop {
+            member.replication.end_blockers_of("synapsedb apply %").await;
+            sleep(BLOCKERS_ENDED_EVERY).await;
+        }
+    };
+    tokio::select! {
+        news = take_over(member, epoch, patience) => news,
+        never = end_blockers => never,
+    }
+}
+
+async fn take_over(member: &Member, epoch: Epoch, patience: Duration) -> Option<String> {
+    let (begun, me) = (Instant::now(), member.me);
+    // What had arrived when the time was up. It is applied before the first write, whatever else is missing.
+    let mut received = None;
+    while !member.has_older_peer() {
+        let (mut lacking, may_begin) = match close(member, epoch).await {
+            // Only its agent has started anew.
+            Some(closed) if closed.values().any(|closed| closed.last == Some((epoch, me))) => break,
+            Some(closed) => match catch_up(member, epoch, &closed).await {
+                Ok(()) => {
+                    let ms = begun.elapsed().as_millis();
+                    return Some(format!(
+                        "node {me} has caught up, and takes the writes after {ms} ms"
+                    ));
+                }
+                Err(lacking) => {
+                    (lacking, !member.replication.promises_quorum() && !term::is_wanted(member))
+                }
+            },
+            None => ("no majority answers it".to_owned(), !member.needs_majority()),
+        };
+        if begun.elapsed() >= patience && may_begin {
+            let received = received.get_or_insert_with(|| member.replication.spooled()).clone();
+            let applied = member
+                .replication
+                .wait_for_position(me, received, ATTEMPT)
+                .await
+                .map_err(|error| error.to_string());
+            match applied.and(member.replication.check_no_orphans(ATTEMPT).await) {
+                Err(reason) => lacking = reason,
+                Ok(()) => {
+                    return Some(format!(
+                        "node {me} takes the writes, though {lacking} (failover.catch_up_ms)"
+                    ));
+                }
+            }
+        }
+        if begun.elapsed() >= patience.min(ATTEMPT) {
+            member.held_up.send_replace(Some(format!(
+                "it is the primary, and takes no writes yet: {lacking}"
+            )));
+        }
+        sleep(PAUSE).await;
+    }
+    None
+}
+
+/// Closes the earlier epochs and waits until no write of them passes; `None` if no majority answers.
+async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, Closed>> {
+    let ask = |node: NodeId| async move {
+        loop {
+            let answer = match node == member.me {
+                true => member.close(epoch).await,
+                false => member.peers.call_json(node, CLOSE, &epoch, ATTEMPT).await,
+            };
+            match answer {
+                Ok(closed) => return (node, closed),
+                Err(_) => sleep(PAUSE).await,
+            }
+        }
+    };
+    let state = member.raft.state();
+    // One that joins or leaves has a router, and no vote.
+    let voters: Vec<_> = state.active_nodes().collect();
+    let mut asked: FuturesUnordered<_> = state.present().map(|(node, _)| node).map(ask).collect();
+    let (mut closings, mut answers) = (Closings::default(), BTreeMap::new());
+    loop {
+        let free_at_ms = closings.free_at_ms(&voters);
+        let left =
+            free_at_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(Permit::now_ms())));
+        tokio::select! {
+            Some((node, closed)) = asked.next() => {
+                closings.closed(node, &closed.left_ms, Permit::now_ms());
+                answers.insert(node, closed);
+            }
+            () = sleep(left.unwrap_or(ATTEMPT)) => return left.map(|_| answers),
+        }
+    }
+}
+
+/// Records the end of the previous term, and waits until this node shows all that those who answer have of the last
+/// primary; else says what it lacks.
+async fn catch_up(
+    member: &Member,
+    epoch: Epoch,
+    closed: &BTreeMap<NodeId, Closed>,
+) -> Result<(), String> {
+    let state = member.raft.state();
+    let last: Vec<_> = closed.values().map(|closed| closed.last.map(|(_, node)| node)).collect();
+    // An agent that has started since does not know who it was.
+    let may_have_been = |node: &NodeId| last.contains(&Some(*node)) || last.contains(&None);
+    let mut origins: Vec<_> = state.present().map(|(node, _)| node).filter(may_have_been).collect();
+    origins.extend(state.terms.open().map(|term| term.node));
+    origins.retain(|node| *node != member.me);
+    let ask = async |node: &NodeId| match *node == member.me {
+        true => Ok((*node, member.spooled(&origins).await)),
+        false => Ok((*node, member.peers.call_json(*node, SPOOLED, &origins, ATTEMPT).await?)),
+    };
+    let answers: Result<BTreeMap<NodeId, VersionVector>, String> =
+        join_all(closed.keys().map(ask)).await.into_iter().collect();
+    let answers = answers?;
+    member.replication.check_no_orphans(ATTEMPT).await?;
+    if !term::is_wanted(member) {
+        term::abandon(member).await?;
+    } else if !term::has_begun(&state, epoch) {
+        term::begin(member, epoch, &answers).await?;
+        // A late transaction of this node's earlier term may have been stamped meanwhile.
+        member.replication.check_no_orphans(ATTEMPT).await?;
+    }
+    let mut target = VersionVector::new();
+    answers.values().for_each(|spooled| target.merge(spooled));
+    let state = member.raft.state();
+    for term in state.terms.ended().filter(|term| member.replication.follows(term)) {
+        // Nothing after the end concerns the endpoint, and the former primary may keep taking direct writes.
+        if term::has_begun(&state, epoch) {
+            target.remove(term.node);
+        }
+        target.advance(term.node, term.end.unwrap_or_default());
+    }
+    member
+        .replication
+        .wait_for_position(member.me, target, ATTEMPT)
+        .await
+        .map_err(|error| error.to_string())
+}

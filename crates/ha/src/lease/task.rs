@@ -1,0 +1,162 @@
+//! The loop: while this node is the primary, it takes over and then renews its lease.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use futures_util::future::join_all;
+use synapsedb_cluster::gossip;
+use synapsedb_cluster::gossip::Fault;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::tick;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lease::{Grant, Lease};
+use synapsedb_core::state::ClusterState;
+use synapsedb_router::Permit;
+use tokio::sync::watch;
+
+use super::member::{Granted, Member, RENEW, Renewal};
+use super::{takeover, term};
+use crate::failover;
+
+/// How often the lease is renewed within its length.
+const RENEWALS: u32 = 8;
+/// How long a node that the routers did not reach stays out of the choice: nobody tries it meanwhile.
+const UNREACHED_FOR: Duration = Duration::from_secs(10);
+
+/// What the members have answered the primary.
+struct Answers {
+    lease: Lease,
+    cannot_reach: BTreeSet<NodeId>,
+}
+
+/// Follows the cluster's state until `stop`.
+pub(super) async fn run(
+    member: Arc<Member>,
+    gossip: gossip::Handle,
+    failover: failover::Handle,
+    stop: Shutdown,
+) -> Result<()> {
+    let (mut states, mut taken) = (member.raft.watch(), None);
+    loop {
+        let state = states.borrow_and_update().clone();
+        member.held_up.send_replace(None);
+        let work = async {
+            if state.primary != Some(member.me) {
+                return follow(&member, &gossip).await;
+            }
+            if taken != Some(state.epoch) {
+                if let Some(news) = takeover::run(&member, state.epoch).await {
+                    tracing::info!("{news}");
+                    failover.note(news);
+                }
+                member.replication.expect_stragglers(state.epoch);
+                taken = Some(state.epoch);
+                member.held_up.send_replace(None);
+            }
+            tokio::join!(
+                hold(&member, &state, &gossip),
+                member.replication.outlast_stragglers(),
+                term::maintain(&member, state.epoch),
+            );
+        };
+        // The work itself changes the terms, and must not be restarted for that.
+        let changed =
+            async { states.wait_for(|new| !new.equals_but_for_terms(&state)).await.is_ok() };
+        tokio::select! {
+            () = stop.cancelled() => return Ok(()),
+            true = changed => {}
+            () = work => {}
+        }
+    }
+}
+
+fn pause(member: &Member) -> Duration {
+    Duration::from_millis(member.config.lease_ms) / RENEWALS
+}
+
+/// Another node is the primary. It never returns.
+async fn follow(member: &Member, gossip: &gossip::Handle) {
+    let begun = Instant::now();
+    loop {
+        if member.has_older_peer() {
+            member.router.permit().give_unlimited();
+        }
+        if begun.elapsed() > UNREACHED_FOR {
+            gossip.report(Fault::Unreached, false);
+        }
+        tick::rest(pause(member)).await;
+    }
+}
+
+/// Renews the lease with each member by itself, so that a silent one holds up no other. It never returns.
+async fn hold(member: &Member, state: &ClusterState, gossip: &gossip::Handle) {
+    let lease = Lease::new(member.me, state.active_nodes().collect(), member.config.lease_ms);
+    let answers = watch::Sender::new(Answers { lease, cannot_reach: BTreeSet::new() });
+    let others: Vec<_> =
+        state.present().map(|(node, _)| node).filter(|node| *node != member.me).collect();
+    let renewing = join_all(others.into_iter().map(|node| renew(member, state, node, &answers)));
+    let following = async {
+        let mut answered = answers.subscribe();
+        loop {
+            {
+                let Answers { lease, cannot_reach } = &*answered.borrow_and_update();
+                member.permit(state.epoch, member.me, lease.until_ms(Permit::now_ms()));
+                gossip.report(
+                    Fault::Unreached,
+                    cannot_reach.len() > state.active_nodes().count() / 2,
+                );
+            }
+            // Also without an answer: what is to happen without a majority may have been changed.
+            let _ = tokio::time::timeout(2 * pause(member), answered.changed()).await;
+        }
+    };
+    tokio::join!(renewing, following);
+}
+
+async fn renew(
+    member: &Member,
+    state: &ClusterState,
+    node: NodeId,
+    answers: &watch::Sender<Answers>,
+) {
+    let (epoch, length_ms) = (state.epoch, member.config.lease_ms);
+    let mut is_silent = false;
+    loop {
+        let (asked, asked_ms) = (Instant::now(), Permit::now_ms());
+        // One that is silent is promised nothing: the next primary would have to wait for it.
+        let (here_ms, until_ms) = match (is_silent, &answers.borrow().lease) {
+            (true, _) => (0, 0),
+            (false, lease) => (lease.until_ms(asked_ms), lease.until_at_ms(node, asked_ms)),
+        };
+        if !member.promise(epoch, node, here_ms) {
+            return;
+        }
+        let (renewal, limit) =
+            (Renewal { epoch, length_ms, until_ms }, Duration::from_millis(length_ms));
+        let answer = member.peers.call_json(node, RENEW, &renewal, limit).await;
+        is_silent = answer.is_err();
+        if let Ok(Granted { clock_ms, cannot_reach }) = answer {
+            let answered_ms = Permit::now_ms();
+            answers.send_modify(|answers| {
+                answers
+                    .lease
+                    .granted(node, Grant { asked_ms, its_clock_ms: clock_ms, answered_ms });
+                answers.cannot_reach.remove(&node);
+                answers.cannot_reach.extend(cannot_reach.then_some(node));
+            });
+            // Its clients wait for what can be told now.
+            if until_ms <= clock_ms
+                && answers.borrow().lease.until_ms(answered_ms) > answered_ms + length_ms / 2
+            {
+                continue;
+            }
+        }
+        tick::rest(pause(member)).await;
+        // Each question that arrives there makes the next primary wait, also if no answer arrives here.
+        while member.peers.is_silent_since(node, asked) {
+            tick::rest(pause(member)).await;
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Records the primary's term in Raft, together with the end of the term before it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use synapsedb_cluster::runtime::tick;
+use synapsedb_core::ids::{Epoch, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::{ClusterState, Command, Level, Outcome};
+use synapsedb_core::term::may_end_at;
+use synapsedb_core::version::VersionVector;
+use tokio::time::timeout;
+
+use super::member::Member;
+
+/// How long one step may take before the takeover collects the positions again.
+const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the new primary waits for the rest of the stream; the member that had it may have failed since.
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How often the primary checks that the open term matches the configuration.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// Whether failover is atomic: writes need a majority, and every agent knows terms. The level is not raised while a
+/// node is drained, because a rolling update may still return that node to the previous version.
+pub(super) fn is_wanted(member: &Member) -> bool {
+    let state = member.raft.state();
+    let knows_terms = |node| node == member.me || member.peers.level_of(node) >= Some(Level::TERMS);
+    let may_raise =
+        || state.maintenance.is_empty() && state.present().all(|(node, _)| knows_terms(node));
+    member.needs_majority() && (state.level >= Level::TERMS || may_raise())
+}
+
+/// Whether this node's term is recorded for `epoch`.
+pub(super) fn has_begun(state: &ClusterState, epoch: Epoch) -> bool {
+    state.terms.open().is_some_and(|term| term.epoch == epoch)
+}
+
+/// Ends the previous primary's term at the highest of the `received` positions, which a majority reported after the
+/// previous lease had ended, and begins this node's term. Returns why that is not possible yet.
+pub(super) async fn begin(
+    member: &Member,
+    epoch: Epoch,
+    received: &BTreeMap<NodeId, VersionVector>,
+) -> Result<(), String> {
+    let state = member.raft.state();
+    let mut ends = BTreeMap::new();
+    let open = state.terms.open().filter(|term| term.node != member.me);
+    if let Some(term) = open.filter(|term| member.replication.follows(term)) {
+        let mut positions: BTreeMap<_, _> =
+            received.iter().map(|(node, spooled)| (*node, spooled.get(term.node))).collect();
+        let end = positions.values().copied().max().unwrap_or_default();
+        let own = member.replication.receive(term, end, RECEIVE_TIMEOUT).await;
+        positions.insert(member.me, own);
+        let voters: Vec<_> = state.active_nodes().collect();
+        if own < end || !may_end_at(end, term.node, &voters, &positions) {
+            return Err(format!("a majority has not yet received node {} up to {end}", term.node));
+        }
+        ends.insert(term.node, end);
+    } else if let Some(term) = open
+        && state
+            .present()
+            .any(|(node, known)| (node, known.incarnation) == (term.node, term.incarnation))
+    {
+        return Err(format!("the spool of node {} is not open yet", term.node));
+    }
+    record(member, epoch, ends).await
+}
+
+/// Keeps a term open exactly while one is wanted: the cluster can be updated, grow or shrink. It never returns.
+pub(super) async fn maintain(member: &Member, epoch: Epoch) {
+    loop {
+        let done = match is_wanted(member) {
+            true if has_begun(&member.raft.state(), epoch) => Ok(()),
+            true => record(member, epoch, BTreeMap::new()).await,
+            false => abandon(member).await,
+        };
+        if let Err(reason) = done {
+            tracing::debug!("could not update the primary's term: {reason}");
+        }
+        tick::rest(INTERVAL).await;
+    }
+}
+
+/// Prunes the open term, if there is one. Its transactions are then applied under the rules for direct writes.
+pub(super) async fn abandon(member: &Member) -> Result<(), String> {
+    let Some(id) = member.raft.state().terms.open().map(|term| term.id) else { return Ok(()) };
+    propose(member, Command::PruneTerm { id, end: None }).await
+}
+
+async fn record(member: &Member, epoch: Epoch, ends: BTreeMap<NodeId, Lsn>) -> Result<(), String> {
+    propose(member, Command::BeginTerm { node: member.me, epoch, ends }).await?;
+    // The publisher stamps transactions according to the local state.
+    let mut states = member.raft.watch();
+    let applied = async { states.wait_for(|state| has_begun(state, epoch)).await.is_ok() };
+    match timeout(STEP_TIMEOUT, applied).await {
+        Ok(true) => Ok(()),
+        Ok(false) | Err(_) => Err("its term has not reached this node yet".to_owned()),
+    }
+}
+
+async fn propose(member: &Member, command: Command) -> Result<(), String> {
+    match timeout(STEP_TIMEOUT, member.raft.propose(command)).await {
+        Ok(Ok(Outcome::Applied | Outcome::Unchanged)) => Ok(()),
+        Ok(Ok(Outcome::Refused(refusal))) => Err(refusal.to_string()),
+        Ok(Err(error)) => Err(format!("its term could not be recorded: {error}")),
+        Err(_) => Err("its term could not be recorded in time".to_owned()),
+    }
+}

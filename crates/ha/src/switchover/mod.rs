@@ -1,0 +1,338 @@
+//! Another node becomes the primary because somebody wants it: writes wait for a moment, and no client gets an error.
+//!
+//! **Runs on:** every node; the one that is asked leads the change. **Invariant:** before the new primary takes a
+//! write, it shows everything that was written on the old one through the endpoints, and nobody writes there any more.
+//!
+//! The routers let no write begin ([`Hold`]), those under way end, the new primary catches up, and the cluster agrees
+//! on it. What takes too long is given up, and the writes go on where they were.
+
+mod api;
+mod maintenance;
+mod patroni;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use synapsedb_cluster::component::{Component, Port};
+use synapsedb_cluster::gossip::{MemberState, View};
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_cluster::{gossip, peers, raft};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::{Command, Outcome};
+use synapsedb_replication as replication;
+use synapsedb_router as router;
+
+use crate::failover;
+
+/// The service under which an agent holds up its clients' writes.
+const HOLD: &str = "switchover.hold";
+/// How long writes wait at the most.
+const HELD_FOR: Duration = Duration::from_millis(500);
+/// How long of that transactions have to end, and how often is looked whether they have.
+const ENDED_WITHIN: Duration = Duration::from_millis(200);
+const LOOKED_EVERY: Duration = Duration::from_millis(3);
+/// How long the cluster may take to agree. Writes that went on before that is known would go to the old primary.
+const AGREED_WITHIN: Duration = Duration::from_secs(10);
+/// How long another agent may take to answer.
+const ANSWERED_WITHIN: Duration = Duration::from_millis(150);
+/// The pause in which writes go on, before it is tried again.
+const PAUSE: Duration = Duration::from_millis(500);
+/// The waits above double after every second attempt, up to this factor: commits that wait for a quorum one after the
+/// other need longer than the first attempts allow.
+const PATIENCE_MAX: u32 = 4;
+/// How long it is tried.
+const TRIED_FOR: Duration = Duration::from_secs(15);
+
+/// What an agent is asked: for how long no write may begin there, or that they go on; it answers how many transactions
+/// of its clients are open on the primary.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Hold {
+    /// Another number in each attempt: what comes late from an earlier one changes nothing.
+    holder: u64,
+    primary: NodeId,
+    /// 0 lets them go on.
+    for_ms: u64,
+    /// Only tells how many there are.
+    looks: bool,
+    /// Before they go on, this agent must know of the primary in this epoch.
+    #[serde(default)]
+    epoch: u64,
+}
+
+/// What is wanted.
+#[derive(Clone, Copy, Debug, Default)]
+struct Wish {
+    /// The primary that is to be replaced; without it, whichever there is.
+    from: Option<NodeId>,
+    /// The next one; without it, the one that is nearest.
+    to: Option<NodeId>,
+    /// Also if transactions do not end in time: they are rolled back.
+    force: bool,
+}
+
+/// What was done.
+#[derive(Clone, Copy, Debug)]
+struct Switched {
+    from: Option<NodeId>,
+    to: NodeId,
+    /// How long writes have waited.
+    waited: Duration,
+}
+
+/// Why the primary stays.
+#[derive(Debug, thiserror::Error)]
+enum Stays {
+    /// It cannot be as it is asked.
+    #[error("{0}. Nothing was changed")]
+    Refused(String),
+    /// It may be another time.
+    #[error("{0}. The primary is as before")]
+    Failed(String),
+}
+
+/// Reads and changes who the primary is.
+#[derive(Clone)]
+struct Switchover {
+    me: NodeId,
+    peers: peers::Handle,
+    gossip: gossip::Handle,
+    raft: raft::Handle,
+    replication: replication::Handle,
+    failover: failover::Handle,
+    router: router::Handle,
+}
+
+/// Makes the component.
+pub fn new(
+    me: NodeId,
+    (peers, gossip, raft): (&peers::Handle, &gossip::Handle, &raft::Handle),
+    (replication, failover, router): (&replication::Handle, &failover::Handle, &router::Handle),
+) -> Component<()> {
+    let switchover = Switchover {
+        me,
+        peers: peers.clone(),
+        gossip: gossip.clone(),
+        raft: raft.clone(),
+        replication: replication.clone(),
+        failover: failover.clone(),
+        router: router.clone(),
+    };
+    let shared = Arc::new(switchover.clone());
+    peers.serve_json(HOLD, &shared, async |this, _, hold| Ok(this.hold_here(&hold).await));
+    peers.serve_json(maintenance::WORKING, &shared, async |this, _, node| {
+        Ok(this.router.working_at(node).await)
+    });
+    let routes = api::routes(switchover.clone())
+        .merge(maintenance::routes(switchover.clone()))
+        .merge(patroni::routes(switchover));
+    let document =
+        api::document().merge_from(maintenance::document()).merge_from(patroni::document());
+    Component::new(())
+        .serves(Port::Raft, routes, document)
+        .warns("maintenance", move || shared.warnings())
+}
+
+impl Switchover {
+    async fn hold_here(&self, hold: &Hold) -> u64 {
+        match (hold.looks, hold.for_ms) {
+            (true, _) => {}
+            (false, 0) => {
+                let mut state = self.raft.watch();
+                let knows = state.wait_for(|state| state.epoch.0 >= hold.epoch);
+                // One that does not hear of it lets them go when their time is over.
+                if !matches!(tokio::time::timeout(AGREED_WITHIN, knows).await, Ok(Ok(_))) {
+                    return 0;
+                }
+                // The workers look where writes go now.
+                let open = self.router.writing_at(hold.primary).await;
+                self.router.let_writes_go(hold.holder);
+                return open;
+            }
+            (false, ms) => self.router.hold_writes(hold.holder, Duration::from_millis(ms)),
+        }
+        self.router.writing_at(hold.primary).await
+    }
+
+    /// Has all agents that live do so; how many transactions are open, or who does not answer.
+    async fn hold(&self, hold: Hold) -> Result<u64, String> {
+        let lets_go = hold.for_ms == 0 && !hold.looks;
+        let patience = Duration::from_millis(hold.for_ms).div_duration_f64(HELD_FOR);
+        let within = match lets_go {
+            true => AGREED_WITHIN,
+            false => ANSWERED_WITHIN.mul_f64(patience.clamp(1.0, f64::from(PATIENCE_MAX))),
+        };
+        let (own, others) =
+            tokio::join!(self.hold_here(&hold), self.count_at_others(HOLD, &hold, within));
+        Ok(own + others?)
+    }
+
+    /// The sum of what the other agents that live answer.
+    async fn count_at_others(
+        &self,
+        service: &'static str,
+        question: &(impl Serialize + Sync),
+        within: Duration,
+    ) -> Result<u64, String> {
+        let view = self.gossip.view();
+        let lives = |node: &NodeId| {
+            // Who is only suspected may well serve clients.
+            let state = view.members.get(node).map(|member| member.state);
+            matches!(state, Some(MemberState::Alive | MemberState::Suspect))
+        };
+        let others = self.peers.others().into_iter().filter(lives);
+        let asked = others.map(|node| self.peers.call_json::<u64>(node, service, question, within));
+        join_all(asked).await.into_iter().sum()
+    }
+
+    /// Lets the writes go on, everywhere as soon as that is known there; nobody waits for it.
+    fn let_go(&self, hold: Hold, epoch: u64) {
+        let this = self.clone();
+        tokio::spawn(async move {
+            // Who does not hear it goes on by itself.
+            let _ = this.hold(Hold { for_ms: 0, looks: false, epoch, ..hold }).await;
+        });
+    }
+
+    /// Makes another node the primary.
+    async fn switch(&self, wish: Wish) -> Result<Switched, Stays> {
+        let (begun, mut attempts) = (Instant::now(), 0);
+        loop {
+            let patience = 2_u32.saturating_pow(attempts / 2).min(PATIENCE_MAX);
+            attempts += 1;
+            let state = self.raft.state();
+            let (from, to) = self.chosen(&wish)?;
+            // Nothing can be waited for on one that has failed, as it stays the primary during a pause.
+            let tried = match from.filter(|from| {
+                !state.paused || lag_ms(&self.gossip.view(), *from, self.me).is_some()
+            }) {
+                Some(from) => self.try_once(from, to, wish.force, patience).await.map(Some),
+                None => Ok(None),
+            };
+            let held = match tried {
+                Ok(held) => held,
+                Err(reason) if begun.elapsed() > TRIED_FOR => return Err(Stays::Failed(reason)),
+                Err(reason) => {
+                    tracing::debug!("the primary is not changed yet: {reason}");
+                    tokio::time::sleep(PAUSE * patience).await;
+                    continue;
+                }
+            };
+            let done = self.raft.propose(Command::SetPrimary { node: to, expected: state.epoch });
+            let done = done.await;
+            if let (Some((hold, _)), Ok(outcome)) = (held, &done) {
+                let changed = u64::from(*outcome == Outcome::Applied);
+                self.let_go(hold, state.epoch.0 + changed);
+            }
+            return match done {
+                Ok(Outcome::Applied | Outcome::Unchanged) => {
+                    let waited = held.map_or(Duration::ZERO, |(_, since)| since.elapsed());
+                    tracing::info!(primary = %to, ms = waited.as_millis(), "the primary was changed by hand");
+                    self.failover.note(format!("node {to} is made the primary by a switchover"));
+                    Ok(Switched { from, to, waited })
+                }
+                Ok(Outcome::Refused(refusal)) => Err(Stays::Failed(refusal.to_string())),
+                Err(error) => Err(Stays::Failed(error.to_string())),
+            };
+        }
+    }
+
+    /// Lets writes wait until the next primary may take them; answers by what and since when. If it fails, they go on.
+    async fn try_once(
+        &self,
+        from: NodeId,
+        to: NodeId,
+        force: bool,
+        patience: u32,
+    ) -> Result<(Hold, Instant), String> {
+        let (begun, held_for) = (Instant::now(), HELD_FOR * patience);
+        let for_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let (holder, primary) = (rand::random(), from);
+        let hold = Hold { holder, primary, for_ms: for_ms(held_for), looks: false, epoch: 0 };
+        let settled = async {
+            let mut open = self.hold(hold).await?;
+            while open > 0 && begun.elapsed() < ENDED_WITHIN * patience {
+                tokio::time::sleep(LOOKED_EVERY).await;
+                open = self.hold(Hold { looks: true, ..hold }).await?;
+            }
+            if open > 0 && !force {
+                return Err(format!(
+                    "{open} transactions on node {from} do not end (`show clients` in database synapsedb_admin); \
+                     --force rolls them back"
+                ));
+            }
+            let left = || held_for.saturating_sub(begun.elapsed());
+            let position = self
+                .replication
+                .position_of(from, left())
+                .await
+                .map_err(|error| error.to_string())?;
+            let mut target = position.applied;
+            target.advance(from, position.published);
+            self.replication
+                .wait_for_position(to, target, left())
+                .await
+                .map_err(|error| error.to_string())?;
+            self.hold(Hold { for_ms: for_ms(AGREED_WITHIN), ..hold }).await?;
+            // If the first time was over anywhere before the second one began, something may have been written.
+            match left().is_zero() {
+                true => Err(format!("node {to} did not catch up in time")),
+                false => Ok(()),
+            }
+        };
+        match settled.await {
+            Ok(()) => Ok((hold, begun)),
+            Err(reason) => {
+                self.let_go(hold, 0);
+                Err(reason)
+            }
+        }
+    }
+
+    /// The primary, and the one that is to follow it.
+    fn chosen(&self, wish: &Wish) -> Result<(Option<NodeId>, NodeId), Stays> {
+        let (state, view) = (self.raft.state(), self.gossip.view());
+        let refused = |text: String| Err(Stays::Refused(text));
+        if let Some(from) = wish.from
+            && state.primary != Some(from)
+        {
+            return refused(match state.primary {
+                Some(primary) => format!("node {from} is not the primary, node {primary} is"),
+                None => format!("node {from} is not the primary, there is none"),
+            });
+        }
+        let fit: BTreeMap<u64, NodeId> = state
+            .active_nodes()
+            .filter(|node| state.primary != Some(*node) && !state.maintenance.contains_key(node))
+            .filter_map(|node| {
+                Some((lag_ms(&view, node, self.me)? << 16 | u64::from(node.get()), node))
+            })
+            .collect();
+        match wish.to {
+            Some(to) if state.primary == Some(to) => {
+                refused(format!("node {to} is the primary already"))
+            }
+            Some(to) if state.active(to).is_none() => {
+                refused(format!("the cluster has no active node {to}"))
+            }
+            Some(to) if !fit.values().any(|node| *node == to) => {
+                refused(format!("node {to} is not ready to take writes (synapsedb status)"))
+            }
+            Some(to) => Ok((state.primary, to)),
+            None => match fit.into_values().next() {
+                Some(to) => Ok((state.primary, to)),
+                None => refused("no other node is ready to take writes".to_owned()),
+            },
+        }
+    }
+}
+
+/// How far a node is behind that may take writes.
+fn lag_ms(view: &View, node: NodeId, me: NodeId) -> Option<u64> {
+    let member = view.members.get(&node)?;
+    let facts = member.facts.as_ref()?;
+    let lives = node == me || member.state == MemberState::Alive;
+    (lives && facts.takes_writes()).then_some(facts.lag_ms)
+}

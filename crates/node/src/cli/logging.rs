@@ -1,0 +1,76 @@
+//! Sets up the log on standard error.
+
+use std::io::IsTerminal as _;
+
+use tracing_subscriber::EnvFilter;
+
+/// The module path of each component that a log filter may name as `synapsedb::<component>`.
+const COMPONENT_PATHS: [(&str, &str); 24] = [
+    ("abandoned", "synapsedb_ha::abandoned"),
+    ("backup", "synapsedb_backup"),
+    ("component", "synapsedb_cluster::component"),
+    ("config", "synapsedb_ops::config"),
+    ("failover", "synapsedb_ha::failover"),
+    ("gossip", "synapsedb_cluster::gossip"),
+    ("http", "synapsedb_cluster::http"),
+    ("layout", "synapsedb_ops::layout"),
+    ("lease", "synapsedb_ha::lease"),
+    ("members", "synapsedb_cluster::members"),
+    ("peers", "synapsedb_cluster::peers"),
+    ("postgres", "synapsedb_cluster::postgres"),
+    ("raft", "synapsedb_cluster::raft"),
+    ("remote_seed", "synapsedb_ops::remote_seed"),
+    ("replication", "synapsedb_replication"),
+    ("restore", "synapsedb_ops::restore"),
+    ("router", "synapsedb_router"),
+    ("seed", "synapsedb_ops::seed"),
+    ("supervisor", "synapsedb_ops::supervisor"),
+    ("switchover", "synapsedb_ha::switchover"),
+    ("tasks", "synapsedb_cluster::runtime::tasks"),
+    ("tls", "synapsedb_cluster::tls"),
+    ("upgrade", "synapsedb_ops::upgrade"),
+    ("watchdog", "synapsedb_cluster::runtime::watchdog"),
+];
+
+/// Logs the events that `SYNAPSEDB_LOG` selects, such as `debug` or `synapsedb::raft=trace,info`, or else `default`.
+pub(super) fn log_to_stderr(default: &str) {
+    let filter = std::env::var("SYNAPSEDB_LOG").unwrap_or_else(|_| default.to_owned());
+    let filter = EnvFilter::try_new(resolve(&filter)).unwrap_or_else(|_| EnvFilter::new(default));
+    // A second call, as in tests, keeps the first filter.
+    let _ = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(std::io::stderr().is_terminal())
+        .try_init();
+}
+
+/// Replaces the component names in a filter with module paths.
+fn resolve(filter: &str) -> String {
+    let directive = |directive: &str| {
+        let target = directive.trim().strip_prefix("synapsedb::")?;
+        let (name, rest) = target.split_at(target.find([':', '=', '[']).unwrap_or(target.len()));
+        let (_, path) = COMPONENT_PATHS.iter().find(|(component, _)| *component == name)?;
+        Some(format!("{path}{rest}"))
+    };
+    let directives =
+        filter.split(',').map(|text| directive(text).unwrap_or_else(|| text.to_owned()));
+    directives.collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn component_names_resolve_to_module_paths() {
+        assert_eq!(resolve("synapsedb::raft=trace,info"), "synapsedb_cluster::raft=trace,info");
+        assert_eq!(
+            resolve("warn,synapsedb::replication::apply=debug,synapsedb::router"),
+            "warn,synapsedb_replication::apply=debug,synapsedb_router"
+        );
+        assert_eq!(
+            resolve("synapsedb=debug,synapsedb::cli=off"),
+            "synapsedb=debug,synapsedb::cli=off"
+        );
+    }
+}

@@ -1,0 +1,91 @@
+//! Holds back an endpoint transaction that may still become an orphan, and skips orphans.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use synapsedb_core::ids::Epoch;
+use synapsedb_core::lsn::Lsn;
+
+use super::lane::{Lane, Step};
+use super::session::Purpose;
+use crate::spool::{Frame, SpoolError};
+use crate::terms::{TermTracker, Verdict};
+
+/// How long a transaction that was started while it was still arriving keeps its locks to wait for its verdict.
+const EARLY_WAIT_MAX: Duration = Duration::from_secs(2);
+
+impl Lane<'_> {
+    /// Waits until the transaction that begins with `first` may be applied. Returns false for an orphan, which has
+    /// then been skipped. A transaction that is still arriving is checked later, by [`Lane::admit_early`].
+    pub(super) async fn admit(&mut self, first: &Frame) -> Step<bool> {
+        let Some(lsn) = first.commit_lsn() else { return Ok(true) };
+        if self.source.is_restored {
+            self.admitted = lsn;
+        }
+        if lsn <= self.admitted || self.feed.is_open()? {
+            return Ok(true);
+        }
+        let last = first.is_last().then_some(first);
+        let stamp = TermTracker::stamp(&self.source.spool, lsn, last).await?;
+        let verdict = match self.recent.terms.verdict(&self.source.spool, lsn, stamp).await? {
+            Verdict::Wait => Box::pin(self.await_verdict(lsn, stamp)).await?,
+            decided => decided,
+        };
+        if verdict == Verdict::Skip {
+            Box::pin(self.skip(first)).await?;
+        }
+        self.admitted = lsn;
+        Ok(verdict == Verdict::Apply)
+    }
+
+    /// Checks a transaction that was started while it was still arriving and is now complete. Unless it may be
+    /// applied, it is rolled back and read again.
+    pub(super) async fn admit_early(&mut self, lsn: Lsn) -> Step<()> {
+        let (terms, spool) = (&self.recent.terms, &self.source.spool);
+        let stamp = TermTracker::stamp(spool, lsn, None).await?;
+        let started = Instant::now();
+        while lsn > self.admitted {
+            let changed = terms.changed();
+            match terms.verdict(spool, lsn, stamp).await? {
+                Verdict::Apply => self.admitted = lsn,
+                Verdict::Wait if started.elapsed() < EARLY_WAIT_MAX => changed.await,
+                Verdict::Wait | Verdict::Skip => return Err(SpoolError::Unfinished.into()),
+            }
+        }
+        Ok(())
+    }
+
+    async fn await_verdict(&mut self, lsn: Lsn, stamp: Option<Epoch>) -> Step<Verdict> {
+        self.send_run().await?;
+        loop {
+            let changed = self.recent.terms.changed();
+            let verdict = self.recent.terms.verdict(&self.source.spool, lsn, stamp).await?;
+            if verdict != Verdict::Wait {
+                return Ok(verdict);
+            }
+            self.wait(async {
+                changed.await;
+                Ok(())
+            })
+            .await?;
+        }
+    }
+
+    /// Commits an empty transaction in place of an orphan, so that the position advances.
+    async fn skip(&mut self, first: &Frame) -> Step<()> {
+        let header = first.header().context("an orphan does not begin with a header")?;
+        self.send_run().await?;
+        self.settle_all().await?;
+        self.begin(&header).await?;
+        self.early = None;
+        self.note_begin(&header);
+        let mut is_last = first.is_last();
+        while !is_last {
+            is_last = self.feed.next().await?.is_last();
+        }
+        // The message makes the transaction visible to the publisher, which then counts the orphan as seen.
+        self.session.execute("ddl_done", &[], Purpose::Other)?;
+        self.end().await?;
+        self.settle_all().await
+    }
+}

@@ -1,0 +1,103 @@
+//! A column of an origin's relation and the local one of its name, which may have come later or be gone.
+
+use crate::recent::keys;
+
+/// A column of the local table.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LocalColumn {
+    pub(crate) name: String,
+    /// The type with its modifier, as SQL.
+    pub(crate) type_name: String,
+    /// `GENERATED ALWAYS AS IDENTITY`: cannot be updated.
+    pub(crate) always_identity: bool,
+    /// `GENERATED ALWAYS AS (…) STORED`: computed here.
+    pub(crate) generated: bool,
+    pub(crate) in_primary_key: bool,
+    /// What it is in rows from before it was added, as text.
+    pub(crate) missing: Option<String>,
+}
+
+/// The local table.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Local {
+    pub(crate) columns: Vec<LocalColumn>,
+    /// How many columns it has ever had.
+    pub(crate) ever: i16,
+    /// Columns that were dropped here lately: what is written to them elsewhere will be dropped there too.
+    pub(crate) gone: Vec<String>,
+    /// Whether it has a unique or exclusion index beside that of the primary key.
+    pub(crate) holds_more: bool,
+    /// Whether a trigger or rule of the user's runs when a change of another node is applied.
+    pub(crate) fires: bool,
+    /// Whether its primary key is `DEFERRABLE`: two rows may have the same for a while.
+    pub(crate) key_is_deferrable: bool,
+    /// Whether its rows are those of its partitions.
+    pub(crate) is_partitioned: bool,
+    /// Without a primary key: the columns of the indexes that can find its rows, the most selective index first.
+    pub(crate) search_indexes: Vec<Vec<String>>,
+    /// With whose privileges it is read and written.
+    pub(crate) access: Access,
+}
+
+/// With whose privileges statements on a table run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// The table has no user code. Statements run as the agent, and fail unless the table still has this signature.
+    Guarded(String),
+    /// Statements run as the table's owner.
+    #[default]
+    Owner,
+}
+
+impl Local {
+    /// The same table as if it had no primary key, but for the index.
+    pub(super) fn without_key(&self) -> Self {
+        let key = self.columns.iter().filter(|column| column.in_primary_key);
+        let search_indexes = vec![key.map(|column| column.name.clone()).collect()];
+        let mut without = Self { key_is_deferrable: false, search_indexes, ..self.clone() };
+        without.columns.iter_mut().for_each(|column| column.in_primary_key = false);
+        without
+    }
+}
+
+/// One column of the origin's relation, matched by name with the local one.
+pub(super) struct PlanColumn {
+    pub(super) local: LocalColumn,
+    /// Whether it is one of those that name the row.
+    pub(super) key: bool,
+    /// It was dropped here.
+    pub(super) gone: bool,
+}
+
+impl PlanColumn {
+    /// One that was dropped here.
+    pub(super) fn gone(name: &str) -> Self {
+        let local = LocalColumn { name: name.to_owned(), ..LocalColumn::default() };
+        Self { local, key: false, gone: true }
+    }
+
+    /// SQL for its value in the row `t`, as the stream has it.
+    pub(super) fn text_sql(&self) -> String {
+        if self.gone { "null::text".to_owned() } else { keys::text_sql("t", &self.local.name) }
+    }
+
+    /// Whether its values are written.
+    pub(super) fn insertable(&self) -> bool {
+        !self.local.generated && !self.gone
+    }
+
+    /// Whether its values may be written over others.
+    pub(super) fn updatable(&self) -> bool {
+        self.insertable() && !self.local.always_identity
+    }
+
+    /// Whether an update is told its value: to write it, or to find it as it is.
+    pub(super) fn told_to_updates(&self) -> bool {
+        self.updatable() || self.compared()
+    }
+
+    /// Whether an update has to find its value as it is: it may not be written, and the key does not tell it.
+    pub(super) fn compared(&self) -> bool {
+        self.insertable() && self.local.always_identity && !self.key
+    }
+}

@@ -1,0 +1,129 @@
+//! The SQL that finds rows by all their values.
+//!
+//! Values are compared in their text form, which exists for every type and distinguishes whatever the stream does. An
+//! index only narrows the search.
+
+use synapsedb_pg::quote;
+
+use super::set::ChangeSet;
+use crate::apply::column::PlanColumn;
+use crate::apply::element::Element;
+use crate::apply::plan::Plan;
+use crate::apply::shape::ValueSource;
+use crate::recent::keys::text_sql;
+
+/// A column that identifies rows, and its position among those.
+type KeyColumn<'p> = (usize, &'p PlanColumn);
+
+/// The condition that `t` is one of the rows with the given values, whose parameter numbers start at `first`.
+pub(in crate::apply) fn find_one(plan: &Plan, first: usize, source: ValueSource) -> String {
+    let value = |position: usize| format!("{}::text", source.value(first + position, "text"));
+    let same = key_columns(plan).map(|(position, column)| {
+        format!("{} is not distinct from {}", text(column), value(position))
+    });
+    let same = join(same, " and ").unwrap_or_else(|| "true".to_owned());
+    let search = |index: &[KeyColumn<'_>]| {
+        let equal = index.iter().map(|(position, column)| {
+            let (name, type_name) = (quote::ident(&column.local.name), &column.local.type_name);
+            format!("k.{name} = {}::{type_name} and ", value(*position))
+        });
+        let equal: String = equal.collect();
+        format!("(select k.ctid from only {} as k where {equal}{same} limit 1)", plan.table())
+    };
+    let mut indexes = indexes(plan);
+    if indexes.len() > 1 {
+        // With conditions for all indexes, the planner chooses by its current statistics.
+        let is_indexed = |(position, _): &KeyColumn<'_>| {
+            indexes.iter().flatten().any(|(indexed, _)| indexed == position)
+        };
+        let all = key_columns(plan).filter(is_indexed).collect();
+        indexes.insert(0, all);
+    }
+    // The operator finds no null values.
+    let branches = indexes.iter().filter_map(|index| {
+        let present = index.iter().map(|(position, _)| format!("{} is not null", value(*position)));
+        Some(format!("when {} then {}", join(present, " and ")?, search(index)))
+    });
+    match join(branches, " ") {
+        Some(branches) => format!("t.ctid = case {branches} else {} end", search(&[])),
+        None => format!("t.ctid = {}", search(&[])),
+    }
+}
+
+/// The statement that applies a set, whose arrays are its parameters. It returns the number of missing rows.
+pub(in crate::apply) fn apply_set(plan: &Plan, set: &ChangeSet) -> String {
+    let table = plan.table();
+    let change = match set.is_update {
+        true => {
+            let columns = || (2..).zip(plan.columns.iter().filter(|column| column.updatable()));
+            let arrays = columns().map(|(number, column)| {
+                let element = Element::of(&column.local.type_name).sql();
+                format!(", unnest(${number}::{element}[]) as c{number}")
+            });
+            let assignments = columns().map(|(number, column)| {
+                let value = ValueSource::Many.value(number, &column.local.type_name);
+                format!("{} = {value}", quote::ident(&column.local.name))
+            });
+            format!(
+                "update only {table} as t set {} from (select unnest((table found)) as location{}) as s \
+                 where {} and t.ctid = s.location",
+                join(assignments, ", ").unwrap_or_default(),
+                arrays.collect::<String>(),
+                plan.shaped()
+            )
+        }
+        false => format!(
+            "delete from only {table} as t using (select unnest((table found)) as location) as s \
+             where t.ctid = s.location{}",
+            plan.guard()
+        ),
+    };
+    format!(
+        include_str!("sql/keyless_set.sql"),
+        candidates = candidates(plan),
+        change = change,
+        rows = set.rows,
+        required = if set.is_combined { set.rows } else { 0 },
+    )
+}
+
+/// A query for the key and the location of every row that may be wanted.
+fn candidates(plan: &Plan) -> String {
+    let key = join(key_columns(plan).map(|(_, column)| text(column)), ", ").unwrap_or_default();
+    let scan =
+        format!("select array[{key}] as key, k.ctid as location from only {} as k", plan.table());
+    let Some(index) = indexes(plan).into_iter().next() else { return scan };
+    let list = |part: fn(usize, &PlanColumn) -> String, separator| {
+        let parts = index.iter().map(|(position, column)| part(position + 1, column));
+        join(parts, separator).unwrap_or_default()
+    };
+    let values = list(|at, column| format!("key[{at}]::{} as v{at}", column.local.type_name), ", ");
+    let equal =
+        list(|at, column| format!("k.{} = d.v{at}", quote::ident(&column.local.name)), " and ");
+    let null = list(|at, _| format!("key[{at}] is null"), " or ");
+    let any_null = format!("exists (select from wanted where {null})");
+    format!(
+        "select k.* from (select distinct {values} from wanted) as d, lateral ({scan} where {equal} offset 0) as k \
+         where not {any_null} union all {scan} where {any_null}"
+    )
+}
+
+fn key_columns(plan: &Plan) -> impl Iterator<Item = KeyColumn<'_>> {
+    plan.columns.iter().filter(|column| column.key).enumerate()
+}
+
+/// For each usable index, its leading columns for which the stream has values.
+fn indexes(plan: &Plan) -> Vec<Vec<KeyColumn<'_>>> {
+    let column = |name: &String| key_columns(plan).find(|(_, column)| column.local.name == *name);
+    let leading = |names: &Vec<String>| names.iter().map_while(column).collect::<Vec<_>>();
+    plan.search_indexes.iter().map(leading).filter(|index| !index.is_empty()).collect()
+}
+
+/// The text form of a column of `k`. The column's own collation might consider different texts equal.
+fn text(column: &PlanColumn) -> String {
+    format!("{} collate pg_catalog.\"C\"", text_sql("k", &column.local.name))
+}
+
+fn join(parts: impl Iterator<Item = String>, separator: &str) -> Option<String> {
+    Some(parts.collect::<Vec<_>>().join(separator)).filter(|joined| !joined.is_empty())
+}

@@ -1,0 +1,237 @@
+//! The procedures that repeat transactions of a shape: what they do, as SQL.
+
+use std::fmt::Write as _;
+
+use synapsedb_pg::quote;
+
+use super::element::Element;
+use super::plan::{Plan, RowChange, Shape};
+use super::run::Statement;
+use super::shape::ValueSource;
+
+/// Statements of a transaction that a procedure repeats, at most.
+pub(super) const STATEMENTS_MAX: usize = 32;
+/// The same where they are repeated one by one: each is written out.
+const EACH_MAX: usize = 8;
+
+/// How many arrays a procedure can take: PostgreSQL allows 100 arguments, and three are not arrays.
+const ARRAYS_MAX: usize = 97;
+
+/// How a procedure repeats the transactions of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Form {
+    /// Each by its own statements, in their order.
+    Each,
+    /// All of them together, by one statement for the rows of each kind: of a table, an operation and present columns.
+    /// The order of the kinds and of the rows means nothing.
+    Together,
+}
+
+/// What transactions have in common that one procedure repeats.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct TransactionShape {
+    pub(super) form: Form,
+    /// By plan: the kinds of rows, or the statements one by one.
+    kinds: Vec<(usize, Shape)>,
+}
+
+impl TransactionShape {
+    /// `None` for a transaction that no procedure repeats.
+    pub(super) fn of(statements: &[Statement<'_>], plans: &[Plan]) -> Option<Self> {
+        let shape = |statement: &Statement<'_>| {
+            Some((statement.plan, RowChange::of(&statement.change)?.shape()))
+        };
+        let mut kinds: Vec<(usize, Shape)> = Vec::new();
+        for statement in statements {
+            if !kinds.iter().any(|kind| statement.is_of(kind)) {
+                kinds.push(shape(statement)?);
+            }
+        }
+        let apart = |(at, (plan, shape)): (usize, &(usize, Shape))| {
+            let table = plans[*plan].digest;
+            plans[*plan].goes_together(shape)
+                && kinds[..at].iter().all(|(before, _)| plans[*before].digest != table)
+        };
+        if kinds.iter().enumerate().all(apart) {
+            return Some(Self { form: Form::Together, kinds });
+        }
+        let all = statements.iter().filter_map(shape).collect();
+        (statements.len() <= EACH_MAX).then_some(Self { form: Form::Each, kinds: all })
+    }
+
+    /// Whether a transaction of these statements has this shape.
+    pub(super) fn has(&self, statements: &[Statement<'_>]) -> bool {
+        match self.form {
+            Form::Each => {
+                let mut both = self.kinds.iter().zip(statements);
+                self.kinds.len() == statements.len()
+                    && both.all(|(kind, statement)| statement.is_of(kind))
+            }
+            Form::Together => {
+                let met = statements.iter().try_fold(0u64, |met, statement| {
+                    let kind = self.kinds.iter().position(|kind| statement.is_of(kind))?;
+                    Some(met | 1 << kind)
+                });
+                met == Some((1 << self.kinds.len()) - 1)
+            }
+        }
+    }
+
+    /// Which of the kinds a statement at this place in a transaction of the shape is.
+    pub(super) fn kind_of(&self, place: usize, statement: &Statement<'_>) -> Option<usize> {
+        match self.form {
+            Form::Each => Some(place),
+            Form::Together => self.kinds.iter().position(|kind| statement.is_of(kind)),
+        }
+    }
+}
+
+/// A procedure that applies runs of one shape.
+pub(super) struct Procedure {
+    pub(super) shape: TransactionShape,
+    /// The prepared CALL.
+    pub(super) call: String,
+    /// By kind; by statement where they are repeated one by one.
+    pub(super) statements: Vec<Repeated>,
+}
+
+/// A statement of a procedure.
+pub(super) struct Repeated {
+    /// How its values are sent.
+    pub(super) elements: Vec<Element>,
+    /// Whether it is for many rows, each of which it has to meet.
+    pub(super) is_met: bool,
+}
+
+impl Procedure {
+    pub(super) fn new(name: &str, shape: TransactionShape, plans: &[Plan]) -> Self {
+        let repeated = |(plan, kind): &(usize, Shape)| Repeated {
+            elements: plans[*plan].elements(kind),
+            is_met: shape.form == Form::Together && *kind != Shape::Insert,
+        };
+        let statements = shape.kinds.iter().map(repeated).collect();
+        Self { call: name.to_owned(), statements, shape }
+    }
+
+    /// The arrays that it takes: their names and the types of their elements.
+    fn arrays(&self) -> Vec<(String, &'static str)> {
+        let mut arrays = vec![("lsns".to_owned(), "pg_lsn"), ("times".to_owned(), "timestamptz")];
+        if self.shape.form == Form::Each {
+            arrays.push(("bounds".to_owned(), "timestamptz"));
+        }
+        let mut number = 0;
+        for (kind, statement) in (1..).zip(&self.statements) {
+            if self.shape.form == Form::Together {
+                arrays.push((format!("e{kind}"), "integer"));
+            }
+            if statement.is_met {
+                arrays.push((format!("b{kind}"), "timestamptz"));
+                arrays.push((format!("m{kind}"), "integer"));
+            }
+            for element in &statement.elements {
+                number += 1;
+                arrays.push((format!("v{number}"), element.sql()));
+            }
+        }
+        arrays
+    }
+
+    /// Whether the server can create it.
+    pub(super) fn is_possible(&self) -> bool {
+        self.arrays().len() <= ARRAYS_MAX
+    }
+
+    /// The statement that calls it, to be prepared: `$1` is the transaction before, `$2` how long a group waits for
+    /// locks.
+    pub(super) fn call_sql(&self) -> String {
+        let places = (3..).zip(self.arrays());
+        let places = places.map(|(place, (_, element))| format!(", ${place}::{element}[]"));
+        let places: String = places.collect();
+        format!("call pg_synapsedb.{}($1::pg_lsn, $2::text{places}, 0)", self.call)
+    }
+
+    /// The statement that creates it.
+    pub(super) fn create_sql(&self, plans: &[Plan]) -> String {
+        let body = match self.shape.form {
+            Form::Each => self.each(plans),
+            Form::Together => self.together(plans),
+        };
+        let arrays = self.arrays();
+        let arrays = arrays.iter().map(|(name, element)| format!(", {name} {element}[]"));
+        let arrays: String = arrays.collect();
+        format!(
+            "create procedure pg_synapsedb.{}(previous pg_lsn, patience text{arrays}, inout ineffective bigint) \
+             language plpgsql as {}",
+            self.call,
+            quote::literal(&body)
+        )
+    }
+
+    /// The body that repeats one transaction after the other.
+    fn each(&self, plans: &[Plan]) -> String {
+        let mut statements = String::new();
+        let kinds = &self.shape.kinds;
+        let writes =
+            |(plan, kind): &(usize, Shape)| *kind == Shape::Insert || plans[*plan].has_versions();
+        if !kinds.iter().any(writes) {
+            // A transaction that changes nothing would not be recorded as applied.
+            statements.push_str("perform pg_catalog.pg_current_xact_id(); ");
+        }
+        let mut before = 0;
+        for ((plan, kind), repeated) in kinds.iter().zip(&self.statements) {
+            let plan = &plans[*plan];
+            let _ = write!(statements, "{}; ", plan.row(kind, ValueSource::Procedure(before)));
+            if *kind != Shape::Insert {
+                statements.push_str(match plan.has_versions() {
+                    true => "if not found then raise exception using errcode = 'SY001'; end if; ",
+                    false => "if not found then ineffective := ineffective + 1; end if; ",
+                });
+            }
+            before += repeated.elements.len();
+        }
+        let elements = self.statements.iter().flat_map(|statement| &statement.elements);
+        let list = |part: fn((i32, &Element)) -> String| -> String {
+            (1..).zip(elements.clone()).map(part).collect()
+        };
+        format!(
+            include_str!("sql/apply_each.plpgsql"),
+            variables = list(|(number, element)| format!(" c{number} {};", element.sql())),
+            arrays = list(|(number, _)| format!(", v{number}")),
+            names = list(|(number, _)| format!(", c{number}")),
+            statements = statements,
+        )
+    }
+
+    /// The body that repeats all transactions of a group together.
+    fn together(&self, plans: &[Plan]) -> String {
+        let (mut variables, mut statements) = (String::new(), String::new());
+        let mut before = 0;
+        for (number, ((plan, kind), repeated)) in
+            (1..).zip(self.shape.kinds.iter().zip(&self.statements))
+        {
+            let _ = write!(variables, " f{number} integer := 1; t{number} integer;");
+            let sql = |place| plans[*plan].row(kind, place);
+            let only = sql(ValueSource::Only { kind: number, before });
+            let many = sql(ValueSource::Group { kind: number, before });
+            let _ = write!(
+                statements,
+                "t{number} := e{number}[last_]; \
+                 if f{number} = t{number} then {only}; else {many}; end if; "
+            );
+            if repeated.is_met {
+                let _ = write!(
+                    statements,
+                    "get diagnostics met_ = row_count; \
+                     if met_ <> m{number}[last_] then raise exception using errcode = 'SY001'; end if; "
+                );
+            }
+            let _ = write!(statements, "f{number} := t{number} + 1; ");
+            before += repeated.elements.len();
+        }
+        format!(
+            include_str!("sql/apply_together.plpgsql"),
+            variables = variables,
+            statements = statements
+        )
+    }
+}

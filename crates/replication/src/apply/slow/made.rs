@@ -1,0 +1,177 @@
+//! The row that is made of what several writes left.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use synapsedb_core::change::Value;
+use synapsedb_core::history::Digest;
+use synapsedb_core::policy::{Outcome, Policy, TablePolicy};
+use synapsedb_core::version::RowVersion;
+use synapsedb_pg::quote;
+
+use super::content::{Left, tuple};
+use super::known::KnownWrites;
+use super::{Settled, Trouble};
+use crate::apply::column::PlanColumn;
+use crate::apply::lane::Lane;
+use crate::apply::session::Parameter;
+
+/// A row in the order of the plan; nothing where there is none.
+type Row = Option<Vec<Left>>;
+
+impl Lane<'_> {
+    /// The row that an outcome tells of.
+    pub(super) async fn made(
+        &mut self,
+        plan: usize,
+        (row, key): (Digest, &[Value<'_>]),
+        table: &TablePolicy,
+        outcome: &Outcome,
+        known: &KnownWrites,
+    ) -> Settled<Row> {
+        if outcome.decider().is_some_and(|decider| known.is_truncated(decider)) {
+            return Ok(None);
+        }
+        match outcome {
+            Outcome::As(version) => Ok(self.content(plan, row, *version)?.new),
+            Outcome::Merged { latest, columns } => self.merged(plan, row, *latest, columns),
+            Outcome::Added { latest, updates } => {
+                self.added(plan, row, table, (*latest, updates)).await
+            }
+            Outcome::Folded(heads) => {
+                let mut rows = Vec::with_capacity(heads.len());
+                for head in heads {
+                    let left = self.content(plan, row, *head)?.new;
+                    rows.push(left.filter(|_| !known.is_truncated(*head)));
+                }
+                self.folded(plan, table, key, rows).await
+            }
+        }
+    }
+
+    /// The row as the latest write left it, but some columns as others did.
+    fn merged(
+        &mut self,
+        plan: usize,
+        row: Digest,
+        latest: RowVersion,
+        columns: &BTreeMap<u16, RowVersion>,
+    ) -> Settled<Row> {
+        let Some(mut merged) = self.content(plan, row, latest)?.new else { return Ok(None) };
+        for (number, version) in columns {
+            let from = self.content(plan, row, *version)?.new;
+            let place = self.plans[plan].keys.as_ref().and_then(|keys| keys.place(*number));
+            if let (Some(place), Some(from)) = (place, from) {
+                merged[place].clone_from(&from[place]);
+            }
+        }
+        Ok(Some(merged))
+    }
+
+    /// The row as the latest write left it, with new − old of each update in its delta columns: always in the same
+    /// order, since floating-point numbers differ otherwise.
+    async fn added(
+        &mut self,
+        plan: usize,
+        row: Digest,
+        table: &TablePolicy,
+        (latest, updates): (RowVersion, &[RowVersion]),
+    ) -> Settled<Row> {
+        let Some(mut sum) = self.content(plan, row, latest)?.new else { return Ok(None) };
+        let mut contents = Vec::with_capacity(updates.len());
+        for update in updates {
+            contents.push(self.content(plan, row, *update)?);
+        }
+        let mut places = Vec::new();
+        let mut sums = Vec::new();
+        let mut texts: Vec<Bytes> = Vec::new();
+        for (place, column) in self.plans[plan].columns.iter().enumerate() {
+            let counts = table.delta.contains(&column.local.name) && !column.gone;
+            let Left::Text(value) = &sum[place] else { continue };
+            let mut changes = Vec::new();
+            for content in contents.iter().filter(|_| counts) {
+                let (Some(old), Some(new)) = (&content.old, &content.new) else { continue };
+                if let (Left::Text(old), Left::Text(new)) = (&old[place], &new[place])
+                    && old != new
+                {
+                    changes.extend([new.clone(), old.clone()]);
+                }
+            }
+            if changes.is_empty() {
+                continue;
+            }
+            let kind = &column.local.type_name;
+            let (first, terms) = (texts.len() + 1, (texts.len() + 2..).step_by(2));
+            let terms = terms.take(changes.len() / 2);
+            let terms = terms.map(|at| format!(" + (${at}::{kind} - ${}::{kind})", at + 1));
+            sums.push(format!("(${first}::{kind}{})::{kind}::text", terms.collect::<String>()));
+            places.push(place);
+            texts.push(value.clone());
+            texts.extend(changes);
+        }
+        if sums.is_empty() {
+            return Ok(Some(sum));
+        }
+        let parameters: Vec<_> = texts.iter().map(|text| Parameter::Text(text)).collect();
+        let answer = self
+            .ask_table(plan, &format!("select {}", sums.join(", ")), &parameters, sums.len())
+            .await?;
+        let added = answer.rows.into_iter().next().unwrap_or_default();
+        for (place, text) in places.into_iter().zip(added) {
+            sum[place] = text.map_or(Left::Null, Left::Text);
+        }
+        Ok(Some(sum))
+    }
+
+    /// The user's function over rows. Whatever it says, the row keeps its key.
+    async fn folded(
+        &mut self,
+        plan: usize,
+        table: &TablePolicy,
+        key: &[Value<'_>],
+        rows: Vec<Row>,
+    ) -> Settled<Row> {
+        let Policy::Function(function) = &table.policy else { return Ok(None) };
+        let (schema, name) = (self.plans[plan].schema.clone(), self.plans[plan].name.clone());
+        let merge =
+            quote::fill(include_str!("sql/call_merge.sql"), &[("function", function.as_str())]);
+        let json = |row: Row| {
+            row.map(|row| super::statement::json(&self.plans[plan], &tuple(&row), false))
+        };
+        let mut rows = rows.into_iter().map(json).collect::<Vec<_>>().into_iter();
+        let mut folded = rows.next().flatten();
+        for json in rows {
+            let texts = [Some(schema.as_str()), Some(&name), folded.as_deref(), json.as_deref()];
+            let answer =
+                self.ask_as_owner(plan, &merge, &texts.map(Parameter::optional), 1).await?;
+            let merged = answer.rows.first().and_then(|row| row.first().cloned().flatten());
+            let merged = merged.map(|merged| String::from_utf8(merged.to_vec())).transpose();
+            folded = merged.map_err(|_| Trouble::row("the merge made no text"))?;
+        }
+        let Some(folded) = folded else { return Ok(None) };
+        let mut made = self.columns_of(plan, &folded).await?;
+        for (place, column) in self.plans[plan].columns.iter().enumerate() {
+            if let (true, Value::Text(text)) = (column.key, key[place]) {
+                made[place] = Left::Text(Bytes::copy_from_slice(text));
+            }
+        }
+        Ok(Some(made))
+    }
+
+    /// The columns of a JSON object, in the order of the plan.
+    async fn columns_of(&mut self, plan: usize, json: &str) -> Settled<Vec<Left>> {
+        let described = &self.plans[plan];
+        let columns = described.columns.iter().map(PlanColumn::text_sql);
+        let columns = columns.collect::<Vec<_>>().join(", ");
+        let sql = format!(
+            "select {columns} from pg_catalog.jsonb_populate_record(null::{}, $1::jsonb) t",
+            described.table()
+        );
+        let answer = self
+            .ask_table(plan, &sql, &[Parameter::Text(json.as_bytes())], described.width())
+            .await?;
+        let row = answer.rows.into_iter().next();
+        let row = row.ok_or_else(|| Trouble::row("the merge made no row"))?;
+        Ok(row.into_iter().map(|value| value.map_or(Left::Null, Left::Text)).collect())
+    }
+}

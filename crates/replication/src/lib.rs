@@ -1,0 +1,114 @@
+//! Rows between nodes: reads the local WAL once, spools it, serves it to the peers, and applies theirs exactly once.
+//!
+//! **Runs on:** every node. **Invariant:** every transaction is applied exactly once, in its origin's commit order, and
+//! only after everything that it had seen; progress commits in the transaction whose rows it describes.
+//!
+//! The path of a row: local WAL → [`publish`] → own [`spool`] → [`stream`] → (mTLS) → the peer's spool of this origin →
+//! [`apply`]. The spools of all origins lie on every node, so a peer can hand on what a dead origin sent.
+//!
+//! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `terms` ← `recent` ← `durability` ← `lifecycle` ← `publish` ·
+//! `stream` · `apply` ← `repair` ← `monitoring` ← `orphans` ← `task`
+
+mod apply;
+mod config;
+mod ddl;
+mod durability;
+mod lifecycle;
+mod monitoring;
+mod orphans;
+mod publish;
+mod recent;
+mod repair;
+pub mod spool;
+mod stream;
+mod task;
+mod terms;
+mod this_node;
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use prometheus_client::registry::Registry;
+use synapsedb_cluster::component::{Component, LAG_WARNING, Port};
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::{gossip, peers, postgres, raft};
+
+use durability::Durability;
+use monitoring::{Parts, api, lag, position};
+use recent::Recent;
+use repair::verify::Comparisons;
+use spool::Spools;
+use task::Task;
+use this_node::ThisNode;
+use this_node::board::Board;
+use this_node::clock::OwnClock;
+use this_node::metrics::Metrics;
+use this_node::progress::Applied;
+use this_node::space::Space;
+
+pub use config::{Config, DurabilityConfig};
+pub use lifecycle::{seed, upgrade};
+pub use monitoring::Handle;
+pub use monitoring::orphan_periods::{Moment, OrphanPeriod};
+pub use terms::Verdict;
+pub use this_node::clock::sql_time;
+
+/// Makes the component.
+///
+/// # Errors
+/// The spool directory cannot be made, or this node's own spool is corrupt or of another cluster.
+pub fn new(
+    config: Config,
+    identity: Identity,
+    peers: peers::Handle,
+    gossip: gossip::Handle,
+    raft: raft::Handle,
+    postgres: postgres::Handle,
+) -> Result<Component<Handle>> {
+    let without_effect = config.without_effect();
+    if !without_effect.is_empty() {
+        tracing::warn!(
+            "replication.{} can be removed from the agent's configuration: nothing is done by it any more",
+            without_effect.join(", replication.")
+        );
+    }
+    let mut registry = Registry::default();
+    let spools = Arc::new(Spools::new(&config.spool_dir, config.spool, &identity)?);
+    let node = Arc::new(ThisNode {
+        shared_session: tokio::sync::Mutex::default(),
+        stragglers: tokio::sync::watch::Sender::default(),
+        config,
+        identity,
+        peers,
+        gossip,
+        raft,
+        postgres,
+        applied: Applied::default(),
+        clock: OwnClock::new(&mut registry),
+        space: Space::new(spools.folder()),
+        board: Board::default(),
+        metrics: Metrics::register(&mut registry),
+        boot: uuid::Uuid::new_v4(),
+    });
+    let parts = Arc::new(Parts {
+        recent: Arc::new(Recent::new(node.clone(), spools.clone())),
+        durability: Arc::new(Durability::new(node.clone(), &mut registry)),
+        comparisons: Arc::new(Comparisons::new(node, spools, &mut registry)),
+        positions: position::PositionSession::new(),
+    });
+    registry.register_collector(Box::new(lag::Metrics { parts: parts.clone() }));
+    let routes = orphans::api::routes(parts.recent.node.clone());
+    let mut document = api::document();
+    document.merge(orphans::api::document());
+    let (handle, task) = (Handle::new(parts.clone()), Task::new(parts));
+    let (told, needed, warned) = (handle.clone(), handle.clone(), handle.clone());
+    let lagging = handle.clone();
+    Ok(Component::new(handle.clone())
+        .runs("replication", |stop| task.run(stop))
+        .counts(registry)
+        .serves(Port::Raft, api::routes(handle).merge(routes), document)
+        .tells("replication", move || told.status())
+        .needs("replication", move || needed.not_ready())
+        .warns("replication", move || warned.warnings())
+        .warns(LAG_WARNING, move || lagging.lag_warnings()))
+}

@@ -1,0 +1,185 @@
+//! Prepares the local server: the internal schema, the event triggers, the publication, the origins and the slot.
+
+use anyhow::{Context as _, Result, bail};
+use synapsedb_cluster::postgres::admin;
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::Config as PgConfig;
+use synapsedb_pg::{client, replication};
+
+use super::guard::Refused;
+use crate::recent::Recent;
+use crate::spool::{Tail, Writer};
+use crate::this_node::ThisNode;
+use crate::this_node::origin::origin_name;
+
+/// What the own spool says before the slot is made: a slot beside an empty spool then means that the spool was lost.
+const BEFORE_SLOT: Lsn = Lsn(1);
+
+/// What was committed here since the end of the spool can no longer be read from the WAL, by nobody.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct SlotLost(String);
+
+/// Makes or updates everything that replication needs inside the server. Idempotent.
+///
+/// # Errors
+/// The server refuses a statement, or the sequences were laid out for another stride.
+pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
+    let identity = &recent.node.identity;
+    let client = recent.node.sql("bootstrap").await?;
+    // As replica, so that the capture of DDL does not see it.
+    client
+        .batch_execute("set session_replication_role = replica; set client_min_messages = warning")
+        .await?;
+    // Clients keep running while an agent restarts. An upgrade of the schema takes exclusive locks: it fails and is
+    // retried before a client's deadlock_timeout expires.
+    client.batch_execute("set lock_timeout = '100ms'").await?;
+    for (what, sql) in [
+        // Until the end it is seen by dumps, and may be changed.
+        ("what was hidden", include_str!("schema/reveal.sql")),
+        ("schema synapsedb", include_str!("schema/schema.sql")),
+        ("the detection of user code", include_str!("schema/user_code.sql")),
+        ("the lock on definitions", include_str!("schema/definition_lock.sql")),
+        ("the owner functions", include_str!("schema/as_owner.sql")),
+        ("the administrator", include_str!("schema/admin.sql")),
+        ("what all databases share", include_str!("schema/globals.sql")),
+        ("the sequences", include_str!("schema/sequences.sql")),
+        ("the values of a rewrite", include_str!("schema/values.sql")),
+        ("the indexes that became valid", include_str!("schema/indexes.sql")),
+        ("the capture of DDL", include_str!("schema/capture.sql")),
+        ("the upkeep of keys", include_str!("schema/upkeep.sql")),
+        ("the policies", include_str!("schema/policy.sql")),
+        ("the repetition of DDL", include_str!("schema/run_ddl.sql")),
+        ("the notes of alterations", include_str!("schema/altered.sql")),
+        ("the durability classes", include_str!("schema/durability.sql")),
+        ("the distances between vectors", include_str!("schema/vectors.sql")),
+        ("the view of subscriptions", include_str!("sql/subscription.sql")),
+        ("the records of orphans", include_str!("../orphans/sql/schema.sql")),
+        ("the event triggers", include_str!("schema/triggers.sql")),
+        ("what dumps leave out", include_str!("schema/hide.sql")),
+    ] {
+        client.batch_execute(sql).await.with_context(|| format!("install {what}"))?;
+    }
+    client.batch_execute("reset lock_timeout").await?;
+    let stride = i32::from(recent.node.config.sequence_stride);
+    let node = i32::from(identity.node.get());
+    let (cluster, incarnation) =
+        (identity.cluster_id.to_string(), i64::from(identity.incarnation.0));
+    let row = client
+        .query_one(include_str!("sql/put_node.sql"), &[&node, &cluster, &incarnation, &stride])
+        .await
+        .context("write down which node this server is")?;
+    let laid_out: i32 = row.get(0);
+    if laid_out != stride {
+        bail!(
+            "replication.sequence_stride is {stride}, but the sequences were laid out for {laid_out}: \
+             set it back to {laid_out}; nothing was changed"
+        );
+    }
+    if let Some(verifier) = recent.node.postgres.admin_verifier() {
+        client
+            .query("select synapsedb.ensure_admin($1, $2)", &[&admin::ROLE, &verifier])
+            .await
+            .with_context(|| format!("create role {}", admin::ROLE))?;
+    }
+    recent.marking.check(&client).await?;
+    client
+        .query(include_str!("schema/adopt_existing.sql"), &[])
+        .await
+        .context("adopt existing tables")?;
+    Ok(())
+}
+
+/// Makes the replication origins of the given members.
+///
+/// # Errors
+/// The server refuses (`max_replication_slots` origins exist already).
+pub(crate) async fn ensure_origins(
+    this: &ThisNode,
+    members: impl IntoIterator<Item = (NodeId, Incarnation)>,
+) -> Result<()> {
+    let client = this.shared_sql().await?;
+    for (node, incarnation) in members {
+        let name = origin_name(node, incarnation);
+        client
+            .query(include_str!("sql/put_origin.sql"), &[&name])
+            .await
+            .with_context(|| format!("create replication origin {name}"))?;
+    }
+    Ok(())
+}
+
+/// Makes the slot if this is the node's first start, and checks that slot, WAL and spool belong together. Answers the
+/// position from which to read.
+///
+/// # Errors
+/// They do not: the slot was dropped, its WAL removed, or the server or the spool is an older copy. Nothing is changed
+/// then, since going on would lose rows silently.
+pub(crate) async fn ensure_slot(
+    local: &PgConfig,
+    slot: &str,
+    tail: &Tail,
+    writer: &mut Writer,
+) -> Result<Lsn> {
+    let client = client::connect(&local.named("synapsedb bootstrap")).await?;
+    let row = client.query_one(include_str!("sql/slot_state.sql"), &[&slot]).await?;
+    let lsn = |column: usize| -> Result<Lsn> { Ok(row.get::<_, String>(column).parse()?) };
+    let (wal_end, exists, confirmed) = (lsn(0)?, row.get::<_, bool>(1), lsn(2)?);
+    if tail.end_lsn > wal_end {
+        return refuse(format!(
+            "the WAL of this server ends at {wal_end}, but it was already published to {}: the server was \
+             replaced by an older copy. Its peers have transactions that it lacks: re-seed this node",
+            tail.end_lsn
+        ));
+    }
+    if !exists {
+        if tail.end_lsn > BEFORE_SLOT {
+            return Err(lost(format!(
+                "replication slot {slot} is gone, though the spool knows it until {}",
+                tail.end_lsn
+            )));
+        }
+        if tail.end_lsn < BEFORE_SLOT {
+            writer.checkpoint(BEFORE_SLOT, &tail.vector)?;
+            writer.sync().await?;
+        }
+        let start = replication::create_slot(local, slot).await?;
+        tracing::info!(slot, lsn = %start, "made the replication slot");
+        // A spool that knows nothing beside a slot that stands further on is an older copy.
+        writer.checkpoint(start, &tail.vector)?;
+        writer.sync().await?;
+        return Ok(start);
+    }
+    if row.get::<_, String>(3) == "lost" {
+        return Err(lost(format!(
+            "the WAL that replication slot {slot} needs was removed (max_slot_wal_keep_size)"
+        )));
+    }
+    if tail.end_lsn < BEFORE_SLOT {
+        bail!(
+            "the spool of this node is empty, though slot {slot} stands at {confirmed}: it was lost. Re-seed this node"
+        );
+    }
+    if tail.end_lsn > BEFORE_SLOT && confirmed > tail.end_lsn {
+        return refuse(format!(
+            "replication slot {slot} stands at {confirmed}, behind the end of the spool at {}: the spool is an older \
+             copy or was cut. Re-seed this node",
+            tail.end_lsn
+        ));
+    }
+    Ok(confirmed)
+}
+
+fn lost(what: String) -> anyhow::Error {
+    let text = format!(
+        "{what}: what was committed here since is unknown to the peers. Nothing was changed, and the slot is not made \
+         again by itself. Take what only this node has to the others (synapsedb verify --repair --from this node), \
+         then re-seed this node (synapsedb node reseed)"
+    );
+    SlotLost(text).into()
+}
+
+fn refuse(reason: String) -> Result<Lsn> {
+    Err(Refused(reason).into())
+}

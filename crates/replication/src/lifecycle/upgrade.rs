@@ -1,0 +1,73 @@
+//! Carries replication's state over to a server of a newer major version: the node goes on in the same life.
+//!
+//! It runs on servers that nobody else reaches, while the agent does not.
+
+use anyhow::{Context as _, Result, ensure};
+use synapsedb_cluster::identity::Identity;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::{Config as PgConfig, client};
+
+use super::seed;
+use crate::config::Config;
+use crate::this_node::origin::origin_name;
+
+/// What the old server knows and `pg_upgrade` does not take along.
+pub struct Kept {
+    /// The oldest and the newest transaction with a commit time, as `pg_resetwal` takes them.
+    pub commit_times: String,
+    /// The WAL of the new server must begin behind this.
+    pub used: Lsn,
+    origins: String,
+    applied: VersionVector,
+}
+
+/// Makes the old server ready to be upgraded. An agent can still go on with it afterwards.
+///
+/// # Errors
+/// It has something that the other nodes would never get, or refuses.
+pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Result<Kept> {
+    let client = client::connect(&old.named("synapsedb upgrade")).await?;
+    let slot = origin_name(identity.node, identity.incarnation);
+    let mut spool = seed::own_spool(identity, &config.spool_dir, config.spool)?;
+    let tail = spool.tail();
+    let found = client
+        .query_one(include_str!("sql/upgrade_hindrances.sql"), &[&slot, &tail.end_lsn.to_string()])
+        .await?;
+    let (unpublished, subscriptions): (i64, i64) = (found.get(0), found.get(1));
+    ensure!(
+        unpublished == 0,
+        "{unpublished} transactions were committed while its agent stopped. Stop the clients that write to its server \
+         directly, and try again"
+    );
+    ensure!(
+        subscriptions == 0,
+        "its server has subscriptions, which would lose their position. Drop them first"
+    );
+    client.batch_execute(include_str!("schema/reveal.sql")).await?;
+    let kept = client.query_one(include_str!("sql/upgrade_kept.sql"), &[]).await?;
+    let mut applied = seed::positions(old).await?;
+    applied.remove(identity.node);
+    applied.merge(&tail.vector);
+    let end: String = kept.get(2);
+    spool.checkpoint(end.parse()?, &applied)?;
+    let used = spool.sync().await?.end_lsn;
+    client.query(include_str!("sql/upgrade_slot.sql"), &[&slot, &end]).await?;
+    Ok(Kept { commit_times: kept.get(0), used, origins: kept.get(1), applied })
+}
+
+/// Makes origins and slot on the new server. From its end on, an agent refuses the old one.
+///
+/// # Errors
+/// The server refuses, or the spool cannot be written.
+pub async fn enter(
+    new: &PgConfig,
+    identity: &Identity,
+    config: &Config,
+    kept: &Kept,
+) -> Result<()> {
+    let client = client::connect(&new.named("synapsedb upgrade")).await?;
+    client.batch_execute(&kept.origins).await.context("make the replication origins")?;
+    client.batch_execute(include_str!("sql/upgraded.sql")).await?;
+    seed::begin_wal(new, identity, &config.spool_dir, config.spool, &kept.applied).await.map(drop)
+}

@@ -1,0 +1,36 @@
+//! Finds whose lock keeps a lane standing. The lane itself only learns that its time is up, and tries again.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use synapsedb_core::ids::NodeId;
+use synapsedb_pg::client::Client;
+
+use super::status::fresh_ms;
+use crate::this_node::ThisNode;
+use crate::this_node::board::LockWait;
+
+/// Asks the server, if a lane is so far behind that the node is not ready.
+///
+/// # Errors
+/// The server cannot be reached or refuses.
+pub(super) async fn look(this: &ThisNode, client: &Client) -> Result<()> {
+    let mut behind = this.peers.others();
+    behind.retain(|origin| {
+        this.board.lock().probe_age_ms(*origin).is_none_or(|age| age > fresh_ms(this))
+    });
+    if behind.is_empty() {
+        return Ok(());
+    }
+    let applied = this.applied.visible();
+    // Between two tries the lane waits for no lock.
+    let until = Instant::now() + Duration::from_millis(fresh_ms(this) + this.config.retry_max_ms);
+    for row in client.query_again(include_str!("sql/lock_holders.sql"), &[]).await? {
+        let origin = row.get::<_, &str>(0).parse().ok().and_then(NodeId::new);
+        if let Some(origin) = origin.filter(|origin| behind.contains(origin)) {
+            let wait = LockWait { holder: row.get(1), applied: applied.get(origin), until };
+            this.board.lock().lanes.entry(origin).or_default().lock_wait = Some(wait);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,203 @@
+//! What is told of replication: its status, how far every node is behind, the conflicts; and the [`Handle`] for that.
+
+pub mod api;
+pub(crate) mod conflicts;
+pub(crate) mod lag;
+mod lock_holders;
+pub(crate) mod orphan_periods;
+pub(crate) mod position;
+pub(crate) mod probe;
+pub(crate) mod status;
+pub(crate) mod stragglers;
+mod takeover;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::BoxFuture;
+use synapsedb_cluster::peers::CallError;
+use synapsedb_cluster::replication_service::{
+    OutcomeQuery, Position, PositionError, ReplicationService,
+};
+use synapsedb_core::durability::Class;
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::outcome::Answer;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client::Client;
+use tokio::sync::watch;
+
+use super::durability::Durability;
+use super::recent::Recent;
+use super::recent::outcome;
+use super::repair::verify::Comparisons;
+use super::spool::{Frame, Spool};
+use super::terms::{TermTracker, Verdict};
+use super::this_node::progress::Applied;
+use api::StatusBody;
+use orphan_periods::OrphanPeriod;
+
+/// The parts of replication that others ask.
+pub(crate) struct Parts {
+    pub(crate) recent: Arc<Recent>,
+    pub(crate) durability: Arc<Durability>,
+    pub(crate) comparisons: Arc<Comparisons>,
+    pub(crate) positions: position::PositionSession,
+}
+
+/// Reads what replication is doing.
+#[derive(Clone)]
+pub struct Handle {
+    parts: Arc<Parts>,
+}
+
+impl Handle {
+    pub(crate) fn new(parts: Arc<Parts>) -> Self {
+        Self { parts }
+    }
+
+    /// What every part of replication is doing now.
+    pub fn status(&self) -> StatusBody {
+        status::collect(&self.parts)
+    }
+
+    /// Why this node is not ready, or nothing: replication must run, and must not lag behind an up-to-date majority.
+    pub fn not_ready(&self) -> Option<String> {
+        let terms = &self.parts.recent.terms;
+        // Read first: the check may find orphans between the two reads.
+        let unchecked =
+            (!terms.is_checked()).then_some("the node has not been checked for orphans yet");
+        terms
+            .own_orphans()
+            .or_else(|| status::not_ready(&self.parts))
+            .or(unchecked.map(str::to_owned))
+    }
+
+    /// The running members that this node has not caught up with, a sentence each.
+    pub fn lag_warnings(&self) -> Vec<String> {
+        status::lag_warnings(&self.parts)
+    }
+
+    /// Whether this node is ready and has caught up with every running member.
+    pub fn has_caught_up(&self) -> bool {
+        self.not_ready().is_none() && self.lag_warnings().is_empty()
+    }
+
+    /// What is wrong though this node does its work, a sentence each: rows that it has otherwise than the others.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = status::warnings(&self.parts);
+        let discarded = self.parts.recent.node.metrics.unresolved_orphans.get();
+        if discarded > 0 {
+            warnings.push(format!(
+                "{discarded} transaction(s) that may have been acknowledged were discarded after a failover: see \
+                 `synapsedb orphans ls`"
+            ));
+        }
+        if !self.parts.recent.marking.is_allowed() {
+            warnings.push(
+                "endpoint transactions cannot be marked, so a failover can split them: GRANT EXECUTE ON FUNCTION \
+                 pg_logical_emit_message TO PUBLIC, for each of its signatures"
+                    .to_owned(),
+            );
+        }
+        warnings
+    }
+
+    /// Whether the slot is there and the peers have said that this node's data is what they know.
+    pub fn may_publish(&self) -> watch::Receiver<bool> {
+        self.parts.recent.node.board.prepared()
+    }
+
+    /// What has been applied here of every origin.
+    pub fn applied(&self) -> &Applied {
+        &self.parts.recent.node.applied
+    }
+
+    /// What was received of the others, by their lives.
+    pub fn received(&self) -> BTreeMap<(NodeId, Incarnation), Spool> {
+        let recent = &self.parts.recent;
+        let others = recent.spools.all().into_iter();
+        let others = others.filter(|(origin, _)| *origin != recent.node.identity.node);
+        others.map(|(origin, (life, spool))| ((origin, life), spool)).collect()
+    }
+
+    /// Whether the complete transaction of another node that begins with `first` takes effect.
+    ///
+    /// # Errors
+    /// The spool cannot be read.
+    pub async fn verdict(&self, spool: &Spool, lsn: Lsn, first: &Frame) -> Result<Verdict> {
+        let stamp = TermTracker::stamp(spool, lsn, first.is_last().then_some(first)).await?;
+        self.parts.recent.terms.decide(spool, lsn, stamp).await
+    }
+
+    /// The periods in which this node contained orphans.
+    ///
+    /// # Errors
+    /// The server or the spool reports an error.
+    pub async fn orphan_periods(&self) -> Result<Vec<OrphanPeriod>> {
+        orphan_periods::all(&self.parts.recent).await
+    }
+
+    /// The last transaction of every origin that is in a spool here. It needs no server.
+    pub fn spooled(&self) -> VersionVector {
+        self.parts.recent.spools.tails()
+    }
+
+    /// Whether commits wait for other members unless they say otherwise.
+    pub fn promises_quorum(&self) -> bool {
+        self.parts.durability.endpoint_class() > Class::Local
+    }
+
+    /// The agent's session for short statements that set nothing and wait for no lock.
+    pub async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<Client>> {
+        self.parts.recent.node.shared_sql().await
+    }
+
+    /// Whether a disk of this node is nearly full.
+    pub fn is_short_of_space(&self) -> bool {
+        self.parts.recent.node.space.told().is_some()
+    }
+}
+
+impl ReplicationService for Handle {
+    fn position_of(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Position, PositionError>> {
+        Box::pin(position::position_of(&self.parts, node, timeout))
+    }
+
+    fn wait_for_position(
+        &self,
+        node: NodeId,
+        target: VersionVector,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<(), PositionError>> {
+        Box::pin(position::wait_for(&self.parts, node, target, timeout))
+    }
+
+    fn outcome<'a>(
+        &'a self,
+        node: NodeId,
+        query: &'a OutcomeQuery,
+    ) -> BoxFuture<'a, Result<Answer, CallError>> {
+        Box::pin(outcome::ask(&self.parts.recent, node, query))
+    }
+
+    fn endpoint_synchronous_commit(&self) -> Option<&'static str> {
+        let class = self.parts.durability.endpoint_class();
+        (class > self.parts.recent.node.config.durability.class)
+            .then(|| super::durability::settings::level(class))
+    }
+
+    fn may_write_markers(&self) -> bool {
+        self.parts.recent.marking.is_allowed()
+    }
+
+    fn may_queries_write(&self) -> bool {
+        self.parts.recent.marking.may_queries_write()
+    }
+}

@@ -1,0 +1,195 @@
+//! How far a node is at this moment, asked of its server, and the wait until another node is as far: what a read that
+//! must not be stale stands on.
+//!
+//! All positions are commit LSNs of their origins, so that "has applied up to here" needs no knowledge of the WAL
+//! behind the last commit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use synapsedb_cluster::replication_service::{Position, PositionError};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client::Client;
+use tokio::runtime;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use super::Parts;
+use crate::this_node::origin::parse_origin_name;
+
+/// Tells a peer how far this node is.
+const POSITION: &str = "replication.position";
+/// Waits until this node has applied what a peer names.
+const REACH: &str = "replication.reach";
+/// A server that commits takes its WAL to the disk by itself within this; an idle one must be made to.
+const FLUSHED_WITHIN: Duration = Duration::from_millis(2);
+/// What an answer may take longer than the wait that it tells of.
+const WAY: Duration = Duration::from_millis(200);
+
+/// What a peer is to wait for.
+#[derive(Debug, Serialize, Deserialize)]
+struct Reach {
+    target: VersionVector,
+    within_ms: u64,
+}
+
+/// The session by which the server is asked, and where its work is done: callers may live on loops of their own.
+pub(crate) struct PositionSession {
+    session: Mutex<Option<Client>>,
+    runtime: runtime::Handle,
+}
+
+impl PositionSession {
+    pub(crate) fn new() -> Self {
+        Self { session: Mutex::new(None), runtime: runtime::Handle::current() }
+    }
+}
+
+/// Returns the position of a member as of some time after this call.
+pub(super) async fn position_of(
+    parts: &Arc<Parts>,
+    node: NodeId,
+    limit: Duration,
+) -> Result<Position, PositionError> {
+    let this_node = &parts.recent.node;
+    if node != this_node.identity.node {
+        let response = this_node.peers.call_within(node, POSITION, Bytes::new(), limit).await?;
+        return Ok(serde_json::from_slice(&response)?);
+    }
+    let shared = Arc::clone(parts);
+    let task = parts.positions.runtime.spawn(async move { own(&shared, limit).await });
+    task.await.map_err(|_| PositionError::Stopping)?.map_err(PositionError::Server)
+}
+
+/// Waits until readers on a member can see every transaction up to `target`.
+pub(super) async fn wait_for(
+    parts: &Arc<Parts>,
+    node: NodeId,
+    target: VersionVector,
+    within: Duration,
+) -> Result<(), PositionError> {
+    let this_node = &parts.recent.node;
+    if node != this_node.identity.node {
+        let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
+        let body = Bytes::from(serde_json::to_vec(&Reach { target, within_ms })?);
+        this_node.peers.call_within(node, REACH, body, within + WAY).await?;
+        return Ok(());
+    }
+    let shared = Arc::clone(parts);
+    let task = parts.positions.runtime.spawn(async move { reach(&shared, &target, within).await });
+    task.await.map_err(|_| PositionError::Stopping)?
+}
+
+/// Answers the routers of the other members.
+pub(crate) fn serve(parts: &Arc<Parts>) {
+    let serving = Arc::clone(parts);
+    parts.recent.node.peers.serve(POSITION, move |_, _| {
+        let parts = Arc::clone(&serving);
+        Box::pin(async move {
+            let limit = Duration::from_millis(parts.recent.node.config.decode_wait_max_ms);
+            let position = own(&parts, limit).await.map_err(|error| format!("{error:#}"))?;
+            serde_json::to_vec(&position).map(Bytes::from).map_err(|error| error.to_string())
+        })
+    });
+    let serving = Arc::clone(parts);
+    parts.recent.node.peers.serve(REACH, move |_, body| {
+        let parts = Arc::clone(&serving);
+        Box::pin(async move {
+            let served = async {
+                let Reach { target, within_ms } = serde_json::from_slice(&body)?;
+                reach(&parts, &target, Duration::from_millis(within_ms)).await
+            };
+            served.await.map(|()| Bytes::new()).map_err(|error| error.to_string())
+        })
+    });
+}
+
+/// How far this node is. Whatever a client has been told of by now is in it: its commit record is in the WAL, and the
+/// WAL is read beyond it.
+async fn own(parts: &Parts, limit: Duration) -> Result<Position> {
+    let recent = &parts.recent;
+    let asked = async {
+        let mut session = parts.positions.session.lock().await;
+        if session.as_ref().is_none_or(|client| client.is_closed()) {
+            *session = Some(recent.node.sql("position").await?);
+        }
+        let client = session.as_ref().context("the session that was just opened")?;
+        let (read, applied) = look(client).await?;
+        if recent.wait_decoded(read, FLUSHED_WITHIN).await.is_err() {
+            client
+                .query_one(synapsedb_cluster::postgres::FLUSH_WAL, &[])
+                .await
+                .context("flush the WAL")?;
+        }
+        anyhow::Ok((read, applied))
+    };
+    let Ok(asked) = timeout(limit, asked).await else {
+        bail!("its server does not answer within {} ms", limit.as_millis());
+    };
+    let (read, applied) = asked?;
+    recent.wait_decoded(read, limit).await?;
+    // First where it ends, then what it is: what comes in between is only more than that.
+    let received_ends = recent.spools.tail_ends();
+    let received = recent.spools.tails();
+    let published = received.get(recent.node.identity.node);
+    Ok(Position { read, published, applied, received, received_ends })
+}
+
+async fn look(client: &Client) -> Result<(Lsn, VersionVector)> {
+    let (mut read, mut applied) = (Lsn::ZERO, VersionVector::new());
+    for row in client.query(include_str!("sql/position.sql"), &[]).await? {
+        read = read.max(row.get::<_, String>(0).parse()?);
+        let name: Option<String> = row.get(1);
+        let origin = name.as_deref().and_then(parse_origin_name);
+        if let (Some((origin, _)), Some(lsn)) = (origin, row.get::<_, Option<String>>(2)) {
+            applied.advance(origin, lsn.parse()?);
+        }
+    }
+    Ok((read, applied))
+}
+
+/// Waits until readers here can see everything through `target`, the node's own commits included: peers may know of
+/// them before they are visible here.
+async fn reach(
+    parts: &Parts,
+    target: &VersionVector,
+    within: Duration,
+) -> Result<(), PositionError> {
+    let recent = &parts.recent;
+    let here = recent.node.identity.node;
+    let waited = timeout(within, async {
+        let mut visible = recent.node.applied.watch_visible();
+        let covered = |visible: &VersionVector| lacking(here, target, visible).is_none();
+        visible.wait_for(covered).await.map_err(|_| PositionError::Stopping)?;
+        let own = target.get(here);
+        if own > recent.spools.tails().get(here) {
+            return Err(PositionError::NotCommitted(own));
+        }
+        let shown = recent.own_commits.wait_visible(&recent.node, own).await;
+        shown.map_err(PositionError::Server)
+    });
+    match waited.await {
+        Ok(outcome) => outcome,
+        Err(_) => Err(match lacking(here, target, &recent.node.applied.visible()) {
+            Some((origin, target, applied)) => {
+                PositionError::NotApplied { origin, applied, target }
+            }
+            None => PositionError::NotVisible(target.get(here)),
+        }),
+    }
+}
+
+/// The first origin of which `visible` lacks something of the target, with what is wanted and what is there.
+fn lacking(
+    here: NodeId,
+    target: &VersionVector,
+    visible: &VersionVector,
+) -> Option<(NodeId, Lsn, Lsn)> {
+    let mut all = target.iter().map(|(origin, lsn)| (origin, lsn, visible.get(origin)));
+    all.find(|(origin, lsn, applied)| *origin != here && applied < lsn)
+}

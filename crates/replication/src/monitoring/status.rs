@@ -1,0 +1,211 @@
+//! What every part of replication is doing, put together, and whether this node is ready.
+
+use std::time::{Duration, Instant};
+
+use synapsedb_cluster::gossip::{MemberState, MemberView};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::readiness::{self, Peer};
+use synapsedb_core::state::MemberStatus;
+
+use super::api::{LaneBody, PublisherBody, StatusBody};
+use super::{Parts, lag};
+use crate::this_node::board::{LaneState, NotedLane, QUARANTINED_COUNTED_MAX};
+use crate::this_node::{ThisNode, clock};
+
+/// How long after its start a node waits for the probes of all members, also of those that gossip does not know yet.
+const GATHERING: Duration = Duration::from_secs(10);
+
+/// How old what readers here see is: the age of the newest probe row of that member whose is oldest. Of members that do
+/// not live, or whose server is away, nothing new can come.
+pub(crate) fn lag_ms(node: &ThisNode) -> u64 {
+    let (view, inner) = (node.gossip.view(), node.board.lock());
+    let lives = |member: &NodeId| view.members.get(member).and_then(reported_lag_ms).is_some();
+    let others = node.peers.others().into_iter().filter(lives);
+    others.filter_map(|member| inner.probe_age_ms(member)).max().unwrap_or(0)
+}
+
+/// The whole status.
+pub(crate) fn collect(parts: &Parts) -> StatusBody {
+    let Parts { recent, durability, .. } = parts;
+    let node = &recent.node;
+    let visible = node.applied.visible();
+    let spools = recent.spools.all();
+    let view = node.gossip.view();
+    let durability = durability.status();
+    let inner = node.board.lock();
+    let lanes = node.peers.others().into_iter().map(|origin| {
+        let starting = NotedLane::default();
+        let lane = inner.lanes.get(&origin).unwrap_or(&starting);
+        let received = spools.get(&origin).map(|(_, spool)| *spool.tail_watch().borrow());
+        let (state, detail) = match &lane.lock_wait {
+            Some(wait) if wait.applied == visible.get(origin) && Instant::now() < wait.until => {
+                ("blocked", Some(format!("by a lock of {}", wait.holder)))
+            }
+            _ => describe(&lane.state),
+        };
+        let member = view.members.get(&origin);
+        let probe_age_ms = inner.probe_age_ms(origin);
+        let rare_ms = node.config.probe_interval_ms.saturating_mul(2);
+        LaneBody {
+            origin: origin.get(),
+            source: lane.source.map(NodeId::get),
+            fetch_error: lane.fetch_error.clone(),
+            state,
+            detail,
+            workers: 0,
+            worker_transactions: 0,
+            received_lsn: received.unwrap_or_default().to_string(),
+            applied_lsn: visible.get(origin).to_string(),
+            lag_ms: lag::estimate_ms(lane.delay_ms, probe_age_ms, rare_ms),
+            probe_age_ms,
+            lag_bytes: lag::bytes(member, visible.get(origin)),
+            applied_commit_time: inner.applied_time(origin).map(clock::rfc3339),
+            heartbeat_age_ms: member.and_then(|member| member.heartbeat_age_ms),
+        }
+    });
+    StatusBody {
+        node: node.identity.node.get(),
+        incarnation: node.identity.incarnation.0,
+        prepared: node.board.is_prepared(),
+        publisher: PublisherBody {
+            running: inner.publishing,
+            read_lsn: inner.read.to_string(),
+            confirmed_lsn: inner.confirmed.to_string(),
+            error: inner.publish_error.clone(),
+        },
+        lanes: lanes.collect(),
+        durability,
+        not_replicated: inner.not_replicated.clone().into(),
+        applied: visible.iter().map(|(node, lsn)| (node.to_string(), lsn.to_string())).collect(),
+        spool_bytes: spools
+            .iter()
+            .map(|(node, (_, spool))| (node.to_string(), spool.bytes()))
+            .collect(),
+    }
+}
+
+fn describe(state: &LaneState) -> (&'static str, Option<String>) {
+    match state {
+        LaneState::Starting => ("starting", None),
+        LaneState::Flowing => ("flowing", None),
+        LaneState::Waiting(cause, lsn) => {
+            ("waiting", Some(format!("for transaction {lsn} of node {cause}, which it had seen")))
+        }
+        LaneState::ClockSkew(us) => {
+            ("clock_skew", Some(format!("the origin's clock is {} ms ahead", us / 1000)))
+        }
+        LaneState::Blocked(lsn, reason) => {
+            ("blocked", Some(format!("transaction {lsn}: {reason}")))
+        }
+    }
+}
+
+/// What is wrong though this node does its work.
+pub(crate) fn warnings(parts: &Parts) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let (quarantined, unsettled) = {
+        let noted = parts.recent.node.board.lock();
+        (noted.quarantined, noted.unsettled.clone())
+    };
+    warnings.extend(unsettled);
+    warnings.extend(parts.recent.node.space.told());
+    if quarantined > 0 {
+        let count = match quarantined >= QUARANTINED_COUNTED_MAX {
+            true => format!("{QUARANTINED_COUNTED_MAX} or more"),
+            false => quarantined.to_string(),
+        };
+        warnings.push(format!(
+            "{count} changes of other nodes could not be applied and wait in quarantine: see \
+             `synapsedb repl quarantine`"
+        ));
+    }
+    let different = parts.comparisons.different_tables();
+    if let Some(first) = different.first() {
+        let others = match different.len() {
+            1 => String::new(),
+            count => format!(" and {} more tables", count - 1),
+        };
+        warnings.push(format!(
+            "{first}{others} differed between the nodes when they were compared last: see `synapsedb verify`"
+        ));
+    }
+    warnings
+}
+
+/// Up to which age a probe row shows that its node's rows arrive.
+pub(super) fn fresh_ms(this: &ThisNode) -> u64 {
+    this.config.probe_interval_ms.saturating_mul(3) + 1000
+}
+
+/// Why this node is not ready; nothing when it is.
+pub(crate) fn not_ready(parts: &Parts) -> Option<String> {
+    let this = &parts.recent.node;
+    let inner = this.board.lock();
+    if !this.board.is_prepared() {
+        let why = inner.publish_error.as_deref().unwrap_or("the server is not prepared yet");
+        return Some(format!("replication has not begun: {why}"));
+    }
+    if !inner.publishing {
+        let why = inner.publish_error.as_deref().unwrap_or("starting");
+        return Some(format!("the own WAL is not being read: {why}"));
+    }
+    if let Some(behind) = this.clock.behind() {
+        return Some(format!(
+            "the clock was set back: it is {} ms behind what was committed here, and catches up",
+            behind.as_millis()
+        ));
+    }
+    if let Some(reason) = parts.durability.not_in_force() {
+        return Some(reason);
+    }
+    drop(inner);
+    let peers: Vec<_> = peers(this).into_iter().map(|(_, peer)| peer).collect();
+    readiness::lags_behind_majority(&peers, fresh_ms(this), is_starting(this))
+        .then(|| lag_warnings(parts).into_iter().next())
+        .flatten()
+}
+
+/// The members whose transactions this node has not caught up with, a sentence each. A member that is down is not
+/// listed, unless nothing has ever arrived from it.
+pub(crate) fn lag_warnings(parts: &Parts) -> Vec<String> {
+    let this = &parts.recent.node;
+    let describe = |(node, peer): (NodeId, Peer)| {
+        let Some(age_ms) = peer.probe_age_ms else {
+            return Some(format!("no transaction from node {node} has been applied yet"));
+        };
+        let is_expected = peer.reported_lag_ms.is_some() || is_starting(this);
+        (is_expected && !peer.is_fresh(fresh_ms(this)))
+            .then(|| format!("replication from node {node} lags by {age_ms} ms"))
+    };
+    peers(this).into_iter().filter_map(describe).collect()
+}
+
+fn is_starting(this: &ThisNode) -> bool {
+    this.board.started.elapsed() < GATHERING
+}
+
+/// The other members, except those that are joining or leaving.
+fn peers(this: &ThisNode) -> Vec<(NodeId, Peer)> {
+    let (view, state) = (this.gossip.view(), this.raft.state());
+    let is_active = |node: &NodeId| {
+        state.members.get(node).is_none_or(|member| member.status == MemberStatus::Active)
+    };
+    let others = this.peers.others();
+    let noted = this.board.lock();
+    let peer = |node: NodeId| {
+        let reported_lag_ms = view.members.get(&node).and_then(reported_lag_ms);
+        (node, Peer { probe_age_ms: noted.probe_age_ms(node), reported_lag_ms })
+    };
+    others.into_iter().filter(is_active).map(peer).collect()
+}
+
+/// An upper bound for a member's own replication lag; `None` if its agent or its server is down.
+fn reported_lag_ms(member: &MemberView) -> Option<u64> {
+    let facts = member.facts.as_ref()?;
+    let is_alive = match member.state {
+        MemberState::Alive => true,
+        MemberState::Suspect | MemberState::Down | MemberState::Left => false,
+    };
+    (is_alive && facts.server_is_up())
+        .then(|| facts.lag_ms.saturating_add(member.heartbeat_age_ms.unwrap_or(0)))
+}

@@ -1,0 +1,65 @@
+//! What the lease needs of replication: the permit, the streams of former primaries, and a way past blocking locks.
+
+use std::time::Duration;
+
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_core::ids::Epoch;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::term::Term;
+
+use super::Handle;
+
+impl Handle {
+    /// This member may pass writes of `epoch` until `until_ms` on the lease clock; 0 revokes the permit.
+    pub fn set_permit(&self, epoch: Epoch, until_ms: u64) {
+        self.parts.recent.terms.set_permit(epoch, until_ms);
+    }
+
+    /// Whether this node receives and applies the stream to which a term belongs.
+    pub fn follows(&self, term: &Term) -> bool {
+        let spool = self.parts.recent.spools.get(term.node);
+        spool.is_some_and(|(incarnation, _)| incarnation == term.incarnation)
+    }
+
+    /// Waits at most `limit` until the stream of a term has been received up to `lsn`, and returns how far it is.
+    pub async fn receive(&self, term: &Term, lsn: Lsn, limit: Duration) -> Lsn {
+        let Some((_, spool)) = self.parts.recent.spools.get(term.node) else { return Lsn::ZERO };
+        let mut tail = spool.tail_watch();
+        let received = async { tail.wait_for(|tail| *tail >= lsn).await.is_ok() };
+        let _ = tokio::time::timeout(limit, received).await;
+        *tail.borrow()
+    }
+
+    /// Verifies that this node contains no orphans of its own earlier terms.
+    ///
+    /// # Errors
+    /// It does, or that cannot be determined within `limit`: the reason.
+    pub async fn check_no_orphans(&self, limit: Duration) -> Result<(), String> {
+        let (recent, here) = (&self.parts.recent, self.parts.recent.node.identity.node);
+        let has_ended_term = recent.node.raft.state().terms.ended().any(|term| term.node == here);
+        let Some((_, spool)) = recent.spools.get(here).filter(|_| has_ended_term) else {
+            return Ok(());
+        };
+        let published =
+            self.position_of(here, limit).await.map_err(|error| error.to_string())?.published;
+        let scan =
+            recent.terms.scan(&spool, published).await.map_err(|error| format!("{error:#}"))?;
+        match scan.unreverted().next() {
+            Some(_) => Err("it contains transactions that the cluster did not accept".to_owned()),
+            None => Ok(()),
+        }
+    }
+
+    /// Terminates the clients' sessions whose locks block the agent's sessions with an application name like `name`.
+    pub async fn end_blockers_of(&self, name: &str) {
+        let Ok(client) = self.shared_sql().await else { return };
+        let ended = client.query(include_str!("sql/end_blockers.sql"), &[&name]).await;
+        for row in ended.unwrap_or_default() {
+            let pid: i32 = row.get(0);
+            tracing::warn!(
+                pid,
+                "terminated a session whose locks blocked replication after a failover"
+            );
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! The primary's loop: it replays or discards each orphan, records the outcome, and prunes finished terms.
+//!
+//! The record commits with the replayed rows, so another primary continues exactly where this one stopped.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_cluster::runtime::tick;
+use synapsedb_core::ids::Epoch;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::{Command, MemberStatus};
+use synapsedb_core::term::{self, Disposal, Term};
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client::Client;
+
+use super::replay::Replayer;
+use super::{export, table};
+use crate::apply::is_passing;
+use crate::monitoring::Handle;
+use crate::recent::Recent;
+use crate::repair::api::sql_words;
+use crate::spool::{Header, Spool, SpoolError};
+use crate::terms::changes::ChangeReader;
+use crate::terms::marker::Acknowledgment;
+use crate::terms::scan::Orphan;
+use crate::this_node::clock::sql_time;
+
+const INTERVAL: Duration = Duration::from_millis(250);
+const POSITION_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the term of a removed or reseeded node is kept: other members may still be applying its stream.
+const DEPARTED_KEPT: Duration = Duration::from_secs(90);
+
+/// What the primary remembers of an ended term.
+#[derive(Default)]
+struct Progress {
+    /// The last orphan that is recorded.
+    recorded: Lsn,
+    /// Since when nothing remains to be resolved, and what the members must have applied before the term is pruned.
+    finished: Option<(Instant, VersionVector)>,
+}
+
+struct Resolver<'a> {
+    recent: &'a Recent,
+    replication: &'a Handle,
+    progress: BTreeMap<Epoch, Progress>,
+}
+
+/// Resolves orphans whenever this node is the primary.
+///
+/// # Errors
+/// The server or a spool reports an error that does not concern one orphan; the caller starts the loop again.
+pub(crate) async fn run(recent: &Recent, replication: &Handle) -> Result<()> {
+    let mut resolver = Resolver { recent, replication, progress: BTreeMap::new() };
+    let mut epoch = Epoch::default();
+    loop {
+        let state = recent.node.raft.state();
+        if std::mem::replace(&mut epoch, state.epoch) != state.epoch {
+            resolver.progress.clear();
+            recent.terms.resolved.send_replace(VersionVector::new());
+        }
+        if resolver.may_write() {
+            let applied = recent.node.applied.visible();
+            for term in state.terms.ended() {
+                resolver.term(term).await?;
+            }
+            recent.terms.resolved.send_replace(applied);
+        }
+        tick::rest(INTERVAL).await;
+    }
+}
+
+impl Resolver<'_> {
+    fn may_write(&self) -> bool {
+        self.recent.terms.takes_writes() && self.recent.terms.own_orphans().is_none()
+    }
+
+    async fn term(&mut self, term: &Term) -> Result<()> {
+        let (recent, life) = (self.recent, (term.node, term.incarnation));
+        let open = recent.spools.get(term.node).filter(|(open, _)| *open == term.incarnation);
+        let member = recent.node.raft.state().members.get(&term.node).cloned();
+        let has_departed = open.is_none()
+            && member.is_none_or(|member| {
+                member.status == MemberStatus::Removed || member.incarnation > term.incarnation
+            });
+        let spool = open.map(|(_, spool)| spool).or_else(|| recent.spools.ended().remove(&life));
+        let (mut finished_at, mut has_orphans) = (None, false);
+        if let Some(spool) = spool {
+            let is_own = term.node == recent.node.identity.node;
+            let through = match is_own || has_departed {
+                true => *spool.tail_watch().borrow(),
+                false => recent.node.applied.visible().get(term.node),
+            };
+            let recorded = self.progress.entry(term.id).or_default().recorded;
+            let scan = recent.terms.scan(&spool, through).await?;
+            finished_at = scan.finished_at(term.id).filter(|at| *at <= through);
+            has_orphans = !scan.orphans().is_empty();
+            let later =
+                scan.orphans().iter().filter(|(lsn, _)| recorded < **lsn && **lsn <= through);
+            let pending = later.map(|(lsn, orphan)| (*lsn, *orphan)).filter(|(_, orphan)| {
+                orphan.term == term.id && orphan.acknowledgment != Acknowledgment::Replay
+            });
+            let pending: Vec<_> = pending.collect();
+            drop(scan);
+            if !pending.is_empty() {
+                let is_complete =
+                    has_departed || finished_at.is_some() || self.has_applied_all(term).await;
+                self.resolve(term, &spool, &pending, is_complete).await?;
+            }
+        }
+        // Until no write can arrive that is concurrent with an orphan, conflict resolution must know the orphans.
+        let stable = recent.history().forgotten().get(term.node);
+        if has_departed || finished_at.is_some_and(|at| !has_orphans || at <= stable) {
+            self.prune(term, finished_at.filter(|_| !has_departed)).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the former primary has nothing that this node has not examined.
+    async fn has_applied_all(&self, term: &Term) -> bool {
+        let applied = self.recent.node.applied.visible().get(term.node);
+        let position = self.replication.position_of(term.node, POSITION_TIMEOUT).await;
+        position.is_ok_and(|position| position.published <= applied)
+    }
+
+    async fn resolve(
+        &mut self,
+        term: &Term,
+        spool: &Spool,
+        pending: &[(Lsn, Orphan)],
+        is_complete: bool,
+    ) -> Result<()> {
+        let client = table::connect(&self.recent.node, "replay").await?;
+        let (id, node) = (term.id.0.cast_signed(), i32::from(term.node.get()));
+        let mut recorded = BTreeMap::<Lsn, bool>::new();
+        for row in client.query(include_str!("sql/recorded.sql"), &[&id, &node]).await? {
+            recorded.insert(row.get::<_, &str>(0).parse()?, row.get(1));
+        }
+        let mut replayer = Replayer::new(self.recent, &client, *term);
+        replayer.note_replayed(&recorded.keys().copied().collect::<Vec<_>>()).await?;
+        let mut follows_discarded = recorded.values().any(|replayed| !replayed);
+        let is_acknowledged = |orphan: &Orphan| orphan.acknowledgment == Acknowledgment::Possible;
+        let last_acknowledged = pending.iter().rposition(|(_, orphan)| is_acknowledged(orphan));
+        for (place, (lsn, orphan)) in pending.iter().enumerate() {
+            anyhow::ensure!(self.may_write(), "this node no longer takes writes");
+            let ahead = last_acknowledged.is_some_and(|last| place <= last);
+            let record = Record { client: &client, term, spool, lsn: *lsn, orphan };
+            let reason = match term::dispose(follows_discarded, ahead, is_complete) {
+                _ if recorded.contains_key(lsn) => None,
+                Disposal::Wait => break,
+                Disposal::Replay => record.replay(&mut replayer).await?,
+                Disposal::Discard if follows_discarded => {
+                    Some("it follows a discarded transaction, which it may have read".to_owned())
+                }
+                Disposal::Discard => Some("its commit was not acknowledged".to_owned()),
+            };
+            if let Some(reason) = reason {
+                record.discard(&reason).await?;
+                follows_discarded = true;
+            }
+            self.progress.entry(term.id).or_default().recorded = *lsn;
+        }
+        Ok(())
+    }
+
+    /// Prunes a finished term once every member has applied what this node has now, including the orphans' records.
+    async fn prune(&mut self, term: &Term, finished_at: Option<Lsn>) -> Result<()> {
+        let node = &self.recent.node;
+        let progress = self.progress.entry(term.id).or_default();
+        if progress.finished.is_none() {
+            let Ok(own) = self.replication.position_of(node.identity.node, POSITION_TIMEOUT).await
+            else {
+                return Ok(());
+            };
+            let members = node.other_members();
+            let applied = own.applied.iter().filter(|(origin, _)| members.contains_key(origin));
+            let target =
+                [(term.node, finished_at.unwrap_or_default()), (node.identity.node, own.published)];
+            progress.finished = Some((Instant::now(), applied.chain(target).collect()));
+        }
+        let Some((since, target)) = &progress.finished else { return Ok(()) };
+        let view = node.gossip.view();
+        let has_applied = |member| {
+            let facts = view.members.get(&member).and_then(|member| member.facts.as_ref());
+            let mut needed = target.iter().filter(|(origin, _)| {
+                *origin != member && (finished_at.is_some() || *origin != term.node)
+            });
+            facts.is_some_and(|facts| needed.all(|(origin, lsn)| facts.applied.get(origin) >= lsn))
+        };
+        let is_due = finished_at.is_some() || since.elapsed() >= DEPARTED_KEPT;
+        if !is_due || !node.other_members().into_keys().all(has_applied) {
+            return Ok(());
+        }
+        let days = i32::try_from(node.config.conflict_keep_days).unwrap_or(i32::MAX).min(100_000);
+        let kept: Vec<_> =
+            node.raft.state().terms.ended().map(|term| term.id.0.cast_signed()).collect();
+        node.shared_sql().await?.execute(include_str!("sql/expire.sql"), &[&days, &kept]).await?;
+        node.raft.propose(Command::PruneTerm { id: term.id, end: term.end }).await?;
+        self.progress.remove(&term.id);
+        Ok(())
+    }
+}
+
+/// One orphan whose outcome is about to be recorded.
+struct Record<'a> {
+    client: &'a Client,
+    term: &'a Term,
+    spool: &'a Spool,
+    lsn: Lsn,
+    orphan: &'a Orphan,
+}
+
+impl Record<'_> {
+    /// Replays the orphan and records it, or returns why it conflicts.
+    async fn replay(&self, replayer: &mut Replayer<'_>) -> Result<Option<String>> {
+        let (mut reader, header) = ChangeReader::at(self.spool, self.lsn).await?;
+        replayer.prepare(&header).await?;
+        self.client.batch_execute("begin").await?;
+        let replayed = async {
+            let changes = replayer.apply(&mut reader).await?;
+            self.commit(&header, None, changes).await
+        };
+        match replayed.await {
+            Ok(()) => replayer.note_replayed(&[self.lsn]).await.map(|()| None),
+            Err(error) if is_transient(&error) => Err(error),
+            Err(conflict) => {
+                self.client.batch_execute("rollback").await?;
+                Ok(Some(sql_words(&conflict)))
+            }
+        }
+    }
+
+    /// Records the orphan as discarded, with its changes as SQL.
+    async fn discard(&self, reason: &str) -> Result<()> {
+        let (mut reader, header) = ChangeReader::at(self.spool, self.lsn).await?;
+        let (node, lsn) = (i32::from(self.term.node.get()), self.lsn.to_string());
+        self.client.batch_execute("begin").await?;
+        let (mut part, mut changes) = (0_i32, 0);
+        while let Some((text, count)) = export::next_part(&mut reader).await? {
+            (part, changes) = (part + 1, changes + count);
+            let sql = include_str!("sql/record_statements.sql");
+            self.client.execute(sql, &[&node, &lsn, &part, &text]).await?;
+        }
+        self.commit(&header, Some(reason), changes).await?;
+        tracing::warn!(node, lsn, "discarded a transaction of the former primary: {reason}");
+        Ok(())
+    }
+
+    async fn commit(&self, header: &Header, reason: Option<&str>, changes: i64) -> Result<()> {
+        let (node, term) = (i32::from(self.term.node.get()), self.term.id.0.cast_signed());
+        let (lsn, time) = (self.lsn.to_string(), sql_time(header.commit_time));
+        let acknowledged = self.orphan.acknowledgment == Acknowledgment::Possible;
+        let sql = include_str!("sql/record.sql");
+        table::commit(
+            self.client,
+            sql,
+            &[&node, &lsn, &time, &term, &acknowledged, &reason, &changes],
+        )
+        .await
+    }
+}
+
+/// Whether an error says nothing about the orphan, so that the replay is tried again.
+fn is_transient(error: &anyhow::Error) -> bool {
+    let server = error.downcast_ref::<tokio_postgres::Error>();
+    let is_canceled = |code: &str| code == "57014";
+    error.is::<SpoolError>()
+        || server.is_some_and(|error| {
+            error.code().is_none_or(|code| is_passing(code.code()) || is_canceled(code.code()))
+        })
+}

@@ -1,0 +1,254 @@
+//! A local table, and the SQL that finds its rows by key.
+
+use std::collections::HashMap;
+
+use anyhow::{Context as _, Result};
+use serde::Deserialize;
+use synapsedb_cluster::postgres::as_owner::{self, OwnerStatement};
+use synapsedb_core::change::{Relation, ReplicaIdentity};
+use synapsedb_pg::client::Client;
+use synapsedb_pg::quote;
+use tokio_postgres::types::ToSql;
+
+use crate::terms::rows::{Key, RowSet};
+use crate::this_node::ThisNode;
+
+/// What replaying and reverting need to know of a table.
+#[derive(Debug, Deserialize)]
+pub(super) struct Table {
+    pub(super) schema: String,
+    pub(super) name: String,
+    has_identity_index: bool,
+    pub(super) has_policy: bool,
+    pub(super) has_deferrable_index: bool,
+    columns: Vec<Column>,
+    pub(super) foreign_keys: Vec<ForeignKey>,
+    #[serde(skip)]
+    places: HashMap<String, usize>,
+}
+
+/// A column of a table or of a foreign key.
+#[derive(Debug, Deserialize)]
+pub(super) struct Column {
+    pub(super) name: String,
+    type_name: String,
+    /// The equality operator of an index or constraint on the column. Without one, values are compared as text.
+    equal: Option<String>,
+    #[serde(default)]
+    in_primary_key: bool,
+    #[serde(default)]
+    pub(super) is_generated: bool,
+    #[serde(default)]
+    pub(super) is_always_identity: bool,
+}
+
+/// A foreign key from or to a table.
+#[derive(Debug, Deserialize)]
+pub(super) struct ForeignKey {
+    pub(super) name: String,
+    pub(super) parent: ForeignKeySide,
+    pub(super) child: ForeignKeySide,
+}
+
+/// The referenced or the referencing table of a foreign key.
+#[derive(Debug, Deserialize)]
+pub(super) struct ForeignKeySide {
+    /// Quoted and qualified.
+    pub(super) table: String,
+    pub(super) is_partitioned: bool,
+    /// Whether it is the described table or one of its ancestors.
+    pub(super) is_this: bool,
+    pub(super) columns: Vec<Column>,
+}
+
+impl Column {
+    /// SQL that is true if the column of the row `t` equals `literal`.
+    pub(super) fn equals(&self, literal: &str) -> String {
+        match &self.equal {
+            Some(equal) => {
+                format!("t.{} {equal} {literal}::{}", quote::ident(&self.name), self.type_name)
+            }
+            None => format!("{} = {}", literal_of(&self.name), self.normalized(literal)),
+        }
+    }
+
+    /// SQL for the literal as the server itself prints it.
+    fn normalized(&self, literal: &str) -> String {
+        format!("pg_catalog.format('%L', {literal}::{})", self.type_name)
+    }
+}
+
+impl Table {
+    /// The table with this OID, if it exists.
+    pub(super) async fn by_oid(client: &Client, oid: u32) -> Result<Option<Self>> {
+        Self::load(client, Some(oid), "", "").await
+    }
+
+    /// The table with this name, if it exists.
+    pub(super) async fn by_name(client: &Client, schema: &str, name: &str) -> Result<Option<Self>> {
+        Self::load(client, None, schema, name).await
+    }
+
+    async fn load(
+        client: &Client,
+        oid: Option<u32>,
+        schema: &str,
+        name: &str,
+    ) -> Result<Option<Self>> {
+        let row = client.query_opt(include_str!("sql/table.sql"), &[&oid, &schema, &name]).await?;
+        let Some(row) = row else { return Ok(None) };
+        let mut table: Self = serde_json::from_str(row.get(0))?;
+        let names = table.columns.iter().map(|column| column.name.clone());
+        table.places = names.zip(0..).collect();
+        Ok(Some(table))
+    }
+
+    /// The quoted and qualified name.
+    pub(super) fn quoted(&self) -> String {
+        quote::qualified(&self.schema, &self.name)
+    }
+
+    /// The column with this name.
+    pub(super) fn column(&self, name: &str) -> Result<&Column> {
+        let missing = || format!("column \"{name}\" of table {} does not exist", self.quoted());
+        Ok(&self.columns[*self.places.get(name).with_context(missing)?])
+    }
+
+    /// How many columns are not generated.
+    pub(super) fn stored_count(&self) -> usize {
+        self.columns.iter().filter(|column| !column.is_generated).count()
+    }
+
+    /// The names of the columns that an INSERT specifies.
+    pub(super) fn stored_columns(&self) -> Vec<String> {
+        let stored = self.columns.iter().filter(|column| !column.is_generated);
+        stored.map(|column| column.name.clone()).collect()
+    }
+
+    /// The columns by which the rows in changes of `relation` are found here. Where the changes contain whole rows,
+    /// the primary key is used if there is one.
+    pub(super) fn key_columns(&self, relation: &Relation) -> Vec<String> {
+        let key: Vec<_> = self.columns.iter().filter(|column| column.in_primary_key).collect();
+        let is_usable = !key.is_empty() && key.iter().all(|column| !column.is_generated);
+        match relation.identity == ReplicaIdentity::Full && is_usable {
+            true => key.iter().map(|column| column.name.clone()).collect(),
+            false => RowSet::identity(relation),
+        }
+    }
+
+    /// Whether `columns` still identify the rows as they did in `relation`, despite any DDL since.
+    pub(super) fn is_identified_by(&self, relation: &Relation, columns: &[String]) -> bool {
+        let is_current = |name: &String| {
+            self.column(name).is_ok_and(|column| {
+                column.in_primary_key || self.has_identity_index || !self.has_primary_key()
+            })
+        };
+        (&self.schema, &self.name) == (&relation.schema, &relation.name)
+            && columns.iter().all(is_current)
+            && (self.has_primary_key()
+                || self.has_identity_index
+                || self.stored_columns() == columns)
+    }
+
+    /// Whether the table has a primary key that the replication stream contains.
+    pub(super) fn has_primary_key(&self) -> bool {
+        let mut key = self.columns.iter().filter(|column| column.in_primary_key).peekable();
+        key.peek().is_some() && key.all(|column| !column.is_generated)
+    }
+
+    /// SQL that is true for the rows `t` that have one of `keys`.
+    pub(super) fn has_key_in(&self, columns: &[String], keys: &[Key]) -> Result<String> {
+        let columns: Vec<_> =
+            columns.iter().map(|name| self.column(name)).collect::<Result<_>>()?;
+        let has_operators = columns.iter().all(|column| column.equal.is_some());
+        let row = |key: &Key| {
+            let values = columns.iter().zip(key).map(|(column, value)| match has_operators {
+                true => format!("{}::{}", literal(value.as_deref()), column.type_name),
+                false => column.normalized(&literal(value.as_deref())),
+            });
+            let values = values.collect::<Vec<_>>().join(", ");
+            if has_operators { format!("({values})") } else { format!("(array[{values}])") }
+        };
+        let rows = keys.iter().map(row).collect::<Vec<_>>().join(", ");
+        if !has_operators {
+            let names = columns.iter().map(|column| column.name.as_str());
+            return Ok(format!("{} in (values {rows})", literals_of(names)));
+        }
+        let equal = columns.iter().zip(1..).map(|(column, number)| {
+            let operator = column.equal.as_deref().unwrap_or_default();
+            format!("t.{} {operator} k.column{number}", quote::ident(&column.name))
+        });
+        let equal = equal.collect::<Vec<_>>().join(" and ");
+        Ok(format!("exists (select from (values {rows}) k where {equal})"))
+    }
+}
+
+/// A value as an untyped SQL literal.
+pub(super) fn literal(value: Option<&str>) -> String {
+    value.map_or("NULL".to_owned(), quote::literal)
+}
+
+/// SQL for a column of the row `t`, printed as a literal by the type's output function.
+fn literal_of(column: &str) -> String {
+    format!("pg_catalog.format('%L', t.{})", quote::ident(column))
+}
+
+/// SQL for an array of such literals.
+pub(super) fn literals_of<'n>(columns: impl Iterator<Item = &'n str>) -> String {
+    format!("array[{}]::text[]", columns.map(literal_of).collect::<Vec<_>>().join(", "))
+}
+
+/// An INSERT of `rows`, each a list of literals, under the alias `t`.
+pub(super) fn insert(table: &str, columns: &[String], rows: &[String]) -> String {
+    if columns.is_empty() {
+        let count = rows.len();
+        return format!(
+            "insert into {table} as t select from pg_catalog.generate_series(1, {count})"
+        );
+    }
+    let names = columns.iter().map(|name| quote::ident(name)).collect::<Vec<_>>().join(", ");
+    let rows = rows.join("), (");
+    format!("insert into {table} as t ({names}) overriding system value values ({rows})")
+}
+
+/// Opens a session in which triggers and foreign keys are disabled, as in an apply worker.
+pub(super) async fn connect(node: &ThisNode, purpose: &str) -> Result<Client> {
+    let settings = [("session_replication_role", "replica"), ("lock_timeout", "5s")];
+    Ok(node.sql_with(purpose, &settings).await?)
+}
+
+/// Runs a statement on `table` that returns one column of type text. The transaction must end with [`commit`].
+pub(super) async fn query(client: &Client, table: &str, statement: &str) -> Result<Vec<String>> {
+    rows(client, OwnerStatement::new(table, statement, &[])).await
+}
+
+/// As [`query`], for an INSERT that omits columns: their defaults are the owner's code.
+pub(super) async fn query_with_defaults(
+    client: &Client,
+    table: &str,
+    statement: &str,
+) -> Result<Vec<String>> {
+    rows(client, OwnerStatement::new(table, statement, &[]).always()).await
+}
+
+async fn rows(client: &Client, statement: OwnerStatement) -> Result<Vec<String>> {
+    let rows = client.query_typed(&statement.deferred().rows(&["text"]), &[]).await?;
+    Ok(rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
+}
+
+/// Runs a statement on `table` that returns no rows. The transaction must end with [`commit`].
+pub(super) async fn execute(client: &Client, table: &str, statement: &str) -> Result<()> {
+    let sql = OwnerStatement::new(table, statement, &[]).deferred().count();
+    Ok(client.batch_execute(&sql).await?)
+}
+
+/// Runs the owners' deferred triggers, and then `last` with its parameters, and commits.
+pub(super) async fn commit(
+    client: &Client,
+    last: &str,
+    parameters: &[&(dyn ToSql + Sync)],
+) -> Result<()> {
+    client.batch_execute(as_owner::FINISH).await?;
+    client.query(last, parameters).await?;
+    Ok(client.batch_execute("commit").await?)
+}

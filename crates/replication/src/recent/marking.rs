@@ -1,0 +1,63 @@
+//! The facts about the database that decide which endpoint transactions the routers mark.
+
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+
+use anyhow::Result;
+use synapsedb_pg::client::Client;
+
+/// The kinds of objects through which a query can call a function that it does not name, and those that contain them.
+const CALLING_OBJECTS: [&str; 10] = [
+    "VIEW",
+    "RULE",
+    "POLICY",
+    "FUNCTION",
+    "ROUTINE",
+    "OPERATOR",
+    "CAST",
+    "DOMAIN",
+    "AGGREGATE",
+    "EXTENSION",
+];
+/// How many checks must find nothing after such DDL. One may be running already, or start before its commit is visible.
+const CHECKS_AFTER_DDL: u8 = 2;
+
+/// See the [module](self).
+#[derive(Debug, Default)]
+pub(crate) struct MarkingRules {
+    is_forbidden: AtomicBool,
+    /// How many more checks must find no object through which a query can write.
+    checks_left: AtomicU8,
+}
+
+impl MarkingRules {
+    /// Whether all roles may write markers.
+    pub(crate) fn is_allowed(&self) -> bool {
+        !self.is_forbidden.load(Ordering::Relaxed)
+    }
+
+    /// Whether a query may write although it names no function.
+    pub(crate) fn may_queries_write(&self) -> bool {
+        self.checks_left.load(Ordering::Relaxed) > 0
+    }
+
+    /// A DDL statement with this command tag commits on this node.
+    pub(crate) fn note_ddl(&self, tag: &str) {
+        let Some(("CREATE" | "ALTER", object)) = tag.split_once(' ') else { return };
+        if CALLING_OBJECTS.contains(&object) || tag == "CREATE SCHEMA" {
+            self.checks_left.store(CHECKS_AFTER_DDL, Ordering::Relaxed);
+        }
+    }
+
+    /// Reads the facts from the catalogs.
+    ///
+    /// # Errors
+    /// The server reports an error.
+    pub(crate) async fn check(&self, client: &Client) -> Result<()> {
+        let row = client.query_one(include_str!("sql/marking_rules.sql"), &[]).await?;
+        self.is_forbidden.store(!row.get::<_, bool>(0), Ordering::Relaxed);
+        let least = u8::from(row.get::<_, bool>(1));
+        let next = |left: u8| Some(left.saturating_sub(1).max(least));
+        let _ = self.checks_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        Ok(())
+    }
+}

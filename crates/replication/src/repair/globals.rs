@@ -1,0 +1,97 @@
+//! Keeps roles, their memberships and settings, tablespaces, rights on the database, owners and mended indexes the same
+//! on all nodes: PostgreSQL tells nobody when they change.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use synapsedb_cluster::runtime::tick;
+use synapsedb_pg::client::Client;
+use tokio_postgres::Row;
+
+use super::{LOOK_EVERY, pause_after, unless_refused};
+use crate::this_node::{ThisNode, tablespace};
+
+/// How often is tried again what has failed.
+const AGAIN: Duration = Duration::from_secs(2);
+/// Owners and indexes get a smaller share of the time than roles: a migration gives thousands to look through.
+const OBJECTS_SELDOMER: u32 = 4;
+/// What is asked of the cluster and of this server, and answered with what is left to do.
+const SETTLE: &str =
+    "select kind, name, statement, problem from synapsedb.settle_globals(true, true)";
+
+/// Compares again and again until the session breaks.
+///
+/// # Errors
+/// The server cannot be reached.
+pub(crate) async fn run(node: &ThisNode) -> Result<()> {
+    let client = node.sql("globals").await?;
+    client.batch_execute(include_str!("sql/probe_session.sql")).await?;
+    // It gives way to a user's transaction that has changed a role and is open.
+    client.batch_execute("set lock_timeout = '50ms'").await?;
+    let (mut known, mut owners) = (String::new(), String::new());
+    let mut failed: BTreeMap<String, String> = BTreeMap::new();
+    let (mut tried, mut objects_due) = (Instant::now(), Instant::now());
+    loop {
+        let begun = Instant::now();
+        let mark = told(&client, "select synapsedb.globals_mark()").await?;
+        let looked = begun.elapsed();
+        if mark != known || !failed.is_empty() && tried.elapsed() >= AGAIN {
+            tried = Instant::now();
+            // Somebody else may be at it.
+            if let Some(left) = unless_refused(client.query(SETTLE, &[]).await)? {
+                failed = finish(node, &client, &left, &failed).await?;
+                node.board.set_unsettled(failed.values().cloned().collect());
+                known = mark;
+            }
+        }
+        if Instant::now() >= objects_due {
+            let begun = Instant::now();
+            tell_objects(&client, &mut owners).await?;
+            objects_due = begun + pause_after(begun.elapsed() * OBJECTS_SELDOMER) - LOOK_EVERY;
+        }
+        tick::rest(pause_after(looked)).await;
+    }
+}
+
+/// Tells of owners and indexes that have changed; `owners` is their mark of the last time.
+async fn tell_objects(client: &Client, owners: &mut String) -> Result<()> {
+    let mark = told(client, "select synapsedb.owners_mark()").await?;
+    if mark != *owners
+        && unless_refused(client.query("select synapsedb.tell_owners()", &[]).await)?.is_some()
+    {
+        *owners = mark;
+    }
+    unless_refused(client.query_again("select synapsedb.tell_indexes()", &[]).await).map(drop)
+}
+
+async fn told(client: &Client, sql: &'static str) -> Result<String> {
+    Ok(client.query_again(sql, &[]).await?[0].get(0))
+}
+
+/// Does what no function may do, and answers what has failed, by what it is about.
+async fn finish(
+    node: &ThisNode,
+    client: &Client,
+    left: &[Row],
+    before: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>> {
+    let mut failed = BTreeMap::new();
+    for row in left {
+        let (kind, name): (String, String) = (row.get(0), row.get(1));
+        let problem = match row.get::<_, Option<String>>(2) {
+            Some(statement) => tablespace::run(client, &name, &statement).await.err(),
+            None => row.get(3),
+        };
+        let Some(problem) = problem else { continue };
+        let what = format!("{kind} {name}");
+        let text = format!(
+            "{what} is not yet as on the other nodes: {problem}. All else goes on; it is tried again until it works"
+        );
+        if before.get(&what) != Some(&text) {
+            tracing::warn!(node = %node.identity.node, "{text}");
+        }
+        failed.insert(what, text);
+    }
+    Ok(failed)
+}

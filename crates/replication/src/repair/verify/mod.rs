@@ -1,0 +1,204 @@
+//! Compares the rows of all nodes, and sets those that differ as they are on one of them.
+//!
+//! The node that is asked coordinates ([`job`], [`table`]): it cuts a table into ranges of its primary key, has every
+//! node compute count and hash of a range ([`local`]), and cuts ranges that differ until they can be listed. A row that
+//! differs is looked at again after every node has applied what the others had committed; only if nothing changes any
+//! more it differs (`core::verify`). Repairs ([`repair`]) keep the writers' commit times and are not replicated.
+
+pub mod api;
+mod call;
+mod job;
+mod local;
+mod repair;
+mod statements;
+mod table;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::Result;
+use bytes::Bytes;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use crate::spool::Spools;
+use crate::this_node::ThisNode;
+use api::{JobBody, JobState};
+
+/// What comparisons count, on the node that coordinates or, for repairs, on the node that was repaired.
+#[derive(Default)]
+struct Metrics {
+    jobs: Counter,
+    failures: Counter,
+    rows: Counter,
+    ranges: Counter,
+    differences: Counter,
+    repaired_rows: Counter,
+}
+
+impl Metrics {
+    fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let mut add = |name: &str, help: &str, counter: &Counter| {
+            registry.register(
+                format!("synapsedb_replication_verify_{name}"),
+                help,
+                counter.clone(),
+            );
+        };
+        add("jobs", "Comparisons of the nodes coordinated here", &metrics.jobs);
+        add("failures", "Comparisons that could not be finished", &metrics.failures);
+        add("rows", "Rows compared", &metrics.rows);
+        add("ranges", "Ranges of rows whose hashes were compared", &metrics.ranges);
+        add("differences", "Rows found to differ between nodes", &metrics.differences);
+        add(
+            "repaired_rows",
+            "Rows of this node set as they are on another",
+            &metrics.repaired_rows,
+        );
+        metrics
+    }
+}
+
+/// A comparison: what was asked, how far it is, what was found.
+pub(crate) struct Job {
+    id: Uuid,
+    body: Mutex<JobBody>,
+    cancelled: CancellationToken,
+}
+
+impl Job {
+    fn update(&self, change: impl FnOnce(&mut JobBody)) {
+        change(&mut self.body.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    fn body(&self) -> JobBody {
+        self.body.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// How many comparisons are remembered to be over.
+const ENDED_MAX: usize = 64;
+
+/// The comparisons of this node.
+pub(crate) struct Comparisons {
+    pub(crate) node: Arc<ThisNode>,
+    pub(crate) spools: Arc<Spools>,
+    /// The newest last.
+    jobs: Mutex<VecDeque<Arc<Job>>>,
+    asked: Notify,
+    /// What a comparison has open on this node's server.
+    session: tokio::sync::Mutex<Option<local::VerifySession>>,
+    /// The comparisons that ended last: what they had asked may still arrive.
+    ended: Mutex<VecDeque<Uuid>>,
+    metrics: Metrics,
+}
+
+impl Comparisons {
+    pub(crate) fn new(node: Arc<ThisNode>, spools: Arc<Spools>, registry: &mut Registry) -> Self {
+        Self {
+            node,
+            spools,
+            jobs: Mutex::default(),
+            asked: Notify::new(),
+            session: tokio::sync::Mutex::default(),
+            ended: Mutex::default(),
+            metrics: Metrics::register(registry),
+        }
+    }
+
+    /// A comparison, of whatever coordinator, is over.
+    fn note_end(&self, job: Uuid) {
+        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        if ended.len() >= ENDED_MAX {
+            ended.pop_front();
+        }
+        ended.push_back(job);
+    }
+
+    fn has_ended(&self, job: Uuid) -> bool {
+        self.ended.lock().unwrap_or_else(PoisonError::into_inner).contains(&job)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<Job>>> {
+        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Puts a comparison in line, unless one is not over yet: that one is the error.
+    fn start(&self, body: JobBody, id: Uuid, jobs_max: usize) -> Result<Arc<Job>, Uuid> {
+        let mut jobs = self.lock();
+        if let Some(other) = jobs.iter().find(|job| !job.body().state.is_over()) {
+            return Err(other.id);
+        }
+        while jobs.len() >= jobs_max.max(1) {
+            jobs.pop_front();
+        }
+        let job = Arc::new(Job { id, body: Mutex::new(body), cancelled: CancellationToken::new() });
+        jobs.push_back(job.clone());
+        self.asked.notify_one();
+        Ok(job)
+    }
+
+    /// The tables that differed when they were compared last, as far as this node coordinated that and remembers it.
+    pub(crate) fn different_tables(&self) -> Vec<String> {
+        let mut different = BTreeSet::new();
+        for job in self.lock().iter() {
+            let body = job.body();
+            if body.state != JobState::Done {
+                continue;
+            }
+            for table in &body.tables {
+                let name = format!("{}.{}", table.schema, table.name);
+                match table.left > 0 || table.schema_difference.is_some() {
+                    true => drop(different.insert(name)),
+                    false => drop(different.remove(&name)),
+                }
+            }
+        }
+        different.into_iter().collect()
+    }
+
+    fn find(&self, id: Uuid) -> Option<Arc<Job>> {
+        self.lock().iter().find(|job| job.id == id).cloned()
+    }
+
+    async fn next(&self) -> Arc<Job> {
+        loop {
+            let waiting =
+                self.lock().iter().find(|job| job.body().state == JobState::Waiting).cloned();
+            match waiting {
+                Some(job) => return job,
+                None => self.asked.notified().await,
+            }
+        }
+    }
+}
+
+/// Runs the comparisons that this node is asked for, one at a time, until shutdown.
+pub(crate) async fn run(comparisons: Arc<Comparisons>, stop: Shutdown) -> Result<()> {
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return Ok(()),
+            () = async {
+                let job = comparisons.next().await;
+                job::run(&comparisons, &job).await;
+            } => {}
+        }
+    }
+}
+
+/// Answers the coordinators of other nodes.
+pub(crate) fn serve(comparisons: &Arc<Comparisons>) {
+    let serving = comparisons.clone();
+    comparisons.node.peers.serve(call::SERVICE, move |from, body: Bytes| {
+        let comparisons = serving.clone();
+        Box::pin(async move {
+            let call = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+            local::answer(&comparisons, from, call).await
+        })
+    });
+}

@@ -1,0 +1,505 @@
+//! The loops of replication: preparation, publisher, fetchers, generations of lanes, probes, progress and trimming.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow};
+use synapsedb_cluster::gossip::Facts;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::tick;
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client;
+use tokio::task::JoinSet;
+
+use super::apply::{self, Source};
+use super::lifecycle::{bootstrap, guard, part};
+use super::monitoring::{Handle, Parts, lag, position, probe};
+use super::orphans::{api::count_unresolved, resolve, revert, snapshot};
+use super::recent::{self, Recent, outcome, rebuild, rewrites};
+use super::repair::{globals, orphans, quarantine, recheck, sequences, verify};
+use super::spool::SpoolError;
+use super::stream::{self, fetch};
+use super::this_node::board::{Board, NotReplicated};
+use super::this_node::progress::progress_of;
+use super::this_node::{ThisNode, pace};
+use super::{durability, publish};
+
+/// How often progress is read, told to the peers, and the spools are trimmed by it.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long after the removal of a member another one may not know of it yet, and go on receiving from it.
+const REMOVAL_KNOWN_WITHIN: Duration = Duration::from_secs(3);
+
+/// How long the others hand round what a removed member has committed: one that is down may have more of it for ever.
+const HANDED_ROUND_WITHIN: Duration = Duration::from_secs(60);
+
+/// How long the loops may take to end when the node was removed; then its server is given back all the same.
+const HALT_WITHIN: Duration = Duration::from_secs(3);
+
+/// How often is looked for what is not replicated.
+const LOCAL_LOOKED_AT_EVERY: Duration = Duration::from_secs(2);
+
+/// Large objects that are counted; there may be millions.
+const LARGE_OBJECTS_COUNTED_MAX: u64 = 1000;
+
+/// How often the log of conflicts is cut to its limits.
+const CONFLICTS_TRIMMED_EVERY: Duration = Duration::from_secs(10);
+
+/// Runs replication.
+pub struct Task {
+    parts: Arc<Parts>,
+}
+
+impl Task {
+    pub(crate) fn new(parts: Arc<Parts>) -> Self {
+        Self { parts }
+    }
+
+    /// Replicates until shutdown.
+    ///
+    /// # Errors
+    /// A spool of another origin is corrupt or cannot be opened, or this node was removed from the cluster; everything
+    /// else is waited for and tried again.
+    pub async fn run(self, stop: Shutdown) -> Result<()> {
+        let (parts, node) = (self.parts.clone(), self.parts.recent.node.clone());
+        let halt = stop.child_token();
+        let mut loops = start(&parts, &halt);
+        loop {
+            tokio::select! {
+                ended = loops.join_next() => {
+                    let Some(ended) = ended else { return Ok(()) };
+                    ended.map_err(|error| anyhow!("a loop of replication panicked: {error}"))??;
+                    if !stop.is_cancelled() {
+                        return Err(anyhow!("a loop of replication ended by itself"));
+                    }
+                }
+                () = part::removed(&node), if !stop.is_cancelled() => {
+                    halt.cancel();
+                    let ended = async { while loops.join_next().await.is_some() {} };
+                    let _ = tokio::time::timeout(HALT_WITHIN, ended).await;
+                    loops.shutdown().await;
+                    part::give_back(&node).await;
+                    return part::end(node.identity.node);
+                }
+            }
+        }
+    }
+}
+
+/// Starts what is asked by others, and the loops.
+fn start(parts: &Arc<Parts>, stop: &Shutdown) -> JoinSet<Result<()>> {
+    let Parts { recent, durability, comparisons, .. } = &**parts;
+    stream::serve::offer(recent, durability);
+    lag::serve(parts);
+    position::serve(parts);
+    super::monitoring::stragglers::serve(parts);
+    verify::serve(comparisons);
+    apply::row_of::serve(&recent.node);
+    guard::serve(recent);
+    outcome::serve(recent);
+    snapshot::serve(recent, &Handle::new(parts.clone()));
+    let mut loops = JoinSet::new();
+    loops.spawn(verify::run(comparisons.clone(), stop.clone()));
+    loops.spawn(publisher(parts.clone(), stop.clone()));
+    loops.spawn(fetchers(recent.clone(), stop.clone()));
+    loops.spawn(generations(recent.clone(), stop.clone()));
+    loops.spawn(durability::keeper::run(durability.clone(), stop.clone()));
+    loops.spawn(orphans::run(recent.clone(), stop.clone()));
+    loops.spawn(recent::maintenance::run(recent.clone(), stop.clone()));
+    loops.spawn(recheck::run(recent.clone(), stop.clone()));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Probe));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Progress));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Sequences));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Unanswered));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Globals));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::ResolveOrphans));
+    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::RevertOrphans));
+    loops
+}
+
+/// Waits until the server is there and `what` holds; false on shutdown.
+async fn wait_for(recent: &Recent, stop: &Shutdown, what: impl Fn(&Board) -> bool) -> bool {
+    while !stop.is_cancelled() {
+        recent.node.postgres.wait_ready(stop).await;
+        if what(&recent.node.board) {
+            return !stop.is_cancelled();
+        }
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = tokio::time::sleep(Duration::from_millis(20)) => {}
+        }
+    }
+    false
+}
+
+async fn publisher(parts: Arc<Parts>, stop: Shutdown) -> Result<()> {
+    let recent = &parts.recent;
+    let mut backoff = pace::backoff(&recent.node.config);
+    let (mut own, mut decoding) = (recent.spools.take_own(), publish::Decoding::default());
+    while wait_for(recent, &stop, Board::is_installed).await {
+        let mut writer = match own.take() {
+            Some(writer) => writer,
+            None => {
+                recent.spools.open(recent.node.identity.node, recent.node.identity.incarnation)?
+            }
+        };
+        let before = writer.tail().end_lsn;
+        let published = publish::run(recent, &parts.durability, &mut writer, &mut decoding, &stop);
+        let Err(error) = published.await else {
+            return Ok(());
+        };
+        if error.is::<guard::Refused>() {
+            return Err(error);
+        }
+        recent.node.board.publish_failed(&error);
+        if error.is::<bootstrap::SlotLost>() {
+            recent.node.board.slot_is_lost();
+        }
+        if writer.tail().end_lsn > before {
+            backoff.succeeded();
+        }
+        // After a failed fsync nobody knows what is on disk: the spool is opened anew, which finds out.
+        let failed = matches!(error.downcast_ref(), Some(SpoolError::Failed { .. }));
+        own = (!failed).then_some(writer);
+        pace::pause(&mut backoff, &stop).await;
+    }
+    Ok(())
+}
+
+/// One fetcher per life of each other member; a member that is restored gets a new one.
+async fn fetchers(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
+    let mut state = recent.node.raft.watch();
+    let mut running: BTreeMap<NodeId, (Incarnation, Shutdown)> = BTreeMap::new();
+    let mut removed: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    let mut fetching = JoinSet::new();
+    loop {
+        state.borrow_and_update();
+        let members = recent.node.other_members();
+        for origin in running.keys().filter(|node| !members.contains_key(node)) {
+            removed.entry(*origin).or_insert_with(Instant::now);
+        }
+        removed.retain(|origin, since| {
+            if !is_handed_round(&recent, *origin, since.elapsed()) {
+                return true;
+            }
+            if let Some((incarnation, token)) = running.remove(origin) {
+                token.cancel();
+                recent.spools.end(*origin, incarnation);
+            }
+            false
+        });
+        for (origin, incarnation) in members {
+            if running.get(&origin).is_some_and(|(running, _)| *running == incarnation) {
+                continue;
+            }
+            let token = stop.child_token();
+            if let Some((_, old)) = running.insert(origin, (incarnation, token.clone())) {
+                old.cancel();
+                recent.history().reborn(origin);
+            }
+            fetching.spawn(fetch::run(recent.clone(), origin, incarnation, token));
+        }
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => break,
+            changed = state.changed() => changed.context("the cluster state is gone")?,
+            () = tokio::time::sleep(PROGRESS_INTERVAL), if !removed.is_empty() => {}
+            Some(ended) = fetching.join_next() => {
+                ended.map_err(|error| anyhow!("a fetcher panicked: {error}"))??;
+            }
+        }
+    }
+    while let Some(ended) = fetching.join_next().await {
+        ended.map_err(|error| anyhow!("a fetcher panicked: {error}"))??;
+    }
+    Ok(())
+}
+
+/// Whether all members have the same of a node that was removed `since` then. One of them may have received its last
+/// commits after the others had hung up: they get them from there.
+fn is_handed_round(recent: &Recent, origin: NodeId, since: Duration) -> bool {
+    if since >= HANDED_ROUND_WITHIN {
+        return true;
+    }
+    let view = recent.node.gossip.view();
+    let own = recent.spools.get(origin).map(|(_, spool)| *spool.tail_watch().borrow());
+    let has_all = |member: &NodeId| {
+        let facts = view.members.get(member).and_then(|member| member.facts.as_ref());
+        facts.is_some_and(|facts| Some(facts.applied.get(origin)) == own)
+    };
+    since >= REMOVAL_KNOWN_WITHIN
+        && Some(recent.node.applied.durable().get(origin)) == own
+        && recent.node.other_members().keys().all(has_all)
+}
+
+/// Lanes live and die together: when the server goes away, what it had applied is asked anew before any of them goes
+/// on, since a crash may have taken the last of it back.
+async fn generations(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
+    let mut backoff = pace::backoff(&recent.node.config);
+    while !stop.is_cancelled() {
+        recent.node.postgres.wait_ready(&stop).await;
+        let ended = tokio::select! {
+            () = stop.cancelled() => break,
+            ended = generation(&recent) => ended,
+        };
+        match ended {
+            // A spool was opened: its lane joins with the next generation.
+            Ok(()) => backoff.succeeded(),
+            Err(error) => {
+                tracing::info!("restarting the apply workers: {error:#}");
+                pace::pause(&mut backoff, &stop).await;
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn generation(recent: &Arc<Recent>) -> Result<()> {
+    if !recent.node.board.is_installed() {
+        bootstrap::prepare(recent).await?;
+        recent.node.board.installed();
+    }
+    let mut opened = recent.spools.watch();
+    let sources: Vec<Source> = opened
+        .borrow_and_update()
+        .iter()
+        .filter(|(origin, _)| **origin != recent.node.identity.node)
+        .map(|(origin, (incarnation, spool))| Source {
+            origin: *origin,
+            incarnation: *incarnation,
+            spool: spool.clone(),
+            is_restored: false,
+        })
+        .collect();
+    let members: Vec<_> =
+        sources.iter().map(|source| (source.origin, source.incarnation)).collect();
+    bootstrap::ensure_origins(&recent.node, members).await?;
+    for source in &sources {
+        apply::settle_progress(recent, source).await?;
+    }
+    let (mut visible, durable, _) = read_progress(&recent.node).await?;
+    for (node, _) in recent.node.raft.state().members.iter() {
+        // It left when everybody had applied all of it; its origin may be gone.
+        let is_open = recent.spools.get(*node).is_some();
+        if !is_open && part::is_removed(&recent.node.raft.state(), *node) {
+            visible.advance(*node, Lsn(u64::MAX));
+        }
+    }
+    recent.node.applied.reset(visible);
+    recent.node.applied.set_durable(durable);
+    await_spools(recent).await?;
+    rebuild::rebuild(recent, &recent.node.applied.visible()).await?;
+    apply::restored::apply(recent).await?;
+    let mut lanes = JoinSet::new();
+    for source in sources {
+        lanes.spawn(apply::run(recent.clone(), source));
+    }
+    tokio::select! {
+        changed = opened.changed() => changed.context("the spools are gone"),
+        Some(ended) = lanes.join_next() => match ended {
+            Ok(Err(error)) => Err(error),
+            Ok(Ok(never)) => match never {},
+            Err(error) => Err(anyhow!("a lane panicked: {error}")),
+        },
+    }
+}
+
+/// Waits until the spools of all members are open: they hold recent writes that every lane must know.
+async fn await_spools(recent: &Recent) -> Result<()> {
+    let (mut opened, mut state) = (recent.spools.watch(), recent.node.raft.watch());
+    loop {
+        state.borrow_and_update();
+        // Asked for anew each time: a member may begin another life meanwhile.
+        let members = recent.node.other_members();
+        let open = opened.borrow_and_update().clone();
+        let is_open = |(node, life): (&NodeId, &Incarnation)| {
+            open.get(node).is_some_and(|(open, _)| open == life)
+        };
+        if members.iter().all(is_open) {
+            return Ok(());
+        }
+        tokio::select! {
+            changed = opened.changed() => changed.context("the spools are gone")?,
+            changed = state.changed() => changed.context("the cluster state is gone")?,
+        }
+    }
+}
+
+/// What is visible here of every origin, what of it is on disk, and where the own WAL ends.
+async fn read_progress(node: &ThisNode) -> Result<(VersionVector, VersionVector, Lsn)> {
+    let client = node.shared_sql().await?;
+    progress_of(node, &client).await
+}
+
+/// Loops over one session, opened anew when it breaks.
+#[derive(Clone, Copy)]
+enum Repeated {
+    Probe,
+    Progress,
+    Sequences,
+    Unanswered,
+    Globals,
+    ResolveOrphans,
+    RevertOrphans,
+}
+
+async fn repeated(parts: Arc<Parts>, stop: Shutdown, part: Repeated) -> Result<()> {
+    let (recent, handle) = (parts.recent.clone(), Handle::new(parts));
+    let mut backoff = pace::backoff(&recent.node.config);
+    while wait_for(&recent, &stop, Board::is_prepared).await {
+        let ended = tokio::select! {
+            () = stop.cancelled() => break,
+            ended = async {
+                match part {
+                    Repeated::Probe => probe::run(&recent.node).await,
+                    Repeated::Progress => progress(&recent).await,
+                    Repeated::Sequences => sequences::run(&recent.node).await,
+                    Repeated::Unanswered => quarantine::unanswered::run(&recent).await,
+                    Repeated::Globals => globals::run(&recent.node).await,
+                    Repeated::ResolveOrphans => resolve::run(&recent, &handle).await,
+                    Repeated::RevertOrphans => revert::run(&recent, &handle).await,
+                }
+            } => ended,
+        };
+        match (ended, part) {
+            (Err(error), Repeated::ResolveOrphans) => {
+                tracing::warn!(
+                    "could not resolve the former primary's orphans, retrying: {error:#}"
+                );
+            }
+            (Err(error), _) => {
+                tracing::debug!("a session of replication is opened anew: {error:#}")
+            }
+            (Ok(()), _) => {}
+        }
+        if matches!(part, Repeated::Progress) {
+            // Nobody says any more how far this node is.
+            recent.node.gossip.publish(Facts {
+                postgres_ready: false,
+                applied: recent.node.applied.durable(),
+                received: recent.spools.tails(),
+                wal_lsn: Lsn::ZERO,
+                ..Facts::default()
+            });
+        }
+        pace::pause(&mut backoff, &stop).await;
+    }
+    Ok(())
+}
+
+async fn progress(recent: &Recent) -> Result<()> {
+    let client = recent.node.sql("progress").await?;
+    let mut trimmed = Instant::now();
+    let mut looked: Option<Instant> = None;
+    loop {
+        if looked.is_none_or(|at| at.elapsed() >= LOCAL_LOOKED_AT_EVERY) {
+            looked = Some(Instant::now());
+            look_at_local(recent, &client).await?;
+            recent.marking.check(&client).await?;
+            count_unresolved(&recent.node, &client).await?;
+        }
+        if trimmed.elapsed() >= CONFLICTS_TRIMMED_EVERY {
+            trimmed = Instant::now();
+            let days = i32::try_from(recent.node.config.conflict_keep_days).unwrap_or(i32::MAX);
+            let rows = i64::try_from(recent.node.config.conflict_rows_max).unwrap_or(i64::MAX);
+            client.execute(include_str!("sql/trim_conflicts.sql"), &[&days, &rows]).await?;
+        }
+        // Asked for at once, and answered in this order. What was put into quarantine is applied: it is seen here
+        // before what it met is forgotten.
+        let ((_, durable, wal_lsn), held, rewrites) = tokio::try_join!(
+            progress_of(&recent.node, &client),
+            quarantine::holds(recent, &client),
+            rewrites::open(&client),
+        )?;
+        recent.node.applied.set_durable(durable.clone());
+        // What is written to a server whose WAL nobody can read any more reaches nobody.
+        let ready = recent.node.board.is_prepared() && !recent.node.board.has_lost_slot();
+        let ready = ready && recent.terms.own_orphans().is_none();
+        let received = recent.spools.tails();
+        recent
+            .node
+            .gossip
+            .publish(Facts { received, ..lag::facts(recent, ready, durable, wal_lsn) });
+        let seen = recent::seen_by_undecoded(recent, wal_lsn);
+        let stable = recent::forget(recent, held, &seen, wal_lsn).await;
+        if recent.terms.retains_spools() {
+            trim(recent, &VersionVector::new())?;
+        } else {
+            trim(recent, &stable)?;
+            forget_lives(recent, &client, &stable).await?;
+        }
+        rewrites::settle(recent, &client, &rewrites, &stable).await?;
+        tick::rest(PROGRESS_INTERVAL).await;
+    }
+}
+
+/// Deletes the spools and the origins of lives that have ended, when everybody has seen all of them.
+async fn forget_lives(
+    recent: &Recent,
+    client: &client::Client,
+    stable: &VersionVector,
+) -> Result<()> {
+    for ((origin, incarnation), spool) in recent.spools.ended() {
+        let tail = *spool.tail_watch().borrow();
+        let seen = tail <= stable.get(origin).max(spool.first_available());
+        if seen && part::drop_origin(&recent.node, client, origin, incarnation).await? {
+            recent.spools.forget(origin, incarnation);
+        }
+    }
+    Ok(())
+}
+
+/// What is on this node only and cannot be replicated is told: PostgreSQL shows it to no stream.
+async fn look_at_local(recent: &Recent, client: &client::Client) -> Result<()> {
+    let most = i64::try_from(LARGE_OBJECTS_COUNTED_MAX).unwrap_or(i64::MAX);
+    let row = client.query_one(include_str!("sql/not_replicated.sql"), &[&most]).await?;
+    let count = |column: usize| u64::try_from(row.get::<_, i64>(column)).unwrap_or_default();
+    let databases = row.get(2);
+    let found = NotReplicated { large_objects: count(0), unlogged_tables: count(1), databases };
+    let before = recent.node.board.not_replicated();
+    if found.large_objects > before.large_objects && before.large_objects == 0 {
+        tracing::warn!(
+            large_objects = found.large_objects,
+            "there are large objects on this node: they are not \
+            replicated, the other nodes do not have them, and a copy of this node's rows holds only their numbers. Use \
+            a column of type bytea instead"
+        );
+    }
+    recent.node.metrics.not_replicated(&found);
+    recent.node.board.set_not_replicated(found);
+    Ok(())
+}
+
+/// Deletes from the spools what every member has applied, if it is `stable`, and what is beyond the limit.
+fn trim(recent: &Recent, stable: &VersionVector) -> Result<()> {
+    let view = recent.node.gossip.view();
+    let members = recent.node.other_members();
+    for (origin, (_, spool)) in recent.spools.all() {
+        let mut least = (origin != recent.node.identity.node)
+            .then(|| recent.node.applied.durable().get(origin));
+        for member in recent.node.peers.others().into_iter().filter(|member| *member != origin) {
+            // What an earlier life had applied says nothing of the copy that replaces it.
+            let life = members.get(&member);
+            let seen = view
+                .members
+                .get(&member)
+                .filter(|seen| life.is_none_or(|life| *life == seen.incarnation));
+            let facts = seen.and_then(|seen| seen.facts.as_ref());
+            let applied = facts.map_or(Lsn::ZERO, |facts| facts.applied.get(origin));
+            least = Some(least.map_or(applied, |least| least.min(applied)));
+        }
+        // What may still meet a concurrent write is read again at the next start.
+        let least = least.map(|least| least.min(stable.get(origin)));
+        if let Some(least) = least.filter(|least| *least > Lsn::ZERO) {
+            spool.trim(least)?;
+        }
+        if let Some(gone) = spool.enforce_limit()? {
+            tracing::error!(%origin, through = %gone, "the spool is over its limit (replication.spool.bytes_max): its \
+                oldest transactions were deleted. A member that has not applied them must be re-seeded");
+        }
+    }
+    Ok(())
+}

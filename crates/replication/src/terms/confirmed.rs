@@ -1,0 +1,55 @@
+//! How far the open term's transactions are certain to lie within it.
+//!
+//! A takeover collects positions from a majority, and only after every member's permit has ended. So a transaction
+//! that a majority had while some member's permit was valid is covered by every end that can be recorded.
+
+use synapsedb_cluster::runtime::tick;
+use synapsedb_core::ids::Epoch;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::term::Term;
+use tokio::sync::watch;
+
+/// The confirmed position, and this member's part of the lease.
+#[derive(Default)]
+pub(super) struct Confirmed {
+    /// The id of a term, and the position in its primary's stream.
+    position: watch::Sender<(Epoch, Lsn)>,
+    /// The epoch whose writes may pass, and until when on [`tick::lease_clock_ms`].
+    permit: watch::Sender<(Epoch, u64)>,
+}
+
+impl Confirmed {
+    pub(super) fn set_permit(&self, epoch: Epoch, until_ms: u64) {
+        self.permit.send_replace((epoch, until_ms));
+    }
+
+    pub(super) fn permits(&self, epoch: Epoch) -> bool {
+        let (permitted, until_ms) = *self.permit.borrow();
+        permitted == epoch && tick::lease_clock_ms() < until_ms
+    }
+
+    /// A majority had the stream of the term's primary up to `lsn` before this call.
+    pub(super) fn majority_has(&self, term: &Term, lsn: Lsn) {
+        if self.permits(term.epoch) {
+            self.advance(term.id, lsn);
+        }
+    }
+
+    /// Records a position that this member or another has confirmed.
+    pub(super) fn advance(&self, term: Epoch, lsn: Lsn) {
+        self.position.send_if_modified(|position| {
+            let is_later = (term, lsn) > *position;
+            *position = (term, lsn).max(*position);
+            is_later
+        });
+    }
+
+    pub(super) fn of(&self, term: Epoch) -> Lsn {
+        let (confirmed, lsn) = *self.position.borrow();
+        if confirmed == term { lsn } else { Lsn::ZERO }
+    }
+
+    pub(super) fn watch(&self) -> watch::Receiver<(Epoch, Lsn)> {
+        self.position.subscribe()
+    }
+}

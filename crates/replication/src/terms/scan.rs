@@ -1,0 +1,211 @@
+//! Finds the orphans in the stream of a former primary. The result depends only on the stream and on the recorded
+//! ends, so every node finds the same orphans.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use anyhow::Result;
+use synapsedb_core::change::{Change, Relation};
+use synapsedb_core::ids::Epoch;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::pgoutput::{self, Message};
+
+use super::changes::ChangeReader;
+use super::marker::{Acknowledgment, Marker};
+use super::rows::RowSet;
+use crate::ddl;
+use crate::spool::Spool;
+
+/// A transaction that no other node applies.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Orphan {
+    pub(crate) term: Epoch,
+    pub(crate) acknowledgment: Acknowledgment,
+    pub(crate) has_ddl: bool,
+}
+
+/// The orphans of one incarnation of one node, as far as its stream has been read.
+#[derive(Default)]
+pub(crate) struct Scan {
+    /// The ended terms of the node, and their ends.
+    ends: BTreeMap<Epoch, Lsn>,
+    /// Terms that cannot get further orphans and whose orphans are reverted, and the position at which that was so.
+    finished: BTreeMap<Epoch, Lsn>,
+    closed: BTreeSet<Epoch>,
+    orphans: BTreeMap<Lsn, Orphan>,
+    /// The position of the last [`Marker::Reverted`].
+    reverted: Lsn,
+    /// The rows of the orphans after that position, by the OID of their table.
+    rows: HashMap<u32, RowSet>,
+    /// The last transaction that was examined.
+    position: Lsn,
+    /// Absent while a transaction is being examined, so that an interrupted scan repeats that transaction.
+    reader: Option<ChangeReader>,
+}
+
+/// What one transaction contains.
+#[derive(Default)]
+struct Summary {
+    marker: Option<Marker>,
+    has_rows: bool,
+    has_ddl: bool,
+    touches_orphan: bool,
+}
+
+impl Scan {
+    /// Sets the ended terms. A newly ended term may have orphans in the part that has already been read.
+    pub(super) fn set_ends(&mut self, ends: BTreeMap<Epoch, Lsn>) {
+        if ends == self.ends {
+            return;
+        }
+        let (mut finished, mut orphans) =
+            (std::mem::take(&mut self.finished), std::mem::take(&mut self.orphans));
+        finished.retain(|term, _| ends.contains_key(term));
+        orphans.retain(|_, orphan| finished.contains_key(&orphan.term));
+        let unfinished = ends.iter().filter(|(term, _)| !finished.contains_key(term));
+        let position = unfinished.map(|(_, end)| *end).min().unwrap_or_default();
+        let closed = finished.keys().copied().collect();
+        *self = Self { ends, finished, closed, orphans, position, ..Self::default() };
+    }
+
+    /// Examines the transactions up to `through`, as far as the spool has them.
+    ///
+    /// # Errors
+    /// The spool cannot be read.
+    pub(super) async fn advance(&mut self, spool: &Spool, through: Lsn) -> Result<()> {
+        while self.position < through && !self.is_finished() {
+            let mut reader = match self.reader.take() {
+                Some(reader) => reader,
+                None => ChangeReader::after(spool, self.position)?,
+            };
+            let next = reader.next_transaction().await?;
+            let Some(header) = next.filter(|header| header.commit_lsn <= through) else { break };
+            let summary = self.summarize(&mut reader).await?;
+            self.classify(spool, header.commit_lsn, &summary).await?;
+            (self.position, self.reader) = (header.commit_lsn, Some(reader));
+        }
+        Ok(())
+    }
+
+    /// The orphans that were found, by commit LSN.
+    pub(crate) fn orphans(&self) -> &BTreeMap<Lsn, Orphan> {
+        &self.orphans
+    }
+
+    /// The orphans that their node still contains.
+    pub(crate) fn unreverted(&self) -> impl DoubleEndedIterator<Item = (Lsn, Orphan)> + '_ {
+        let later = self.orphans.range(self.reverted..).map(|(lsn, orphan)| (*lsn, *orphan));
+        later.filter(|(_, orphan)| !self.finished.contains_key(&orphan.term))
+    }
+
+    /// The orphans that their node has reverted.
+    pub(super) fn reverted(&self) -> impl Iterator<Item = Lsn> + '_ {
+        let first = self.unreverted().next().map_or(Lsn(u64::MAX), |(lsn, _)| lsn);
+        let is_reverted = move |lsn: Lsn, term| lsn < first || self.finished.contains_key(term);
+        self.orphans.iter().filter_map(move |(lsn, it)| is_reverted(*lsn, &it.term).then_some(*lsn))
+    }
+
+    /// The ended terms whose node has not yet declared that their sessions are gone.
+    pub(crate) fn unclosed(&self) -> Vec<Epoch> {
+        self.ends.keys().filter(|term| !self.closed.contains(term)).copied().collect()
+    }
+
+    /// The position after which nothing in the stream concerns the term, once there is one.
+    pub(crate) fn finished_at(&self, term: Epoch) -> Option<Lsn> {
+        self.finished.get(&term).copied()
+    }
+
+    /// Whether the rest of the stream cannot contain an orphan of the ended terms.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.finished.len() == self.ends.len()
+    }
+
+    async fn summarize(&self, reader: &mut ChangeReader) -> Result<Summary> {
+        let mut summary = Summary::default();
+        while let Some(raw) = reader.next_message().await? {
+            summary.marker = Marker::decode(&raw).or(summary.marker);
+            let is_known = summary.has_rows && (summary.touches_orphan || self.rows.is_empty());
+            if is_known && raw.first() != Some(&b'M') {
+                continue;
+            }
+            match pgoutput::decode(&raw)? {
+                Message::LogicalMessage { prefix: ddl::PREFIX, .. } => summary.has_ddl = true,
+                Message::Change(change) => {
+                    for id in relations_of(&change) {
+                        let relation = reader.relation(id)?;
+                        summary.has_rows |= !is_probe(&relation);
+                        let rows = self.rows.get(&id);
+                        summary.touches_orphan |=
+                            rows.is_some_and(|rows| rows.is_touched_by(&relation, &change));
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(summary)
+    }
+
+    async fn classify(&mut self, spool: &Spool, lsn: Lsn, summary: &Summary) -> Result<()> {
+        let has_ddl = summary.has_ddl;
+        let is_beyond = |term: &Epoch| {
+            self.ends.get(term).is_some_and(|end| lsn > *end) && !self.closed.contains(term)
+        };
+        let orphan = match summary.marker {
+            Some(Marker::Stamp(term, acknowledgment)) if is_beyond(&term) => {
+                Some(Orphan { term, acknowledgment, has_ddl })
+            }
+            Some(Marker::Reverted) => {
+                self.reverted = lsn;
+                self.rows.clear();
+                None
+            }
+            Some(Marker::Closed(term)) => {
+                self.closed.insert(term);
+                None
+            }
+            // A direct write that builds on an orphan cannot take effect without it.
+            Some(Marker::Stamp(..)) | None => {
+                let last = self.unreverted().next_back().filter(|_| summary.touches_orphan);
+                let acknowledgment = Acknowledgment::Possible;
+                last.map(|(_, last)| Orphan { term: last.term, acknowledgment, has_ddl })
+            }
+        };
+        if let Some(orphan) = orphan.filter(|_| summary.has_rows || has_ddl) {
+            self.add_rows(spool, lsn).await?;
+            self.orphans.insert(lsn, orphan);
+        }
+        if self.unreverted().next_back().is_none() {
+            for term in self.closed.iter().filter(|term| self.ends.contains_key(term)) {
+                self.finished.entry(*term).or_insert(lsn);
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_rows(&mut self, spool: &Spool, lsn: Lsn) -> Result<()> {
+        let (mut reader, _) = ChangeReader::at(spool, lsn).await?;
+        while let Some(raw) = reader.next_message().await? {
+            let Message::Change(change) = pgoutput::decode(&raw)? else { continue };
+            for id in relations_of(&change) {
+                let relation = reader.relation(id)?;
+                let new = || RowSet::new(RowSet::identity(&relation));
+                self.rows.entry(id).or_insert_with(new).add(&relation, &change);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The OIDs of the relations that a change concerns.
+pub(crate) fn relations_of(change: &Change<'_>) -> Vec<u32> {
+    match change {
+        Change::Truncate { relations, .. } => relations.clone(),
+        Change::Insert { .. } | Change::Update { .. } | Change::Delete { .. } => {
+            vec![change.relation()]
+        }
+    }
+}
+
+/// The agent writes its probe row directly, also while an endpoint's procedure marks every commit of the node.
+fn is_probe(relation: &Relation) -> bool {
+    relation.schema == "synapsedb" && relation.name == "probe"
+}

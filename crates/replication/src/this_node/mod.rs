@@ -1,0 +1,111 @@
+//! This node: who it is, its server, the other members, and what its loops tell of themselves.
+
+pub(crate) mod board;
+pub(crate) mod clock;
+pub(crate) mod metrics;
+pub(crate) mod origin;
+pub(crate) mod pace;
+pub(crate) mod progress;
+pub(crate) mod scratch;
+pub(crate) mod space;
+pub(crate) mod tablespace;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::Result;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::{gossip, peers, postgres, raft};
+use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::client;
+use tokio::sync::watch;
+
+use super::config::Config;
+use board::Board;
+use clock::OwnClock;
+use metrics::Metrics;
+use origin::origin_name;
+use progress::Applied;
+use space::Space;
+
+/// What every loop of replication may ask of its node.
+pub(crate) struct ThisNode {
+    pub(crate) config: Config,
+    pub(crate) identity: Identity,
+    pub(crate) peers: peers::Handle,
+    pub(crate) gossip: gossip::Handle,
+    pub(crate) raft: raft::Handle,
+    pub(crate) postgres: postgres::Handle,
+    pub(crate) applied: Applied,
+    pub(crate) clock: OwnClock,
+    pub(crate) space: Space,
+    pub(crate) board: Board,
+    pub(crate) metrics: Metrics,
+    /// Another one at every start of the agent; written into the probe row.
+    pub(crate) boot: uuid::Uuid,
+    /// Of whom stragglers may still come, and in which epoch this node has taken the writes.
+    pub(crate) stragglers: watch::Sender<BTreeMap<NodeId, Epoch>>,
+    /// See [`ThisNode::shared_sql`].
+    pub(crate) shared_session: tokio::sync::Mutex<Option<Arc<client::Client>>>,
+}
+
+impl ThisNode {
+    /// Whether this node is the primary, and `origin` may still send what was begun before that.
+    pub(crate) fn expects_stragglers_of(&self, origin: NodeId) -> bool {
+        self.stragglers.borrow().get(&origin) == Some(&self.raft.state().epoch)
+    }
+
+    /// Whether it knows the cluster that it is a member of: before that, whoever else is a member.
+    pub(crate) fn knows_members(&self) -> bool {
+        self.raft.state().present().any(|(node, _)| node == self.identity.node)
+    }
+
+    /// The members of the cluster but this one, also those that join or leave, with the life of their data.
+    pub(crate) fn other_members(&self) -> BTreeMap<NodeId, Incarnation> {
+        let state = self.raft.state();
+        let others = state.present().filter(|(node, _)| *node != self.identity.node);
+        others.map(|(node, member)| (node, member.incarnation)).collect()
+    }
+
+    /// What is applied here, on disk, of one life of an origin.
+    ///
+    /// # Errors
+    /// The server cannot be asked.
+    pub(crate) async fn durable_of(&self, origin: NodeId, incarnation: Incarnation) -> Result<Lsn> {
+        let name = origin_name(origin, incarnation);
+        let client = self.shared_sql().await?;
+        let mut durable = Lsn::ZERO;
+        for row in client.query(include_str!("sql/origin_durable.sql"), &[&name]).await? {
+            if row.get(1) {
+                durable = durable.max(row.get::<_, String>(0).parse()?);
+            }
+        }
+        Ok(durable)
+    }
+
+    /// A session of the agent with the local server; `purpose` is what `pg_stat_activity` shows of it.
+    pub(crate) async fn sql(&self, purpose: &str) -> synapsedb_pg::Result<client::Client> {
+        self.sql_with(purpose, &[]).await
+    }
+
+    /// Like [`ThisNode::sql`], with further settings that survive `RESET ALL`.
+    pub(crate) async fn sql_with(
+        &self,
+        purpose: &str,
+        settings: &[(&str, &str)],
+    ) -> synapsedb_pg::Result<client::Client> {
+        let config = self.postgres.local().named(format!("synapsedb {purpose}"));
+        client::connect(&postgres::settings::with(&config, settings)).await
+    }
+
+    /// The session for short statements that set nothing and wait for no user's lock. A login costs the server as much
+    /// as a hundred of them, and an agent that starts has dozens.
+    pub(crate) async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<client::Client>> {
+        let mut session = self.shared_session.lock().await;
+        match session.as_ref().filter(|client| !client.is_closed()) {
+            Some(client) => Ok(client.clone()),
+            None => Ok(session.insert(Arc::new(self.sql("shared").await?)).clone()),
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Replication origins: how they are named, and how a session takes one.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_pg::client::Client;
+
+const TRY_INTERVAL: Duration = Duration::from_millis(20);
+/// "Object in use": another session has the origin.
+const IN_USE: &str = "55006";
+
+/// The name of the replication origin, and of the slot, that belongs to a life of a node. Both are cluster-wide names
+/// of at most 63 bytes in PostgreSQL's alphabet for slots.
+pub(crate) fn origin_name(node: NodeId, incarnation: Incarnation) -> String {
+    format!("synapsedb_{node}_{incarnation}")
+}
+
+/// The node and life of which `name` is the origin, `None` for an origin that is not ours. Workers of earlier releases
+/// had origins of their own, which end in `_w` and a number: they still tell whose the rows are.
+pub(crate) fn parse_origin_name(name: &str) -> Option<(NodeId, Incarnation)> {
+    let (node, life) = name.strip_prefix("synapsedb_")?.split_once('_')?;
+    let (incarnation, worker) = life.split_once("_w").unwrap_or((life, "1"));
+    worker.parse::<usize>().ok()?;
+    Some((node.parse().ok()?, Incarnation(incarnation.parse().ok()?)))
+}
+
+/// Whether an origin is the product's own: what is written under it concerns this node only.
+pub(crate) fn is_internal(name: &str) -> bool {
+    name.starts_with("synapsedb_")
+}
+
+/// Takes an origin, which only one session may hold: one that was given up may take a moment to end, and so long it is
+/// tried again, `tries_max` times.
+///
+/// # Errors
+/// The session before does not let go of it; the server cannot be reached or refuses.
+pub(crate) async fn take(client: &Client, name: &str, tries_max: u32) -> Result<()> {
+    let sql = "select pg_catalog.pg_replication_origin_session_setup($1)";
+    let mut tries = 0;
+    loop {
+        match client.query(sql, &[&name]).await {
+            Ok(_) => return Ok(()),
+            Err(error) if error.code().is_some_and(|code| code.code() == IN_USE) => {
+                tries += 1;
+                if tries > tries_max {
+                    return Err(error).with_context(|| format!("take replication origin {name}"));
+                }
+                tokio::time::sleep(TRY_INTERVAL).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Waits until no session has the origin of a worker for the life of a node to which `name` belongs: what workers of an
+/// earlier release were about to commit is committed then, or never will be.
+///
+/// # Errors
+/// Such a session does not end; the server cannot be reached or refuses.
+pub(crate) async fn await_workers(client: &Client, name: &str, tries_max: u32) -> Result<()> {
+    for row in client.query(include_str!("sql/worker_origins.sql"), &[&name]).await? {
+        take(client, row.get(0), tries_max).await?;
+        client.batch_execute("select pg_catalog.pg_replication_origin_session_reset()").await?;
+    }
+    Ok(())
+}

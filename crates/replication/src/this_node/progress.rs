@@ -1,0 +1,105 @@
+//! What has been applied here of every origin: what causal delivery waits for and what the peers may forget.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client::Client;
+use tokio::sync::watch;
+
+use super::ThisNode;
+use super::origin::parse_origin_name;
+
+/// The applied version vectors, shared by the lanes. Entries are commit LSNs of the origin.
+#[derive(Clone)]
+pub struct Applied {
+    visible: Arc<watch::Sender<VersionVector>>,
+    durable: Arc<watch::Sender<Option<VersionVector>>>,
+}
+
+impl Default for Applied {
+    fn default() -> Self {
+        Self {
+            visible: Arc::new(watch::Sender::new(VersionVector::new())),
+            durable: Arc::new(watch::Sender::new(None)),
+        }
+    }
+}
+
+impl Applied {
+    /// What readers on this node can see of every origin. A crash of the server may take the last of it back, which
+    /// ends all lanes and resets this.
+    pub fn visible(&self) -> VersionVector {
+        self.visible.borrow().clone()
+    }
+
+    /// Looks at [`Applied::visible`] without a copy.
+    pub(crate) fn with_visible<T>(&self, look: impl FnOnce(&VersionVector) -> T) -> T {
+        look(&self.visible.borrow())
+    }
+
+    /// Whether everything of the others in `awaits` is visible on the node `here`.
+    pub(crate) fn shows(&self, here: NodeId, awaits: &VersionVector) -> bool {
+        self.with_visible(|visible| {
+            awaits.iter().all(|(node, lsn)| node == here || visible.get(node) >= lsn)
+        })
+    }
+
+    /// Told at every change of [`Applied::visible`].
+    pub fn watch_visible(&self) -> watch::Receiver<VersionVector> {
+        self.visible.subscribe()
+    }
+
+    /// What is on disk here of every origin: the peers need not keep it for this node.
+    pub fn durable(&self) -> VersionVector {
+        self.durable.borrow().clone().unwrap_or_default()
+    }
+
+    /// Told at every change of [`Applied::durable`]; `None` until the server was asked for the first time.
+    pub(crate) fn watch_durable(&self) -> watch::Receiver<Option<VersionVector>> {
+        self.durable.subscribe()
+    }
+
+    /// A lane has committed everything of `origin` through `lsn`.
+    pub(crate) fn advance(&self, origin: NodeId, lsn: Lsn) {
+        self.visible.send_if_modified(|vector| vector.advance(origin, lsn));
+    }
+
+    /// The server itself says what it has applied: the start of a generation of lanes.
+    pub(crate) fn reset(&self, vector: VersionVector) {
+        self.visible.send_replace(vector);
+    }
+
+    /// The server says what of it is durable.
+    pub(crate) fn set_durable(&self, vector: VersionVector) {
+        self.durable.send_replace(Some(vector));
+    }
+}
+
+/// What is visible here of every origin, what of it is on disk, and where the own WAL ends.
+///
+/// # Errors
+/// The server cannot be asked.
+pub(crate) async fn progress_of(
+    node: &ThisNode,
+    client: &Client,
+) -> Result<(VersionVector, VersionVector, Lsn)> {
+    let (mut visible, mut durable, mut wal) =
+        (VersionVector::new(), node.applied.durable(), Lsn::ZERO);
+    for row in client.query_again(include_str!("sql/durable_progress.sql"), &[]).await? {
+        wal = row.get::<_, String>(3).parse()?;
+        let name: Option<String> = row.get(0);
+        // Every life of a node begins its WAL after all earlier ones: the furthest says what has been seen of it.
+        let Some((origin, _)) = name.as_deref().and_then(parse_origin_name) else {
+            continue;
+        };
+        let lsn: Lsn = row.get::<_, Option<String>>(1).unwrap_or_default().parse()?;
+        visible.advance(origin, lsn);
+        if row.get(2) {
+            durable.advance(origin, lsn);
+        }
+    }
+    Ok((visible, durable, wal))
+}

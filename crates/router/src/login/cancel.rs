@@ -1,0 +1,88 @@
+//! Cancel requests: they come on a connection of their own, to whichever agent and worker the kernel gave it.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::{BufMut as _, Bytes};
+use synapsedb_cluster::peers;
+use synapsedb_core::state::MemberStatus;
+
+use crate::route::cluster::Cluster;
+use crate::servers::Servers;
+use crate::servers::cancel_key::CancelKey;
+use crate::servers::dial::Address;
+use crate::servers::workers::Workers;
+use crate::session::pid;
+use crate::session::worker::Worker;
+
+/// The service under which an agent takes cancel requests for its sessions from its peers.
+pub(crate) const SERVICE: &str = "router.cancel";
+
+/// Passes a cancel request to whoever has the session. As in PostgreSQL nobody learns whether it hit anything.
+pub(crate) async fn pass_on(worker: &Rc<Worker>, pid: u32, key: Bytes) {
+    let (servers, cluster) = (&worker.servers, &worker.routes.cluster);
+    servers.metrics.cancels.inc();
+    match pid::owner(pid) {
+        Some(owner) if owner.node_bits == pid::node_bits(cluster.own) => {
+            servers.workers.cancel(owner.worker, pid, key).await;
+        }
+        Some(owner) => {
+            let Some(peers) = &cluster.peers else { return };
+            let members: Vec<_> = cluster.state.borrow().members.keys().copied().collect();
+            let node = members.into_iter().find(|node| pid::node_bits(*node) == owner.node_bits);
+            let Some(node) = node else { return };
+            let mut body = Vec::with_capacity(4 + key.len());
+            body.put_u32(pid);
+            body.put_slice(&key);
+            if let Err(error) = peers.call(node, SERVICE, body.into()).await {
+                tracing::debug!(%node, "a cancel request was not passed on: {error}");
+            }
+        }
+        None => every_server(servers, cluster, pid, &key).await,
+    }
+}
+
+/// A session that keeps one server connection has that one's process id and key: they match only the one meant.
+async fn every_server(servers: &Servers, cluster: &Cluster, pid: u32, key: &[u8]) {
+    let mut data = Vec::with_capacity(4 + key.len());
+    data.put_u32(pid);
+    data.put_slice(key);
+    let data = Bytes::from(data);
+    let addresses: Vec<Address> = {
+        let state = cluster.state.borrow();
+        let active =
+            state.members.iter().filter(|(_, member)| member.status == MemberStatus::Active);
+        let active = active.filter(|(_, member)| !member.addresses.postgres.is_empty());
+        let address = |(&node, member): (_, &synapsedb_core::state::Member)| Address {
+            node,
+            tcp: member.addresses.postgres.clone(),
+            unix: None,
+        };
+        active.map(address).collect()
+    };
+    let cancels = addresses.into_iter().map(|address| {
+        let key = CancelKey::new(Rc::new(address), data.clone());
+        async move {
+            if let Err(error) = key.send(servers).await {
+                tracing::debug!("a cancel request did not reach {}: {error}", key.address.tcp);
+            }
+        }
+    });
+    futures_util::future::join_all(cancels).await;
+}
+
+/// Takes cancel requests for this agent's sessions from the peers that got them.
+pub(crate) fn serve(workers: &Arc<Workers>, peers: &peers::Handle) {
+    let workers = Arc::downgrade(workers);
+    peers.serve(SERVICE, move |_, body| {
+        let workers = workers.clone();
+        Box::pin(async move {
+            let (pid, key) = body.split_first_chunk().ok_or("a cancel request is cut off")?;
+            let (pid, key) = (u32::from_be_bytes(*pid), Bytes::copy_from_slice(key));
+            if let (Some(workers), Some(owner)) = (workers.upgrade(), pid::owner(pid)) {
+                workers.cancel(owner.worker, pid, key).await;
+            }
+            Ok(Bytes::new())
+        })
+    });
+}

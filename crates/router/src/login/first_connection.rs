@@ -1,0 +1,242 @@
+//! A client's first server connection: what its startup packet comes to there.
+//!
+//! The first client with a packet gets a server connection of its own, opened with just that packet, so that the
+//! server judges it; the answer is remembered for the clients that come with the same packet.
+
+use std::rc::Rc;
+
+use synapsedb_core::ids::NodeId;
+
+use super::Refusal;
+use crate::config::{Endpoint, PoolMode};
+use crate::metrics::Refused;
+use crate::route::Routes;
+use crate::route::choose::Why;
+use crate::route::reach::{Seeker, Unreached, other_verifier, reach};
+use crate::route::token::Reading;
+use crate::servers::account::Account;
+use crate::servers::baseline::{Baseline, Parameters};
+use crate::servers::connect_error::ConnectError;
+use crate::servers::connection::{self, AskError, Connection, Opened};
+use crate::servers::dial::Address;
+use crate::servers::pool::NoConnection;
+use crate::servers::session_entry::{Route, draining};
+use crate::servers::settings::Settings;
+use crate::session::Greeting;
+use crate::session::startup_settings::{self, StartupSettings, unescaped, words};
+
+/// What a client wants of a server.
+#[derive(Clone, Copy)]
+pub(crate) struct Wish<'a> {
+    pub(crate) endpoint: Endpoint,
+    /// What its startup packet has set of the router's own settings.
+    pub(crate) startup_settings: &'a StartupSettings,
+    /// The role may log in to the database, as far as is known.
+    pub(crate) known: bool,
+    /// It wants a replication session.
+    pub(crate) replicates: bool,
+}
+
+impl Wish<'_> {
+    /// Whether it keeps its first connection, whatever its packet says.
+    fn keeps(self, account: &Account) -> bool {
+        self.replicates || account.pooling.get().mode == PoolMode::Session
+    }
+}
+
+/// What a startup packet with these parameters comes to.
+///
+/// # Errors
+/// No server can be reached, or the server refuses the packet: with the server's words.
+pub(crate) async fn find(
+    routes: &Rc<Routes>,
+    account: &Rc<Account>,
+    parameters: &Parameters,
+    wish: Wish<'_>,
+) -> Result<(Rc<Baseline>, Greeting), Refusal> {
+    let pooled = !wish.keeps(account);
+    if pooled
+        && wish.known
+        && let Some(baseline) = account.baseline(parameters)
+    {
+        return Ok((baseline, Greeting::default()));
+    }
+    let kept = startup_settings::place(wish.startup_settings, wish.endpoint, wish.replicates);
+    // Whoever shares connections is sent where it wants to go with each transaction.
+    let mut place = if pooled { (Route::at(wish.endpoint).to, None) } else { kept };
+    let mut first = open(routes, account, parameters, wish, pooled, place).await?;
+    if pooled && first.unlike.is_some() && place != kept {
+        place = kept;
+        first = open(routes, account, parameters, wish, pooled, place).await?;
+    }
+    let First { opened, unlike, address } = first;
+    let (mut server, notices) = (Box::new(opened.server), opened.notices);
+    let dedicated = match (wish.replicates, pooled) {
+        (true, _) => Some("replication"),
+        (false, true) => unlike,
+        (false, false) => Some("session pooling"),
+    };
+    server.reported = routes.servers.settings.intern(Settings::clone(&server.reported));
+    server.reported_first = Rc::clone(&server.reported);
+    let baseline = Rc::new(Baseline {
+        parameters: parameters.clone(),
+        settings: Rc::clone(&server.startup),
+        reported: Rc::clone(&server.reported),
+        notices,
+        dedicated,
+    });
+    if dedicated.is_some() {
+        return Ok((baseline, Greeting { server: Some((server, place.0)) }));
+    }
+    account.remember(&baseline);
+    let pool = account.pool(&routes.servers, &address);
+    pool.count_new();
+    pool.give_back(server);
+    Ok((baseline, Greeting::default()))
+}
+
+/// A connection that was opened with a client's own startup packet.
+struct First {
+    opened: Opened,
+    /// Why no other connection can be made like it.
+    unlike: Option<&'static str>,
+    address: Rc<Address>,
+}
+
+/// Opens a connection with this packet to a node of this kind, or to this very node.
+async fn open(
+    routes: &Rc<Routes>,
+    account: &Account,
+    parameters: &Parameters,
+    wish: Wish<'_>,
+    pooled: bool,
+    (to, only): (Endpoint, Option<NodeId>),
+) -> Result<First, Refusal> {
+    let reading = Reading { only, ..Reading::default() };
+    let patience = (Seeker::Newcomer, routes.servers.config().node_wait(to));
+    let first = reach(routes, to, &reading, patience, async |address| {
+        let begun = async {
+            let begun = begin(routes, account, &address, parameters, pooled).await;
+            begun.map_err(NoConnection::Connect)
+        };
+        let (opened, unlike) = routes.while_it_serves(to, &address, begun).await?;
+        Ok(First { opened, unlike, address })
+    });
+    first.await.map_err(|unreached| refusal(routes, wish, to, unreached))
+}
+
+/// Opens a session with this packet, and if it is to be pooled, asks what the packet has set; with a reason if no other
+/// connection can be made like it.
+async fn begin(
+    routes: &Rc<Routes>,
+    account: &Account,
+    address: &Rc<Address>,
+    parameters: &Parameters,
+    pooled: bool,
+) -> Result<(Opened, Option<&'static str>), ConnectError> {
+    let keys = account.keys();
+    let opened = connection::open(address, parameters, keys.as_ref(), &routes.servers).await;
+    match &opened {
+        Ok(_) => routes.servers.reached(address.node),
+        Err(error) => {
+            routes.servers.failed_to_reach(address.node, error);
+            routes.servers.make_room(&account.user, error);
+        }
+    }
+    let mut opened = opened?;
+    if !pooled {
+        return Ok((opened, None));
+    }
+    let unlike = understand(routes, &mut opened.server, parameters).await;
+    // Its client has been told nothing yet, and may as well have another one.
+    let address = address.tcp.clone();
+    let lost = |error: AskError| ConnectError::Unreachable { address, why: error.to_string() };
+    unlike.map(|unlike| (opened, unlike)).map_err(lost)
+}
+
+/// Asks a new connection what its startup packet has set. A reason if no other connection can be made like it.
+///
+/// # Errors
+/// The connection broke.
+async fn understand(
+    routes: &Routes,
+    server: &mut Connection,
+    parameters: &[(String, String)],
+) -> Result<Option<&'static str>, AskError> {
+    let rows = match server.ask(include_str!("first_connection.sql")).await {
+        Ok(rows) => rows,
+        Err(AskError::Refused(_)) => {
+            return Ok(Some("the settings of the startup packet are unknown"));
+        }
+        Err(broken @ AskError::Broken(_)) => return Err(broken),
+    };
+    let mut settings = Settings::new();
+    let mut dedicated = None;
+    for row in rows {
+        let [Some(name), Some(value), Some(context)] = &row[..] else { continue };
+        if context.contains("backend") {
+            dedicated = Some("a startup setting that cannot be changed later");
+        }
+        settings.insert(name.clone(), value.clone());
+    }
+    settings.extend(custom(parameters));
+    server.startup = routes.servers.settings.intern(settings);
+    server.applied = Rc::clone(&server.startup);
+    Ok(dedicated)
+}
+
+/// Settings of two-part names, which `pg_settings` does not show.
+fn custom(parameters: &[(String, String)]) -> Settings {
+    let mut found = Settings::new();
+    for (name, value) in parameters {
+        if name == "options" {
+            let words = words(value).into_iter().filter(|word| *word != "-c");
+            let words = words.map(|word| word.trim_start_matches("--").trim_start_matches("-c"));
+            let pairs = words.filter_map(|word| word.split_once('='));
+            let pairs = pairs.filter(|(name, _)| name.contains('.'));
+            found.extend(pairs.map(|(name, value)| (name.to_owned(), unescaped(value))));
+        } else if name.contains('.') {
+            found.insert(name.clone(), value.clone());
+        }
+    }
+    found
+}
+
+fn refusal(routes: &Routes, wish: Wish<'_>, to: Endpoint, unreached: Unreached) -> Refusal {
+    match unreached {
+        Unreached::Connect(node, ConnectError::Refused { sqlstate, .. })
+            if sqlstate == "28P01" && wish.known && node != routes.cluster.own =>
+        {
+            Refusal::new(Refused::Password, &other_verifier(node))
+        }
+        Unreached::Connect(_, ConnectError::Refused { raw, sqlstate, .. }) => {
+            let why = match sqlstate.as_str() {
+                "57P03" | "53300" => Refused::ServerNotNow,
+                _ => Refused::Server,
+            };
+            // The server's own words end the session as they would have without the router.
+            Refusal { why, last: raw }
+        }
+        Unreached::Nobody(Why::Draining) => Refusal::new(Refused::Draining, &draining()),
+        other => Refusal::new(Refused::NoNode, &other.failure(to)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_of_two_parts_are_found_in_the_packet() {
+        let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        let parameters = [
+            pair("user", "ada"),
+            pair("my.tenant", "7"),
+            pair("options", "-c a.b=Acme\\ Corp --c.d=2 -ce.f=3 -c work_mem=4MB"),
+        ];
+        let found = custom(&parameters);
+        let names: Vec<&str> = found.keys().map(String::as_str).collect();
+        assert_eq!(names, ["a.b", "c.d", "e.f", "my.tenant"]);
+        assert_eq!((&*found["a.b"], &*found["e.f"]), ("Acme Corp", "3"));
+    }
+}

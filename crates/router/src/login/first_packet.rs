@@ -1,0 +1,201 @@
+//! The first packet that a client sends, read with limits.
+
+use bytes::BytesMut;
+use synapsedb_pg::wire::startup as wire;
+pub(crate) use synapsedb_pg::wire::startup::FirstPacket;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+use crate::session::startup_settings::{self, StartupSettings};
+
+/// Length and code: nothing shorter is a first packet.
+const SHORTEST: usize = 8;
+/// The newest minor version of the protocol that is spoken, whatever the servers speak. All that 3.2 changed is that a
+/// cancel key may have 4 to 256 bytes; ours have 4.
+const MINOR_MAX: u16 = 2;
+
+/// Why a first packet is refused.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartupError {
+    /// The client closed before it said anything; port probes do that.
+    #[error("the client closed the connection before it sent a packet")]
+    Closed,
+    /// The connection broke within the packet.
+    #[error("the connection broke within the startup packet: {0}")]
+    Broken(std::io::Error),
+    /// The length cannot be that of a first packet.
+    #[error(
+        "invalid length of startup packet: {length} bytes; at least 8 and at most {max} are accepted"
+    )]
+    Length {
+        /// As the client gave it.
+        length: u32,
+        /// `startup_bytes_max`.
+        max: usize,
+    },
+    /// The code is neither a request that PostgreSQL knows nor protocol 3.
+    #[error(
+        "unsupported frontend protocol {major}.{minor}: this endpoint speaks 3.0 and later of 3"
+    )]
+    Protocol {
+        /// Major version.
+        major: u16,
+        /// Minor version.
+        minor: u16,
+    },
+    /// The body has not the layout it must have.
+    #[error("invalid startup packet layout: {0}")]
+    Layout(&'static str),
+}
+
+impl StartupError {
+    /// The SQLSTATE a client is told; `None` when there is nobody to tell.
+    pub(crate) fn sqlstate(&self) -> Option<&'static str> {
+        match self {
+            Self::Closed | Self::Broken(_) => None,
+            Self::Protocol { .. } => Some("0A000"),
+            Self::Length { .. } | Self::Layout(_) => Some("08P01"),
+        }
+    }
+}
+
+/// Reads one first packet of at most `bytes_max` bytes, and not a byte more.
+///
+/// Reading no further matters: bytes sent in clear behind an encryption request must never be taken for bytes of the
+/// encrypted session.
+///
+/// # Errors
+/// [`StartupError`]; nothing has been answered then.
+pub(crate) async fn read(
+    from: &mut (impl AsyncRead + Unpin),
+    bytes_max: usize,
+) -> Result<FirstPacket, StartupError> {
+    let mut prefix = [0_u8; 4];
+    let first = from.read(&mut prefix).await.map_err(StartupError::Broken)?;
+    if first == 0 {
+        return Err(StartupError::Closed);
+    }
+    from.read_exact(&mut prefix[first..]).await.map_err(StartupError::Broken)?;
+    let length = u32::from_be_bytes(prefix);
+    let total = usize::try_from(length).unwrap_or(usize::MAX);
+    if total < SHORTEST || total > bytes_max.max(SHORTEST) {
+        return Err(StartupError::Length { length, max: bytes_max });
+    }
+    let mut raw = BytesMut::zeroed(total);
+    raw[..4].copy_from_slice(&prefix);
+    from.read_exact(&mut raw[4..]).await.map_err(StartupError::Broken)?;
+    match FirstPacket::take(&mut raw) {
+        Ok(Some(packet)) => Ok(packet),
+        Ok(None) => Err(StartupError::Layout("it is cut off")),
+        Err(wire::StartupError::Length { length }) => {
+            Err(StartupError::Length { length, max: wire::PACKET_BYTES_MAX })
+        }
+        Err(wire::StartupError::Version { major, minor }) => {
+            Err(StartupError::Protocol { major, minor })
+        }
+        Err(wire::StartupError::Malformed(what)) => Err(StartupError::Layout(what)),
+    }
+}
+
+/// What a client says of itself.
+pub(crate) struct StartupPacket {
+    minor: u16,
+    /// Without options of the protocol (`_pq_.`).
+    pub(crate) parameters: Vec<(String, String)>,
+    /// The protocol's options that it asked for.
+    protocol_options: Vec<String>,
+    /// Settings of the router's own, which are not among the parameters.
+    pub(crate) settings: StartupSettings,
+}
+
+impl StartupPacket {
+    pub(crate) fn new(minor: u16, parameters: Vec<(String, String)>) -> Self {
+        let (options, mut parameters): (Vec<_>, Vec<_>) =
+            parameters.into_iter().partition(|(name, _)| name.starts_with("_pq_."));
+        let protocol_options = options.into_iter().map(|(name, _)| name).collect();
+        let settings = startup_settings::take(&mut parameters);
+        Self { minor, parameters, protocol_options, settings }
+    }
+
+    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
+        let found = self.parameters.iter().find(|(known, _)| known == name);
+        found.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
+    }
+
+    /// What a client that asks for more of the protocol is told first: as PostgreSQL 18 does, the version that will be
+    /// spoken, which is never newer than the one asked for.
+    pub(crate) fn negotiation(&self) -> BytesMut {
+        let mut out = BytesMut::new();
+        if self.minor > MINOR_MAX || !self.protocol_options.is_empty() {
+            let unknown: Vec<&str> = self.protocol_options.iter().map(String::as_str).collect();
+            wire::negotiate_protocol_version(&mut out, self.minor.min(MINOR_MAX), &unknown);
+        }
+        out
+    }
+
+    /// Whether it wants a replication session.
+    pub(crate) fn replicates(&self) -> bool {
+        !matches!(
+            self.parameter("replication"),
+            None | Some("false" | "off" | "no" | "0" | "f" | "n" | "of")
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use bytes::{BufMut as _, Bytes};
+
+    use super::*;
+    use crate::wire::messages::cancel_request;
+
+    fn packet(code: u32, body: &[u8]) -> Vec<u8> {
+        let mut raw = Vec::new();
+        raw.put_u32(u32::try_from(body.len() + 8).unwrap());
+        raw.put_u32(code);
+        raw.extend(body);
+        raw
+    }
+
+    async fn read_all(bytes: &[u8]) -> Result<FirstPacket, StartupError> {
+        let mut from = bytes;
+        read(&mut from, 100).await
+    }
+
+    #[tokio::test]
+    async fn not_a_byte_behind_the_packet_is_read() {
+        let mut bytes = packet(wire::SSL_CODE, b"");
+        bytes.extend(b"injected");
+        let mut from = bytes.as_slice();
+        assert_eq!(read(&mut from, 100).await.unwrap(), FirstPacket::Ssl);
+        assert_eq!(from, b"injected");
+    }
+
+    #[tokio::test]
+    async fn what_is_no_first_packet_is_refused_with_its_reason() {
+        for (bytes, sqlstate) in [
+            (b"".to_vec(), None),
+            (b"\0\0".to_vec(), None),
+            (b"GET / HTTP/1.1\r\n".to_vec(), Some("08P01")),
+            (vec![0, 0, 0, 7, 0, 0, 0], Some("08P01")),
+            (vec![0, 0, 0, 101, 0, 3, 0, 0], Some("08P01")),
+            (packet(131_072, b"user\0ada\0\0"), Some("0A000")),
+            (packet(196_608, b""), Some("08P01")),
+            (packet(196_608, b"user\0ada\0"), Some("08P01")),
+            (packet(196_608, b"user\0ada"), Some("08P01")),
+            (packet(196_608, b"user\0ada\0\0more"), Some("08P01")),
+            (packet(wire::SSL_CODE, b"x"), Some("08P01")),
+            (packet(wire::CANCEL_CODE, &[0, 0, 0, 9, 1]), Some("08P01")),
+        ] {
+            let refused = read_all(&bytes).await.unwrap_err();
+            assert_eq!(refused.sqlstate(), sqlstate, "{bytes:?}: {refused}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_cancel_request_is_what_it_should_be() {
+        let request = cancel_request(&[0, 0, 0, 7, 1, 2, 3, 4]);
+        let expected = FirstPacket::Cancel { pid: 7, key: Bytes::from_static(&[1, 2, 3, 4]) };
+        assert_eq!(read_all(&request).await.unwrap(), expected);
+    }
+}

@@ -1,0 +1,584 @@
+//! A client from its first byte to the moment in which it is a session: encryption, who it is, and what it may expect.
+
+pub(crate) mod cancel;
+pub(crate) mod certificates;
+mod first_connection;
+mod first_packet;
+mod forwarded;
+pub(crate) mod limits;
+mod permission;
+pub(crate) mod roles;
+mod tls;
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use synapsedb_cluster::postgres::DEFAULT_PASSWORD;
+use synapsedb_cluster::tls::clients::Served;
+use synapsedb_pg::scram::{Keys, ScramError, ServerExchange, Verifier};
+use synapsedb_pg::wire::startup as wire;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
+
+use crate::config::{CONSOLE_DATABASE, Endpoint, WithoutMajority};
+use crate::metrics::Refused;
+use crate::servers::account::Account;
+use crate::servers::baseline::Baseline;
+use crate::servers::session_entry::{Client, SessionEntry, draining};
+use crate::session::moving::Packed;
+use crate::session::startup_settings;
+use crate::session::worker::Worker;
+use crate::session::{Greeting, Session};
+use crate::wire::event_loop::Tcp;
+use crate::wire::listen;
+use crate::wire::messages::Failure;
+use crate::wire::socket::Socket;
+use certificates::Certificates;
+use first_packet::{FirstPacket, StartupError, StartupPacket};
+use limits::{ClientCounts, ClientSlot, Slot, Slots};
+use roles::{Role, Roles};
+
+/// A client may ask for GSSAPI, then for TLS, and must then begin.
+const FIRST_PACKETS_MAX: usize = 3;
+/// The longest message of a SASL exchange.
+const SASL_BYTES_MAX: usize = 2_048;
+
+/// What all workers of this agent know of the clients that come in.
+pub(crate) struct Admission {
+    /// What clients are shown; without it they are told that there is no TLS.
+    pub(crate) tls: Option<Certificates>,
+    pub(crate) clients: Slots,
+    /// For connections that have not said yet who they are.
+    pub(crate) startups: Slots,
+    counts: ClientCounts,
+    /// For trying and testing: who has the password that everybody knows is not asked for it.
+    development: bool,
+    /// Makes up the salt of a role that does not exist, so that it looks like one that does.
+    mock_secret: [u8; 32],
+}
+
+impl Admission {
+    pub(crate) fn new(tls: Option<Certificates>, development: bool) -> Self {
+        Self {
+            tls,
+            development,
+            clients: Slots::default(),
+            startups: Slots::default(),
+            counts: ClientCounts::default(),
+            mock_secret: rand::random(),
+        }
+    }
+}
+
+/// Where clients come in to a worker.
+pub(crate) struct Entrance {
+    pub(crate) worker: Rc<Worker>,
+    pub(crate) admission: Arc<Admission>,
+    roles: Roles,
+}
+
+impl Entrance {
+    pub(crate) fn new(worker: Rc<Worker>, admission: Arc<Admission>) -> Self {
+        let local = worker.routes.cluster.local.as_ref();
+        let roles = Roles::new(local.map(|local| local.control.clone()));
+        Self { worker, admission, roles }
+    }
+}
+
+/// Finds out what a client wants and whether it may have it; `None` when that was all. `starting` is its place among
+/// those that have not said who they are.
+pub(crate) async fn come_in(
+    entrance: Rc<Entrance>,
+    endpoint: Endpoint,
+    stream: Tcp,
+    starting: Slot,
+) -> Option<Welcome> {
+    let worker = &entrance.worker;
+    if let Err(error) = listen::tune(&stream, worker.config().keepalive_ms) {
+        tracing::debug!(endpoint = endpoint.name(), "a client vanished at once: {error}");
+        return None;
+    }
+    let patience = Duration::from_millis(worker.config().startup_timeout_ms);
+    let greeted = async {
+        let (stream, from) = identify(worker, endpoint, stream).await?;
+        Some((greet(&entrance, endpoint, stream).await?, from))
+    };
+    let Ok(greeted) = timeout(patience, greeted).await else {
+        // As PostgreSQL does: a client that takes so long to say who it is is told nothing.
+        worker.servers.metrics.refused(endpoint, Refused::Slow);
+        return None;
+    };
+    let (((client, shown), first), from) = greeted?;
+    match first {
+        First::Cancel { pid, key } => {
+            drop(starting);
+            cancel::pass_on(worker, pid, key).await;
+            client.part(b"", worker.farewell()).await;
+            None
+        }
+        First::Session(startup) => {
+            let arrival = Arrival { entrance: Rc::clone(&entrance), endpoint, client, shown, from };
+            let welcomed = timeout(patience, arrival.welcome(startup)).await;
+            drop(starting);
+            welcomed.unwrap_or_else(|_| {
+                worker.servers.metrics.refused(endpoint, Refused::Slow);
+                None
+            })
+        }
+    }
+}
+
+/// Lets in a client that has logged in at the former agent.
+pub(crate) fn move_in(
+    entrance: &Entrance,
+    io: Socket,
+    packed: Packed,
+) -> Option<(Box<Session>, ClientSlot)> {
+    let (Entrance { worker, admission, .. }, Client { user, database, .. }) =
+        (entrance, &packed.client);
+    let slot = admission.clients.take(usize::MAX)?;
+    let slot = admission.counts.enter(&worker.config(), None, user, database, slot).ok()?;
+    Some((Session::move_in(Rc::clone(worker), io, packed), slot))
+}
+
+/// Finds out who a connection is from; `None` if it ends or begins with what is no header.
+async fn identify(
+    worker: &Worker,
+    endpoint: Endpoint,
+    mut stream: Tcp,
+) -> Option<(Tcp, Option<SocketAddr>)> {
+    let peer = stream.peer_addr().ok();
+    match forwarded::client(&mut stream, peer, &worker.config().proxy_protocol_from).await {
+        Ok(from) => Some((stream, from)),
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            worker.servers.metrics.refused(endpoint, Refused::Malformed);
+            tracing::warn!(?peer, "router: a connection is refused: {error}");
+            None
+        }
+        Err(_) => None,
+    }
+}
+
+/// What a client wants once encryption is settled.
+enum First {
+    Cancel { pid: u32, key: Bytes },
+    Session(StartupPacket),
+}
+
+/// Settles encryption and reads what the client wants; `None` if it was refused (and told so) or has gone.
+async fn greet(
+    entrance: &Entrance,
+    endpoint: Endpoint,
+    stream: Tcp,
+) -> Option<(tls::Greeted, First)> {
+    let worker = &entrance.worker;
+    let (mut client, mut shown) = tls::begin(entrance, endpoint, stream).await?;
+    for _ in 0..FIRST_PACKETS_MAX {
+        let packet = first_packet::read(&mut client, worker.config().startup_bytes_max).await;
+        match (packet, client) {
+            (Ok(FirstPacket::Startup { minor, parameters, .. }), client) => {
+                return Some((
+                    (client, shown),
+                    First::Session(StartupPacket::new(minor, parameters)),
+                ));
+            }
+            (Ok(FirstPacket::Cancel { pid, key }), client) => {
+                return Some(((client, shown), First::Cancel { pid, key }));
+            }
+            (Ok(FirstPacket::Ssl), Socket::Tcp(stream)) => {
+                (client, shown) = encrypt(entrance, endpoint, stream).await?;
+            }
+            (Ok(FirstPacket::Gss), Socket::Tcp(mut stream)) => {
+                stream.write_all(b"N").await.ok()?;
+                client = Socket::Tcp(stream);
+            }
+            (Ok(FirstPacket::Ssl | FirstPacket::Gss), client) => {
+                let error = StartupError::Layout("the connection is encrypted already");
+                refuse_startup(worker, endpoint, client, &error).await;
+                return None;
+            }
+            (Err(error), client) => {
+                refuse_startup(worker, endpoint, client, &error).await;
+                return None;
+            }
+        }
+    }
+    let error = StartupError::Layout("encryption was asked for again and again");
+    refuse_startup(worker, endpoint, client, &error).await;
+    None
+}
+
+async fn encrypt(entrance: &Entrance, endpoint: Endpoint, mut stream: Tcp) -> Option<tls::Greeted> {
+    if entrance.admission.tls.is_none() {
+        stream.write_all(b"N").await.ok()?;
+        return Some((Socket::Tcp(stream), None));
+    }
+    stream.write_all(b"S").await.ok()?;
+    tls::encrypt(entrance, endpoint, stream).await
+}
+
+async fn refuse_startup(worker: &Worker, endpoint: Endpoint, client: Socket, error: &StartupError) {
+    // Whoever connects and goes without a word is a port probe, not worth a count.
+    let Some(sqlstate) = error.sqlstate() else { return };
+    let failure = Failure {
+        sqlstate,
+        message: error.to_string(),
+        hint: "This port speaks PostgreSQL's protocol, version 3.".to_owned(),
+    };
+    worker.servers.metrics.refused(endpoint, Refused::Malformed);
+    client.part(&failure.fatal(), worker.farewell()).await;
+}
+
+/// Why a client does not become a session, and what it is told; empty when it has gone.
+pub(crate) struct Refusal {
+    pub(crate) why: Refused,
+    pub(crate) last: Bytes,
+}
+
+impl Refusal {
+    pub(crate) fn new(why: Refused, failure: &Failure) -> Self {
+        Self { why, last: failure.fatal() }
+    }
+}
+
+fn gone(_: std::io::Error) -> Refusal {
+    Refusal { why: Refused::Gone, last: Bytes::new() }
+}
+
+/// What a client has become.
+pub(crate) enum Welcome {
+    /// A session, and the slot that it takes.
+    Session(Box<Session>, ClientSlot),
+    Operator(Box<Operator>),
+}
+
+/// Somebody who has come in to the console.
+pub(crate) struct Operator {
+    pub(crate) io: Socket,
+    pub(crate) entry: Rc<SessionEntry>,
+    /// May do more than look.
+    pub(crate) may_change: bool,
+    pub(crate) slot: Slot,
+}
+
+/// A client that has said what it wants.
+struct Arrival {
+    entrance: Rc<Entrance>,
+    endpoint: Endpoint,
+    client: Socket,
+    /// The certificate that it was shown.
+    shown: Option<Arc<Served>>,
+    from: Option<SocketAddr>,
+}
+
+impl Arrival {
+    /// Makes it a session, or tells it why not.
+    async fn welcome(mut self, startup: StartupPacket) -> Option<Welcome> {
+        match self.admit(&startup).await {
+            Ok(admitted) => Some(self.begin(&startup, admitted)),
+            Err(refusal) => {
+                let worker = &self.entrance.worker;
+                worker.servers.metrics.refused(self.endpoint, refusal.why);
+                self.client.part(&refusal.last, worker.farewell()).await;
+                None
+            }
+        }
+    }
+
+    async fn admit(&mut self, startup: &StartupPacket) -> Result<Admitted, Refusal> {
+        let user = startup.parameter("user").ok_or_else(|| {
+            let message = "no PostgreSQL user name specified in startup packet".to_owned();
+            let failure = Failure { sqlstate: "28000", message, hint: String::new() };
+            Refusal::new(Refused::Malformed, &failure)
+        })?;
+        let database = startup.parameter("database").unwrap_or(user);
+        let slot = self.slot(startup)?;
+        self.refuse_the_agents_role(user)?;
+        let worker = Rc::clone(&self.entrance.worker);
+        tls::check(&worker.config(), &self.client, user)
+            .map_err(|failure| Refusal::new(Refused::Password, &failure))?;
+        let until = tokio::time::Instant::now() + worker.config().node_wait(self.endpoint);
+        let role = loop {
+            match self.entrance.roles.look_up(&worker.routes.cluster, user, database).await {
+                // The server of a drained node is expected back.
+                Err(_)
+                    if worker.routes.cluster.is_in_maintenance()
+                        && tokio::time::Instant::now() < until =>
+                {
+                    tokio::time::sleep(Duration::from_millis(worker.config().retry_ms)).await;
+                }
+                role => break role,
+            }
+        };
+        let role = role.map_err(|why| {
+            let failure = Failure {
+                sqlstate: "57P03",
+                message: format!("the password of role \"{user}\" cannot be checked: {why}"),
+                hint: "Try again in a moment: the PostgreSQL server beside this agent does not answer."
+                    .to_owned(),
+            };
+            Refusal::new(Refused::NoNode, &failure)
+        })?;
+        let keys = self.authenticate(startup, user, role.as_ref()).await?;
+        startup_settings::check(&startup.settings, self.endpoint)
+            .map_err(|failure| Refusal::new(Refused::Malformed, &failure))?;
+        if database == CONSOLE_DATABASE {
+            let may_change =
+                permission::may_use_console(&worker.routes.cluster, user, role.as_ref())?;
+            return Ok(Admitted::Operator { user: user.to_owned(), may_change, slot });
+        }
+        if worker.servers.refuses(database) {
+            return Err(Refusal::new(Refused::Server, &permission::disabled(database)));
+        }
+        let account = worker.servers.account(user, database);
+        account.proved(keys);
+        let counts = &self.entrance.admission.counts;
+        let slot = counts.enter(&worker.config(), role.as_ref(), user, database, slot);
+        let slot = slot.map_err(|failure| Refusal::new(Refused::TooManyClients, &failure))?;
+        if let Some(role) = &role {
+            account.begins_with(&role.defaults);
+        }
+        let parameters = self.with_endpoint_class(startup, database, role.as_ref());
+        let known = role.is_some_and(|role| role.may_login && role.may_connect);
+        if account.is_held() && account.baseline(&parameters).is_none() {
+            permission::wait_for_resume(&worker, &account).await?;
+        }
+        let wish = first_connection::Wish {
+            endpoint: self.endpoint,
+            startup_settings: &startup.settings,
+            known,
+            replicates: startup.replicates(),
+        };
+        let (baseline, greeting) =
+            first_connection::find(&worker.routes, &account, &parameters, wish).await?;
+        Ok(Admitted::Client(Box::new(NewClient { account, baseline, greeting, slot })))
+    }
+
+    /// The startup parameters with the endpoint's default durability class, unless the client, its role or its database
+    /// has chosen a class. As a startup parameter, the default is also what RESET returns to.
+    fn with_endpoint_class(
+        &self,
+        startup: &StartupPacket,
+        database: &str,
+        role: Option<&Role>,
+    ) -> Vec<(String, String)> {
+        const SETTING: &str = "synchronous_commit";
+        let worker = &self.entrance.worker;
+        let (cluster, mut parameters) = (&worker.routes.cluster, startup.parameters.clone());
+        let sets = |text: &str| {
+            text.to_ascii_lowercase().replace('-', "_").contains("synchronous_commit=")
+        };
+        let is_chosen = role.is_some_and(|role| sets(&role.defaults))
+            || startup.parameter("options").is_some_and(sets)
+            || parameters.iter().any(|(name, _)| name.eq_ignore_ascii_case(SETTING));
+        let applies = self.endpoint != Endpoint::Read
+            && !startup.replicates()
+            && worker.config().without_majority == WithoutMajority::Read
+            && cluster.local.as_ref().is_some_and(|local| local.control.database == database);
+        let replication = cluster.replication.as_ref().filter(|_| applies && !is_chosen);
+        let level = replication.and_then(|replication| replication.endpoint_synchronous_commit());
+        parameters.extend(level.map(|level| (SETTING.to_owned(), level.to_owned())));
+        parameters
+    }
+
+    /// One of the `clients_max` slots.
+    fn slot(&self, startup: &StartupPacket) -> Result<Slot, Refusal> {
+        let worker = &self.entrance.worker;
+        if worker.routes.cluster.draining.is_cancelled() {
+            return Err(Refusal::new(Refused::Draining, &draining()));
+        }
+        let max = worker.config().clients_max;
+        self.entrance.admission.clients.take(max).ok_or_else(|| {
+            tracing::debug!(user = startup.parameter("user"), "no place for a client");
+            let failure = Failure {
+                sqlstate: "53300",
+                message: format!(
+                    "sorry, too many clients already: this agent serves {max} at once"
+                ),
+                hint: "Close sessions that are not in use, or raise router.clients_max.".to_owned(),
+            };
+            Refusal::new(Refused::TooManyClients, &failure)
+        })
+    }
+
+    /// The agent's superuser comes from this machine and past the router only, as pg_hba.conf says.
+    fn refuse_the_agents_role(&self, user: &str) -> Result<(), Refusal> {
+        let local = self.entrance.worker.routes.cluster.local.as_ref();
+        if local.is_none_or(|local| local.reserved.as_deref() != Some(user)) {
+            return Ok(());
+        }
+        let failure = Failure {
+            sqlstate: "28000",
+            message: format!(
+                "role \"{user}\" is the agent's own and may not connect through the router"
+            ),
+            hint: "Use a role of your own.".to_owned(),
+        };
+        Err(Refusal::new(Refused::Password, &failure))
+    }
+
+    /// Has the client prove that it is the role, by SCRAM-SHA-256.
+    async fn authenticate(
+        &mut self,
+        startup: &StartupPacket,
+        user: &str,
+        role: Option<&Role>,
+    ) -> Result<Keys, Refusal> {
+        let verifier = role.and_then(|role| Verifier::parse(role.verifier.as_deref()?));
+        if self.entrance.admission.development
+            && let Some(keys) = verifier.as_ref().and_then(|known| known.keys_of(DEFAULT_PASSWORD))
+        {
+            let mut out = startup.negotiation();
+            wire::authentication_ok(&mut out);
+            self.client.say(&out).await.map_err(gone)?;
+            return Ok(keys);
+        }
+        let verifier =
+            verifier.unwrap_or_else(|| Verifier::mock(user, &self.entrance.admission.mock_secret));
+        let end_point = match &self.client {
+            Socket::Tls(_) => self.shown.as_ref().and_then(|shown| shown.end_point.clone()),
+            Socket::Tcp(_) | Socket::Unix(_) => None,
+        };
+        let mut exchange = ServerExchange::new(verifier, end_point, rand::random());
+        let mut out = startup.negotiation();
+        wire::authentication_sasl(&mut out, exchange.mechanisms());
+        self.client.say(&out).await.map_err(gone)?;
+
+        let first = self.sasl_message().await?;
+        let refused = |error: ScramError| Wrong::of(error, user);
+        let outcome = match sasl_initial(&first) {
+            Some((mechanism, data)) => exchange.first(mechanism, data).map_err(refused),
+            None => Err(Wrong::malformed("malformed SASLInitialResponse")),
+        };
+        let reply = self.or_slowly(outcome).await?;
+        out.clear();
+        wire::authentication_sasl_continue(&mut out, &reply);
+        self.client.say(&out).await.map_err(gone)?;
+
+        let last = self.sasl_message().await?;
+        let outcome = exchange.finish(&last).map_err(refused);
+        let (reply, keys) = self.or_slowly(outcome).await?;
+        out.clear();
+        wire::authentication_sasl_final(&mut out, &reply);
+        wire::authentication_ok(&mut out);
+        self.client.say(&out).await.map_err(gone)?;
+        Ok(keys)
+    }
+
+    /// A failed login is answered late, so that guessing takes time.
+    async fn or_slowly<T>(&self, outcome: Result<T, Wrong>) -> Result<T, Refusal> {
+        match outcome {
+            Ok(done) => Ok(done),
+            Err(Wrong { failure, guess }) => {
+                if guess {
+                    let delay = self.entrance.worker.config().failed_login_delay_ms;
+                    tokio::time::sleep(Duration::from_millis(delay)).await;
+                }
+                let why = if guess { Refused::Password } else { Refused::Malformed };
+                Err(Refusal::new(why, &failure))
+            }
+        }
+    }
+
+    /// The body of the next message, which must be one of a SASL exchange.
+    async fn sasl_message(&mut self) -> Result<Vec<u8>, Refusal> {
+        let mut header = [0; 5];
+        self.client.read_exact(&mut header).await.map_err(gone)?;
+        let [tag, length @ ..] = header;
+        let length = u32::from_be_bytes(length) as usize;
+        if tag != b'p' || !(4..=SASL_BYTES_MAX).contains(&length) {
+            let wrong = Wrong::malformed("expected SASL response");
+            return Err(Refusal::new(Refused::Malformed, &wrong.failure));
+        }
+        let mut body = vec![0; length - 4];
+        self.client.read_exact(&mut body).await.map_err(gone)?;
+        Ok(body)
+    }
+
+    fn begin(self, startup: &StartupPacket, admitted: Admitted) -> Welcome {
+        let worker = Rc::clone(&self.entrance.worker);
+        let pid = worker.next_pid();
+        let (user, database) = match &admitted {
+            Admitted::Client(client) => (&client.account.user, client.account.database.as_str()),
+            Admitted::Operator { user, .. } => (user, CONSOLE_DATABASE),
+        };
+        let client = Client {
+            pid,
+            endpoint: self.endpoint,
+            user: user.to_owned(),
+            database: database.to_owned(),
+            application: startup.parameter("application_name").unwrap_or_default().to_owned(),
+            address: self.from,
+            tls: matches!(self.client, Socket::Tls(_)),
+            since: SystemTime::now(),
+        };
+        let entry = Rc::new(SessionEntry::new(client, rand::random()));
+        worker.sessions.borrow_mut().insert(pid, Rc::clone(&entry));
+        worker.servers.metrics.opened(self.endpoint);
+        match admitted {
+            Admitted::Client(client) => {
+                let NewClient { account, baseline, greeting, slot } = *client;
+                entry.dedicated.set(baseline.dedicated.is_some());
+                let mut session =
+                    Session::new(worker, self.client, account, baseline, entry, greeting);
+                session.begin_with(startup.settings.clone());
+                Welcome::Session(Box::new(session), slot)
+            }
+            Admitted::Operator { may_change, slot, .. } => {
+                Welcome::Operator(Box::new(Operator { io: self.client, entry, may_change, slot }))
+            }
+        }
+    }
+}
+
+/// A client that may come in.
+enum Admitted {
+    Client(Box<NewClient>),
+    /// Somebody who asks for the console.
+    Operator {
+        user: String,
+        may_change: bool,
+        slot: Slot,
+    },
+}
+
+/// A client, and what its startup packet comes to.
+struct NewClient {
+    account: Rc<Account>,
+    baseline: Rc<Baseline>,
+    greeting: Greeting,
+    slot: ClientSlot,
+}
+
+/// A login that failed.
+struct Wrong {
+    failure: Failure,
+    /// It may be somebody who guesses passwords.
+    guess: bool,
+}
+
+impl Wrong {
+    fn of(error: ScramError, user: &str) -> Self {
+        if error.sqlstate() != "28P01" {
+            return Self::malformed(&error.to_string());
+        }
+        let message = format!("password authentication failed for user \"{user}\"");
+        Self { failure: Failure { sqlstate: "28P01", message, hint: String::new() }, guess: true }
+    }
+
+    fn malformed(what: &str) -> Self {
+        let failure = Failure { sqlstate: "08P01", message: what.to_owned(), hint: String::new() };
+        Self { failure, guess: false }
+    }
+}
+
+/// Mechanism and data of a SASLInitialResponse.
+fn sasl_initial(body: &[u8]) -> Option<(&str, &[u8])> {
+    let end = body.iter().position(|&byte| byte == 0)?;
+    let mechanism = std::str::from_utf8(&body[..end]).ok()?;
+    let (length, data) = body[end + 1..].split_first_chunk::<4>()?;
+    (i32::from_be_bytes(*length) == data.len() as i32).then_some((mechanism, data))
+}

@@ -1,0 +1,68 @@
+//! What operators have a say in at a login: who may use the console, and which databases are open to clients.
+
+use std::time::Duration;
+
+use super::Refusal;
+use super::roles::Role;
+use crate::config::CONSOLE_DATABASE as DATABASE;
+use crate::metrics::Refused;
+use crate::route::cluster::Cluster;
+use crate::servers::account::Account;
+use crate::session::worker::Worker;
+use crate::wire::messages::Failure;
+
+/// Whether the role may come in, and then whether it may do more than look.
+///
+/// # Errors
+/// It may not.
+pub(crate) fn may_use_console(
+    cluster: &Cluster,
+    user: &str,
+    role: Option<&Role>,
+) -> Result<bool, Refusal> {
+    let refused = |message: String, hint: &str| {
+        let failure = Failure { sqlstate: "42501", message, hint: hint.to_owned() };
+        Refusal::new(Refused::Password, &failure)
+    };
+    let may_login = role.is_some_and(|role| role.may_login);
+    if !may_login {
+        return Err(refused(format!("role \"{user}\" is not permitted to log in"), ""));
+    }
+    let admin = cluster.local.as_ref().and_then(|local| local.admin.as_deref());
+    if admin == Some(user) || role.is_some_and(|role| role.is_superuser) {
+        return Ok(true);
+    }
+    if role.is_some_and(|role| role.may_monitor) {
+        return Ok(false);
+    }
+    let hint = "The console is for superusers and the owner of the cluster's database; members of pg_monitor may look.";
+    Err(refused(format!("permission denied for database \"{DATABASE}\""), hint))
+}
+
+/// An operator has closed the database to new clients.
+pub(crate) fn disabled(database: &str) -> Failure {
+    Failure {
+        sqlstate: "55000",
+        message: format!("database \"{database}\" is not currently accepting connections"),
+        hint: format!(
+            "An operator has disabled it: `ENABLE` in database {DATABASE} opens it again."
+        ),
+    }
+}
+
+/// Waits until a client may come in to a paused database that a server must be asked about first.
+///
+/// # Errors
+/// It took too long.
+pub(crate) async fn wait_for_resume(worker: &Worker, account: &Account) -> Result<(), Refusal> {
+    // Before the limit of the whole login, so that the client is told why.
+    let patience = Duration::from_millis(worker.config().startup_timeout_ms / 2);
+    tokio::time::timeout(patience, account.resumed()).await.map_err(|_| {
+        let failure = Failure {
+            sqlstate: "57P03",
+            message: format!("database \"{}\" is paused", account.database),
+            hint: format!("An operator has paused it: `RESUME` in database {DATABASE} goes on."),
+        };
+        Refusal::new(Refused::NoNode, &failure)
+    })
+}

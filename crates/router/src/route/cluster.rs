@@ -1,0 +1,78 @@
+//! The cluster as this agent sees it, and what of it is here.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use synapsedb_cluster::replication_service::ReplicationService;
+use synapsedb_cluster::{gossip, peers, postgres};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::ClusterState;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::held::Held;
+use super::permit::Permit;
+use crate::wire::handover::Handover;
+
+/// The server beside this agent.
+#[derive(Clone, Debug)]
+pub struct Local {
+    /// How the agent's superuser reaches it.
+    pub control: synapsedb_pg::Config,
+    /// The file of its unix socket, by which clients' sessions reach it.
+    pub socket: Option<PathBuf>,
+    /// The role that may not come through the router.
+    pub reserved: Option<String>,
+    /// The role that may do everything on the console, though it is no superuser: the owner of the cluster's database.
+    pub admin: Option<String>,
+}
+
+impl Local {
+    /// Of the component that runs or watches the server. A managed one is reached by its unix socket, and then the
+    /// agent's superuser, who is kept out by pg_hba.conf on every other way, must not come in.
+    pub fn new(postgres: &postgres::Handle) -> Self {
+        let (control, admin) = (postgres.local(), Some(postgres.role().to_owned()));
+        match postgres.mode() {
+            postgres::Mode::Managed => Self {
+                socket: control.unix_socket(),
+                reserved: Some(control.user.clone()),
+                admin,
+                control,
+            },
+            postgres::Mode::Attached => Self { socket: None, reserved: None, admin, control },
+        }
+    }
+}
+
+/// What is known of the cluster, and the ways to the other agents.
+pub(crate) struct Cluster {
+    /// This agent's node.
+    pub(crate) own: NodeId,
+    /// What the cluster has agreed on.
+    pub(crate) state: watch::Receiver<Arc<ClusterState>>,
+    /// What gossip sees.
+    pub(crate) view: watch::Receiver<Arc<gossip::View>>,
+    pub(crate) local: Option<Local>,
+    pub(crate) peers: Option<peers::Handle>,
+    pub(crate) replication: Option<Arc<dyn ReplicationService>>,
+    /// This agent is stopping: no new session.
+    pub(crate) draining: CancellationToken,
+    /// Whether another node is about to be the primary.
+    pub(crate) held: Held,
+    pub(crate) permit: Permit,
+    pub(crate) handover: Handover,
+}
+
+impl Cluster {
+    /// Whether a node's agent says that its server has ended or does not answer.
+    pub(crate) fn server_has_failed(&self, node: NodeId) -> bool {
+        let fault =
+            self.view.borrow().members.get(&node).and_then(|member| member.facts.as_ref()?.fault);
+        fault == Some(gossip::Fault::Server)
+    }
+
+    /// Whether an operator has taken this agent's node out of service.
+    pub(crate) fn is_in_maintenance(&self) -> bool {
+        self.state.borrow().maintenance.contains_key(&self.own)
+    }
+}

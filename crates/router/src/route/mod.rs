@@ -1,0 +1,294 @@
+//! To which node a transaction goes, and what that node must show by then.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use synapsedb_cluster::gossip::MemberState;
+use synapsedb_core::ids::NodeId;
+use tokio::sync::Semaphore;
+
+use crate::config::{Endpoint, WithoutMajority};
+use crate::servers::Servers;
+use crate::servers::breaker::Passage;
+use crate::servers::connect_error::ConnectError;
+use crate::servers::dial::Address;
+use crate::servers::pool::NoConnection;
+use choose::{Choice, Target, Why, behind, choose, hears_majority};
+use cluster::Cluster;
+use survey::Surveys;
+use token::Reading;
+
+pub(crate) mod choose;
+pub(crate) mod cluster;
+pub(crate) mod held;
+pub(crate) mod must_see;
+pub(crate) mod permit;
+pub(crate) mod reach;
+pub(crate) mod survey;
+pub(crate) mod token;
+pub(crate) mod up_to_date;
+
+/// A node that was not heard for so long counts as silent.
+const HEARD_WITHIN_MS: u64 = 500;
+
+/// Where the transactions of one worker may go.
+pub(crate) struct Routes {
+    pub(crate) servers: Rc<Servers>,
+    pub(crate) cluster: Arc<Cluster>,
+    table: RefCell<Table>,
+    /// This worker's sessions by the node that is their home.
+    homed: RefCell<HashMap<NodeId, Rc<Cell<u64>>>>,
+    surveys: Surveys,
+    /// For sessions that wait at other nodes.
+    waits: Semaphore,
+}
+
+/// Where transactions may go at this moment.
+struct Table {
+    primary: Result<Rc<Address>, Why>,
+    readers: Result<Vec<Reader>, Why>,
+}
+
+struct Reader {
+    address: Rc<Address>,
+    /// It is too far behind, by so many milliseconds, and another is not.
+    behind_ms: Option<u64>,
+    lent: Rc<Cell<u64>>,
+    homed: Rc<Cell<u64>>,
+}
+
+impl Routes {
+    pub(crate) fn new(servers: Rc<Servers>, cluster: Arc<Cluster>) -> Self {
+        let nowhere = Table { primary: Err(Why::NoPrimary), readers: Err(Why::NoPrimary) };
+        let routes = Self {
+            servers,
+            cluster,
+            table: RefCell::new(nowhere),
+            homed: RefCell::default(),
+            surveys: Surveys::default(),
+            waits: Semaphore::new(up_to_date::WAITS_MAX),
+        };
+        routes.reroute();
+        routes
+    }
+
+    /// Where transactions may go at this moment.
+    pub(crate) fn addresses(&self) -> Vec<Rc<Address>> {
+        let table = self.table.borrow();
+        let mut addresses: Vec<Rc<Address>> = table.primary.iter().cloned().collect();
+        for reader in table.readers.iter().flatten() {
+            if !addresses.iter().any(|known| known.node == reader.address.node) {
+                addresses.push(Rc::clone(&reader.address));
+            }
+        }
+        addresses
+    }
+
+    /// The node for a transaction that begins now. A session stays where it has read before, if that may be; others
+    /// go to the node with the fewest transactions of this worker, and on a tie to that with the fewest sessions. The
+    /// agent's own is nearer: another one must have less than half as many.
+    pub(crate) fn pick(&self, endpoint: Endpoint, reading: &Reading) -> Result<Rc<Address>, Why> {
+        let table = self.table.borrow();
+        let readers = match endpoint {
+            Endpoint::Write | Endpoint::Split if self.cluster.held.is_on() => {
+                return Err(Why::Changing);
+            }
+            Endpoint::Write | Endpoint::Split => {
+                let primary = table.primary.clone()?;
+                let node = primary.node;
+                return self
+                    .cluster
+                    .permit
+                    .allows(node)
+                    .then_some(primary)
+                    .ok_or(Why::NoLease(node));
+            }
+            Endpoint::Read => table.readers.as_ref().map_err(Why::clone)?,
+        };
+        if let Some(only) = reading.only {
+            let mut named = readers.iter().filter(|reader| reader.address.node == only);
+            return named.next().map(|one| Rc::clone(&one.address)).ok_or(Why::NotReadable(only));
+        }
+        let is_home = |reader: &Reader| Some(reader.address.node) == reading.home;
+        if (reading.consistency.keeps_home() || reading.listens)
+            && !reading.leaves
+            && !reading.roams
+            && let Some(home) = readers.iter().find(|reader| is_home(reader))
+            // What it listens to is heard there and nowhere else.
+            && (home.behind_ms.is_none() || reading.listens)
+            && self.servers.passage(home.address.node) == Passage::Closed
+        {
+            return Ok(Rc::clone(&home.address));
+        }
+        let rank = |reader: &&Reader| {
+            let left = reading.leaves && is_home(reader);
+            let behind = reader.behind_ms.is_some();
+            let nearness = if reader.address.node == self.cluster.own { 2 } else { 1 };
+            (
+                self.servers.passage(reader.address.node),
+                behind,
+                left,
+                reader.lent.get() / nearness,
+                reader.homed.get() / nearness,
+            )
+        };
+        let best = readers.iter().min_by_key(rank).ok_or(Why::NobodyReady(Vec::new()))?;
+        if self.servers.passage(best.address.node) == Passage::HalfOpen {
+            self.servers.try_out(best.address.node);
+        }
+        Ok(Rc::clone(&best.address))
+    }
+
+    /// The nodes that are not read from since they are too far behind, each with by how many milliseconds.
+    pub(crate) fn behind(&self) -> Vec<(NodeId, u64)> {
+        let table = self.table.borrow();
+        let readers = table.readers.as_deref().unwrap_or_default();
+        readers.iter().filter_map(|reader| Some((reader.address.node, reader.behind_ms?))).collect()
+    }
+
+    /// The other nodes that may be read from and whose breaker is closed, the one with the least to do first.
+    pub(crate) fn readers_but(&self, node: NodeId) -> Vec<Rc<Address>> {
+        let table = self.table.borrow();
+        let Ok(readers) = &table.readers else { return Vec::new() };
+        let mut others: Vec<_> =
+            readers.iter().filter(|reader| reader.address.node != node).collect();
+        others.retain(|reader| {
+            reader.behind_ms.is_none()
+                && self.servers.passage(reader.address.node) == Passage::Closed
+        });
+        others.sort_by_key(|reader| (reader.lent.get(), reader.homed.get()));
+        others.into_iter().map(|reader| Rc::clone(&reader.address)).collect()
+    }
+
+    /// The number of this worker's sessions whose home a node is.
+    pub(crate) fn homed(&self, node: NodeId) -> Rc<Cell<u64>> {
+        Rc::clone(self.homed.borrow_mut().entry(node).or_default())
+    }
+
+    /// Whether a transaction of this endpoint may still begin on the node.
+    pub(crate) fn may_serve(&self, endpoint: Endpoint, node: NodeId) -> bool {
+        match endpoint {
+            Endpoint::Write | Endpoint::Split => {
+                !self.cluster.held.is_on()
+                    && self.cluster.permit.allows(node)
+                    && matches!(&self.table.borrow().primary, Ok(primary) if primary.node == node)
+            }
+            Endpoint::Read => true,
+        }
+    }
+
+    /// Whether a node's agent answers, as far as gossip knows.
+    fn answers(&self, node: NodeId) -> bool {
+        let view = self.cluster.view.borrow();
+        let member = view.members.get(&node);
+        node == self.cluster.own
+            || member.is_none_or(|member| {
+                let hears_ms = member.hears.get(&self.cluster.own).copied();
+                member.state == MemberState::Alive
+                    && member.heartbeat_age_ms.max(hears_ms) <= Some(HEARD_WITHIN_MS)
+            })
+    }
+
+    /// Whether a node's agent is silent, or says that of its server.
+    pub(crate) fn has_failed(&self, node: NodeId) -> bool {
+        !self.answers(node) || self.cluster.server_has_failed(node)
+    }
+
+    /// Returns when a node [has failed](Self::has_failed).
+    pub(crate) async fn failed(&self, node: NodeId) {
+        let mut view = self.cluster.view.clone();
+        while !self.has_failed(node) {
+            if view.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Returns when a node is silent and another one takes the writes: nothing is gained by waiting for it any longer.
+    pub(crate) async fn given_up(&self, node: NodeId) {
+        let (mut view, mut permit) = (self.cluster.view.clone(), self.cluster.permit.watch());
+        loop {
+            let next = self.cluster.state.borrow().primary.filter(|primary| *primary != node);
+            if !self.answers(node) && next.is_some_and(|next| self.cluster.permit.allows(next)) {
+                return;
+            }
+            tokio::select! {
+                Ok(()) = view.changed() => {}
+                _ = permit.changed() => {}
+            }
+        }
+    }
+
+    /// Waits for a connection to a node, no longer than it is the one for this endpoint: one that has failed answers
+    /// late or never.
+    pub(crate) async fn while_it_serves<T>(
+        &self,
+        endpoint: Endpoint,
+        address: &Address,
+        connecting: impl Future<Output = Result<T, NoConnection>>,
+    ) -> Result<T, NoConnection> {
+        let mut state = self.cluster.state.clone();
+        let replaced = async {
+            while endpoint == Endpoint::Read
+                || state.borrow_and_update().primary == Some(address.node)
+            {
+                if state.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            connected = connecting => connected,
+            () = replaced => {
+                self.reroute();
+                let (address, why) = (address.tcp.clone(), "another node is the primary now".to_owned());
+                Err(NoConnection::Connect(ConnectError::Unreachable { address, why }))
+            }
+        }
+    }
+
+    /// Works out anew where transactions may go.
+    pub(crate) fn reroute(&self) {
+        let cluster = &self.cluster;
+        let state = Arc::clone(&cluster.state.borrow());
+        let view = Arc::clone(&cluster.view.borrow());
+        // Pools are found by the very address.
+        let known = self.addresses();
+        let address = |target: &Target| {
+            let local = cluster.local.as_ref().filter(|_| target.node == cluster.own);
+            let address = Address {
+                node: target.node,
+                tcp: target.address.clone(),
+                unix: local.and_then(|local| local.socket.clone()),
+            };
+            let same = known.iter().find(|known| ***known == address);
+            same.cloned().unwrap_or_else(|| Rc::new(address))
+        };
+        let targets = |endpoint| match choose(endpoint, &state, &view, cluster.own) {
+            Choice::Try(targets) => Ok(targets),
+            Choice::Nobody(why) => Err(why),
+        };
+        let waits = self.servers.config().without_majority == WithoutMajority::Read;
+        let primary = match waits && !hears_majority(&state, &view, cluster.own, HEARD_WITHIN_MS) {
+            true => Err(Why::NoMajority),
+            false => targets(Endpoint::Write).map(|targets| address(&targets[0])),
+        };
+        let readers = targets(Endpoint::Read).map(|targets| {
+            let behind = behind(&targets, &view, self.servers.config().read_lag_max_ms);
+            let behind_ms = |node| behind.iter().find(|(one, _)| *one == node).map(|(_, ms)| *ms);
+            let reader = |target: &Target| Reader {
+                address: address(target),
+                behind_ms: behind_ms(target.node),
+                lent: self.servers.lent(target.node),
+                homed: self.homed(target.node),
+            };
+            targets.iter().map(reader).collect()
+        });
+        *self.table.borrow_mut() = Table { primary, readers };
+        let others = view.members.keys().copied().filter(|node| Some(*node) != state.primary);
+        self.servers.give_up(others.filter(|node| self.has_failed(*node)).collect());
+    }
+}

@@ -1,0 +1,59 @@
+//! To which node this agent's router may pass writes, and until when: its part of the primary's lease.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use synapsedb_core::ids::NodeId;
+use tokio::sync::watch;
+
+/// The low bits hold the node, so that it is read together with the instant and without a lock.
+const NODE_BITS: u32 = 16;
+/// Any node, for ever.
+const UNLIMITED: u64 = u64::MAX;
+
+/// Shared by the workers of an agent. It ends by the clock, also while the rest of the agent stands still.
+#[derive(Clone, Debug, Default)]
+pub struct Permit {
+    packed: Arc<AtomicU64>,
+    begun: watch::Sender<()>,
+}
+
+impl Permit {
+    /// An instant that never comes.
+    pub const NEVER_MS: u64 = u64::MAX >> NODE_BITS;
+
+    /// The clock of leases. It is never set, and goes on while the machine is suspended.
+    pub fn now_ms() -> u64 {
+        synapsedb_cluster::runtime::tick::lease_clock_ms()
+    }
+
+    /// Whether writes may pass to a node now.
+    pub fn allows(&self, node: NodeId) -> bool {
+        let packed = self.packed.load(Ordering::Acquire);
+        packed == UNLIMITED || packed as u16 == node.get() && Self::now_ms() < packed >> NODE_BITS
+    }
+
+    /// They may to this node, until then.
+    pub fn give(&self, node: NodeId, until_ms: u64) {
+        let had = self.allows(node);
+        self.packed.store(until_ms << NODE_BITS | u64::from(node.get()), Ordering::Release);
+        if !had {
+            self.begun.send_replace(());
+        }
+    }
+
+    /// They may to whichever node is the primary: for clusters without leases.
+    pub fn give_unlimited(&self) {
+        self.packed.store(UNLIMITED, Ordering::Release);
+    }
+
+    /// They may not any more.
+    pub fn revoke(&self) {
+        self.packed.store(0, Ordering::Release);
+    }
+
+    /// Changes when writes that wait may be able to go on.
+    pub fn watch(&self) -> watch::Receiver<()> {
+        self.begun.subscribe()
+    }
+}

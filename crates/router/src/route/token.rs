@@ -1,0 +1,137 @@
+//! What a session must see: how consistent its reads are, and the token of what it has written. Pure.
+
+use std::fmt::Write as _;
+
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+
+use crate::config::Consistency;
+
+/// In a token: as far as the origin is when it is asked. So it stands for a write whose place is not known.
+pub(crate) const ALL: Lsn = Lsn(u64::MAX);
+
+/// What decides where a session may read.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reading {
+    pub(crate) consistency: Consistency,
+    /// The node of its last transaction: what it has seen, it has seen there.
+    pub(crate) home: Option<NodeId>,
+    /// What it must see: of each origin everything up to an LSN.
+    pub(crate) token: VersionVector,
+    /// Its home shows all of the token.
+    pub(crate) settled: bool,
+    /// It goes elsewhere if it can: its home has just been lost.
+    pub(crate) leaves: bool,
+    /// It listens on its home, and stays there for that.
+    pub(crate) listens: bool,
+    /// It has written at its home, or may have, and reads wherever there is the least to do.
+    pub(crate) roams: bool,
+    /// It reads from this node and no other.
+    pub(crate) only: Option<NodeId>,
+    /// The transaction that begins reads nothing: it may begin anywhere, and shows nothing.
+    pub(crate) excused: bool,
+}
+
+impl Reading {
+    /// Whether a transaction on the node must wait until it is known that the node shows what it must.
+    pub(crate) fn must_settle(&self, node: NodeId) -> bool {
+        if self.excused {
+            return false;
+        }
+        match self.consistency {
+            Consistency::Eventual => false,
+            Consistency::Session if self.home == Some(node) => {
+                !self.settled && !self.token.is_empty()
+            }
+            Consistency::Session => self.home.is_some() || !self.token.is_empty(),
+            Consistency::Global => true,
+        }
+    }
+
+    /// It has written on a node, at some place before `lsn`, or nobody knows where.
+    pub(crate) fn has_written(&mut self, node: NodeId, lsn: Option<Lsn>) {
+        if self.token.get(node) == ALL {
+            // What is known now lies behind what was not.
+            self.token.remove(node);
+        }
+        self.token.advance(node, lsn.unwrap_or(ALL));
+    }
+
+    /// What it must see is more than before.
+    pub(crate) fn must_see(&mut self, token: &VersionVector) {
+        self.token.merge(token);
+        self.settled = false;
+    }
+}
+
+/// A token as text: `1=0/16B3748,3=0/2000028`.
+pub(crate) fn to_text(token: &VersionVector) -> String {
+    let mut text = String::new();
+    for (origin, lsn) in token.iter() {
+        let comma = if text.is_empty() { "" } else { "," };
+        let _ = write!(text, "{comma}{origin}={lsn}");
+    }
+    text
+}
+
+/// Reads a token; `None` when it is none.
+pub(crate) fn from_text(text: &str) -> Option<VersionVector> {
+    let mut token = VersionVector::new();
+    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let (origin, lsn) = part.split_once('=')?;
+        token.advance(NodeId::new(origin.parse().ok()?)?, lsn.parse().ok()?);
+    }
+    Some(token)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::testing::node;
+
+    #[test]
+    fn tokens_are_read_as_they_are_written() {
+        for text in ["", "1=0/16B3748", "1=0/10,3=1/2000028"] {
+            assert_eq!(to_text(&from_text(text).unwrap()), text);
+        }
+        assert_eq!(to_text(&from_text("1=0/10, 1=0/20").unwrap()), "1=0/20");
+        for bad in ["x", "1", "1=", "0=0/1", "99=0/1", "1=0/1;2=0/1", "1=zz"] {
+            assert!(from_text(bad).is_none(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_a_node_that_is_known_to_show_enough_is_used_at_once() {
+        use Consistency::{Eventual, Global, Session};
+        let token = |text| from_text(text).unwrap();
+        for (consistency, home, text, settled, here, elsewhere) in [
+            // Nothing seen and nothing to see.
+            (Session, None, "", false, false, false),
+            (Session, Some(1), "", true, false, true),
+            (Session, Some(1), "", false, false, true),
+            (Session, Some(1), "2=0/9", true, false, true),
+            (Session, Some(1), "2=0/9", false, true, true),
+            (Session, None, "2=0/9", false, true, true),
+            (Eventual, Some(1), "2=0/9", false, false, false),
+            (Global, Some(1), "", true, true, true),
+            (Global, None, "", false, true, true),
+        ] {
+            let home = home.map(node);
+            let token = token(text);
+            let reading = Reading { consistency, home, token, settled, ..Reading::default() };
+            let must = (reading.must_settle(node(1)), reading.must_settle(node(2)));
+            assert_eq!(must, (here, elsewhere), "{reading:?}");
+            let excused = Reading { excused: true, ..reading };
+            assert!(!excused.must_settle(node(1)) && !excused.must_settle(node(2)));
+        }
+        let mut reading = Reading { settled: true, ..Reading::default() };
+        reading.must_see(&token("1=0/5"));
+        assert!(!reading.settled && reading.token == token("1=0/5"));
+        for (lsn, expected) in [(None, ALL), (Some(Lsn(7)), Lsn(7)), (Some(Lsn(6)), Lsn(7))] {
+            reading.has_written(node(1), lsn);
+            assert_eq!(reading.token.get(node(1)), expected);
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! The sessions that this agent's router has on servers, for the agents beside those to hear of them.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use synapsedb_core::ids::NodeId;
+use tokio::sync::watch;
+
+/// A session on a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Backend {
+    /// It had begun by then. A later session with its process id is another one.
+    pub opened: Instant,
+    /// The node whose server runs the backend.
+    pub node: NodeId,
+    /// Its process ID.
+    pub pid: u32,
+}
+
+/// Those of all workers.
+#[derive(Clone, Default)]
+pub struct Backends(watch::Sender<BTreeSet<Backend>>);
+
+/// Keeps one among them until it is dropped.
+pub(super) struct Listed(Backends, Backend);
+
+impl Backends {
+    pub(super) fn list(&self, node: NodeId, pid: u32) -> Listed {
+        let backend = Backend { opened: Instant::now(), node, pid };
+        self.0.send_if_modified(|all| all.insert(backend));
+        Listed(self.clone(), backend)
+    }
+
+    /// Subscribes to changes of the set.
+    pub fn watch(&self) -> watch::Receiver<BTreeSet<Backend>> {
+        self.0.subscribe()
+    }
+}
+
+impl Drop for Listed {
+    fn drop(&mut self) {
+        let Self(Backends(all), backend) = self;
+        all.send_if_modified(|all| all.remove(backend));
+    }
+}

@@ -1,0 +1,110 @@
+//! What a cancel request to a server needs, and whether one is on its way.
+//!
+//! A request that arrives stops whatever the connection works on then. So nobody else is lent a connection, nor is the
+//! same client again, before the requests have arrived that were meant for what it did before.
+
+use std::cell::Cell;
+use std::io;
+use std::rc::Rc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::Servers;
+use super::dial::Address;
+use crate::wire::messages;
+
+/// What lets somebody cancel what a server connection works on.
+#[derive(Debug)]
+pub(crate) struct CancelKey {
+    /// So many requests are on their way; one that is lost there counts for good.
+    pending: Cell<u32>,
+    pub(crate) address: Rc<Address>,
+    /// The body of BackendKeyData: process id and secret.
+    pub(crate) data: Bytes,
+    /// When the session was opened.
+    pub(crate) since: SystemTime,
+    is_lost: Cell<bool>,
+    arrived: Notify,
+}
+
+impl CancelKey {
+    /// The process id of the server's session.
+    pub(crate) fn pid(&self) -> u32 {
+        self.data.first_chunk().map_or(0, |pid| u32::from_be_bytes(*pid))
+    }
+
+    pub(crate) fn new(address: Rc<Address>, data: Bytes) -> Self {
+        Self {
+            pending: Cell::new(0),
+            address,
+            data,
+            since: SystemTime::now(),
+            is_lost: Cell::new(false),
+            arrived: Notify::new(),
+        }
+    }
+
+    /// Whether a request may still arrive.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.pending.get() > 0
+    }
+
+    /// Waits until none is on its way. Whether all have arrived: else one may do so at any time.
+    pub(crate) async fn settle(&self) -> bool {
+        while self.is_pending() && !self.is_lost.get() {
+            self.arrived.notified().await;
+        }
+        !self.is_lost.get()
+    }
+
+    /// Asks the server to cancel what the connection works on. As in PostgreSQL nobody learns whether it hit anything.
+    ///
+    /// # Errors
+    /// The server was not reached, or has not answered in time.
+    pub(crate) async fn send(&self, servers: &Servers) -> io::Result<()> {
+        let way = Way::begin(self);
+        let patience = Duration::from_millis(servers.config().connect_timeout_ms);
+        let sent = timeout(patience, async {
+            let mut io = servers.connect(&self.address).await?;
+            way.is_sent.set(true);
+            io.say(&messages::cancel_request(&self.data)).await?;
+            // The server closes when it has acted.
+            let closed = io.read(&mut [0; 1]).await;
+            way.is_sent.set(false);
+            closed
+        });
+        match sent.await {
+            Ok(done) => done.map(drop),
+            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        }
+    }
+}
+
+/// A request on its way, until it ends.
+struct Way<'a> {
+    key: &'a CancelKey,
+    /// It may be with the server, which has not said so.
+    is_sent: Cell<bool>,
+}
+
+impl<'a> Way<'a> {
+    fn begin(key: &'a CancelKey) -> Self {
+        key.pending.set(key.pending.get() + 1);
+        Self { key, is_sent: Cell::new(false) }
+    }
+}
+
+impl Drop for Way<'_> {
+    fn drop(&mut self) {
+        if self.is_sent.get() {
+            self.key.is_lost.set(true);
+        } else {
+            self.key.pending.set(self.key.pending.get() - 1);
+        }
+        self.key.arrived.notify_waiters();
+    }
+}

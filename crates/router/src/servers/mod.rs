@@ -1,0 +1,229 @@
+//! Server connections: how they are opened, pooled by role and database, and lent to clients.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arc_swap::Guard;
+use synapsedb_core::ids::NodeId;
+use tokio::sync::watch;
+
+use crate::config::Config;
+use crate::config::reload::Current;
+use crate::metrics::Metrics;
+use crate::wire::event_loop::EventLoop;
+use crate::wire::socket::Socket;
+use account::Account;
+use breaker::{Breakers, Passage};
+use connect_error::ConnectError;
+use dial::{Address, Dialer};
+use holds::Holds;
+use settings::Interner;
+use workers::{Order, Workers};
+
+pub(crate) mod account;
+pub(crate) mod backends;
+pub(crate) mod baseline;
+pub(crate) mod breaker;
+pub(crate) mod cancel_key;
+pub(crate) mod channels;
+pub(crate) mod connect_error;
+pub(crate) mod connection;
+pub(crate) mod dial;
+pub(crate) mod expected;
+pub(crate) mod holds;
+pub(crate) mod leftovers;
+mod outages;
+pub(crate) mod pool;
+pub(crate) mod prepared;
+pub(crate) mod queue;
+pub(crate) mod session_entry;
+pub(crate) mod settings;
+pub(crate) mod shared_listener;
+pub(crate) mod subscriber;
+pub(crate) mod traffic;
+pub(crate) mod workers;
+
+/// The server connections of one worker, and what they need: the accounts with their pools, and the way to the servers.
+pub(crate) struct Servers {
+    config: Current,
+    pub(crate) events: Rc<EventLoop>,
+    pub(crate) metrics: Arc<Metrics>,
+    /// Settings of sessions: equal ones are one value.
+    pub(crate) settings: Interner,
+    /// All workers of this agent.
+    pub(crate) workers: Arc<Workers>,
+    dialer: Arc<Dialer>,
+    /// The nodes that have failed and are not the primary.
+    failed: watch::Sender<BTreeSet<NodeId>>,
+    breakers: RefCell<Breakers>,
+    accounts: RefCell<HashMap<(String, String), Rc<Account>>>,
+    /// What operators hold back.
+    holds: RefCell<Holds>,
+    /// This worker's transactions by node.
+    lent: RefCell<HashMap<NodeId, Rc<Cell<u64>>>>,
+}
+
+impl Servers {
+    pub(crate) fn new(
+        config: Current,
+        events: Rc<EventLoop>,
+        metrics: Arc<Metrics>,
+        workers: Arc<Workers>,
+        dialer: Arc<Dialer>,
+    ) -> Self {
+        Self {
+            config,
+            events,
+            metrics,
+            settings: Interner::default(),
+            workers,
+            dialer,
+            failed: watch::Sender::default(),
+            breakers: RefCell::default(),
+            accounts: RefCell::default(),
+            holds: RefCell::default(),
+            lent: RefCell::default(),
+        }
+    }
+
+    /// The configuration that is in force at this moment; takes no lock.
+    pub(crate) fn config(&self) -> Guard<Arc<Config>> {
+        self.config.load()
+    }
+
+    /// Connects to a server.
+    ///
+    /// # Errors
+    /// It cannot be reached, or not as the configuration demands.
+    pub(crate) async fn connect(&self, address: &Address) -> io::Result<Socket> {
+        self.dialer.connect(&self.events, address).await
+    }
+
+    /// This worker's part of a number that is meant for all.
+    pub(crate) fn part_of(&self, all: usize) -> usize {
+        all.div_ceil(self.workers.count().max(1))
+    }
+
+    pub(crate) fn account(&self, user: &str, database: &str) -> Rc<Account> {
+        let mut accounts = self.accounts.borrow_mut();
+        let key = (user.to_owned(), database.to_owned());
+        let known = accounts.entry(key).or_insert_with(|| {
+            let pooling = self.config().pooling(user, database);
+            let account = Account::new(user, database, pooling);
+            account.hold(self.holds.borrow().holds(database));
+            Rc::new(account)
+        });
+        Rc::clone(known)
+    }
+
+    pub(crate) fn accounts(&self) -> Vec<Rc<Account>> {
+        self.accounts.borrow().values().cloned().collect()
+    }
+
+    /// What operators hold back.
+    pub(crate) fn holds(&self) -> Holds {
+        self.holds.borrow().clone()
+    }
+
+    /// Whether no client may come in to the database.
+    pub(crate) fn refuses(&self, database: &str) -> bool {
+        self.holds.borrow().refuses(database)
+    }
+
+    /// Carries out what an order says of accounts and pools; how many server connections are open in the databases that
+    /// it is about.
+    pub(crate) fn carry_out(&self, order: &Order) -> u64 {
+        self.holds.borrow_mut().change(order);
+        let mut open = 0;
+        for account in self.accounts() {
+            account.hold(self.holds.borrow().holds(&account.database));
+            if !order.is_about(&account.database) {
+                continue;
+            }
+            if matches!(order, Order::Reload) {
+                account.pooling.set(self.config().pooling(&account.user, &account.database));
+            }
+            for pool in account.pools() {
+                match order {
+                    Order::Reload => pool.fit(),
+                    Order::Pause(_) | Order::Kill(_) | Order::Reconnect(_) => pool.renew(),
+                    Order::CloseIdle(_) => {
+                        account.cool();
+                        pool.close_idle();
+                    }
+                    Order::CloseIdleOf(user) if account.user == *user => pool.close_idle(),
+                    Order::Writing(_)
+                    | Order::Working(_)
+                    | Order::Lasting(_)
+                    | Order::Resume(_)
+                    | Order::Count(_)
+                    | Order::Disable(_)
+                    | Order::Enable(_)
+                    | Order::KillClient(_)
+                    | Order::CloseIdleOf(_) => {}
+                }
+                open += pool.counts().open as u64;
+            }
+        }
+        open
+    }
+
+    /// The number of this worker's transactions on a node.
+    pub(crate) fn lent(&self, node: NodeId) -> Rc<Cell<u64>> {
+        Rc::clone(self.lent.borrow_mut().entry(node).or_default())
+    }
+
+    /// These nodes are not waited for any more.
+    pub(crate) fn give_up(&self, nodes: BTreeSet<NodeId>) {
+        if *self.failed.borrow() != nodes {
+            self.failed.send_replace(nodes);
+        }
+    }
+
+    /// What the node's breaker lets through.
+    pub(crate) fn passage(&self, node: NodeId) -> Passage {
+        let breakers = self.breakers.borrow();
+        // Every transaction asks, and the clock would cost more than the answer.
+        if breakers.are_closed() {
+            return Passage::Closed;
+        }
+        breakers.passage(node, Instant::now())
+    }
+
+    /// Somebody tries a node whose breaker is half open.
+    pub(crate) fn try_out(&self, node: NodeId) {
+        self.breakers.borrow_mut().tried(node, Instant::now(), self.rest());
+    }
+
+    pub(crate) fn reached(&self, node: NodeId) {
+        self.breakers.borrow_mut().reached(node);
+        self.workers.outages.reached(node);
+    }
+
+    /// Only a server that cannot be reached opens the breaker: one that refuses is there.
+    pub(crate) fn failed_to_reach(&self, node: NodeId, error: &ConnectError) {
+        self.metrics.connect_failure(node.get());
+        tracing::debug!(%node, "a server connection could not be opened: {error}");
+        if matches!(error, ConnectError::Unreachable { .. }) {
+            self.breakers.borrow_mut().failed(node, Instant::now(), self.rest());
+            self.workers.outages.failed(node);
+        }
+    }
+
+    fn rest(&self) -> Duration {
+        Duration::from_millis(self.config().retry_ms)
+    }
+
+    /// A server has no room for one more connection of the role: those that nobody has now make some.
+    pub(crate) fn make_room(&self, user: &str, error: &ConnectError) {
+        if !error.is_too_many() {
+            return;
+        }
+        let (workers, order) = (Arc::clone(&self.workers), Order::CloseIdleOf(user.to_owned()));
+        self.events.spawn(async move { _ = workers.order(&order).await });
+    }
+}

@@ -1,0 +1,267 @@
+//! A client's session as the rest of its worker sees it: who it is, what it does, and how it is told to end.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::{Duration, Instant, SystemTime};
+
+use synapsedb_core::ids::NodeId;
+
+use super::cancel_key::CancelKey;
+use super::subscriber::Subscriber;
+use crate::config::{CONSOLE_DATABASE, Endpoint};
+use crate::metrics::EndedBy;
+use crate::wire::messages::Failure;
+
+/// Why a session is told to end, or to let go of its server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// The primary is another node now, or none: the transaction on the old one must end.
+    PrimaryChanged(Option<NodeId>),
+    /// The agent stops.
+    Draining,
+    /// An operator has ended it.
+    Killed,
+    /// It does not hear any more what it listens to.
+    Deaf,
+    /// It may have missed something that it listens to: it ends as soon as nothing is under way, for in a transaction
+    /// nobody is told of anything. Whatever else it is told stands before that.
+    Missed,
+}
+
+/// How a session ended.
+pub(crate) struct Ended {
+    pub(crate) by: EndedBy,
+    /// The client is told this last.
+    pub(crate) last: bytes::Bytes,
+    /// It goes on at the next agent.
+    pub(crate) moves: bool,
+}
+
+impl Ended {
+    pub(crate) fn quietly(by: EndedBy) -> Self {
+        Self { by, last: bytes::Bytes::new(), moves: false }
+    }
+
+    pub(crate) fn telling(by: EndedBy, failure: &Failure) -> Self {
+        Self { by, last: failure.fatal(), moves: false }
+    }
+}
+
+/// The agent is stopping.
+pub(crate) fn draining() -> Failure {
+    Failure {
+        sqlstate: "57P01",
+        message: "terminating connection because this agent is stopping".to_owned(),
+        hint: LOOK.to_owned(),
+    }
+}
+
+/// An operator has ended the session.
+pub(crate) fn killed() -> Failure {
+    Failure {
+        sqlstate: "57P01",
+        message: "terminating connection due to administrator command".to_owned(),
+        hint: String::new(),
+    }
+}
+
+/// A session that cannot move must end.
+pub(crate) fn primary_changed(primary: Option<NodeId>) -> Failure {
+    let message = match primary {
+        Some(primary) => {
+            format!("terminating connection because the primary is now node {primary}")
+        }
+        None => "terminating connection because its node is no longer the primary".to_owned(),
+    };
+    Failure { sqlstate: "57P01", message, hint: LOOK.to_owned() }
+}
+
+/// What a client is told whose transaction may have ended or not.
+pub(crate) const LOOK: &str = "Connect again. A transaction in progress was rolled back, unless its COMMIT had been \
+                               sent: then look whether it took effect.";
+
+/// What a client is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Activity {
+    /// It has no server connection and wants none.
+    Idle,
+    /// It waits for a server connection.
+    Waiting,
+    /// It has a server connection.
+    Active,
+}
+
+/// Where a session's transaction goes that is at hand, or the last one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    /// To any node that may be read from, or to the primary; never [`Endpoint::Split`].
+    pub(crate) to: Endpoint,
+    /// It was taken for a read: the server does not let it write.
+    pub(crate) guarded: bool,
+}
+
+impl Route {
+    /// As it is at an endpoint before anything is known of the transaction.
+    pub(crate) fn at(endpoint: Endpoint) -> Self {
+        let to = match endpoint {
+            Endpoint::Read => Endpoint::Read,
+            Endpoint::Write | Endpoint::Split => Endpoint::Write,
+        };
+        Self { to, guarded: false }
+    }
+}
+
+/// Who has a session: known from its beginning.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Client {
+    pub(crate) pid: u32,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) user: String,
+    pub(crate) database: String,
+    pub(crate) application: String,
+    pub(crate) address: Option<SocketAddr>,
+    pub(crate) tls: bool,
+    pub(crate) since: SystemTime,
+}
+
+/// One session.
+pub(crate) struct SessionEntry {
+    pub(crate) client: Arc<Client>,
+    pub(crate) secret: [u8; 4],
+    pub(crate) activity: Cell<Activity>,
+    pub(crate) route: Cell<Route>,
+    /// The server connection it has, for cancel requests.
+    pub(crate) current: RefCell<Option<Rc<CancelKey>>>,
+    /// Why it keeps its server connection between transactions.
+    pub(crate) pin: Cell<Option<&'static str>>,
+    /// The server connection that it has is its own, and in no pool.
+    pub(crate) dedicated: Cell<bool>,
+    /// When it asked last for a server connection.
+    pub(crate) asked: Cell<Option<Instant>>,
+    /// Since when it waits, with its server connection, for the primary's lease.
+    pub(crate) stalled: Cell<Option<Instant>>,
+    /// The agent stops: its next transaction is its last.
+    pub(crate) is_leaving: Cell<bool>,
+    /// The agent is exchanged: it goes to the next one when its transaction has ended.
+    pub(crate) is_moving: Cell<bool>,
+    /// Prepared statements that it has by name.
+    pub(crate) prepared: Cell<usize>,
+    /// Its part in shared listeners, if it has ever listened.
+    pub(crate) subscriber: OnceCell<Rc<Subscriber>>,
+    end: Cell<Option<End>>,
+    missed: Cell<bool>,
+    waker: RefCell<Option<Waker>>,
+}
+
+impl SessionEntry {
+    pub(crate) fn new(client: Client, secret: [u8; 4]) -> Self {
+        Self {
+            route: Cell::new(Route::at(client.endpoint)),
+            client: Arc::new(client),
+            secret,
+            activity: Cell::new(Activity::Idle),
+            current: RefCell::default(),
+            pin: Cell::new(None),
+            dedicated: Cell::new(false),
+            asked: Cell::new(None),
+            stalled: Cell::new(None),
+            is_leaving: Cell::new(false),
+            is_moving: Cell::new(false),
+            prepared: Cell::new(0),
+            subscriber: OnceCell::new(),
+            end: Cell::new(None),
+            missed: Cell::new(false),
+            waker: RefCell::default(),
+        }
+    }
+
+    /// Tells the session; what ends it for good stands before what ends its transaction.
+    pub(crate) fn tell(&self, end: End) {
+        match self.end.get() {
+            Some(End::Draining | End::Killed | End::Deaf) => {}
+            _ if end == End::Missed => self.missed.set(true),
+            Some(End::PrimaryChanged(_) | End::Missed) | None => self.end.set(Some(end)),
+        }
+        self.wake();
+    }
+
+    /// Has the session look what there is for it.
+    pub(crate) fn wake(&self) {
+        if let Some(waker) = self.waker.borrow_mut().take() {
+            waker.wake();
+        }
+    }
+
+    /// Whether another agent could go on with it: nothing of it is on a server between transactions.
+    pub(crate) fn can_move(&self) -> bool {
+        self.pin.get().is_none()
+            && !self.dedicated.get()
+            && self.subscriber.get().is_none_or(|subscriber| subscriber.listener().is_none())
+            && self.client.database != CONSOLE_DATABASE
+    }
+
+    /// The node of the server connection that it has.
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.current.borrow().as_ref().map(|key| key.address.node)
+    }
+
+    /// Whether it has a transaction on a node that is there because it takes the writes.
+    pub(crate) fn is_writing_at(&self, node: NodeId) -> bool {
+        self.route.get().to == Endpoint::Write && self.is_working_at(node)
+    }
+
+    /// Whether it has a transaction on a node. One that keeps its connection between transactions does not count: it
+    /// cannot move, so nobody waits for it.
+    pub(crate) fn is_working_at(&self, node: NodeId) -> bool {
+        self.activity.get() == Activity::Active
+            && self.pin.get().is_none()
+            && !self.dedicated.get()
+            && self.node() == Some(node)
+    }
+
+    /// The cluster's primary is this one: a session that writes on another node is told.
+    pub(crate) fn primary_is(&self, primary: Option<NodeId>) {
+        let node = self.node();
+        let writes = self.route.get().to == Endpoint::Write;
+        if writes && node.is_some_and(|node| Some(node) != primary) {
+            self.tell(End::PrimaryChanged(primary));
+        }
+        let listener =
+            self.subscriber.get().and_then(|subscriber| Some((subscriber, subscriber.listener()?)));
+        if self.client.endpoint != Endpoint::Read
+            && let Some((subscriber, listener)) = listener
+            && Some(listener.node()) != primary
+        {
+            // What is notified there is not what the write endpoint and the split one promise.
+            subscriber.end(EndedBy::PrimaryChanged, primary_changed(primary));
+        }
+    }
+
+    /// What the session was told; it is woken when it is told more.
+    pub(crate) fn told(&self, cx: &mut Context<'_>) -> Option<End> {
+        let mut waker = self.waker.borrow_mut();
+        if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            *waker = Some(cx.waker().clone());
+        }
+        self.end.get().or(self.missed.get().then_some(End::Missed))
+    }
+
+    /// The session has let go of the old primary.
+    pub(crate) fn settled(&self) {
+        if let Some(End::PrimaryChanged(_)) = self.end.get() {
+            self.end.set(None);
+        }
+    }
+
+    /// How long it has waited for a server connection.
+    pub(crate) fn waited(&self) -> Duration {
+        match (self.activity.get(), self.asked.get()) {
+            (Activity::Waiting, Some(asked)) => asked.elapsed(),
+            (Activity::Idle | Activity::Waiting | Activity::Active, _) => Duration::ZERO,
+        }
+    }
+}

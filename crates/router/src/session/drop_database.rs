@@ -1,0 +1,54 @@
+//! While a client drops a database, nobody's idle connection may keep it: they are closed on every agent.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use synapsedb_cluster::peers;
+
+use super::worker::Worker;
+use crate::route::cluster::Cluster;
+use crate::servers::workers::{Order, Workers};
+
+/// The service under which an agent closes its idle connections to a database.
+const SERVICE: &str = "router.close_idle";
+/// How long another agent may take; PostgreSQL waits for the sessions in a database for five seconds.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// A client drops a database: meanwhile the server waits for the sessions in it to end, for some seconds.
+pub(crate) fn begin(worker: &Worker, database: String) {
+    let (workers, cluster) =
+        (Arc::clone(&worker.servers.workers), Arc::clone(&worker.routes.cluster));
+    worker.servers.events.spawn(async move { close_idle(&workers, &cluster, &database).await });
+}
+
+/// Closes the idle connections to a database, here and at the other agents that answer.
+async fn close_idle(workers: &Workers, cluster: &Cluster, database: &str) {
+    let order = Order::CloseIdle(database.to_owned());
+    let others = async {
+        let Some(peers) = &cluster.peers else { return };
+        let calls = peers.others().into_iter().map(|node| async move {
+            let body = Bytes::copy_from_slice(database.as_bytes());
+            if let Err(error) = peers.call_within(node, SERVICE, body, PATIENCE).await {
+                tracing::debug!(%node, "its idle connections to {database} may be left: {error}");
+            }
+        });
+        futures_util::future::join_all(calls).await;
+    };
+    tokio::join!(workers.order(&order), others);
+}
+
+/// Closes idle connections for the peers whose clients drop a database.
+pub(crate) fn serve(workers: &Arc<Workers>, peers: &peers::Handle) {
+    let workers = Arc::downgrade(workers);
+    peers.serve(SERVICE, move |_, body| {
+        let workers = workers.clone();
+        Box::pin(async move {
+            let name = std::str::from_utf8(&body).map_err(|_| "a name that is not UTF-8")?;
+            if let Some(workers) = workers.upgrade() {
+                workers.order(&Order::CloseIdle(name.to_owned())).await;
+            }
+            Ok(Bytes::new())
+        })
+    });
+}

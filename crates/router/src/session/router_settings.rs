@@ -1,0 +1,311 @@
+//! The settings of a session that are the router's own: `synapsedb.consistency`, `.token`, `.report_token`,
+//! `.route`, `.last_route`, and the statements about them, as a client says them by either protocol.
+//!
+//! SET and RESET go on, so that the server judges them as it does all others. SHOW becomes a query that answers with
+//! our value: of a prepared one the server gets a stand-in of the same columns, and what is bound is the answer of
+//! that moment, under a name of its own.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use bytes::BufMut as _;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::quote;
+use synapsedb_pg::sql::statement::{self, Own, OwnSetting};
+use synapsedb_pg::sql::traits::{Flags, Traits};
+
+use super::Session;
+use super::split::Hint;
+use super::statements::{Facts, Statement};
+use super::upstream::Up;
+use crate::config::{Consistency, Endpoint};
+use crate::route::token;
+use crate::servers::connection::Connection;
+use crate::wire::messages::{HEADER_BYTES, header, put_message, split_text};
+
+/// What an answer is prepared as, for the moment in which it is bound.
+const ANSWER: &[u8] = b"__synapsedb_answer";
+
+/// A value that such a setting can take.
+pub(super) enum Value {
+    Consistency(Consistency),
+    Token(VersionVector),
+    ReportToken(bool),
+    Route(Hint),
+}
+
+/// Understands a value.
+///
+/// # Errors
+/// It is none: why.
+pub(super) fn understood(setting: OwnSetting, value: &str) -> Result<Value, String> {
+    match setting {
+        OwnSetting::Consistency => {
+            Consistency::parse(value).map(Value::Consistency).ok_or_else(|| {
+                format!("synapsedb.consistency is eventual, session or global, not \"{value}\"")
+            })
+        }
+        OwnSetting::Token => token::from_text(value).map(Value::Token).ok_or_else(|| {
+            format!("synapsedb.token is of the form 1=0/16B3748,2=0/2000028, not \"{value}\"")
+        }),
+        OwnSetting::ReportToken => match value.to_ascii_lowercase().as_str() {
+            "on" | "true" | "yes" | "1" => Ok(Value::ReportToken(true)),
+            "off" | "false" | "no" | "0" => Ok(Value::ReportToken(false)),
+            _ => Err(format!("synapsedb.report_token is on or off, not \"{value}\"")),
+        },
+        OwnSetting::LastRoute => Err("synapsedb.last_route can only be shown".to_owned()),
+        OwnSetting::Route => Hint::parse(value).map(Value::Route),
+    }
+}
+
+impl Session {
+    /// An SQL expression for what SHOW answers, to be evaluated on this server.
+    pub(super) fn shown(&self, setting: OwnSetting, server: &Connection) -> String {
+        match setting {
+            OwnSetting::Consistency => quote::literal(self.reading.consistency.name()) + "::text",
+            OwnSetting::ReportToken => {
+                quote::literal(if self.token_report.wanted { "on" } else { "off" }) + "::text"
+            }
+            OwnSetting::Token => {
+                // The server's own position is the newest there is, and covers whatever was committed on it.
+                let mut others = self.reading.token.clone();
+                others.remove(server.node());
+                let mut lead = token::to_text(&others);
+                if !lead.is_empty() {
+                    lead.push(',');
+                }
+                lead.push_str(&format!("{}=", server.node()));
+                format!("{} || pg_catalog.pg_current_wal_insert_lsn()", quote::literal(&lead))
+            }
+            OwnSetting::LastRoute => quote::literal(&self.last_route(server)) + "::text",
+            OwnSetting::Route => {
+                let endpoint = || self.entry.client.endpoint.name().to_owned();
+                let route = self.hint().map_or_else(endpoint, |hint| hint.to_string());
+                quote::literal(&route) + "::text"
+            }
+        }
+    }
+
+    /// Where the transaction at hand went, and why.
+    fn last_route(&self, server: &Connection) -> String {
+        if let Some(text) = self.last_split() {
+            return self.with_those_behind(text);
+        }
+        let why = match (self.entry.route.get().to, self.reading.consistency) {
+            _ if self.baseline.dedicated.is_some() => "the session keeps its connection",
+            _ if self.hint().is_some() => "synapsedb.route says so",
+            (Endpoint::Write | Endpoint::Split, _) => "it is the primary (write endpoint)",
+            (Endpoint::Read, Consistency::Session) => {
+                "the session reads there, and sees what it has written (read endpoint, session)"
+            }
+            (Endpoint::Read, Consistency::Global) => {
+                "it shows all that was acknowledged before (read endpoint, global)"
+            }
+            (Endpoint::Read, Consistency::Eventual) => {
+                "it had the fewest transactions (read endpoint, eventual)"
+            }
+        };
+        self.with_those_behind(format!("node {}: {why}", server.node()))
+    }
+
+    /// With the nodes that are not read from.
+    fn with_those_behind(&self, mut text: String) -> String {
+        if self.entry.client.endpoint != Endpoint::Write {
+            for (node, ms) in self.worker.routes.behind() {
+                text.push_str(&format!("; node {node} is {ms} ms behind and not read from"));
+            }
+        }
+        text
+    }
+
+    /// Takes a new value; an empty one is that of the beginning.
+    ///
+    /// # Errors
+    /// It cannot be set so: why.
+    pub(super) fn set_own(&mut self, setting: OwnSetting, value: &str) -> Result<(), String> {
+        let mut startup_settings = self.startup_settings.iter().filter(|(one, _)| *one == setting);
+        let startup_settings =
+            startup_settings.next_back().map(|(_, value)| value.clone()).unwrap_or_default();
+        let value = if value.is_empty() { startup_settings.as_str() } else { value };
+        match (setting, value) {
+            (OwnSetting::Consistency, "") => {
+                self.reading.consistency = self.worker.config().consistency;
+            }
+            (OwnSetting::ReportToken, "") => self.token_report.wanted = false,
+            (OwnSetting::Route, "") => self.set_hint(None)?,
+            (setting, value) => match understood(setting, value)? {
+                Value::Consistency(consistency) => self.reading.consistency = consistency,
+                // What was seen is not forgotten.
+                Value::Token(token) => self.reading.must_see(&token),
+                Value::ReportToken(reports) => self.token_report.wanted = reports,
+                Value::Route(hint) => self.set_hint(Some(hint))?,
+            },
+        }
+        Ok(())
+    }
+}
+
+/// What is to be known of a text that a client prepares.
+pub(super) fn facts(text: &[u8]) -> Facts {
+    let traits = Traits::of(text).flags;
+    let own = if traits.has(Flags::OWN) { statement::own(text) } else { None };
+    let sent = own.as_ref().and_then(stand_in);
+    Facts { traits, own, sent }
+}
+
+/// The Parse body that the server gets in place of a statement that it would refuse.
+fn stand_in(own: &Own) -> Option<Vec<u8>> {
+    match own {
+        Own::Show(setting) => {
+            let column = quote::ident(setting.name());
+            Some(format!("SELECT NULL::pg_catalog.text AS {column}\0\0\0").into_bytes())
+        }
+        Own::Set(..) | Own::Reset(_) | Own::Refused(..) => None,
+    }
+}
+
+/// A statement by which a server says an error of ours.
+pub(super) fn raise(sqlstate: &str, message: &str, hint: &str) -> String {
+    let literal = |text: &str| quote::literal(&text.replace('$', ""));
+    let hint = match hint.is_empty() {
+        true => String::new(),
+        false => format!(", HINT = {}", literal(hint)),
+    };
+    format!(
+        "DO $synapsedb$ BEGIN RAISE EXCEPTION USING ERRCODE = {}, MESSAGE = {}{hint}; END $synapsedb$",
+        literal(sqlstate),
+        literal(message),
+    )
+}
+
+impl Session {
+    /// The statement that the server runs in place of one about our own settings; `None` when it runs that itself.
+    /// What is set takes effect.
+    pub(super) fn own_sql(&mut self, own: &Own, server: &Connection) -> Option<String> {
+        let (setting, value): (OwnSetting, &str) = match own {
+            Own::Show(setting) => {
+                let shown = self.shown(*setting, server);
+                return Some(format!("SELECT {shown} AS {}", quote::ident(setting.name())));
+            }
+            Own::Set(setting, value) => (*setting, value),
+            Own::Reset(setting) => (*setting, ""),
+            Own::Refused(..) => return None,
+        };
+        let why = self.set_own(setting, value).err()?;
+        Some(raise("22023", &why, ""))
+    }
+
+    /// Whether the request at hand is about our own settings and nothing else: it reads nothing that could be stale.
+    /// Who may not read may still say that he wants to read otherwise.
+    pub(super) fn asks_only_own(&self) -> bool {
+        let (mut rest, mut is_over) = (&self.inbox[..], false);
+        let mut asked = Asked { unnamed: self.unnamed.own().is_some(), ..Asked::default() };
+        while !rest.is_empty() {
+            let Ok(Some((tag, length))) = header(rest) else { return false };
+            let Some(body) = rest.get(HEADER_BYTES..HEADER_BYTES + length) else { return false };
+            rest = &rest[HEADER_BYTES + length..];
+            if is_over || !asked.takes(tag, body, &self.prepared) {
+                return false;
+            }
+            is_over = matches!(tag, b'Q' | b'S');
+        }
+        is_over
+    }
+}
+
+/// What a request has prepared and bound so far.
+#[derive(Default)]
+struct Asked<'a> {
+    unnamed: bool,
+    named: Vec<&'a [u8]>,
+    portals: Vec<&'a [u8]>,
+}
+
+impl<'a> Asked<'a> {
+    /// Takes a message if it is only about our own settings.
+    fn takes(
+        &mut self,
+        tag: u8,
+        body: &'a [u8],
+        prepared: &HashMap<Box<[u8]>, Rc<Statement>>,
+    ) -> bool {
+        let split = |bytes| split_text(bytes).unwrap_or((bytes, &[]));
+        let (first, rest) = split(body);
+        match tag {
+            b'Q' => statement::own(first).is_some(),
+            b'P' => {
+                self.unnamed |= first.is_empty();
+                self.named.push(first);
+                statement::own(split(rest).0).is_some()
+            }
+            b'B' => {
+                let name = split(rest).0;
+                let is_own = |known: &Rc<Statement>| known.own.is_some();
+                self.portals.push(first);
+                match name.is_empty() {
+                    true => self.unnamed,
+                    false => self.named.contains(&name) || prepared.get(name).is_some_and(is_own),
+                }
+            }
+            b'E' => self.portals.contains(&first),
+            b'D' | b'C' | b'H' | b'S' => true,
+            _ => false,
+        }
+    }
+}
+
+impl Up<'_, '_> {
+    /// Takes such a statement of the simple protocol. Whether something else goes on in its place.
+    pub(super) fn own(&mut self, text: &[u8], length: usize) -> bool {
+        let Some(own) = statement::own(text) else { return false };
+        let Some(sql) = self.session.own_sql(&own, self.server) else { return false };
+        self.replace_query(&sql, length);
+        true
+    }
+
+    /// Sends another Query in place of the one at hand.
+    pub(super) fn replace_query(&mut self, sql: impl AsRef<[u8]>, length: usize) {
+        self.fence();
+        self.splice.drop(self.at, self.at + HEADER_BYTES + length);
+        put_message(self.splice.output(), b'Q', &[sql.as_ref(), b"\0"]);
+        self.at += HEADER_BYTES + length;
+        self.session.unnamed.clear();
+        self.server.unnamed = None;
+        self.session.inbox.set_batch_open(false);
+        self.server.expected.query();
+    }
+
+    /// Takes a Parse of the unnamed statement. Whether a stand-in goes on in its place.
+    pub(super) fn parse_own_unnamed(&mut self, text: &[u8], length: usize) -> bool {
+        let Facts { own, sent, .. } = facts(text);
+        self.session.unnamed.is_own(own, sent.as_deref());
+        let Some(body) = sent else { return false };
+        self.server.takes_unnamed(self.session.unnamed.number());
+        self.server.expected.parse_unnamed();
+        let whole = HEADER_BYTES + length;
+        self.splice.drop(self.at, self.at + whole);
+        self.at += whole;
+        put_message(self.splice.output(), b'P', &[b"\0", &body]);
+        true
+    }
+
+    /// Binds `sql` in place of a client's statement: `values` bytes of its Bind's body are the names.
+    pub(super) fn bind_own(&mut self, portal: &[u8], sql: &str, length: usize, values: usize) {
+        let begin = self.at + HEADER_BYTES;
+        self.splice.drop(self.at, begin + values);
+        let out = self.splice.output();
+        put_message(out, b'C', &[b"S", ANSWER, b"\0"]);
+        put_message(out, b'P', &[ANSWER, b"\0", sql.as_bytes(), b"\0\0\0"]);
+        out.put_u8(b'B');
+        let names = portal.len() + ANSWER.len() + 2;
+        out.put_u32((length - values + names + 4) as u32);
+        out.put_slice(portal);
+        out.put_u8(0);
+        out.put_slice(ANSWER);
+        out.put_u8(0);
+        self.server.expected.answer();
+        self.server.expected.answer();
+        self.at = begin + values;
+        self.session.inbox.set_passing(length - values);
+    }
+}

@@ -1,0 +1,278 @@
+//! The prepared statements of all clients of a worker: the same text and types are one statement, under one name on
+//! the servers.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::rc::{Rc, Weak};
+
+use synapsedb_pg::sql::statement::Own;
+use synapsedb_pg::sql::traits::Flags;
+
+use super::Session;
+use super::split::Judged;
+use crate::servers::connection::Connection;
+use crate::servers::expected::{Skipped, StatementId};
+use crate::servers::settings::Settings;
+use crate::wire::messages::split_text;
+
+/// The names of the router's prepared statements begin with this.
+pub(crate) const NAME_PREFIX: &str = "__synapsedb_";
+
+/// The name of a statement on the servers.
+pub(crate) fn name(id: StatementId) -> Box<[u8]> {
+    format!("{NAME_PREFIX}{id}").into_bytes().into()
+}
+
+/// The text in a Parse message's body behind the name.
+pub(crate) fn text(body: &[u8]) -> &[u8] {
+    split_text(body).map_or(body, |(text, _)| text)
+}
+
+/// Whether a text with these traits may take prepared statements away: DISCARD or DEALLOCATE is in it. `text` is asked
+/// for only if it may.
+pub(crate) fn may_drop<'a>(seen: Flags, text: impl FnOnce() -> &'a [u8]) -> bool {
+    if !seen.has(Flags::MAY_RELEASE) {
+        return false;
+    }
+    let text = text();
+    let has =
+        |word: &[u8]| text.windows(word.len()).any(|window| window.eq_ignore_ascii_case(word));
+    has(b"deallocate") || has(b"discard")
+}
+
+/// A statement that clients have prepared.
+#[derive(Debug)]
+pub(crate) struct Statement {
+    pub(crate) id: StatementId,
+    /// Its name on the servers.
+    pub(crate) name: Box<[u8]>,
+    /// The Parse message's body behind the name, as the client has sent it: the text, its end, the parameter types.
+    pub(super) said: Rc<[u8]>,
+    /// The same as servers get it.
+    pub(crate) body: Rc<[u8]>,
+    /// By which settings it is understood; `None` if nobody else may use it.
+    pub(crate) meaning: Option<Rc<Meaning>>,
+    /// It is about a setting of the router's own.
+    pub(crate) own: Option<Own>,
+    /// What the text may do ([`synapsedb_pg::sql::Traits`]).
+    pub(crate) traits: Flags,
+    /// How the split endpoint has judged it, and the stamp of what it was judged by.
+    pub(crate) judged: RefCell<Option<(u64, Rc<Judged>)>>,
+    /// Its plan no longer fits the schema: whoever prepares the text again gets another statement.
+    pub(crate) stale: Cell<bool>,
+}
+
+/// What is to be known of a new statement.
+#[derive(Default)]
+pub(crate) struct Facts {
+    pub(crate) traits: Flags,
+    pub(crate) own: Option<Own>,
+    /// What servers get in place of the client's body.
+    pub(crate) sent: Option<Vec<u8>>,
+}
+
+/// Settings that decide what a text means, and the statements that are understood by them.
+#[derive(Debug, Default)]
+pub(crate) struct Meaning {
+    pub(super) settings: Settings,
+    /// By the bodies of the clients' Parse messages.
+    known: RefCell<HashMap<Rc<[u8]>, Weak<Statement>>>,
+    sweep_at: Cell<usize>,
+}
+
+/// The statements that are known.
+#[derive(Debug, Default)]
+pub(crate) struct Statements {
+    meanings: RefCell<HashMap<Settings, Weak<Meaning>>>,
+    next: Cell<StatementId>,
+    sweep_at: Cell<usize>,
+}
+
+/// With fewer statements or meanings known, those that nobody holds are left.
+const SWEEP_MIN: usize = 256;
+
+impl Statements {
+    /// The meaning that texts have by these settings, of which all count.
+    pub(crate) fn meaning(&self, settings: Settings) -> Rc<Meaning> {
+        let mut meanings = self.meanings.borrow_mut();
+        if let Some(same) = meanings.get(&settings).and_then(Weak::upgrade) {
+            return same;
+        }
+        sweep(&mut meanings, &self.sweep_at);
+        let meaning = Rc::new(Meaning { settings: settings.clone(), ..Meaning::default() });
+        meanings.insert(settings, Rc::downgrade(&meaning));
+        meaning
+    }
+
+    /// The statement of a Parse body (without the name); `facts` are those of its text, if it is new.
+    pub(crate) fn intern(
+        &self,
+        meaning: &Rc<Meaning>,
+        body: &[u8],
+        facts: impl FnOnce() -> Facts,
+    ) -> Rc<Statement> {
+        let mut known = meaning.known.borrow_mut();
+        let same = known.get(body).and_then(Weak::upgrade);
+        if let Some(same) = same.filter(|same| !same.stale.get()) {
+            return same;
+        }
+        sweep(&mut known, &meaning.sweep_at);
+        let statement = self.new_statement(Some(meaning), body, facts());
+        known.insert(Rc::clone(&statement.said), Rc::downgrade(&statement));
+        statement
+    }
+
+    /// A statement that no other client gets.
+    pub(crate) fn of_one(&self, body: &[u8], facts: Facts) -> Rc<Statement> {
+        self.new_statement(None, body, facts)
+    }
+
+    /// The same text by another meaning; `None` for one that nobody else may use.
+    pub(crate) fn again(
+        &self,
+        statement: &Statement,
+        meaning: Option<&Rc<Meaning>>,
+    ) -> Rc<Statement> {
+        let facts = || Facts { traits: statement.traits, ..Facts::default() };
+        match meaning {
+            Some(meaning) => self.intern(meaning, &statement.said, facts),
+            None => self.of_one(&statement.said, facts()),
+        }
+    }
+
+    fn new_statement(
+        &self,
+        meaning: Option<&Rc<Meaning>>,
+        body: &[u8],
+        facts: Facts,
+    ) -> Rc<Statement> {
+        let id = self.next.get() + 1;
+        self.next.set(id);
+        let said: Rc<[u8]> = body.into();
+        let Facts { traits, own, sent } = facts;
+        Rc::new(Statement {
+            id,
+            name: name(id),
+            body: sent.map_or_else(|| Rc::clone(&said), Into::into),
+            said,
+            meaning: meaning.cloned(),
+            own,
+            traits,
+            judged: RefCell::default(),
+            stale: Cell::new(false),
+        })
+    }
+
+    /// How many are known.
+    pub(crate) fn len(&self) -> usize {
+        let meanings = self.meanings.borrow();
+        let known = meanings.values().filter_map(Weak::upgrade);
+        known.map(|meaning| meaning.known.borrow().len()).sum()
+    }
+}
+
+/// Forgets what nobody holds, now and then.
+fn sweep<K: Eq + Hash, V>(known: &mut HashMap<K, Weak<V>>, at: &Cell<usize>) {
+    if known.len() >= at.get().max(SWEEP_MIN) {
+        known.retain(|_, held| held.strong_count() > 0);
+        at.set(known.len() * 2);
+    }
+}
+
+impl Session {
+    /// The server has not done all that it was sent.
+    pub(crate) fn skipped(&mut self, server: &mut Connection, lost: &[Skipped]) {
+        self.prepared.skipped(lost.iter().filter(|lost| **lost == Skipped::Name).count());
+        for lost in lost {
+            match lost {
+                Skipped::Statement(id) => server.prepared.skipped(*id),
+                Skipped::Taken => self.prepared.refused(),
+                Skipped::Unnamed { by_client } if server.expected.unnamed() == 0 => {
+                    server.unnamed = None;
+                    if *by_client {
+                        self.unnamed.clear();
+                    }
+                }
+                Skipped::Name | Skipped::Unnamed { .. } => {}
+            }
+        }
+    }
+
+    /// DISCARD ALL or DEALLOCATE ALL is done.
+    pub(crate) fn all_dropped(&mut self, server: &mut Connection) {
+        self.prepared.clear();
+        server.prepared.all_dropped();
+        if server.expected.unnamed() == 0 {
+            server.unnamed = None;
+        }
+    }
+
+    /// A prepared statement is used.
+    pub(crate) fn bound(&mut self, statement: Rc<Statement>) {
+        self.used.push(statement);
+    }
+
+    /// The plans of the statements in use no longer fit the schema.
+    pub(crate) fn plans_are_stale(&mut self) {
+        for statement in &self.used {
+            statement.stale.set(true);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_same_text_is_the_same_statement_until_it_is_stale() {
+        let statements = Statements::default();
+        let meaning = statements.meaning(Settings::new());
+        let writes = || Facts { traits: Flags::WRITES, ..Facts::default() };
+        let first = statements.intern(&meaning, b"select 1\0\0\0", writes);
+        let again = statements.intern(&meaning, b"select 1\0\0\0", Facts::default);
+        assert!(Rc::ptr_eq(&first, &again));
+        assert_eq!((again.traits, &*again.name), (Flags::WRITES, b"__synapsedb_1".as_slice()));
+        first.stale.set(true);
+        let newer = statements.intern(&meaning, b"select 1\0\0\0", Facts::default);
+        assert_eq!((newer.id, newer.traits), (2, Flags::default()));
+    }
+
+    #[test]
+    fn servers_may_get_another_text_than_the_clients() {
+        let statements = Statements::default();
+        let meaning = statements.meaning(Settings::new());
+        let sent = || Facts { sent: Some(b"other".to_vec()), ..Facts::default() };
+        let first = statements.intern(&meaning, b"text", sent);
+        assert_eq!(&*first.body, b"other");
+        assert!(Rc::ptr_eq(&first, &statements.intern(&meaning, b"text", Facts::default)));
+        assert_eq!(&*statements.intern(&meaning, b"other", Facts::default).body, b"other");
+    }
+
+    #[test]
+    fn what_nobody_holds_is_forgotten() {
+        let statements = Statements::default();
+        let meaning = statements.meaning(Settings::new());
+        let held = statements.intern(&meaning, b"held", Facts::default);
+        for n in 0..10_000 {
+            statements.intern(&meaning, format!("{n}").as_bytes(), Facts::default);
+        }
+        assert!(statements.len() <= SWEEP_MIN + 1);
+        assert!(Rc::ptr_eq(&held, &statements.intern(&meaning, b"held", Facts::default)));
+    }
+
+    #[test]
+    fn one_text_is_a_statement_for_each_meaning() {
+        let statements = Statements::default();
+        let zone = |zone: &str| Settings::from([("TimeZone".to_owned(), zone.to_owned())]);
+        let (rome, tokyo) = (statements.meaning(zone("Rome")), statements.meaning(zone("Tokyo")));
+        assert!(Rc::ptr_eq(&rome, &statements.meaning(zone("Rome"))));
+        let first = statements.intern(&rome, b"now", Facts::default);
+        assert_ne!(statements.intern(&tokyo, b"now", Facts::default).id, first.id);
+        assert_eq!(statements.again(&first, Some(&rome)).id, first.id);
+        let own = statements.again(&first, None);
+        assert!(own.id != first.id && own.meaning.is_none());
+        assert_eq!(statements.intern(&rome, b"now", Facts::default).id, first.id);
+    }
+}

@@ -1,0 +1,113 @@
+//! What a client that asks for it is told after each write: its token, as the ParameterStatus `synapsedb.token`, in
+//! front of the ReadyForQuery that ends the write. That one is kept back until the token is known.
+
+use synapsedb_core::ids::NodeId;
+use synapsedb_pg::sql::statement::OwnSetting;
+use synapsedb_pg::sql::traits::Flags;
+
+use super::Session;
+use crate::route::token;
+use crate::servers::connection::Connection;
+
+/// ReadyForQuery, outside a transaction.
+const READY: [u8; 6] = [b'Z', 0, 0, 0, 5, b'I'];
+
+/// What a session's token must tell, and to whom.
+#[derive(Debug, Default)]
+pub(super) struct TokenReport {
+    /// The client is told its token after each write.
+    pub(super) wanted: bool,
+    /// A write was acknowledged whose place is not known yet.
+    has_written: bool,
+    /// A ReadyForQuery waits for the token.
+    kept_ready: bool,
+}
+
+impl TokenReport {
+    /// A transaction has ended that may have written.
+    pub(super) fn note_write(&mut self, has_written: bool) {
+        self.has_written |= has_written;
+    }
+
+    /// What was written need not be known any more.
+    pub(super) fn forget_write(&mut self) {
+        self.has_written = false;
+    }
+
+    /// Whether a ReadyForQuery waits for the token.
+    pub(super) fn keeps_ready(&self) -> bool {
+        self.kept_ready
+    }
+}
+
+impl Session {
+    /// Whether the ReadyForQuery that has just come waits for the token.
+    pub(super) fn keeps_back_ready(&mut self, server: &Connection) -> bool {
+        // What a function does is not known.
+        let wrote = Flags::WRITES.with(Flags::CALLS);
+        self.token_report.kept_ready = self.token_report.wanted
+            && server.status == b'I'
+            && self.traits.has(wrote)
+            && server.expected.is_settled()
+            && !self.inbox.is_batch_open()
+            && !self.ending;
+        self.token_report.kept_ready
+    }
+
+    /// Whether the transaction at hand counts as a write: by its words, or since a function may have written at the
+    /// primary of the split endpoint, whose next read goes elsewhere.
+    pub(super) fn may_have_written(&self) -> bool {
+        let hides = || self.traits.has(Flags::CALLS) || self.hides_write();
+        self.traits.has(Flags::WRITES)
+            || self.roams() && !self.traits.has(Flags::UTILITY) && hides()
+    }
+
+    /// Whether what the session has written here must be known by its LSN: it may read elsewhere next.
+    pub(super) fn must_sample(&self) -> bool {
+        self.token_report.kept_ready
+            || self.may_have_written()
+                && self.may_read_elsewhere()
+                && self.reading.consistency.keeps_home()
+    }
+
+    /// The server was lost: if a write on it was acknowledged before, its place is not known any more.
+    pub(super) fn lost_with(&mut self, server: NodeId) {
+        if std::mem::take(&mut self.token_report.has_written)
+            && self.may_read_elsewhere()
+            && self.reading.consistency.keeps_home()
+        {
+            self.reading.has_written(server, None);
+        }
+    }
+
+    /// Takes note of how far the node is, the session's own commit included.
+    pub(super) async fn sample(&mut self, server: &mut Connection) {
+        let rows = server.ask(include_str!("position.sql")).await;
+        let position = rows.ok().and_then(|rows| rows.first()?.first()?.clone());
+        let position = position.and_then(|text| text.parse().ok());
+        self.reading.has_written(server.node(), position);
+        self.token_report.has_written = false;
+        self.traits.remove(Flags::WRITES);
+        self.report_token();
+    }
+
+    /// Tells the client its token, and that the server is ready.
+    fn report_token(&mut self) {
+        if !self.token_report.kept_ready {
+            return;
+        }
+        let text = token::to_text(&self.reading.token);
+        let mut out = bytes::BytesMut::new();
+        let name = OwnSetting::Token.name();
+        synapsedb_pg::wire::startup::parameter_status(&mut out, name, &text);
+        self.unsent.extend_from_slice(&out);
+        self.release_ready();
+    }
+
+    /// Passes a ReadyForQuery on that was kept back.
+    pub(super) fn release_ready(&mut self) {
+        if std::mem::take(&mut self.token_report.kept_ready) {
+            self.unsent.extend_from_slice(&READY);
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! What a worker has for its sessions: each is served by one thread, and nothing here is shared with another.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use arc_swap::Guard;
+use synapsedb_pg::sql::texts::Texts;
+use synapsedb_pg::sql::traits::Flags;
+
+use super::by_database::ByDatabase;
+use super::outcome::Markers;
+use super::pid;
+use super::setters::Setters;
+use super::split::Catalogs;
+use super::statements::Statements;
+use crate::config::Config;
+use crate::config::reload::{Current, Followed};
+use crate::route::Routes;
+use crate::servers::Servers;
+use crate::servers::session_entry::SessionEntry;
+use crate::servers::traffic::Traffic;
+
+/// What one read takes at most, in bytes.
+const READ_BYTES: usize = 64 * 1024;
+/// While the other clients wait for the next agent.
+const HURRIED_FAREWELL: Duration = Duration::from_millis(20);
+
+/// The worker, as its sessions see it; everything that belongs to one client is in its session.
+pub(crate) struct Worker {
+    pub(crate) servers: Rc<Servers>,
+    pub(crate) routes: Rc<Routes>,
+    /// Asked for each query.
+    config: RefCell<Followed>,
+    /// Its place among the workers of this agent.
+    index: u16,
+    pub(crate) statements: Statements,
+    /// What the clients' texts may do.
+    texts: RefCell<Texts>,
+    pub(super) markers: Markers,
+    pub(crate) sessions: RefCell<HashMap<u32, Rc<SessionEntry>>>,
+    pub(crate) traffic: Traffic,
+    /// Where bytes are read to, for the moment in which they are looked at.
+    pub(super) scratch: RefCell<Box<[u8]>>,
+    /// Where bytes are put together that do not go on as they came.
+    pub(super) spliced: RefCell<Vec<u8>>,
+    /// What is known of the databases' functions.
+    pub(super) catalogs: Catalogs,
+    /// Those that change settings.
+    pub(super) setters: ByDatabase<Setters>,
+    /// How often statements passed at this agent that may have changed which functions and views there are.
+    pub(super) definitions: Arc<AtomicU64>,
+    next_session: Cell<u32>,
+}
+
+impl Worker {
+    pub(crate) fn new(
+        index: u16,
+        config: &Current,
+        routes: Rc<Routes>,
+        definitions: Arc<AtomicU64>,
+    ) -> Self {
+        Self {
+            servers: Rc::clone(&routes.servers),
+            markers: Markers::new(&routes.cluster, config.load().resolve_commits),
+            routes,
+            config: RefCell::new(config.follow()),
+            index,
+            statements: Statements::default(),
+            texts: RefCell::default(),
+            sessions: RefCell::default(),
+            traffic: Traffic::default(),
+            scratch: RefCell::new(vec![0; READ_BYTES].into()),
+            spliced: RefCell::default(),
+            catalogs: Catalogs::default(),
+            setters: ByDatabase::default(),
+            definitions,
+            // Not where those of the agent before began, which may be handed over.
+            next_session: Cell::new(rand::random()),
+        }
+    }
+
+    /// The configuration that is in force at this moment.
+    pub(crate) fn config(&self) -> Guard<Arc<Config>> {
+        self.servers.config()
+    }
+
+    /// A request up to this size is looked at as a whole.
+    pub(super) fn query_bytes_max(&self) -> usize {
+        self.config.borrow_mut().load().query_bytes_max
+    }
+
+    /// What a text may do.
+    pub(super) fn traits(&self, text: &[u8]) -> Flags {
+        self.texts.borrow_mut().traits(text)
+    }
+
+    /// How long is waited for a client to take the last message.
+    pub(crate) fn farewell(&self) -> Duration {
+        match self.routes.cluster.handover.begun.is_cancelled() {
+            true => HURRIED_FAREWELL,
+            false => Duration::from_millis(self.config().farewell_ms),
+        }
+    }
+
+    /// A number for a new session, its process id as the client sees it: it says whom to ask for a cancel request.
+    pub(crate) fn next_pid(&self) -> u32 {
+        loop {
+            let next = self.next_session.get().wrapping_add(1) % pid::SESSIONS_MAX;
+            self.next_session.set(next);
+            let pid = pid::make(self.routes.cluster.own, self.index, next);
+            if !self.sessions.borrow().contains_key(&pid) {
+                return pid;
+            }
+        }
+    }
+}

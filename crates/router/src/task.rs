@@ -1,0 +1,540 @@
+//! Runs the workers, each on a thread of its own with the clients that it accepts, and ends them when the agent stops.
+//!
+//! A client stays on the worker that accepted it, and is served by that worker's server connections: no lock, no
+//! wake-up of another thread, nothing moved between cores while a query passes.
+
+use std::cell::Cell;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::tick;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use crate::config::{CONSOLE_DATABASE, Config, Endpoint, PoolMode};
+use crate::login::{self, Entrance, Welcome};
+use crate::metrics::Refused;
+use crate::route::Routes;
+use crate::servers::Servers;
+use crate::servers::account::Account;
+use crate::servers::dial::Dialer;
+use crate::servers::session_entry::{Activity, End, SessionEntry};
+use crate::servers::workers::{Command, Order};
+use crate::session::pid;
+use crate::session::worker::Worker;
+use crate::show::Overview;
+use crate::show::console::Console;
+use crate::show::snapshot::Snapshot;
+use crate::wire::event_loop::{self, EventLoop, Listener, Tcp, Unix};
+use crate::wire::handover::Ticket;
+use crate::wire::listen::Listeners;
+use crate::wire::socket::Socket;
+
+/// Between two looks of the workers at what has been idle for too long.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The console's averages are those of so many sweeps.
+const SWEEPS_OF_PERIOD: u32 = 60;
+/// So long a connection may be idle that no client can want: PostgreSQL waits five seconds for the sessions of a
+/// database that is to be dropped.
+const CLIENTLESS_MAX: Duration = Duration::from_secs(2);
+/// A client that has asked within this time is expected to ask again soon.
+const BUSY_WITHIN: Duration = Duration::from_millis(200);
+/// After a failed accept (no file descriptor left, mostly): a rest instead of a spin.
+const ACCEPT_REST: Duration = Duration::from_millis(100);
+
+/// How many threads serve clients: PostgreSQL wants the other cores.
+pub(super) fn workers(config: &Config) -> usize {
+    let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let wanted = if config.workers == 0 { cores / 2 } else { config.workers };
+    wanted.clamp(1, usize::from(pid::WORKERS_MAX))
+}
+
+/// What the workers are made of.
+pub(super) struct Parts {
+    pub(super) overview: Arc<Overview>,
+    pub(super) dialer: Arc<Dialer>,
+    /// For each worker, where its clients connect.
+    pub(super) listeners: Vec<Listeners>,
+    /// For each worker, what it is told.
+    pub(super) commands: Vec<mpsc::UnboundedReceiver<Command>>,
+}
+
+/// The running router.
+pub struct Task(Parts);
+
+/// What all workers share that nobody else sees.
+#[derive(Clone)]
+struct Shared {
+    overview: Arc<Overview>,
+    dialer: Arc<Dialer>,
+    /// How often statements passed that may have changed which functions and views there are.
+    definitions: Arc<AtomicU64>,
+    /// Connections of clients, those included that have not said who they are.
+    running: Arc<AtomicUsize>,
+}
+
+impl Task {
+    pub(super) fn new(parts: Parts) -> Self {
+        Self(parts)
+    }
+
+    /// Serves clients until `stop`, then ends the sessions within `drain_ms` and a little.
+    ///
+    /// # Errors
+    /// A thread cannot be made, or a worker cannot begin. What goes wrong with one session ends that session.
+    pub async fn run(self, stop: Shutdown) -> anyhow::Result<()> {
+        let Parts { overview, dialer, listeners, commands } = self.0;
+        let shared = Shared {
+            overview: Arc::clone(&overview),
+            dialer,
+            definitions: Arc::default(),
+            running: Arc::default(),
+        };
+        let mut ends = Vec::with_capacity(commands.len());
+        for (index, (listeners, commands)) in listeners.into_iter().zip(commands).enumerate() {
+            ends.push(start(shared.clone(), index as u16, listeners, commands)?);
+        }
+        let all = futures_util::future::try_join_all(ends.into_iter().map(|end| async {
+            end.await.context("router: a worker has ended in the middle of its work")?
+        }));
+        let drain = async {
+            stop.cancelled().await;
+            overview.cluster.draining.cancel();
+        };
+        let certificates = async {
+            if let Some(tls) = &overview.admission.tls {
+                let interval = overview.config().tls_reload_interval_ms.max(1);
+                tls.follow(Duration::from_millis(interval), &stop).await;
+            }
+        };
+        // By a timer of its own, every wait of a worker for its clients and servers would have an end to set.
+        let sweeping = async {
+            loop {
+                tick::rest(SWEEP_INTERVAL).await;
+                overview.workers.sweep();
+            }
+        };
+        // The workers say when it ends.
+        tokio::select! {
+            _ = async { tokio::join!(drain, certificates, sweeping) } => Ok(()),
+            ended = all => ended.map(drop),
+        }
+    }
+}
+
+/// Starts a worker; the receiver gets what it ended with.
+fn start(
+    shared: Shared,
+    index: u16,
+    listeners: Listeners,
+    commands: mpsc::UnboundedReceiver<Command>,
+) -> anyhow::Result<oneshot::Receiver<anyhow::Result<()>>> {
+    let (ended, end) = oneshot::channel();
+    // Its timers serve the worker, too, and it finds the servers' names.
+    let runtime = Handle::current();
+    let work = move || {
+        let _context = runtime.enter();
+        let work = |events| run(shared, index, events, listeners, commands);
+        let outcome = event_loop::run(work).context("router: an event loop broke");
+        let outcome = outcome.and_then(|end| end.context("router: a listener cannot be used"));
+        // The receiver is gone when the agent has stopped waiting.
+        let _ = ended.send(outcome);
+    };
+    thread::Builder::new()
+        .name(format!("router-{index}"))
+        .spawn(work)
+        .context("router: no thread for a worker")?;
+    Ok(end)
+}
+
+/// Runs a worker until the agent drains its router and the sessions have ended.
+async fn run(
+    shared: Shared,
+    index: u16,
+    events: Rc<EventLoop>,
+    listeners: Listeners,
+    commands: mpsc::UnboundedReceiver<Command>,
+) -> io::Result<()> {
+    let listen = |listener| Listener::new(&events, mio::net::TcpListener::from_std(listener));
+    let (read, write) = (listen(listeners.read)?, listen(listeners.write)?);
+    let split = listeners.split.map(listen).transpose()?;
+    let thread = Rc::new(Thread::new(shared, index, Rc::clone(&events)));
+    events.spawn(Rc::clone(&thread).follow());
+    // To the very end: sessions that drain can still be seen, and cancelled.
+    events.spawn(Rc::clone(&thread).obey(commands));
+    let accepting = async {
+        tokio::join!(
+            thread.accept(Endpoint::Read, &read),
+            thread.accept(Endpoint::Write, &write),
+            async {
+                match &split {
+                    Some(split) => thread.accept(Endpoint::Split, split).await,
+                    None => std::future::pending().await,
+                }
+            },
+        )
+    };
+    let overview = &thread.shared.overview;
+    tokio::select! {
+        _ = accepting => {}
+        () = overview.cluster.draining.cancelled() => {}
+        () = overview.cluster.handover.begun.cancelled() => {
+            let split = split.iter().map(|split| (Endpoint::Split, split));
+            let all = [(Endpoint::Read, &read), (Endpoint::Write, &write)].into_iter().chain(split);
+            return thread.hand_over(all).await;
+        }
+    }
+    // Connections that the kernel had taken for us are answered, not reset.
+    thread.accept_waiting(Endpoint::Read, &read);
+    thread.accept_waiting(Endpoint::Write, &write);
+    if let Some(split) = &split {
+        thread.accept_waiting(Endpoint::Split, split);
+    }
+    drop((read, write, split));
+    let config = &overview.config();
+    let patience = config.drain_ms.saturating_add(config.farewell_ms.saturating_mul(3));
+    let running = &thread.shared.running;
+    let ended = async {
+        while running.load(Ordering::Acquire) > 0 {
+            thread.dismiss();
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    if timeout(Duration::from_millis(patience), ended).await.is_err() {
+        let left = running.load(Ordering::Acquire);
+        tracing::warn!("router: {left} sessions did not end in time and are cut");
+    }
+    thread.publish();
+    Ok(())
+}
+
+/// The thread of a worker.
+struct Thread {
+    shared: Shared,
+    index: u16,
+    entrance: Rc<Entrance>,
+    /// Since the console's averages began anew.
+    sweeps: Cell<u32>,
+}
+
+impl Thread {
+    fn new(shared: Shared, index: u16, events: Rc<EventLoop>) -> Self {
+        let Overview { cluster, metrics, workers, admission, reloader, .. } = &*shared.overview;
+        let config = &reloader.config;
+        let (metrics, workers) = (Arc::clone(metrics), Arc::clone(workers));
+        let dialer = Arc::clone(&shared.dialer);
+        let servers = Rc::new(Servers::new(config.clone(), events, metrics, workers, dialer));
+        let routes = Rc::new(Routes::new(servers, Arc::clone(cluster)));
+        let worker = Worker::new(index, config, routes, Arc::clone(&shared.definitions));
+        let entrance = Rc::new(Entrance::new(Rc::new(worker), Arc::clone(admission)));
+        Self { shared, index, entrance, sweeps: Cell::new(0) }
+    }
+
+    fn worker(&self) -> &Worker {
+        &self.entrance.worker
+    }
+
+    /// Tells the sessions that the agent stops. A busy client is told behind its next answer: at other times it may
+    /// just be sending, and would get an error where its pool could have opened another connection.
+    fn dismiss(&self) {
+        for entry in self.worker().sessions.borrow().values() {
+            let is_busy = entry.asked.get().is_some_and(|asked| asked.elapsed() < BUSY_WITHIN);
+            entry.is_leaving.set(true);
+            if !is_busy || entry.activity.get() != Activity::Idle || entry.pin.get().is_some() {
+                entry.tell(End::Draining);
+            }
+        }
+    }
+
+    /// Leaves listeners and sessions for the next agent, until this one stops.
+    async fn hand_over(
+        &self,
+        listeners: impl Iterator<Item = (Endpoint, &Listener)>,
+    ) -> io::Result<()> {
+        let cluster = &self.shared.overview.cluster;
+        for (endpoint, listener) in listeners {
+            cluster.handover.leave_listener(endpoint, listener)?;
+        }
+        while !cluster.draining.is_cancelled() {
+            for entry in self.worker().sessions.borrow().values() {
+                entry.is_moving.set(true);
+                if entry.can_move() { entry.wake() } else { entry.tell(End::Draining) }
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    }
+
+    /// Serves a client of the former agent.
+    fn adopt(&self, ticket: Ticket, client: OwnedFd) -> anyhow::Result<()> {
+        let events = &self.worker().servers.events;
+        let Some(packed) = ticket.session else {
+            self.begin(ticket.endpoint, Tcp::new(events, client.into())?);
+            return Ok(());
+        };
+        let io = match socket2::SockRef::from(&client).local_addr()?.is_unix() {
+            true => Socket::Unix(Unix::new(events, client.into())?),
+            false => Socket::Tcp(Tcp::new(events, client.into())?),
+        };
+        let admitted = login::move_in(&self.entrance, io, serde_json::from_value(packed)?);
+        let (session, slot) = admitted.context("router.user_clients_max allows no more")?;
+        let running = Running::new(&self.shared.running);
+        events.spawn(async move {
+            session.run().await;
+            drop((slot, running));
+        });
+        Ok(())
+    }
+
+    /// Takes clients in.
+    async fn accept(&self, endpoint: Endpoint, listener: &Listener) {
+        loop {
+            match listener.accept().await {
+                Ok(stream) => self.begin(endpoint, stream),
+                Err(error) => {
+                    let name = endpoint.name();
+                    tracing::warn!("router: the {name} endpoint cannot accept: {error}");
+                    tokio::time::sleep(ACCEPT_REST).await;
+                }
+            }
+        }
+    }
+
+    /// Takes in what the kernel has taken for us already.
+    fn accept_waiting(&self, endpoint: Endpoint, listener: &Listener) {
+        while let Some(stream) = listener.accept_now() {
+            self.begin(endpoint, stream);
+        }
+    }
+
+    /// A client is a task of its own until it is a session, which is another.
+    fn begin(&self, endpoint: Endpoint, stream: Tcp) {
+        let config = self.worker().config();
+        let Some(starting) = self.entrance.admission.startups.take(config.startups_max) else {
+            self.shared.overview.metrics.refused(endpoint, Refused::TooManyStartups);
+            return;
+        };
+        let running = Running::new(&self.shared.running);
+        let (entrance, overview) = (Rc::clone(&self.entrance), Arc::clone(&self.shared.overview));
+        let events = Rc::clone(&self.worker().servers.events);
+        self.worker().servers.events.spawn(async move {
+            let welcome = login::come_in(Rc::clone(&entrance), endpoint, stream, starting).await;
+            match welcome {
+                // An idle session keeps nothing of what it took to come in.
+                Some(Welcome::Session(session, slot)) => events.spawn(async move {
+                    session.run().await;
+                    drop((slot, running));
+                }),
+                Some(Welcome::Operator(operator)) => {
+                    let worker = Rc::clone(&entrance.worker);
+                    Console::new(overview, worker, *operator).run().await;
+                }
+                None => {}
+            }
+        });
+    }
+
+    /// Follows the cluster's state and what gossip sees.
+    async fn follow(self: Rc<Self>) {
+        let routes = &self.worker().routes;
+        let (mut state, mut view) = (routes.cluster.state.clone(), routes.cluster.view.clone());
+        let mut permit = routes.cluster.permit.watch();
+        loop {
+            let agreed = Arc::clone(&state.borrow_and_update());
+            view.mark_unchanged();
+            routes.reroute();
+            let patience = self.worker().config().node_wait(Endpoint::Write);
+            for entry in self.worker().sessions.borrow().values() {
+                entry.primary_is(agreed.primary);
+                match entry.stalled.get() {
+                    Some(since) if since.elapsed() > patience => entry.primary_is(None),
+                    Some(_) => entry.wake(),
+                    None => {}
+                }
+                if entry.node().is_some_and(|node| agreed.is_fenced(node)) {
+                    entry.tell(End::Killed);
+                }
+            }
+            let changed = tokio::select! {
+                changed = permit.changed() => changed,
+                changed = state.changed() => changed,
+                changed = view.changed() => changed,
+            };
+            if changed.is_err() {
+                // The state has no owner any more: the agent is stopping.
+                return;
+            }
+        }
+    }
+
+    /// Does what it is told.
+    async fn obey(self: Rc<Self>, mut commands: mpsc::UnboundedReceiver<Command>) {
+        while let Some(command) = commands.recv().await {
+            match command {
+                Command::Cancel { pid, key, done } => {
+                    let worker = Rc::clone(&self.entrance.worker);
+                    self.worker().servers.events.spawn(async move {
+                        cancel(&worker, pid, &key).await;
+                        let _ = done.send(());
+                    });
+                }
+                Command::Look(done) => {
+                    self.publish();
+                    let _ = done.send(());
+                }
+                Command::Order(order, done) => {
+                    let _ = done.send(carry_out(self.worker(), &order));
+                }
+                Command::Sweep => self.sweep(),
+                Command::Adopt(ticket, client) => {
+                    if let Err(error) = self.adopt(ticket, client) {
+                        tracing::warn!("a client of the former agent is not taken over: {error:#}");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Looks at what has been idle for too long.
+    fn sweep(&self) {
+        let servers = &self.worker().servers;
+        let idle_max = Duration::from_millis(servers.config().server_idle_timeout_ms);
+        self.sweeps.set((self.sweeps.get() + 1) % SWEEPS_OF_PERIOD);
+        for account in servers.accounts() {
+            let idle_max = if account.clients.get() == 0 { CLIENTLESS_MAX } else { idle_max };
+            let least = connections_min(servers, &account);
+            for pool in account.pools() {
+                pool.sweep(idle_max, least);
+                pool.sweep_listener();
+            }
+            self.fill_pools(&account);
+            if self.sweeps.get() == 0 {
+                account.next_period();
+            }
+        }
+        self.publish();
+    }
+
+    /// Opens what the pools of an account lack, at every node that a client may be sent to: so the first clients after
+    /// a quiet time need not wait for a connection.
+    fn fill_pools(&self, account: &Rc<Account>) {
+        let routes = &self.worker().routes;
+        if connections_min(&routes.servers, account) == 0 || account.is_held() {
+            return;
+        }
+        for address in routes.addresses() {
+            let pool = account.pool(&routes.servers, &address);
+            pool.fill(connections_min(&routes.servers, account));
+        }
+    }
+
+    /// Tells the rest of the agent what goes on.
+    fn publish(&self) {
+        self.shared.overview.publish(self.index, Snapshot::of(self.worker()));
+    }
+}
+
+/// So many connections a pool of the account has at the least. None while nobody has proved to be the role, after the
+/// server has refused one that was to be opened ahead, or while the database may be about to be dropped: then the next
+/// login begins it anew. None either where every client has a connection of its own.
+fn connections_min(servers: &Servers, account: &Account) -> usize {
+    if account.is_warm() && account.pooling.get().mode != PoolMode::Session {
+        servers.part_of(servers.config().pool_size_min)
+    } else {
+        0
+    }
+}
+
+/// Carries an order out: the number of server connections that are open in the databases it is about, or of sessions
+/// that were ended.
+fn carry_out(worker: &Worker, order: &Order) -> u64 {
+    if matches!(order, Order::Reload) {
+        worker.routes.reroute();
+    }
+    if let Order::Writing(node) | Order::Working(node) = order {
+        // Whoever asks goes by what the cluster has agreed on by now.
+        worker.routes.reroute();
+        let sessions = worker.sessions.borrow();
+        let counts = if matches!(order, Order::Writing(_)) {
+            SessionEntry::is_writing_at
+        } else {
+            SessionEntry::is_working_at
+        };
+        return sessions.values().filter(|entry| counts(entry, *node)).count() as u64;
+    }
+    if let Order::Lasting(long) = order {
+        let lasts = |entry: &&Rc<SessionEntry>| {
+            entry.can_move()
+                && entry.activity.get() != Activity::Idle
+                && entry.asked.get().is_some_and(|asked| asked.elapsed() > *long)
+        };
+        return worker.sessions.borrow().values().filter(lasts).count() as u64;
+    }
+    let (mut open, mut ended) = (worker.servers.carry_out(order), 0);
+    for entry in worker.sessions.borrow().values() {
+        let database = &entry.client.database;
+        let kill = match order {
+            Order::Kill(_) => database != CONSOLE_DATABASE && order.is_about(database),
+            Order::KillClient(pid) => entry.client.pid == *pid,
+            Order::Pause(_)
+            | Order::Resume(_)
+            | Order::Reconnect(_)
+            | Order::Count(_)
+            | Order::Disable(_)
+            | Order::Enable(_)
+            | Order::CloseIdle(_)
+            | Order::CloseIdleOf(_)
+            | Order::Writing(_)
+            | Order::Working(_)
+            | Order::Lasting(_)
+            | Order::Reload => false,
+        };
+        if kill {
+            entry.tell(End::Killed);
+            ended += 1;
+        }
+        // A connection that a session has for itself is in no pool.
+        if entry.dedicated.get() && order.is_about(database) && entry.current.borrow().is_some() {
+            open += 1;
+        }
+    }
+    if matches!(order, Order::KillClient(_)) { ended } else { open }
+}
+
+/// Cancels what a session works on, if there is such a session, with such a key, and it works.
+async fn cancel(worker: &Worker, pid: u32, key: &[u8]) {
+    let target = {
+        let sessions = worker.sessions.borrow();
+        let entry = sessions.get(&pid).filter(|entry| entry.secret == key);
+        entry.and_then(|entry| entry.current.borrow().clone())
+    };
+    let Some(target) = target else { return };
+    if let Err(error) = target.send(&worker.servers).await {
+        let address = &target.address.tcp;
+        tracing::debug!("a cancel request did not reach {address}: {error}");
+    }
+}
+
+/// Counts a connection while it lives.
+struct Running(Arc<AtomicUsize>);
+
+impl Running {
+    fn new(count: &Arc<AtomicUsize>) -> Self {
+        count.fetch_add(1, Ordering::AcqRel);
+        Self(Arc::clone(count))
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}

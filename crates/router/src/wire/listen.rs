@@ -1,0 +1,68 @@
+//! Opens an endpoint's listening socket, shared by all agents of one machine.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use socket2::{Domain, Protocol, Socket, Type};
+use synapsedb_cluster::os::tcp;
+
+use crate::config::Endpoint;
+
+/// Connections that the kernel holds for us until they are accepted.
+const BACKLOG: i32 = 1024;
+
+/// Binds an endpoint with SO_REUSEPORT, so that each agent of a machine listens on the same address.
+///
+/// # Errors
+/// The address cannot be bound; names the endpoint, the address and what to do.
+pub(crate) fn bind(address: SocketAddr, endpoint: Endpoint) -> Result<TcpListener> {
+    listen(address).with_context(|| {
+        let name = endpoint.name();
+        format!(
+            "router: the {name} endpoint cannot listen on {address}: the port is taken by another program, or the \
+             address is not of this machine; free it or set router.{name}_listen (`ss -ltnp sport = :{port}` shows \
+             who has it)",
+            port = address.port()
+        )
+    })
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_reuse_address(true)?;
+    socket.set_reuse_port(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// The listeners of one worker.
+pub(crate) struct Listeners {
+    pub(crate) read: TcpListener,
+    pub(crate) write: TcpListener,
+    pub(crate) split: Option<TcpListener>,
+}
+
+/// Binds the endpoints.
+///
+/// # Errors
+/// As [`bind`].
+pub(crate) fn all(
+    read: SocketAddr,
+    write: SocketAddr,
+    split: Option<SocketAddr>,
+) -> Result<Listeners> {
+    let split = split.map(|address| bind(address, Endpoint::Split)).transpose()?;
+    Ok(Listeners { read: bind(read, Endpoint::Read)?, write: bind(write, Endpoint::Write)?, split })
+}
+
+/// Small messages go out at once, and a peer that has vanished is noticed.
+pub(crate) fn tune(stream: &impl AsFd, keepalive_ms: u64) -> io::Result<()> {
+    let idle = Duration::from_millis(keepalive_ms);
+    // Bytes that stay unacknowledged this long mean the same as probes that stay unanswered.
+    tcp::tune(stream, tcp::Patience { idle, apart: idle / 3, unacknowledged: idle * 2 })
+}
