@@ -20,6 +20,8 @@ pub enum Argument<'a> {
     Literal(Option<&'a str>),
     /// The outer query's parameter of this number. The server quotes it, so the agent need not copy a large value.
     Parameter(usize),
+    /// An expression whose result is inserted as SQL text, without quoting.
+    Expression(&'a str),
 }
 
 /// A statement that runs as the owner of its table if the table has user code, and otherwise as the agent.
@@ -155,7 +157,7 @@ fn tokens(sql: &str) -> impl Iterator<Item = &str> {
 }
 
 /// An expression for the text with its placeholders replaced. The server rejects a placeholder without an argument.
-fn bind(sql: &str, arguments: &[Argument<'_>]) -> String {
+pub fn bind(sql: &str, arguments: &[Argument<'_>]) -> String {
     let (mut parts, mut text) = (Vec::new(), String::with_capacity(sql.len()));
     for token in tokens(sql) {
         let number = token.strip_prefix('$').and_then(|digits| digits.parse::<usize>().ok());
@@ -164,6 +166,10 @@ fn bind(sql: &str, arguments: &[Argument<'_>]) -> String {
             Some(Argument::Parameter(number)) => {
                 parts.push(quote::literal(&std::mem::take(&mut text)));
                 parts.push(format!("pg_catalog.quote_literal(${number}::pg_catalog.text)"));
+            }
+            Some(Argument::Expression(expression)) => {
+                parts.push(quote::literal(&std::mem::take(&mut text)));
+                parts.push((*expression).to_owned());
             }
             None => text.push_str(token),
         }

@@ -1,8 +1,10 @@
-//! The memory that a large value costs in an insert, with user code and in a conflict, and its release.
+//! The memory that a large value costs on each path through the agent, and its release.
 
 use synapsedb_dev::{Cluster, Node, eventually};
 
+use crate::bad_input::only_here;
 use crate::conflicts::concurrently;
+use crate::orphans::bank::{Bank, deposit};
 use crate::{NOTICED, binary};
 
 const VALUE_BYTES: u64 = 64 << 20;
@@ -113,4 +115,95 @@ async fn an_unchanged_large_value_is_fetched_for_a_concurrent_update() {
     })
     .await;
     cluster.all_show("select count(*) from synapsedb.quarantine", &["0"]).await;
+}
+
+/// SQL for a large value that needs quoting and has multibyte characters across any chunk boundary.
+fn quoted_value() -> String {
+    format!("'it''s \\' || repeat('€', {VALUE_BYTES} / 3 - 2)")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_merge_function_does_not_copy_its_large_arguments() {
+    let cluster = cluster_with_table(2, "").await;
+    let policy = "create function merge_titles(a jsonb, b jsonb) returns jsonb language sql as
+            $$ select b || jsonb_build_object('title', (a ->> 'title') || (b ->> 'title')) $$;
+        select synapsedb.set_policy('t', 'function(public.merge_titles)')";
+    cluster.node(1).sql(policy).await;
+    let policies =
+        "select policy ~ 'merge_titles' from synapsedb.policies() where relation::text = 't'";
+    cluster.all_show(policies, &["t"]).await;
+    let insert =
+        |letter| format!("insert into t values (1, '{letter}', repeat('{letter}', {VALUE_BYTES}))");
+    // Both versions, the result as JSON and as columns, and the value that the agent publishes.
+    assert_copies(&cluster, 5, async {
+        concurrently(&cluster, &[(1, &insert('x')), (2, &insert('y'))]).await;
+        let rows = "select title, right(v, 1), octet_length(v) from t";
+        cluster.all_show(rows, &[&format!("xy|y|{VALUE_BYTES}")]).await;
+    })
+    .await;
+    cluster.all_show("select count(*) from synapsedb.quarantine", &["0"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quarantined_large_value_is_retried_within_twice_its_size() {
+    let cluster = cluster_with_table(2, "").await;
+    let peer = cluster.node(2);
+    only_here(peer, "alter table t add constraint positive check (id > 0)").await;
+    // The agent may already be decoding the retried row while it still holds the quarantined change.
+    assert_copies(&cluster, 2, async {
+        let insert = format!("insert into t values (0, 'a', repeat('x', {VALUE_BYTES}))");
+        cluster.node(1).sql(&insert).await;
+        eventually("node 2 quarantines the row", NOTICED, async || {
+            peer.shows("select count(*) from synapsedb.quarantine", &["1"]).await
+        })
+        .await;
+        only_here(peer, "alter table t drop constraint positive").await;
+        let id = peer.value("select id from synapsedb.quarantine").await;
+        cluster.command(&["repl", "retry", &format!("2/{id}")]);
+        cluster.all_show("select octet_length(v) from t", &[&VALUE_BYTES.to_string()]).await;
+    })
+    .await;
+}
+
+async fn bank_with_table() -> Bank {
+    let bank = Bank::start(3, |_| {}).await;
+    let table =
+        "create table t (id int primary key, v text); alter table t alter v set storage external";
+    bank.node(1).sql(table).await;
+    bank.all_show("select count(*) from t", &["0"]).await;
+    bank
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_orphan_is_replayed_and_reverted_within_twice_its_size() {
+    let (bank, value) = (bank_with_table().await, quoted_value());
+    let old = bank.orphan(&[&format!("insert into t values (1, {value})")]).await;
+    assert_copies(&bank, 2, async {
+        bank.replace(&old).await;
+        bank.restart(&old, &["replayed"]).await;
+        bank.all_show("select count(*) from synapsedb.orphan", &["1"]).await;
+    })
+    .await;
+    assert_eq!(old.node.value("select count(*) from synapsedb.revert").await, "1");
+    bank.all_show(&format!("select v = {value} from t"), &["t"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_orphan_is_discarded_within_twice_its_size() {
+    let (bank, value) = (bank_with_table().await, quoted_value());
+    let old =
+        bank.orphan(&[&format!("{}; insert into t values (1, {value})", deposit(1, 1, -30))]).await;
+    assert_copies(&bank, 2, async {
+        let new = bank.replace(&old).await;
+        bank.endpoint(new).sql(&deposit(2, 1, 5)).await;
+        bank.restart(&old, &["discarded"]).await;
+        bank.all_show("select count(*) from synapsedb.orphan_statement", &["1"]).await;
+    })
+    .await;
+    bank.all_show("select count(*) from t", &["0"]).await;
+    let ending = format!("format(E'values (''1'',  %L);\\n', {value})");
+    let stored = format!(
+        "select right(statements, length(e)) = e from synapsedb.orphan_statement, {ending} e"
+    );
+    assert_eq!(old.node.value(&stored).await, "t");
 }

@@ -11,7 +11,7 @@ use crate::NOTICED;
 use crate::failover::{resume, says};
 
 mod backups;
-mod bank;
+pub(crate) mod bank;
 mod interrupted;
 mod takeover;
 

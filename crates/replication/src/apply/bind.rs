@@ -33,8 +33,8 @@ impl SharedBuffers {
     }
 }
 
-/// Binds the unnamed portal to a statement, with results in text form. Large values that lie within `shared` are sent
-/// from there.
+/// Binds the unnamed portal to a statement, with results in text or binary format. Large values that lie within
+/// `shared` are sent from there.
 ///
 /// # Errors
 /// The protocol cannot carry the parameters. Nothing has been written then.
@@ -43,15 +43,19 @@ pub(super) fn write(
     statement: &str,
     parameters: &[Parameter<'_>],
     shared: &SharedBuffers,
+    binary_results: bool,
 ) -> Result<()> {
     let too_large = |_| anyhow!("a row has more columns or bytes than the protocol can carry");
     let values = parameters.iter().map(|parameter| match parameter {
         Parameter::Null => None,
         Parameter::Text(bytes) | Parameter::Binary(bytes) => Some(*bytes),
     });
-    // Each value has a format and a length. The rest is the length, two terminators and three counts.
+    // Each value has a format and a length. The rest is the length, two terminators and two counts.
     let value_bytes: usize = values.clone().map(|value| 6 + value.map_or(0, <[u8]>::len)).sum();
-    let length = i32::try_from(12 + statement.len() + value_bytes).map_err(too_large)?;
+    // No result format means text, and a single one applies to all columns.
+    let result_formats: &[u8] = if binary_results { &[0, 1, 0, 1] } else { &[0, 0] };
+    let length = 10 + statement.len() + value_bytes + result_formats.len();
+    let length = i32::try_from(length).map_err(too_large)?;
     let count = u16::try_from(parameters.len()).map_err(too_large)?;
     let buffer = writer.buffer();
     buffer.put_u8(b'B');
@@ -72,6 +76,6 @@ pub(super) fn write(
             None => writer.buffer().put_slice(bytes),
         }
     }
-    writer.buffer().put_u16(0);
+    writer.buffer().put_slice(result_formats);
     Ok(())
 }

@@ -81,19 +81,15 @@ pub(crate) fn serve(this: &Arc<ThisNode>) {
 
 async fn answer(this: &ThisNode, request: &[u8]) -> Result<Bytes> {
     let asked: RowKey = serde_json::from_slice(request)?;
-    let found = read(this, &asked).await?;
+    let found = read(this, &asked, asked.can_stream.then_some(LARGE_BYTES)).await?;
+    // The stream also distinguishes a missing row from a large one.
+    ensure!(!asked.can_stream || found.is_some(), "the row must be requested from {LARGE_SERVICE}");
     let values = found.as_ref().map(FoundRow::values);
-    let bytes: usize =
-        values.iter().flat_map(BTreeMap::values).flatten().map(|text| text.len()).sum();
-    ensure!(
-        !asked.can_stream || bytes < LARGE_BYTES,
-        "the row must be requested from {LARGE_SERVICE}"
-    );
     Ok(serde_json::to_vec(&values)?.into())
 }
 
 async fn send_large(this: &ThisNode, stream: &mut PeerStream) -> Result<()> {
-    let found = read(this, &stream.receive_json().await?).await?;
+    let found = read(this, &stream.receive_json().await?, None).await?;
     let values = found.as_ref().map(FoundRow::values);
     let lengths: Option<Vec<_>> = values
         .as_ref()
@@ -160,7 +156,8 @@ async fn receive_large(mut stream: PeerStream, asked: &RowKey) -> Result<Option<
     Ok(Some(values))
 }
 
-async fn read(this: &ThisNode, asked: &RowKey) -> Result<Option<FoundRow>> {
+/// Reads the row, unless its values have `limit` bytes or more.
+async fn read(this: &ThisNode, asked: &RowKey, limit: Option<usize>) -> Result<Option<FoundRow>> {
     let client = this.sql_with("row of a peer", &[("statement_timeout", "30s")]).await?;
     let mut columns =
         client.query(include_str!("sql/replica_table.sql"), &[&asked.schema, &asked.table]).await?;
@@ -178,6 +175,12 @@ async fn read(this: &ThisNode, asked: &RowKey) -> Result<Option<FoundRow>> {
     }
     if found.is_empty() || found.len() != asked.key.len() {
         bail!("table {}.{} has other key columns here", asked.schema, asked.table);
+    }
+    if let Some(limit) = limit {
+        let texts = selected.join(", ");
+        found.push(format!(
+            "pg_catalog.octet_length(pg_catalog.array_to_string(array[{texts}], '')) < {limit}"
+        ));
     }
     let table = quote::qualified(&asked.schema, &asked.table);
     let sql = format!(

@@ -113,6 +113,8 @@ pub(crate) struct ApplySession {
     named: HashMap<String, NamedStatement>,
     owner_code: OwnerCode,
     shared: SharedBuffers,
+    /// Whether the next statement returns its rows in binary format.
+    binary_results: bool,
 }
 
 struct NamedStatement {
@@ -135,7 +137,7 @@ struct OwnerCode {
 
 /// What a statement answered.
 pub(crate) struct StatementAnswer {
-    /// Its rows, in text form.
+    /// Its rows, in text form unless [`ApplySession::request_binary_results`] was called.
     pub(crate) rows: Vec<Vec<Option<Bytes>>>,
     /// The rows that it affected.
     pub(crate) affected: u64,
@@ -161,6 +163,7 @@ impl ApplySession {
             named: HashMap::new(),
             owner_code: OwnerCode::default(),
             shared: SharedBuffers::default(),
+            binary_results: false,
         }
     }
 
@@ -177,6 +180,11 @@ impl ApplySession {
     /// Keeps a value for later, without a copy if it lies within shared bytes.
     pub(crate) fn retain(&self, value: &[u8]) -> Bytes {
         self.shared.slice(value).unwrap_or_else(|| Bytes::copy_from_slice(value))
+    }
+
+    /// Makes the next statement return `bytea` columns as raw bytes. Its other columns must be of type `text`.
+    pub(crate) fn request_binary_results(&mut self) {
+        self.binary_results = true;
     }
 
     /// Announces that the next statement may run code of an ordinary role.
@@ -247,7 +255,8 @@ impl ApplySession {
         if let Some(NamedStatement { sql, is_intact: false }) = self.named.get(name) {
             self.prepare(name, &sql.clone())?;
         }
-        bind::write(&mut self.writer, name, parameters, &self.shared)?;
+        let binary_results = std::mem::take(&mut self.binary_results);
+        bind::write(&mut self.writer, name, parameters, &self.shared, binary_results)?;
         frontend::execute("", 0, self.writer.buffer())?;
         if !self.skips {
             self.expected.push_back(Expected::Statement(purpose));

@@ -142,7 +142,8 @@ async fn export_orphan(
 ) -> Response {
     let Some((origin, lsn)) = parse(&id) else { return not_found(&id) };
     respond(&id, async {
-        let client = node.shared_sql().await?;
+        // The shared session would keep the buffer of a large part.
+        let client = node.sql("orphans").await?;
         let row =
             client.query_opt(include_str!("sql/statements.sql"), &[&origin, &lsn, &part]).await?;
         Ok(row.map(|row| OrphanExportBody { statements: row.get(0) }))

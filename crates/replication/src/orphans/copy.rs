@@ -12,7 +12,8 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 
-use super::snapshot::{Read, Snapshot, TableName};
+use super::snapshot::{Read, Rows, Snapshot, TableName};
+use super::staging::StagedChunks;
 use super::table::{self, Table};
 use crate::spool::Spool;
 use crate::terms::changes::ChangeReader;
@@ -183,30 +184,50 @@ impl AffectedRows {
                 let filter =
                     keys.map(|keys| table.has_key_in(rows.columns(), &keys)).transpose()?;
                 let filter = filter.as_deref().unwrap_or("true");
-                table::execute(
-                    client,
-                    &quoted,
-                    &format!("delete from only {quoted} t where {filter}"),
-                )
-                .await?;
+                let delete = format!("delete from only {quoted} t where {filter}");
+                table::execute(client, table::statement(&quoted, &delete, &[])).await?;
             }
             for keys in batches(rows) {
                 let (columns, key_columns) = (columns.clone(), rows.columns().to_vec());
-                let read = Read { table: name.clone(), columns, key_columns, keys };
+                let read = Read {
+                    table: name.clone(),
+                    columns,
+                    key_columns,
+                    keys,
+                    accepts_fragments: true,
+                };
                 snapshot.request(&read).await?;
-                loop {
-                    let rows = snapshot.next_rows().await?;
-                    if rows.is_empty() {
-                        break;
-                    }
-                    table::execute(client, &quoted, &table::insert(&quoted, &read.columns, &rows))
-                        .await?;
-                    inserted += rows.len();
-                }
+                inserted += insert_rows(client, snapshot, &quoted, &read.columns).await?;
             }
             clear_quarantine(client, name, rows).await?;
         }
         Ok(inserted)
+    }
+}
+
+/// Inserts the rows that were requested from the snapshot, and returns their number.
+async fn insert_rows(
+    client: &Client,
+    snapshot: &mut Snapshot,
+    quoted: &str,
+    columns: &[String],
+) -> Result<usize> {
+    let (mut inserted, mut chunks) = (0, StagedChunks::default());
+    loop {
+        let (rows, staged) = match snapshot.next_rows().await? {
+            Rows::Complete(rows) if rows.is_empty() => return Ok(inserted),
+            Rows::Complete(rows) => (rows, Vec::new()),
+            Rows::Fragment { text, is_last } => {
+                chunks.push(client, &text).await?;
+                if !is_last {
+                    continue;
+                }
+                (vec!["$1".to_owned()], vec![std::mem::take(&mut chunks).expression()])
+            }
+        };
+        let insert = table::insert(quoted, columns, &rows);
+        table::execute(client, table::statement(quoted, &insert, &staged)).await?;
+        inserted += rows.len();
     }
 }
 

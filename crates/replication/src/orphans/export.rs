@@ -1,10 +1,14 @@
 //! Writes a discarded orphan as SQL that an operator can review and run.
 
 use anyhow::Result;
+use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::change::{Change, Relation, ReplicaIdentity, Value};
+use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::quote;
 
+use super::staging::LargeValues;
+use super::table;
 use crate::ddl::{self, Ddl};
 use crate::recent::old_values;
 use crate::terms::changes::ChangeReader;
@@ -12,17 +16,27 @@ use crate::terms::changes::ChangeReader;
 /// The size at which a part of the SQL text is complete.
 const PART_BYTES: usize = 256 << 10;
 
-/// The next part of the current transaction, and the number of changes in it; `None` after the last part.
+/// Consecutive statements of an orphan.
+pub(super) struct Part {
+    pub(super) text: String,
+    /// An SQL expression for a final statement whose large values are staged in the server.
+    pub(super) last: Option<String>,
+    /// The number of changes.
+    pub(super) changes: i64,
+}
+
+/// The next part of the current transaction; `None` after the last part.
 ///
 /// # Errors
-/// The spool cannot be read.
-pub(super) async fn next_part(reader: &mut ChangeReader) -> Result<Option<(String, i64)>> {
+/// The spool cannot be read, or the server reports an error.
+pub(super) async fn next_part(client: &Client, reader: &mut ChangeReader) -> Result<Option<Part>> {
     let (mut text, mut changes) = (String::new(), 0);
     while text.len() < PART_BYTES
         && let Some(raw) = reader.next_message().await?
     {
+        let mut large = LargeValues::default();
         let statement = match pgoutput::decode(&raw)? {
-            Message::Change(change) => change_sql(reader, &change)?,
+            Message::Change(change) => change_sql(reader, &change, &mut large)?,
             Message::LogicalMessage { prefix: ddl::PREFIX, content, .. } => {
                 let Ddl { query, search_path, .. } = Ddl::parse(content)?;
                 let path = quote::literal(&search_path);
@@ -31,14 +45,23 @@ pub(super) async fn next_part(reader: &mut ChangeReader) -> Result<Option<(Strin
             }
             _ => continue,
         };
+        changes += 1;
+        let staged = large.stage(client).await?;
+        if !staged.is_empty() {
+            let last = as_owner::bind(&format!("{statement};\n"), &table::arguments(&staged));
+            return Ok(Some(Part { text, last: Some(last), changes }));
+        }
         text.push_str(&statement);
         text.push_str(";\n");
-        changes += 1;
     }
-    Ok((changes > 0).then_some((text, changes)))
+    Ok((changes > 0).then_some(Part { text, last: None, changes }))
 }
 
-fn change_sql(reader: &mut ChangeReader, change: &Change<'_>) -> Result<String> {
+fn change_sql<'a>(
+    reader: &mut ChangeReader,
+    change: &Change<'a>,
+    large: &mut LargeValues<'a>,
+) -> Result<String> {
     let relation = reader.relation(change.relation())?;
     let table = quote::qualified(&relation.schema, &relation.name);
     Ok(match change {
@@ -46,7 +69,8 @@ fn change_sql(reader: &mut ChangeReader, change: &Change<'_>) -> Result<String> 
             format!("insert into {table} default values")
         }
         Change::Insert { new, .. } => {
-            let (names, values): (Vec<_>, Vec<_>) = present(&relation, new).unzip();
+            let (names, values): (Vec<_>, Vec<_>) =
+                present(&relation, new, large).into_iter().unzip();
             let (names, values) = (names.join(", "), values.join(", "));
             format!("insert into {table} ({names}) overriding system value values ({values})")
         }
@@ -62,13 +86,16 @@ fn change_sql(reader: &mut ChangeReader, change: &Change<'_>) -> Result<String> 
                 let omitted = new.iter().enumerate().filter(|column| !is_assigned(*column));
                 omitted.for_each(|(place, _)| assigned[place] = Value::Unchanged);
             }
-            let set =
-                present(&relation, &assigned).map(|(name, value)| format!("{name} = {value}"));
-            let filter = filter(&table, &relation, old.as_ref().map_or(new.as_slice(), old_values));
+            let set = present(&relation, &assigned, large)
+                .into_iter()
+                .map(|(name, value)| format!("{name} = {value}"));
+            let key = old.as_ref().map_or(new.as_slice(), old_values);
+            let filter = filter(&table, &relation, key, large);
             format!("update only {table} set {} where {filter}", set.collect::<Vec<_>>().join(", "))
         }
         Change::Delete { old, .. } => {
-            format!("delete from only {table} where {}", filter(&table, &relation, old_values(old)))
+            let filter = filter(&table, &relation, old_values(old), large);
+            format!("delete from only {table} where {filter}")
         }
         Change::Truncate { relations, .. } => {
             let mut names = Vec::new();
@@ -82,27 +109,38 @@ fn change_sql(reader: &mut ChangeReader, change: &Change<'_>) -> Result<String> 
 }
 
 /// The quoted names and the literals of the values that the row contains.
-fn present(relation: &Relation, row: &[Value<'_>]) -> impl Iterator<Item = (String, String)> {
+fn present<'a>(
+    relation: &Relation,
+    row: &[Value<'a>],
+    large: &mut LargeValues<'a>,
+) -> Vec<(String, String)> {
     let columns = relation.columns.iter().zip(row);
-    columns.filter_map(|(column, value)| Some((quote::ident(&column.name), literal(value)?)))
+    columns
+        .filter_map(|(column, value)| Some((quote::ident(&column.name), literal(*value, large)?)))
+        .collect()
 }
 
-fn literal(value: &Value<'_>) -> Option<String> {
+fn literal<'a>(value: Value<'a>, large: &mut LargeValues<'a>) -> Option<String> {
     match value {
         Value::Null => Some("NULL".to_owned()),
         Value::Unchanged => None,
         Value::Text(text) | Value::Binary(text) => {
-            Some(quote::literal(&String::from_utf8_lossy(text)))
+            Some(large.literal(Some(String::from_utf8_lossy(text))))
         }
     }
 }
 
 /// The condition for one row. Whole rows are compared as text, since not every type has an equality operator.
-fn filter(table: &str, relation: &Relation, row: &[Value<'_>]) -> String {
+fn filter<'a>(
+    table: &str,
+    relation: &Relation,
+    row: &[Value<'a>],
+    large: &mut LargeValues<'a>,
+) -> String {
     let is_full = relation.identity == ReplicaIdentity::Full;
     let key = relation.columns.iter().zip(row).filter(|(column, _)| column.in_key);
     let conditions = key.filter_map(|(column, value)| {
-        let (name, literal) = (quote::ident(&column.name), literal(value)?);
+        let (name, literal) = (quote::ident(&column.name), literal(*value, large)?);
         Some(match (value, is_full) {
             (Value::Null, _) => format!("{name} is null"),
             (_, true) => {

@@ -2,7 +2,8 @@
 //!
 //! **Invariant:** an orphan takes effect on every node through one transaction of a primary, or on no node.
 //!
-//! **Layers:** `table` · `export` ← `references` ← `replay` · `snapshot` ← `resolve` · `copy` ← `revert` · `api`
+//! **Layers:** `table` ← `staging` ← `export` · `references` ← `replay` · `snapshot` ← `resolve` · `copy` ←
+//! `revert` · `api`
 
 pub(crate) mod api;
 mod copy;
@@ -12,4 +13,5 @@ mod replay;
 pub(crate) mod resolve;
 pub(crate) mod revert;
 pub(crate) mod snapshot;
+mod staging;
 mod table;

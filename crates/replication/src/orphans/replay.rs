@@ -1,5 +1,6 @@
 //! Repeats an orphan on the primary, under row locks, unless one of its rows has changed since.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::quote;
 
 use super::references::References;
+use super::staging::LargeValues;
 use super::table::{self, Table};
 use crate::ddl;
 use crate::recent::Recent;
@@ -140,7 +142,11 @@ impl<'a> Replayer<'a> {
             Change::Insert { .. } => None,
             _ => Some(self.lock(&table, relation, change, &references).await?),
         };
-        let values = change.rows().1.map(|new| literals(&table, relation, new)).transpose()?;
+        let mut large = LargeValues::default();
+        let values = match change.rows().1 {
+            Some(new) => Some(literals(&table, relation, new, &mut large)?),
+            None => None,
+        };
         let uses_defaults =
             old.is_none() && values.as_ref().map(Vec::len) != Some(table.stored_count());
         let statement = match (&old, values) {
@@ -155,10 +161,10 @@ impl<'a> Replayer<'a> {
             },
         };
         let statement = format!("{statement} returning pg_catalog.to_json({references})::text");
-        let rows = match uses_defaults {
-            true => table::query_with_defaults(self.client, &name, &statement).await?,
-            false => table::query(self.client, &name, &statement).await?,
-        };
+        let statement = table::statement(&name, &statement, &large.stage(self.client).await?);
+        // The defaults of omitted columns are the owner's code.
+        let statement = if uses_defaults { statement.always() } else { statement };
+        let rows = table::rows(self.client, statement).await?;
         let new = rows.first().with_context(|| format!("a row of {name} could not be written"))?;
         let new: Vec<String> = serde_json::from_str(new)?;
         let new = change.rows().1.map(|_| new.as_slice());
@@ -177,14 +183,16 @@ impl<'a> Replayer<'a> {
         let (name, columns) = (table.quoted(), table.key_columns(relation));
         let keys = keys_of(&columns, relation, change);
         let keys = keys.with_context(|| format!("a row of {name} cannot be identified"))?;
-        let mut filter = vec!["true".to_owned()];
+        let (mut filter, mut large) = (vec!["true".to_owned()], LargeValues::default());
         for (column, value) in columns.iter().zip(&keys[0]) {
-            filter.push(table.column(column)?.equals(&table::literal(value.as_deref())));
+            let literal = large.literal(value.as_deref().map(Cow::Borrowed));
+            filter.push(table.column(column)?.equals(&literal));
         }
         let filter = filter.join(" and ");
         let parts = [("table", name.as_str()), ("filter", &filter), ("references", references)];
         let sql = quote::fill(include_str!("sql/lock_row.sql"), &parts);
-        let rows = table::query(self.client, &name, &sql).await?;
+        let staged = large.stage(self.client).await?;
+        let rows = table::rows(self.client, table::statement(&name, &sql, &staged)).await?;
         let row = rows.first().with_context(|| format!("a row of {name} no longer exists"))?;
         let row: LockedRow = serde_json::from_str(row)?;
         // Without a key, the row was found by all its values, and equal rows are interchangeable.
@@ -239,21 +247,22 @@ async fn unseen_from(spool: &Spool, orphan: &Header) -> Result<Timestamp> {
 }
 
 /// The names and literals of the values that a new row contains.
-fn literals(
+fn literals<'a>(
     table: &Table,
     relation: &Relation,
-    row: &[Value<'_>],
+    row: &[Value<'a>],
+    large: &mut LargeValues<'a>,
 ) -> Result<Vec<(String, String)>> {
     let mut literals = Vec::with_capacity(row.len());
     for (column, value) in relation.columns.iter().zip(row) {
-        let text = match value {
+        let text = match *value {
             Value::Unchanged => continue,
             _ if table.column(&column.name)?.is_generated => continue,
             Value::Null => None,
             Value::Text(text) => Some(std::str::from_utf8(text)?),
             Value::Binary(_) => bail!("a value of column \"{}\" is in binary format", column.name),
         };
-        literals.push((column.name.clone(), table::literal(text)));
+        literals.push((column.name.clone(), large.literal(text.map(Cow::Borrowed))));
     }
     Ok(literals)
 }

@@ -14,6 +14,7 @@ use synapsedb_core::state::{Command, MemberStatus};
 use synapsedb_core::term::{self, Disposal, Term};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
+use synapsedb_pg::quote;
 
 use super::replay::Replayer;
 use super::{export, table};
@@ -237,10 +238,11 @@ impl Record<'_> {
         let (node, lsn) = (i32::from(self.term.node.get()), self.lsn.to_string());
         self.client.batch_execute("begin").await?;
         let (mut part, mut changes) = (0_i32, 0);
-        while let Some((text, count)) = export::next_part(&mut reader).await? {
-            (part, changes) = (part + 1, changes + count);
-            let sql = include_str!("sql/record_statements.sql");
-            self.client.execute(sql, &[&node, &lsn, &part, &text]).await?;
+        while let Some(next) = export::next_part(self.client, &mut reader).await? {
+            (part, changes) = (part + 1, changes + next.changes);
+            let last = next.last.as_deref().unwrap_or("''");
+            let sql = quote::fill(include_str!("sql/record_statements.sql"), &[("last", last)]);
+            self.client.execute(sql.as_str(), &[&node, &lsn, &part, &next.text]).await?;
         }
         self.commit(&header, Some(reason), changes).await?;
         tracing::warn!(node, lsn, "discarded a transaction of the former primary: {reason}");

@@ -19,6 +19,7 @@ use synapsedb_pg::quote;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 
+use super::staging::{self, CHUNK_BYTES};
 use super::table::{self, Table};
 use crate::monitoring::Handle;
 use crate::recent::Recent;
@@ -54,6 +55,19 @@ pub(super) struct Read {
     pub(super) key_columns: Vec<String>,
     /// `None` for all rows.
     pub(super) keys: Option<Vec<Key>>,
+    /// Whether the response may contain [`Rows::Fragment`], which earlier releases cannot read.
+    #[serde(default)]
+    pub(super) accepts_fragments: bool,
+}
+
+/// A part of the response to a [`Read`]. Each row is a list of SQL literals.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Rows {
+    /// A batch of rows; empty after the last.
+    Complete(Vec<String>),
+    /// A part of one large row.
+    Fragment { text: String, is_last: bool },
 }
 
 /// The former primary's end of a snapshot, which lasts until this is dropped.
@@ -85,8 +99,8 @@ impl Snapshot {
         self.stream.send_json(read).await
     }
 
-    /// The next rows, each as a list of SQL literals; empty after the last.
-    pub(super) async fn next_rows(&mut self) -> Result<Vec<String>> {
+    /// The next part of the requested rows.
+    pub(super) async fn next_rows(&mut self) -> Result<Rows> {
         self.stream.response().await
     }
 }
@@ -183,6 +197,17 @@ async fn lock(client: &Client, tables: &mut [TableName]) -> Result<()> {
     bail!("a long transaction on the primary is writing table {}", name.unwrap_or_default())
 }
 
+async fn send_fragments(stream: &mut PeerStream, row: &str) -> Result<()> {
+    let mut bytes_left = row.len();
+    for chunk in staging::chunks(row) {
+        bytes_left -= chunk.len();
+        let fragment = Rows::Fragment { text: chunk.to_owned(), is_last: bytes_left == 0 };
+        stream.send_json(&Ok::<_, String>(fragment)).await?;
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}
+
 async fn send_rows(client: &Client, stream: &mut PeerStream, read: &Read) -> Result<()> {
     let table = Table::by_name(client, &read.table.0, &read.table.1).await?;
     let table = table.with_context(|| format!("table \"{}\" does not exist", read.table.1))?;
@@ -198,9 +223,13 @@ async fn send_rows(client: &Client, stream: &mut PeerStream, read: &Read) -> Res
     let mut rows = std::pin::pin!(rows);
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while let Some(row) = rows.try_next().await? {
-        let row: String = row.try_get(0)?;
+        let row: &str = row.try_get(0)?;
+        if read.accepts_fragments && row.len() >= CHUNK_BYTES {
+            send_fragments(stream, row).await?;
+            continue;
+        }
         bytes += row.len() + 1;
-        batch.push(row);
+        batch.push(row.to_owned());
         if bytes >= BATCH_BYTES {
             stream.send_json(&Ok::<_, String>(std::mem::take(&mut batch))).await?;
             bytes = 0;

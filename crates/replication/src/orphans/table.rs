@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
-use synapsedb_cluster::postgres::as_owner::{self, OwnerStatement};
+use synapsedb_cluster::postgres::as_owner::{self, Argument, OwnerStatement};
 use synapsedb_core::change::{Relation, ReplicaIdentity};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
@@ -222,23 +222,25 @@ pub(super) async fn query(client: &Client, table: &str, statement: &str) -> Resu
     rows(client, OwnerStatement::new(table, statement, &[])).await
 }
 
-/// As [`query`], for an INSERT that omits columns: their defaults are the owner's code.
-pub(super) async fn query_with_defaults(
-    client: &Client,
-    table: &str,
-    statement: &str,
-) -> Result<Vec<String>> {
-    rows(client, OwnerStatement::new(table, statement, &[]).always()).await
+/// The arguments for the placeholders of a statement, from the expressions of [`super::staging`].
+pub(super) fn arguments(staged: &[String]) -> Vec<Argument<'_>> {
+    staged.iter().map(|expression| Argument::Expression(expression.as_str())).collect()
 }
 
-async fn rows(client: &Client, statement: OwnerStatement) -> Result<Vec<String>> {
+/// A statement on `table` whose placeholders stand for staged text.
+pub(super) fn statement(table: &str, sql: &str, staged: &[String]) -> OwnerStatement {
+    OwnerStatement::with_arguments(table, sql, &arguments(staged))
+}
+
+/// As [`query`], for the result of [`statement`].
+pub(super) async fn rows(client: &Client, statement: OwnerStatement) -> Result<Vec<String>> {
     let rows = client.query_typed(&statement.deferred().rows(&["text"]), &[]).await?;
     Ok(rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
 }
 
-/// Runs a statement on `table` that returns no rows. The transaction must end with [`commit`].
-pub(super) async fn execute(client: &Client, table: &str, statement: &str) -> Result<()> {
-    let sql = OwnerStatement::new(table, statement, &[]).deferred().count();
+/// Runs a statement that returns no rows. The transaction must end with [`commit`].
+pub(super) async fn execute(client: &Client, statement: OwnerStatement) -> Result<()> {
+    let sql = statement.deferred().count();
     Ok(client.batch_execute(&sql).await?)
 }
 

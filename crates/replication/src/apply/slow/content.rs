@@ -61,6 +61,8 @@ impl Left {
 pub(super) struct Contents {
     read: HashMap<(RowVersion, usize), HashMap<Digest, Content>>,
     bytes: usize,
+    /// Large values that are already in memory. An equal value from a spool refers to them instead of its message.
+    pub(super) loaded: Vec<Bytes>,
 }
 
 impl Contents {
@@ -73,6 +75,15 @@ impl Contents {
 }
 
 impl Lane<'_> {
+    /// Lets the session send the large values of a row without copying them.
+    pub(super) fn share_row(&mut self, row: &[Left]) {
+        for value in row {
+            if let Left::Text(bytes) | Left::Binary(bytes) = value {
+                self.session.share(bytes);
+            }
+        }
+    }
+
     /// What a remembered write left of a row.
     pub(super) fn content(
         &mut self,
@@ -89,7 +100,8 @@ impl Lane<'_> {
         let ended = ended.filter(|((origin, _), _)| *origin == version.origin);
         let current = self.recent.spools.get(version.origin).map(|(_, spool)| spool);
         for spool in current.into_iter().chain(ended.map(|(_, spool)| spool)) {
-            let mut reading = ContentReading::new(&self.plans[plan], row);
+            let loaded = self.slow.contents.loaded.clone();
+            let mut reading = ContentReading::new(&self.plans[plan], row, loaded);
             if reading.read(&spool, version).map_err(Trouble::from)? {
                 let ContentReading { mut rows, wanted, bytes, .. } = reading;
                 let content = rows.get(&wanted).cloned().unwrap_or_default();
@@ -118,11 +130,13 @@ struct ContentReading<'p> {
     wanted: Digest,
     /// What the rows take.
     bytes: usize,
+    /// See [`Contents::loaded`].
+    loaded: Vec<Bytes>,
 }
 
 impl<'p> ContentReading<'p> {
-    fn new(plan: &'p Plan, wanted: Digest) -> Self {
-        Self { plan, relations: HashMap::new(), rows: HashMap::new(), wanted, bytes: 0 }
+    fn new(plan: &'p Plan, wanted: Digest, loaded: Vec<Bytes>) -> Self {
+        Self { plan, relations: HashMap::new(), rows: HashMap::new(), wanted, bytes: 0, loaded }
     }
 
     /// Reads a transaction; answers whether the spool holds it.
@@ -184,7 +198,10 @@ impl<'p> ContentReading<'p> {
         // A slice of a small message would keep its whole block of the spool in memory.
         let keep = |value: &[u8]| match value.len() < LARGE_BYTES {
             true => Bytes::copy_from_slice(value),
-            false => raw.slice_ref(value),
+            false => {
+                let loaded = self.loaded.iter().find(|loaded| loaded[..] == *value);
+                loaded.cloned().unwrap_or_else(|| raw.slice_ref(value))
+            }
         };
         let left = |tuple: &[Value<'_>]| -> Vec<Left> {
             let value = |place: &Option<usize>| match place.and_then(|place| tuple.get(place)) {

@@ -1,5 +1,5 @@
-//! A row as parameters of the statement that logs a conflict. The server builds the JSON of large values, so that the
-//! agent does not copy them.
+//! A row as parameters of a statement that logs a conflict or calls a merge function. The server builds the JSON of
+//! large values, so that the agent does not copy them.
 
 use synapsedb_core::change::Value;
 use synapsedb_pg::quote;
@@ -19,14 +19,18 @@ pub(super) struct LoggedRow<'a> {
     pub(super) json: String,
     /// The large values and their columns.
     large: Vec<(&'a str, &'a [u8])>,
-    /// The columns whose values exceed [`LOGGED_BYTES_MAX`].
+    /// The columns whose values exceed the limit.
     pub(super) omitted: Vec<&'a str>,
 }
 
 impl<'a> LoggedRow<'a> {
     pub(super) fn new(plan: &'a Plan, row: &[Value<'a>]) -> Self {
+        Self::with_limit(plan, row, LOGGED_BYTES_MAX)
+    }
+
+    /// Omits the large values that exceed this total size.
+    pub(super) fn with_limit(plan: &'a Plan, row: &[Value<'a>], mut bytes_left: usize) -> Self {
         let (mut small, mut large, mut omitted) = (row.to_vec(), Vec::new(), Vec::new());
-        let mut bytes_left = LOGGED_BYTES_MAX;
         for (column, value) in plan.columns.iter().zip(&mut small) {
             let Value::Text(text) = *value else { continue };
             if text.len() < SHARED_BYTES_MIN {
@@ -47,16 +51,21 @@ impl<'a> LoggedRow<'a> {
     /// Appends the large values to `parameters`, and returns a `jsonb` expression for the row. Parameters 1 and 2 are
     /// the schema and the table, and parameter `json` is [`LoggedRow::json`].
     pub(super) fn sql(&self, json: usize, parameters: &mut Vec<Parameter<'a>>) -> String {
+        let texts = self.texts_sql(&format!("${json}"), parameters);
+        format!("synapsedb.typed_as_owner($1, $2, {texts})")
+    }
+
+    /// Appends the large values to `parameters`, and returns a `text` expression for the row as a JSON object of texts.
+    /// `json` is an expression for [`LoggedRow::json`].
+    pub(super) fn texts_sql(&self, json: &str, parameters: &mut Vec<Parameter<'a>>) -> String {
         if self.large.is_empty() {
-            return format!("synapsedb.typed_as_owner($1, $2, ${json})");
+            return json.to_owned();
         }
         let pair = |(name, text): &(&str, &'a [u8])| {
             parameters.push(Parameter::Text(text));
             format!("{}, ${}", quote::literal(name), parameters.len())
         };
         let pairs = self.large.iter().map(pair).collect::<Vec<_>>().join(", ");
-        format!(
-            "synapsedb.typed_as_owner($1, $2, (${json}::jsonb || jsonb_object(array[{pairs}]::text[]))::text)"
-        )
+        format!("({json}::jsonb || jsonb_object(array[{pairs}]::text[]))::text")
     }
 }

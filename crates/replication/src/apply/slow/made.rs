@@ -11,17 +11,70 @@ use synapsedb_pg::quote;
 
 use super::content::{Left, tuple};
 use super::known::KnownWrites;
+use super::logged_row::LoggedRow;
+use super::row::LocalRow;
 use super::{Settled, Trouble};
 use crate::apply::column::PlanColumn;
 use crate::apply::lane::Lane;
+use crate::apply::plan::Plan;
 use crate::apply::session::Parameter;
+use crate::spool::LARGE_BYTES;
 
 /// A row in the order of the plan; nothing where there is none.
 type Row = Option<Vec<Left>>;
 
+/// An argument or the result of a merge function.
+enum MergeValue {
+    Null,
+    /// A row from a spool.
+    Columns(Vec<Left>),
+    /// A row that the function returned.
+    Json(Bytes),
+}
+
+impl MergeValue {
+    /// An expression for the JSON text, whose parameters are appended to `parameters`.
+    fn sql<'a>(&'a self, plan: &'a Plan, parameters: &mut Vec<Parameter<'a>>) -> String {
+        match self {
+            Self::Null => "null".to_owned(),
+            Self::Columns(row) => {
+                let row = LoggedRow::with_limit(plan, &tuple(row), usize::MAX);
+                row.texts_sql(&quote::literal(&row.json), parameters)
+            }
+            Self::Json(json) => {
+                parameters.push(Parameter::Text(json));
+                format!("${}", parameters.len())
+            }
+        }
+    }
+}
+
 impl Lane<'_> {
-    /// The row that an outcome tells of.
+    /// The row that an outcome describes. Its large values are shared with the session, and with `key` and `here` where
+    /// they are equal.
     pub(super) async fn made(
+        &mut self,
+        plan: usize,
+        (row, key): (Digest, &[Value<'_>]),
+        (table, outcome): (&TablePolicy, &Outcome),
+        known: &KnownWrites,
+        here: Option<&LocalRow>,
+    ) -> Settled<Row> {
+        for value in [key.to_vec(), here.map(LocalRow::tuple).unwrap_or_default()].concat() {
+            if let Value::Text(bytes) | Value::Binary(bytes) = value
+                && bytes.len() >= LARGE_BYTES
+            {
+                self.slow.contents.loaded.push(self.session.retain(bytes));
+            }
+        }
+        let made = self.row_of_outcome(plan, (row, key), table, outcome, known).await;
+        self.slow.contents.loaded.clear();
+        let made = made?;
+        self.share_row(made.as_deref().unwrap_or_default());
+        Ok(made)
+    }
+
+    async fn row_of_outcome(
         &mut self,
         plan: usize,
         (row, key): (Digest, &[Value<'_>]),
@@ -133,22 +186,26 @@ impl Lane<'_> {
     ) -> Settled<Row> {
         let Policy::Function(function) = &table.policy else { return Ok(None) };
         let (schema, name) = (self.plans[plan].schema.clone(), self.plans[plan].name.clone());
-        let merge =
-            quote::fill(include_str!("sql/call_merge.sql"), &[("function", function.as_str())]);
-        let json = |row: Row| {
-            row.map(|row| super::statement::json(&self.plans[plan], &tuple(&row), false))
-        };
-        let mut rows = rows.into_iter().map(json).collect::<Vec<_>>().into_iter();
-        let mut folded = rows.next().flatten();
-        for json in rows {
-            let texts = [Some(schema.as_str()), Some(&name), folded.as_deref(), json.as_deref()];
-            let answer =
-                self.ask_as_owner(plan, &merge, &texts.map(Parameter::optional), 1).await?;
+        rows.iter().flatten().for_each(|row| self.share_row(row));
+        let mut rows = rows.into_iter();
+        let mut folded = rows.next().flatten().map_or(MergeValue::Null, MergeValue::Columns);
+        for row in rows {
+            let row = row.map_or(MergeValue::Null, MergeValue::Columns);
+            let mut parameters =
+                vec![Parameter::Text(schema.as_bytes()), Parameter::Text(name.as_bytes())];
+            let first = folded.sql(&self.plans[plan], &mut parameters);
+            let second = row.sql(&self.plans[plan], &mut parameters);
+            let parts = [("function", function.as_str()), ("first", &first), ("second", &second)];
+            let sql = quote::fill(include_str!("sql/call_merge.sql"), &parts);
+            let merge = self.own_statement(sql, &parameters);
+            let answer = self.ask_as_owner(plan, &merge.sql, &merge.parameters(), 1).await?;
             let merged = answer.rows.first().and_then(|row| row.first().cloned().flatten());
-            let merged = merged.map(|merged| String::from_utf8(merged.to_vec())).transpose();
-            folded = merged.map_err(|_| Trouble::row("the merge made no text"))?;
+            merged.iter().for_each(|json| self.session.share(json));
+            folded = merged.map_or(MergeValue::Null, MergeValue::Json);
         }
-        let Some(folded) = folded else { return Ok(None) };
+        if matches!(folded, MergeValue::Null) {
+            return Ok(None);
+        }
         let mut made = self.columns_of(plan, &folded).await?;
         for (place, column) in self.plans[plan].columns.iter().enumerate() {
             if let (true, Value::Text(text)) = (column.key, key[place]) {
@@ -159,17 +216,17 @@ impl Lane<'_> {
     }
 
     /// The columns of a JSON object, in the order of the plan.
-    async fn columns_of(&mut self, plan: usize, json: &str) -> Settled<Vec<Left>> {
-        let described = &self.plans[plan];
+    async fn columns_of(&mut self, plan: usize, merged: &MergeValue) -> Settled<Vec<Left>> {
+        let (described, mut parameters) = (&self.plans[plan], Vec::new());
+        let json = merged.sql(described, &mut parameters);
         let columns = described.columns.iter().map(PlanColumn::text_sql);
         let columns = columns.collect::<Vec<_>>().join(", ");
         let sql = format!(
-            "select {columns} from pg_catalog.jsonb_populate_record(null::{}, $1::jsonb) t",
+            "select {columns} from pg_catalog.jsonb_populate_record(null::{}, {json}::jsonb) t",
             described.table()
         );
-        let answer = self
-            .ask_table(plan, &sql, &[Parameter::Text(json.as_bytes())], described.width())
-            .await?;
+        let (select, width) = (self.own_statement(sql, &parameters), described.width());
+        let answer = self.ask_table(plan, &select.sql, &select.parameters(), width).await?;
         let row = answer.rows.into_iter().next();
         let row = row.ok_or_else(|| Trouble::row("the merge made no row"))?;
         Ok(row.into_iter().map(|value| value.map_or(Left::Null, Left::Text)).collect())

@@ -77,7 +77,7 @@ impl Lane<'_> {
         let as_it_came = is_own && self.slow.late.is_none_or(|late| late.forgotten);
         let owned = match as_it_came {
             true => None,
-            false => self.made(plan, (row, key), &table, &outcome, &known).await?,
+            false => self.made(plan, (row, key), (&table, &outcome), &known, here.as_ref()).await?,
         };
         let wanted: Option<Tuple<'_>> = match as_it_came {
             true => new.map(<[_]>::to_vec),
@@ -89,7 +89,7 @@ impl Lane<'_> {
                 .decider()
                 .unwrap_or_else(|| known.latest_other().max(Some(incoming)).unwrap_or(incoming));
             let place = (row, key, decider);
-            self.write_ruled(plan, place, wanted.as_deref(), here.is_some()).await?;
+            self.write_ruled(plan, place, wanted.as_deref(), here.as_ref()).await?;
             if self.slow.late.is_some() && here.is_none() {
                 self.is_still_so(row, &known).await?;
             }
@@ -118,6 +118,7 @@ impl Lane<'_> {
             true => Some(self.content(plan, row, self.incoming()?)?.new),
             false => None,
         };
+        again.iter().flatten().for_each(|row| self.share_row(row));
         let again: Option<Option<Tuple<'_>>> =
             again.as_ref().map(|left| left.as_deref().map(tuple));
         let new = again.as_ref().map_or(new, |left| left.as_deref());
@@ -176,13 +177,17 @@ impl Lane<'_> {
         plan: usize,
         (row, key, decider): (Digest, &[Value<'_>], RowVersion),
         wanted: Option<&[Value<'_>]>,
-        was_here: bool,
+        mut locked: Option<&LocalRow>,
     ) -> Settled<()> {
+        let was_here = locked.is_some();
         let Some(new) = wanted else {
             return if was_here { self.delete_here(plan, key).await } else { Ok(()) };
         };
         for _ in 0..TRIES_MAX {
-            let here = self.read_row(plan, new).await?;
+            let here = match locked.take() {
+                Some(locked) => Some(locked.clone()),
+                None => self.read_row(plan, new).await?,
+            };
             if here.is_some() && !was_here {
                 return Err(Trouble::unmet("a local session has written the row just now"));
             }

@@ -11,7 +11,6 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::pgoutput::{self, Message};
 
 use super::Settled;
-use super::retry::from_hex;
 use crate::apply::lane::{Lane, Step, Stop};
 use crate::apply::session::{Parameter, text};
 use crate::ddl::{Ddl, PREFIX as DDL_PREFIX};
@@ -89,12 +88,12 @@ impl Lane<'_> {
         plan: usize,
         row: Digest,
     ) -> Settled<BTreeSet<(NodeId, Lsn)>> {
+        self.session.request_binary_results();
         let answer = self.ask_of_table(plan, include_str!("sql/set_aside.sql")).await?;
         let mut aside = BTreeSet::new();
         for told in &answer.rows {
-            let bytes = |at: usize| text(told, at).and_then(from_hex);
-            let (relation, message) = (bytes(2)?, bytes(3)?);
-            let decoded = (pgoutput::decode(&relation), pgoutput::decode(&message));
+            let [_, _, Some(relation), Some(message)] = told.as_slice() else { continue };
+            let decoded = (pgoutput::decode(relation), pgoutput::decode(message));
             let (Ok(Message::Relation(relation)), Ok(Message::Change(change))) = decoded else {
                 continue;
             };

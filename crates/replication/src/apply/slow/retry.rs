@@ -1,7 +1,7 @@
 //! Tries a change in quarantine again, as its writer: with its commit time, so that newer rows stay, and with what it
 //! had seen, as long as that is remembered.
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use bytes::Bytes;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
@@ -89,10 +89,12 @@ impl Lane<'_> {
     async fn retry_change(&mut self, id: i64, origin: NodeId) -> Settled<()> {
         let (id, of) = (id.to_string(), origin.to_string());
         let parameters = [Parameter::Text(id.as_bytes()), Parameter::Text(of.as_bytes())];
+        self.session.request_binary_results();
         let found = self.ask(include_str!("sql/quarantined.sql"), &parameters).await?;
         let row = found.rows.first().ok_or_else(|| Trouble::row("it is not in quarantine"))?;
-        let bytes = |at: usize| text(row, at).and_then(from_hex);
-        let (relation, message) = (bytes(0)?, bytes(1)?);
+        let [Some(relation), Some(message), ..] = row.as_slice() else {
+            return Err(Trouble::row("the quarantined change has no message"));
+        };
         let commit_lsn: Lsn = text(row, 2)?.parse().map_err(anyhow::Error::from)?;
         let unix_us: i64 = text(row, 3)?.parse().map_err(anyhow::Error::from)?;
         let commit_time = Timestamp::from_unix_us(unix_us);
@@ -103,12 +105,13 @@ impl Lane<'_> {
         let forgotten = Header { commit_lsn, commit_time, xid: 0, vector: VersionVector::new() };
         let header = remembered.unwrap_or(forgotten);
         self.open_slowly(&header, Constraints::Immediate).await?;
-        self.name(relation);
-        self.session.share(&message);
+        // The plans keep the relation, and a slice would keep the whole message in memory.
+        self.name(Bytes::copy_from_slice(relation));
+        self.session.share(message);
         self.ask("savepoint change", &[]).await?;
         match origin == self.source.origin {
-            true => self.change(&message).await?,
-            false => self.rule_again(&message).await?,
+            true => self.change(message).await?,
+            false => self.rule_again(message).await?,
         }
         self.ask(include_str!("sql/unquarantine.sql"), &parameters[..1]).await?;
         self.close_late(&header).await
@@ -127,13 +130,4 @@ impl Lane<'_> {
         closed.map_err(|error| Trouble::row(error.to_string()))?;
         Ok(())
     }
-}
-
-/// The bytes that a text of hexadecimal digits stands for.
-pub(super) fn from_hex(digits: &str) -> anyhow::Result<Bytes> {
-    let pair = |at: usize| {
-        let pair = digits.get(at..at + 2).context("half a byte")?;
-        u8::from_str_radix(pair, 16).map_err(|error| anyhow!("{pair} is no byte: {error}"))
-    };
-    (0..digits.len()).step_by(2).map(pair).collect::<anyhow::Result<Vec<u8>>>().map(Bytes::from)
 }

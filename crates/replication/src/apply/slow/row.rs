@@ -25,6 +25,7 @@ use crate::recent::{self, old_values};
 pub(super) const TRIES_MAX: usize = 8;
 
 /// A row of the local table, locked.
+#[derive(Clone)]
 pub(super) struct LocalRow {
     /// Its writer, unless it is this very transaction or one that is long forgotten.
     pub(super) version: Option<RowVersion>,
@@ -239,9 +240,7 @@ impl Lane<'_> {
 
     /// The name of a row that the server tells; nothing without a whole primary key.
     pub(super) fn digest_told(&self, plan: usize, row: &[Option<Bytes>]) -> Option<Digest> {
-        let values = row.iter().skip(VALUES_FROM);
-        let tuple: Tuple<'_> =
-            values.map(|value| value.as_deref().map_or(Value::Null, Value::Text)).collect();
+        let tuple = texts(row.get(VALUES_FROM..)?);
         self.plans[plan].keys.as_ref().and_then(|keys| keys.row(&tuple))
     }
 

@@ -1,2 +1,2 @@
--- Retains one part of a discarded orphan.
-insert into synapsedb.orphan_statement values ($1, $2::text::pg_lsn, $3, $4)
+-- Retains one part of a discarded orphan: $4, followed by a statement with staged values.
+insert into synapsedb.orphan_statement values ($1, $2::text::pg_lsn, $3, $4::text || {last})

@@ -1,6 +1,6 @@
 -- A change in quarantine as it came.
-select coalesce(pg_catalog.encode(relation, 'hex'), ''),
-    pg_catalog.encode(message, 'hex'),
+select coalesce(relation, ''),
+    message,
     commit_lsn::text,
     (extract(epoch from commit_time) * 1000000)::bigint::text
 from synapsedb.quarantine
