@@ -40,8 +40,8 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::component::{Component, Port};
-use synapsedb_cluster::identity::Identity;
-use synapsedb_cluster::{peers, postgres, raft};
+use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::postgres;
 use synapsedb_replication as replication;
 
 pub use config::Config;
@@ -54,22 +54,14 @@ pub const FOLDER: &str = "backups";
 /// Makes the component. `node_dir` is the directory of this node, which lies in that of its cluster.
 pub fn new(
     config: Config,
-    identity: Identity,
     node_dir: &Path,
-    (peers, raft): (&peers::Handle, &raft::Handle),
+    cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     replication: &replication::Handle,
 ) -> Component<()> {
     let mut metrics = Registry::default();
-    let shared = Arc::new(Shared::new(
-        config,
-        identity,
-        node_dir,
-        (peers, raft),
-        postgres,
-        replication,
-        &mut metrics,
-    ));
+    let shared =
+        Arc::new(Shared::new(config, node_dir, cluster, postgres, replication, &mut metrics));
     take::serve(&shared);
     let (archiving, scheduled) = (shared.clone(), shared.clone());
     let (told, warned) = (shared.clone(), shared.clone());

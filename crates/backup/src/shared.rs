@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::{peers, postgres, raft};
@@ -135,13 +136,13 @@ impl Metrics {
 impl Shared {
     pub(super) fn new(
         config: Config,
-        identity: Identity,
         node_dir: &Path,
-        (peers, raft): (&peers::Handle, &raft::Handle),
+        cluster: &ClusterHandles,
         postgres: &postgres::Handle,
         replication: &replication::Handle,
         registry: &mut Registry,
     ) -> Self {
+        let (identity, peers, raft) = (cluster.identity.clone(), &cluster.peers, &cluster.raft);
         Self {
             config,
             identity,

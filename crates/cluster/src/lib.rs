@@ -5,12 +5,14 @@
 //! `Config`, `Handle`, `new`), `task.rs` (its loop) and `api.rs` (its routes and their JSON). See [`component`].
 //!
 //! **Layers:** `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `http` ←
-//! `planned` · `postgres` · `tls` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ← `members` · `replication_service`
+//! `planned` · `postgres` · `tls` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ←
+//! `handles` · `members` · `replication_service`
 
 pub mod component;
 pub mod config_section;
 pub mod duplicate_agent;
 pub mod gossip;
+pub mod handles;
 pub mod http;
 pub mod identity;
 pub mod members;

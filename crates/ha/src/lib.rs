@@ -1,8 +1,11 @@
 //! High availability: which node is the primary, until when it accepts writes, and how another node takes over.
 //!
-//! **Layers:** `failover` ← `abandoned` · `lease` · `switchover`
+//! **Layers:** `failover` ← `dependencies` ← `abandoned` · `lease` · `switchover`
 
 pub mod abandoned;
+mod dependencies;
 pub mod failover;
 pub mod lease;
 pub mod switchover;
+
+pub use dependencies::Dependencies;

@@ -1,11 +1,13 @@
 //! The wiring of the agent: every component, in order, on one page. A component holds no handle of a later one.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use synapsedb_backup as backup;
 use synapsedb_cluster::component::Components;
+use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::data_runtime::DataRuntime;
 use synapsedb_cluster::runtime::tasks::Shutdown;
@@ -15,7 +17,7 @@ use synapsedb_cluster::{
 };
 use synapsedb_core::durability::Class;
 use synapsedb_core::state::Addresses;
-use synapsedb_ha::{abandoned, failover, lease, switchover};
+use synapsedb_ha::{Dependencies, abandoned, failover, lease, switchover};
 use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::remote_seed;
 use synapsedb_replication as replication;
@@ -41,7 +43,7 @@ pub async fn run(
     let _end = end.clone().drop_guard();
     let mut agent = Components::new(end.clone());
     let data = DataRuntime::start()?;
-    let (postgres, router) = start(config, file, &mut agent, &data).await?;
+    let Survivors { postgres, router } = start(config, file, &mut agent, &data).await?;
     let ending = async {
         stop.cancelled().await;
         // Open transactions need the rest of the agent, so the router ends first.
@@ -56,129 +58,101 @@ pub async fn run(
     Ok(tokio::try_join!(agent.run(grace), ending)?.1)
 }
 
-/// What goes on when the agent is exchanged.
-type Lasting = (postgres::Handle, router::Handle);
+/// The components whose clients and server outlive the agent when another agent replaces it.
+struct Survivors {
+    postgres: postgres::Handle,
+    router: router::Handle,
+}
 
 async fn start(
     config: AgentConfig,
     file: &Path,
     agent: &mut Components,
     data: &DataRuntime,
-) -> Result<Lasting> {
+) -> Result<Survivors> {
     let identity = config.identity()?;
     let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
     let (development, read_again) = (config.node.development, config.read_again(file.to_owned()));
+    let dir = &config.node.data_dir;
 
-    // The server beside this agent. It needs nobody, and starting it takes longest.
+    // The local server depends on nothing and takes longest to start.
     let postgres = agent.add(postgres::new(config.postgres.clone())?);
+    let cluster = &join_cluster(&config, &identity, Participation::Full, agent).await?;
 
-    // What is known and decided with the others.
-    let Agreement { tls, peers, gossip, raft } =
-        Agreement::start(&config, &identity, Heard::Always, agent).await?;
-
-    // The rows.
     let spools = config.replication.spool_dir.clone();
-    let admin = postgres.with_admin(&config.node.data_dir, &config.tls.gossip_key);
-    let (rows, agreed) = (config.replication, (peers.clone(), gossip.clone(), raft.clone()));
-    let create = || replication::new(rows, identity.clone(), agreed.0, agreed.1, agreed.2, admin);
+    let admin = postgres.with_admin(dir, &config.tls.gossip_key);
+    let create = || replication::new(config.replication, cluster, admin);
     let replication = data.within(|| create().map(|replication| agent.add(replication)))?;
-    // A node that joins begins as a copy of another.
-    data.within(|| remote_seed::offer(&peers, raft.watch(), postgres.local(), spools));
+    // A joining node starts as a copy of another node.
+    let state = cluster.raft.watch();
+    data.within(|| remote_seed::offer(&cluster.peers, state, postgres.local(), spools));
 
-    // This node's entry among the members, and which node takes the writes.
+    // Registers this node as a member, and replaces a failed primary.
     let addresses = Addresses { peers: own.peers, postgres: own.postgres, http: own.http };
-    let failover = agent.add(failover::new(
-        config.failover.clone(),
-        identity.clone(),
-        (addresses, &config.node.data_dir),
-        &postgres,
-        &replication,
-        (&raft, &gossip),
-    ));
+    let failover =
+        failover::new(config.failover.clone(), addresses, dir, cluster, &postgres, &replication);
+    let failover = agent.add(failover);
 
-    // Where applications connect.
-    let (seen, settings) = (
-        (&gossip, &peers, std::sync::Arc::new(replication.clone()) as _),
-        (read_again, development),
-    );
+    let service = Arc::new(replication.clone());
     let world =
-        router::World::new(&config.router, &identity, &raft, seen, &postgres, &tls, settings);
+        router::World::new(&config.router, cluster, &postgres, service, read_again, development);
     let router = agent.add(router::new(config.router, world)?);
-    // Until when writes pass to the primary; and another one, when somebody wants it.
-    let (agreed, served) = ((&peers, &gossip, &raft), (&replication, &failover, &router));
-    agent.add(lease::new(config.failover.clone(), identity.node, agreed, served));
-    agent.add(switchover::new(identity.node, agreed, served));
-    // What the routers of other nodes leave behind on this server.
-    agent.add(abandoned::new(config.failover, identity.node, agreed, served));
 
-    // What a cluster can be made of again.
-    let (dir, others) = (&config.node.data_dir, (&peers, &raft));
-    let backup =
-        || backup::new(config.backup, identity.clone(), dir, others, &postgres, &replication);
-    data.within(|| agent.add(backup()));
+    let dependencies =
+        Dependencies { cluster, replication: &replication, failover: &failover, router: &router };
+    agent.add(lease::new(config.failover.clone(), dependencies));
+    agent.add(switchover::new(dependencies));
+    agent.add(abandoned::new(config.failover, dependencies));
 
-    // What is still to come.
+    data.within(|| agent.add(backup::new(config.backup, dir, cluster, &postgres, &replication)));
     agent.add(planned::deadlock());
 
-    // Where people and programs look: at all that was added before.
+    // Serves the routes, metrics and status of every component added before.
     let shown = agent.shown();
     agent.add(http::new(config.http, identity.clone(), development, shown)?);
     router.take_over(identity.uuid);
-    Ok((postgres, router))
+    Ok(Survivors { postgres, router })
 }
 
-/// Whether a node counts as alive.
+/// How a node takes part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Heard {
-    /// The others hear from it.
-    Always,
-    /// It votes and is silent otherwise, since it serves nobody.
-    InRaft,
+pub(crate) enum Participation {
+    /// It votes and sends heartbeats.
+    Full,
+    /// It votes but sends no heartbeats, because it serves no clients.
+    VoteOnly,
 }
 
-/// The node's part in what the cluster knows and decides, which needs no server.
-pub(crate) struct Agreement {
-    tls: tls::Handle,
-    peers: peers::Handle,
-    gossip: gossip::Handle,
-    raft: raft::Handle,
-}
+/// Starts the components that connect this node to the other members.
+pub(crate) async fn join_cluster(
+    config: &AgentConfig,
+    identity: &Identity,
+    participation: Participation,
+    agent: &mut Components,
+) -> Result<ClusterHandles> {
+    let addresses = config.peer_addresses();
+    let own = || (identity.clone(), addresses.clone());
 
-impl Agreement {
-    pub(crate) async fn start(
-        config: &AgentConfig,
-        identity: &Identity,
-        heard: Heard,
-        agent: &mut Components,
-    ) -> Result<Self> {
-        let addresses = config.peer_addresses();
-        let own = || (identity.clone(), addresses.clone());
+    let tls = tls::load(&config.tls, identity)?;
+    let authority = config.node.data_dir.with_file_name("ca");
+    agent.add(tls::keep(&tls, config.tls.clone(), identity.clone(), authority));
 
-        // Who we are, and whom we believe.
-        let tls = tls::load(&config.tls, identity)?;
-        let authority = config.node.data_dir.with_file_name("ca");
-        agent.add(tls::keep(&tls, config.tls.clone(), identity.clone(), authority));
+    let (me, all) = own();
+    let peers = agent.add(peers::new(config.peers.clone(), me, all, &tls)?);
+    agent.add(duplicate_agent::new(&peers, identity.node).await?);
 
-        // The only way to other agents.
-        let (me, all) = own();
-        let peers = agent.add(peers::new(config.peers.clone(), me, all, &tls)?);
-        agent.add(duplicate_agent::new(&peers, identity.node).await?);
+    // Gossip provides evidence; only Raft decides.
+    let (me, all) = own();
+    let gossip = gossip::new(config.gossip.clone(), me, all, &tls)?;
+    let gossip = match participation {
+        Participation::Full => agent.add(gossip),
+        Participation::VoteOnly => gossip.handle,
+    };
+    let (me, all) = own();
+    let raft = agent.add(raft::new(config.raft.clone(), me, all, peers.clone()).await?);
 
-        // Who is alive: evidence, never a decision.
-        let (me, all) = own();
-        let gossip = gossip::new(config.gossip.clone(), me, all, &tls)?;
-        let gossip = match heard {
-            Heard::Always => agent.add(gossip),
-            Heard::InRaft => gossip.handle,
-        };
+    // Follows changes of the members' addresses.
+    agent.add(members::new(identity.node, addresses, &peers, &gossip, &raft));
 
-        // What the cluster intends: the only decisions.
-        let (me, all) = own();
-        let raft = agent.add(raft::new(config.raft.clone(), me, all, peers.clone()).await?);
-
-        // Where the others are, as that changes.
-        agent.add(members::new(identity.node, addresses, &peers, &gossip, &raft));
-
-        Ok(Self { tls, peers, gossip, raft })
-    }
+    Ok(ClusterHandles { identity: identity.clone(), tls, peers, gossip, raft })
 }

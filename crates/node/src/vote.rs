@@ -9,7 +9,7 @@ use synapsedb_cluster::component::Components;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_ops::config::AgentConfig;
 
-use crate::node::{Agreement, Heard};
+use crate::node::{Participation, join_cluster};
 
 /// The node votes until this is dropped. It has no server, answers no HTTP, and does not count as alive.
 ///
@@ -51,7 +51,7 @@ fn run(config: &AgentConfig, stop: Shutdown, begun: &mpsc::Sender<()>) -> Result
     runtime.block_on(async {
         let mut part = Components::new(stop);
         let identity = config.identity()?;
-        let _agreement = Agreement::start(config, &identity, Heard::InRaft, &mut part).await?;
+        let _cluster = join_cluster(config, &identity, Participation::VoteOnly, &mut part).await?;
         let _ = begun.send(());
         part.run(grace).await
     })

@@ -30,8 +30,8 @@ use std::sync::Arc;
 use anyhow::Result;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::component::{Component, LAG_WARNING, Port};
-use synapsedb_cluster::identity::Identity;
-use synapsedb_cluster::{gossip, peers, postgres, raft};
+use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::postgres;
 
 use durability::Durability;
 use monitoring::{Parts, api, lag, position};
@@ -59,12 +59,10 @@ pub use this_node::clock::sql_time;
 /// The spool directory cannot be made, or this node's own spool is corrupt or of another cluster.
 pub fn new(
     config: Config,
-    identity: Identity,
-    peers: peers::Handle,
-    gossip: gossip::Handle,
-    raft: raft::Handle,
+    cluster: &ClusterHandles,
     postgres: postgres::Handle,
 ) -> Result<Component<Handle>> {
+    let ClusterHandles { identity, peers, gossip, raft, .. } = cluster.clone();
     let without_effect = config.without_effect();
     if !without_effect.is_empty() {
         tracing::warn!(

@@ -28,9 +28,9 @@ use anyhow::{Context as _, Result};
 use prometheus_client::registry::Registry;
 use rustls::RootCertStore;
 use synapsedb_cluster::component::{Component, Port};
-use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::replication_service::ReplicationService;
-use synapsedb_cluster::{gossip, peers, postgres, raft, tls};
+use synapsedb_cluster::{gossip, peers, postgres, tls};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::ClusterState;
 use tokio::sync::watch;
@@ -106,17 +106,13 @@ impl World {
     /// Of the components that the router stands on.
     pub fn new(
         config: &Config,
-        identity: &Identity,
-        raft: &raft::Handle,
-        (gossip, peers, replication): (
-            &gossip::Handle,
-            &peers::Handle,
-            Arc<dyn ReplicationService>,
-        ),
+        cluster: &ClusterHandles,
         postgres: &postgres::Handle,
-        tls: &tls::Handle,
-        (read_again, development): (ReadAgain, bool),
+        replication: Arc<dyn ReplicationService>,
+        read_again: ReadAgain,
+        development: bool,
     ) -> Self {
+        let ClusterHandles { identity, tls, peers, gossip, raft } = cluster;
         Self {
             own: identity.node,
             state: raft.watch(),

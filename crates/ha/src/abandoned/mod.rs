@@ -13,21 +13,17 @@ mod task;
 use std::sync::Arc;
 
 use synapsedb_cluster::component::Component;
-use synapsedb_cluster::{gossip, peers, raft};
-use synapsedb_core::ids::NodeId;
-use synapsedb_replication as replication;
-use synapsedb_router as router;
+use synapsedb_cluster::handles::ClusterHandles;
 
+use crate::dependencies::Dependencies;
 use crate::failover;
 use task::Task;
 
 /// Makes the component.
-pub fn new(
-    config: failover::Config,
-    me: NodeId,
-    (peers, gossip, raft): (&peers::Handle, &gossip::Handle, &raft::Handle),
-    (replication, failover, router): (&replication::Handle, &failover::Handle, &router::Handle),
-) -> Component<()> {
+pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Component<()> {
+    let Dependencies { cluster, replication, failover, router } = dependencies;
+    let ClusterHandles { identity, peers, gossip, raft, .. } = cluster;
+    let me = identity.node;
     let task = Arc::new(Task {
         config,
         me,

@@ -10,9 +10,10 @@ use anyhow::Result;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::component::{Component, Port};
+use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::peers::BoxFuture;
-use synapsedb_cluster::{gossip, postgres, raft};
+use synapsedb_cluster::{gossip, postgres};
 use synapsedb_core::state::{Addresses, Command, Outcome};
 use synapsedb_core::{backoff, failover};
 use synapsedb_replication as replication;
@@ -144,12 +145,13 @@ impl Handle {
 /// Makes the component. `addresses` are where this node listens, `dir` is its directory.
 pub fn new(
     config: Config,
-    identity: Identity,
-    (addresses, dir): (Addresses, &Path),
+    addresses: Addresses,
+    dir: &Path,
+    cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     replication: &replication::Handle,
-    (raft, gossip): (&raft::Handle, &gossip::Handle),
 ) -> Component<Handle> {
+    let ClusterHandles { identity, gossip, raft, .. } = cluster;
     let (registration, learning) =
         registration::of_this_node(addresses, postgres, replication, raft, identity.node);
     let (leader, candidate) = (raft.clone(), raft.clone());
@@ -171,7 +173,7 @@ pub fn new(
         }),
     };
     let mut metrics = Registry::default();
-    let (handle, task) = from_world(config, identity, world, &mut metrics);
+    let (handle, task) = from_world(config, identity.clone(), world, &mut metrics);
     let told = handle.clone();
     Component::new(handle)
         .runs("registration", |stop| learning.run(stop))

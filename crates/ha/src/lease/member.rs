@@ -17,6 +17,7 @@ use synapsedb_router::Permit;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::dependencies::Dependencies;
 use crate::failover;
 
 /// The service that takes a [`Renewal`].
@@ -78,12 +79,9 @@ pub(super) struct Member {
 
 impl Member {
     /// Answers the others from now on.
-    pub(super) fn serve(
-        config: failover::Config,
-        me: NodeId,
-        (peers, raft): (&peers::Handle, &raft::Handle),
-        (replication, router): (&replication::Handle, &router::Handle),
-    ) -> Arc<Self> {
+    pub(super) fn serve(config: failover::Config, dependencies: Dependencies<'_>) -> Arc<Self> {
+        let Dependencies { cluster, replication, router, .. } = dependencies;
+        let (me, peers, raft) = (cluster.identity.node, &cluster.peers, &cluster.raft);
         let member = Arc::new(Self {
             config,
             me,

@@ -12,23 +12,16 @@ mod task;
 mod term;
 
 use synapsedb_cluster::component::Component;
-use synapsedb_cluster::{gossip, peers, raft};
-use synapsedb_core::ids::NodeId;
-use synapsedb_replication as replication;
-use synapsedb_router as router;
 
+use crate::dependencies::Dependencies;
 use crate::failover;
 use member::Member;
 
 /// Makes the component.
-pub fn new(
-    config: failover::Config,
-    me: NodeId,
-    (peers, gossip, raft): (&peers::Handle, &gossip::Handle, &raft::Handle),
-    (replication, failover, router): (&replication::Handle, &failover::Handle, &router::Handle),
-) -> Component<()> {
-    let member = Member::serve(config, me, (peers, raft), (replication, router));
-    let (told, gossip, failover) = (member.clone(), gossip.clone(), failover.clone());
+pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Component<()> {
+    let Dependencies { cluster, failover, .. } = dependencies;
+    let member = Member::serve(config, dependencies);
+    let (told, gossip, failover) = (member.clone(), cluster.gossip.clone(), failover.clone());
     Component::new(())
         .runs("lease", |stop| task::run(member, gossip, failover, stop))
         .warns("lease", move || told.held_up.borrow().iter().cloned().collect())

@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::gossip::{MemberState, View};
+use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_cluster::{gossip, peers, raft};
 use synapsedb_core::ids::NodeId;
@@ -25,6 +26,7 @@ use synapsedb_core::state::{Command, Outcome};
 use synapsedb_replication as replication;
 use synapsedb_router as router;
 
+use crate::dependencies::Dependencies;
 use crate::failover;
 
 /// The service under which an agent holds up its clients' writes.
@@ -106,11 +108,10 @@ struct Switchover {
 }
 
 /// Makes the component.
-pub fn new(
-    me: NodeId,
-    (peers, gossip, raft): (&peers::Handle, &gossip::Handle, &raft::Handle),
-    (replication, failover, router): (&replication::Handle, &failover::Handle, &router::Handle),
-) -> Component<()> {
+pub fn new(dependencies: Dependencies<'_>) -> Component<()> {
+    let Dependencies { cluster, replication, failover, router } = dependencies;
+    let ClusterHandles { identity, peers, gossip, raft, .. } = cluster;
+    let me = identity.node;
     let switchover = Switchover {
         me,
         peers: peers.clone(),
