@@ -1,6 +1,32 @@
 #!/usr/bin/env bash
-# Prepares a machine and runs every check and test; ends with a line "N passed, N failed".
+# Installs the test dependencies and runs the tests; ends with a line "N passed, N failed".
 set -euo pipefail
+
+usage() {
+    cat <<'TEXT'
+Usage: ./test.sh [--all]
+
+Runs the lints, the unit tests, the twelve checks of a running cluster and a cluster test of every component.
+
+  --all  Also run all other cluster tests, and the tests in containers if Docker is available.
+TEXT
+}
+
+all=''
+for option in "$@"; do
+    case $option in
+    --all) all=yes ;;
+    -h | --help)
+        usage
+        exit
+        ;;
+    *)
+        printf 'test.sh: unrecognized option "%s"\n\n' "$option" >&2
+        usage >&2
+        exit 2
+        ;;
+    esac
+done
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 # Consulted by the functions of prepare.sh: a test run asks nobody.
@@ -15,6 +41,31 @@ cd "$ROOT"
 # More threads than tests with servers at a time, which the fixture sees to (SYNAPSEDB_TEST_CLUSTERS): who waits for the
 # cluster of its module, or for its turn on it, keeps no other from running.
 THREADS=32
+
+# The cluster tests that run without --all.
+QUICK_TESTS=(
+    attached::a_server_that_fits_is_used
+    backup::a_cluster_returns_to_a_backup_and_to_a_moment
+    cli::up_makes_a_cluster_and_finds_it_again
+    conflicts::the_later_of_two_inserts_stays
+    ddl::a_table_lives_through_its_changes
+    drivers::psql
+    durability::a_commit_of_class_quorum_is_on_the_disk_of_a_majority
+    failover::a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers
+    failover::the_locks_of_a_lost_nodes_clients_are_given_up_and_nobody_elses
+    gossip::a_dead_agent_is_noticed_and_welcomed_back
+    guide::the_twelve_checks_of_the_guide_pass_where_something_is_built
+    http::every_port_tells_health_readiness_status_and_metrics
+    join::a_node_whose_spool_is_lost_is_reseeded
+    raft::another_leader_is_elected_and_the_old_one_follows
+    router::writes_go_to_one_node_and_reads_to_any
+    rows::the_later_write_of_one_row_wins_everywhere
+    sequences::serial_and_identity_columns_do_not_collide
+    switchover::a_switchover_costs_no_client_an_error
+    tls::a_stranger_is_refused_and_counted
+    update::clients_keep_their_sessions_while_all_agents_are_exchanged
+    verify::what_differs_is_named_and_mended
+)
 
 log=$(mktemp -d)
 trap 'rm -rf "$log"' EXIT
@@ -135,7 +186,7 @@ if [ -n "$(packaged_major)" ]; then
     if [ "$(id -u)" -eq 0 ]; then command -v zstd >/dev/null || extra+=(zstd); fi
 fi
 # With Docker, the cluster is also tried in containers, whose images need these.
-if docker info >/dev/null 2>&1 && [ "$(id -u)" -eq 0 ] && [ -n "$(packaged_major)" ]; then
+if [ -n "$all" ] && docker info >/dev/null 2>&1 && [ "$(id -u)" -eq 0 ] && [ -n "$(packaged_major)" ]; then
     for program in debootstrap netstat curl; do
         command -v "$program" >/dev/null || extra+=("${program/netstat/net-tools}")
     done
@@ -144,8 +195,11 @@ prepare_postgres "${extra[@]}"
 prepare_build
 prepare_drivers
 prepare_test_tools
-prepare_peers || say 'left out: the tests with moto and of a major upgrade, whose programs micromamba installs'
-hindrance=$(scripts/test-docker.sh --possible) || true
+hindrance=''
+if [ -n "$all" ]; then
+    prepare_peers || say 'left out: the tests with moto and of a major upgrade, whose programs micromamba installs'
+    hindrance=$(scripts/test-docker.sh --possible) || true
+fi
 # The images are built concurrently. The test runs after the cluster tests: together they overload a small machine.
 containers=''
 in_containers() {
@@ -158,7 +212,7 @@ in_containers() {
     scripts/test-docker.sh "$(target_folder)/debug/synapsedb" >"$log/containers" 2>&1
 }
 NO_IMAGES=3
-if [ -z "$hindrance" ]; then
+if [ -n "$all" ] && [ -z "$hindrance" ]; then
     in_containers &
     containers=$!
 fi
@@ -173,6 +227,8 @@ for test in crates/*/tests/*; do
     name=$(basename "$test" .rs)
     [ "$name" = it ] || targets+=(--test "$name")
 done
+# The steps below select the same packages and profile, so they build nothing more.
+step 'build' cargo test --workspace --locked --quiet --no-run "${targets[@]}" --test it
 if cargo nextest --version >/dev/null 2>&1; then
     # They wait for sockets and servers more than they compute.
     step 'unit tests' cargo nextest run --workspace --locked --no-fail-fast "${targets[@]}" \
@@ -180,11 +236,18 @@ if cargo nextest --version >/dev/null 2>&1; then
 else
     step 'unit tests' cargo test --workspace --locked --no-fail-fast "${targets[@]}"
 fi
-# Many agents run at a time: optimised they save as much in each run as that takes to build once.
-cluster_tests=(cargo test --config 'profile.dev.package.synapsedb.opt-level = 1' --package synapsedb --locked --test it)
-step 'the program' "${cluster_tests[@]}" --quiet --no-run
-# With one process for all, so that they share a cluster where they break nothing.
-step 'cluster tests' env SYNAPSEDB_TEST_TIMES="$log/times" "${cluster_tests[@]}" -- --test-threads="$THREADS"
+# One process runs all cluster tests, so that those that break nothing can share a cluster.
+cluster_tests=(cargo test --workspace --locked --test it -- --test-threads="$THREADS")
+if [ -z "$all" ]; then
+    cluster_tests+=(--exact "${QUICK_TESTS[@]}")
+fi
+all_quick_tests_exist() {
+    local listed
+    listed=$(cargo test --workspace --locked --quiet --test it -- --list | sed 's/: test$//') || return 1
+    ! printf '%s\n' "${QUICK_TESTS[@]}" | grep -vxF -f <(printf '%s\n' "$listed")
+}
+check 'the names in QUICK_TESTS' all_quick_tests_exist
+step 'cluster tests' env SYNAPSEDB_TEST_TIMES="$log/times" "${cluster_tests[@]}"
 touch "$log/tested"
 
 # What was said by a step that has ended.
@@ -211,5 +274,6 @@ if [ -s "$log/why" ]; then
 fi
 echo 'the ten slowest tests, in seconds:'
 sort -rn "$log/times" | awk 'NR <= 10 { seconds = $1; $1 = ""; printf "%8.1f %s\n", seconds, $0 }'
+[ -n "$all" ] || say './test.sh --all runs the remaining cluster tests'
 echo "$passed passed, $failed failed"
 [ "$failed" -eq 0 ]
