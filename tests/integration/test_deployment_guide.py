@@ -112,7 +112,7 @@ EVERYWHERE = [
     ),
     Command("curl -X POST http://localhost:8083/backup/create", r'"id":"\d{8}T\d{6}Z-\d"'),
     Command("curl http://localhost:8083/backup/list", '"backups":'),
-    Command("curl -X POST http://localhost:8083/backup/restore/BACKUP_ID", "there is no backup BACKUP_ID"),
+    Command("curl -X POST http://localhost:8083/backup/restore/BACKUP_ID", "backup BACKUP_ID does not exist"),
     Command("netstat -tulpn | grep :5432", r":5432\s"),
     Command("python tests/integration/test_full_system.py", r"(?s)replication +PASS.*performance +PASS.* passed, 0 failed"),
 ]
@@ -132,7 +132,7 @@ CONTAINERS = [
         shorter=("-T 60", "-T 3"),
     ),
     Command("docker-compose logs -f --tail=50", "synapsedb-manager1|cluster-manager1", goes_on=True),
-    Command("docker-compose logs -f cluster-manager1", "the agent starts", goes_on=True),
+    Command("docker-compose logs -f cluster-manager1", "agent starting", goes_on=True),
     Command("docker-compose logs -f postgres1", "database system is ready", goes_on=True),
     Command("docker exec synapsedb-postgres1 tail -f /var/lib/postgresql/data/log/postgresql-*.log", "synapsedb", goes_on=True),
     Command(SUBSCRIPTION.format("subscription_name, status, worker_count"), r"node_2\s*\|\s*replicating\s*\|\s*1"),

@@ -1,4 +1,4 @@
-//! `/backup/*`.
+//! The HTTP routes `/backup/*`.
 
 use std::sync::Arc;
 
@@ -16,20 +16,20 @@ use super::body::{
     ArchiveBody, CancelledBody, CensusBody, CreatedBody, ListBody, PointBody, PointsBody,
     RestoringBody, StatusBody,
 };
+use super::context::BackupContext;
 use super::record;
-use super::shared::Shared;
-use super::{drill, points, restoring, take};
+use super::{create, points, restore_command, restore_test};
 
-/// The question of `POST /backup/create`.
+/// The query of `POST /backup/create`.
 #[derive(Clone, Debug, Deserialize, IntoParams)]
-struct Create {
+struct CreateQuery {
     /// The node to copy; without it, one that is not the primary if there is one.
     node: Option<u16>,
 }
 
-/// The question of `POST /backup/points`.
+/// The query of `POST /backup/points`.
 #[derive(Clone, Debug, Deserialize, IntoParams)]
-struct Named {
+struct PointQuery {
     /// What it is called.
     name: String,
 }
@@ -54,7 +54,7 @@ pub(crate) fn document() -> utoipa::openapi::OpenApi {
     Document::openapi()
 }
 
-pub(super) fn routes(shared: Arc<Shared>) -> Router {
+pub(super) fn routes(context: Arc<BackupContext>) -> Router {
     Router::new()
         .route("/backup/status", get(status))
         .route("/backup/list", get(list))
@@ -65,7 +65,7 @@ pub(super) fn routes(shared: Arc<Shared>) -> Router {
         .route("/backup/drilled", post(drilled))
         .route("/backup/points", get(points).post(point))
         .route("/backup/restore/{id}", post(restore))
-        .with_state(shared)
+        .with_state(context)
 }
 
 fn failed(error: &anyhow::Error) -> Response {
@@ -75,17 +75,17 @@ fn failed(error: &anyhow::Error) -> Response {
 /// The backup that is being made on this node, the last one, and the archive.
 #[utoipa::path(get, path = "/backup/status", tag = "backup",
     responses((status = 200, body = StatusBody)))]
-async fn status(State(shared): State<Arc<Shared>>) -> Json<StatusBody> {
-    Json(shared.status())
+async fn status(State(context): State<Arc<BackupContext>>) -> Json<StatusBody> {
+    Json(context.status())
 }
 
 /// The backups there are.
 #[utoipa::path(get, path = "/backup/list", tag = "backup", responses(
     (status = 200, body = ListBody),
-    (status = 503, description = "The store does not answer", body = ErrorBody)
+    (status = 503, description = "The backup store does not respond", body = ErrorBody)
 ))]
-async fn list(State(shared): State<Arc<Shared>>) -> Response {
-    let listed = async { record::all(&shared.store()?).await };
+async fn list(State(context): State<Arc<BackupContext>>) -> Response {
+    let listed = async { record::all(&context.store()?).await };
     match listed.await {
         Ok(all) => Json(ListBody { backups: all.iter().map(Into::into).collect() }).into_response(),
         Err(error) => failed(&error),
@@ -93,23 +93,26 @@ async fn list(State(shared): State<Arc<Shared>>) -> Response {
 }
 
 /// Begins a backup of the whole cluster.
-#[utoipa::path(post, path = "/backup/create", tag = "backup", params(Create), responses(
-    (status = 202, description = "It has begun", body = CreatedBody),
-    (status = 404, description = "There is no such node", body = ErrorBody),
-    (status = 503, description = "No node can make one now", body = ErrorBody)
+#[utoipa::path(post, path = "/backup/create", tag = "backup", params(CreateQuery), responses(
+    (status = 202, description = "The backup has started", body = CreatedBody),
+    (status = 404, description = "The node does not exist", body = ErrorBody),
+    (status = 503, description = "No node can take a backup now", body = ErrorBody)
 ))]
-async fn create(State(shared): State<Arc<Shared>>, Query(create): Query<Create>) -> Response {
+async fn create(
+    State(context): State<Arc<BackupContext>>,
+    Query(create): Query<CreateQuery>,
+) -> Response {
     let node = match create.node {
         None => None,
         Some(number) => match NodeId::new(number) {
-            Some(node) if shared.raft.state().active(node).is_some() => Some(node),
+            Some(node) if context.raft.state().active(node).is_some() => Some(node),
             _ => {
-                let text = format!("the cluster has no active node {number}; no backup was begun");
+                let text = format!("node {number} is not an active node; no backup was started");
                 return ErrorBody::new("not_found", text).with(StatusCode::NOT_FOUND);
             }
         },
     };
-    match take::somewhere(&shared, node).await {
+    match create::start_on_any(&context, node).await {
         Ok((id, node)) => {
             (StatusCode::ACCEPTED, Json(CreatedBody { id, node: node.get() })).into_response()
         }
@@ -120,41 +123,41 @@ async fn create(State(shared): State<Arc<Shared>>, Query(create): Query<Create>)
 /// Gives up the backup that is being made on this node.
 #[utoipa::path(post, path = "/backup/cancel", tag = "backup",
     responses((status = 200, body = CancelledBody)))]
-async fn cancel(State(shared): State<Arc<Shared>>) -> Json<CancelledBody> {
-    Json(CancelledBody { id: shared.cancel() })
+async fn cancel(State(context): State<Arc<BackupContext>>) -> Json<CancelledBody> {
+    Json(CancelledBody { id: context.cancel() })
 }
 
 /// Archives what there is of this node's WAL without waiting for more, if it is archived at all.
 #[utoipa::path(post, path = "/backup/archive", tag = "backup",
     responses((status = 200, body = ArchiveBody)))]
-async fn archive(State(shared): State<Arc<Shared>>) -> Json<ArchiveBody> {
-    shared.archive_now().await;
-    Json(shared.status().archive)
+async fn archive(State(context): State<Arc<BackupContext>>) -> Json<ArchiveBody> {
+    context.archive_now().await;
+    Json(context.status().archive)
 }
 
 /// The last census of this node's rows.
 #[utoipa::path(get, path = "/backup/census", tag = "backup", responses((status = 200, body = CensusBody)))]
-async fn census(State(shared): State<Arc<Shared>>) -> Json<CensusBody> {
-    Json(shared.census.borrow().clone())
+async fn census(State(context): State<Arc<BackupContext>>) -> Json<CensusBody> {
+    Json(context.census.borrow().clone())
 }
 
 /// Begins to count the rows of this node, for a drill to compare with.
 #[utoipa::path(post, path = "/backup/census", tag = "backup", responses((status = 202, body = CensusBody)))]
-async fn begin_census(State(shared): State<Arc<Shared>>) -> (StatusCode, Json<CensusBody>) {
-    shared.clone().begin_census();
-    (StatusCode::ACCEPTED, census(State(shared)).await)
+async fn begin_census(State(context): State<Arc<BackupContext>>) -> (StatusCode, Json<CensusBody>) {
+    context.clone().begin_census();
+    (StatusCode::ACCEPTED, census(State(context)).await)
 }
 
 /// Reads what came of the last drill now, and not within a minute.
 #[utoipa::path(post, path = "/backup/drilled", tag = "backup", responses(
     (status = 200, body = StatusBody),
-    (status = 503, description = "The store does not answer", body = ErrorBody)
+    (status = 503, description = "The backup store does not respond", body = ErrorBody)
 ))]
-async fn drilled(State(shared): State<Arc<Shared>>) -> Response {
-    match async { drill::last(&shared.store()?).await }.await {
+async fn drilled(State(context): State<Arc<BackupContext>>) -> Response {
+    match async { restore_test::last(&context.store()?).await }.await {
         Ok(drill) => {
-            shared.tried(drill);
-            Json(shared.status()).into_response()
+            context.set_restore_test(drill);
+            Json(context.status()).into_response()
         }
         Err(error) => failed(&error),
     }
@@ -163,10 +166,10 @@ async fn drilled(State(shared): State<Arc<Shared>>) -> Response {
 /// The restore points there are.
 #[utoipa::path(get, path = "/backup/points", tag = "backup", responses(
     (status = 200, body = PointsBody),
-    (status = 503, description = "The store does not answer", body = ErrorBody)
+    (status = 503, description = "The backup store does not respond", body = ErrorBody)
 ))]
-async fn points(State(shared): State<Arc<Shared>>) -> Response {
-    let listed = async { points::all(&shared.store()?).await };
+async fn points(State(context): State<Arc<BackupContext>>) -> Response {
+    let listed = async { points::all(&context.store()?).await };
     match listed.await {
         Ok(all) => {
             Json(PointsBody { points: all.iter().map(Into::into).collect() }).into_response()
@@ -176,12 +179,15 @@ async fn points(State(shared): State<Arc<Shared>>) -> Response {
 }
 
 /// Makes a restore point. Nobody waits for it but who asks.
-#[utoipa::path(post, path = "/backup/points", tag = "backup", params(Named), responses(
+#[utoipa::path(post, path = "/backup/points", tag = "backup", params(PointQuery), responses(
     (status = 201, body = PointBody),
-    (status = 503, description = "None was made", body = ErrorBody)
+    (status = 503, description = "No restore point was created", body = ErrorBody)
 ))]
-async fn point(State(shared): State<Arc<Shared>>, Query(named): Query<Named>) -> Response {
-    match take::point(&shared, &named.name).await {
+async fn point(
+    State(context): State<Arc<BackupContext>>,
+    Query(query): Query<PointQuery>,
+) -> Response {
+    match create::point(&context, &query.name).await {
         Ok(point) => (StatusCode::CREATED, Json(PointBody::from(&point))).into_response(),
         Err(error) => failed(&error),
     }
@@ -192,15 +198,15 @@ async fn point(State(shared): State<Arc<Shared>>, Query(named): Query<Named>) ->
 #[utoipa::path(post, path = "/backup/restore/{id}", tag = "backup",
     params(("id" = String, Path, description = "The backup, from /backup/list")),
     responses(
-        (status = 202, description = "It has begun", body = RestoringBody),
-        (status = 404, description = "There is no such backup", body = ErrorBody),
-        (status = 409, description = "Somebody else starts the nodes: what to do instead", body = ErrorBody),
-        (status = 503, description = "The store does not answer", body = ErrorBody)
+        (status = 202, description = "The restore has started", body = RestoringBody),
+        (status = 404, description = "The backup does not exist", body = ErrorBody),
+        (status = 409, description = "The agents are externally managed", body = ErrorBody),
+        (status = 503, description = "The backup store does not respond", body = ErrorBody)
     ))]
-async fn restore(State(shared): State<Arc<Shared>>, Path(id): Path<String>) -> Response {
-    let found = async { record::find(&shared.store()?, &id).await };
+async fn restore(State(context): State<Arc<BackupContext>>, Path(id): Path<String>) -> Response {
+    let found = async { record::find(&context.store()?, &id).await };
     match found.await {
-        Ok(Some(backup)) => match restoring::begin(&shared.node_dir, &backup.id) {
+        Ok(Some(backup)) => match restore_command::begin(&context.node_dir, &backup.id) {
             Ok(log) => {
                 let log = log.display().to_string();
                 (StatusCode::ACCEPTED, Json(RestoringBody { id, log })).into_response()
@@ -210,7 +216,7 @@ async fn restore(State(shared): State<Arc<Shared>>, Path(id): Path<String>) -> R
             }
         },
         Ok(None) => {
-            let text = format!("there is no backup {id}; GET /backup/list has those there are");
+            let text = format!("backup {id} does not exist; GET /backup/list lists the backups");
             ErrorBody::new("not_found", text).with(StatusCode::NOT_FOUND)
         }
         Err(error) => failed(&error),

@@ -1,4 +1,4 @@
-//! Archives the WAL of this node's server as it is written, while the newest backup is of this node.
+//! Archives the local server's WAL continuously while this node is the source of the newest backup.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use synapsedb_pg::base_backup::{self, Wal};
 use synapsedb_pg::{Config as PgConfig, client, replication};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::shared::Shared;
+use super::context::BackupContext;
 use super::store::Store;
-use super::{orphan_periods, received, wal};
+use super::{orphan_periods, spool_archive, wal};
 
 /// The slot that keeps the WAL until it is archived.
 const SLOT: &str = "synapsedb_archive";
@@ -27,32 +27,32 @@ const PAUSE: Duration = Duration::from_secs(2);
 const PUT_WITHIN: Duration = Duration::from_secs(120);
 
 /// Runs until `stop`.
-pub(super) async fn run(shared: Arc<Shared>, stop: Shutdown) -> Result<()> {
-    let mut wanted = shared.wanted.subscribe();
+pub(super) async fn run(context: Arc<BackupContext>, stop: Shutdown) -> Result<()> {
+    let mut wanted = context.wanted.subscribe();
     while !stop.is_cancelled() {
         let is_wanted = *wanted.borrow_and_update();
-        shared.postgres.wait_ready(&stop).await;
-        let local = shared.postgres.local().named("synapsedb archive");
+        context.postgres.wait_ready(&stop).await;
+        let local = context.postgres.local().named("synapsedb archive");
         let done = tokio::select! {
             () = stop.cancelled() => break,
             changed = wanted.changed() => {
-                changed.context("nobody asks for the archive any more")?;
-                shared.archived.send_replace(None);
+                changed.context("the agent is stopping")?;
+                context.archived.send_replace(None);
                 continue;
             }
             done = async {
                 match is_wanted {
-                    Some(true) => archive(&shared, &local).await,
+                    Some(true) => archive(&context, &local).await,
                     Some(false) => rest(&local).await,
-                    None => hold(&shared, &local).await,
+                    None => hold(&context, &local).await,
                 }
             } => done,
         };
-        shared.archived.send_replace(None);
+        context.archived.send_replace(None);
         if let Err(error) = done {
-            tracing::warn!("the WAL is not archived for now: {error:#}");
-            if let Err(error) = limit(&shared, &local).await {
-                tracing::debug!("it is not known how much WAL waits for the archive: {error:#}");
+            tracing::warn!("could not archive WAL, retrying: {error:#}");
+            if let Err(error) = limit(&context, &local).await {
+                tracing::debug!("could not determine the amount of unarchived WAL: {error:#}");
             }
         }
         tokio::select! {
@@ -72,9 +72,9 @@ async fn rest(local: &PgConfig) -> Result<()> {
 }
 
 /// It is not known yet whether it is to be archived: what the server keeps for that stays, as far as its disk allows.
-async fn hold(shared: &Shared, local: &PgConfig) -> Result<()> {
+async fn hold(context: &BackupContext, local: &PgConfig) -> Result<()> {
     loop {
-        limit(shared, local).await?;
+        limit(context, local).await?;
         tokio::time::sleep(ALIVE_EVERY).await;
     }
 }
@@ -82,7 +82,7 @@ async fn hold(shared: &Shared, local: &PgConfig) -> Result<()> {
 /// From where on the server keeps its WAL for the archive, and how much that is; `None` without a slot.
 async fn kept(local: &PgConfig) -> Result<Option<(Lsn, u64)>> {
     let client = client::connect(local).await?;
-    let row = client.query_opt(include_str!("kept_wal.sql"), &[&SLOT]).await?;
+    let row = client.query_opt(include_str!("retained_wal.sql"), &[&SLOT]).await?;
     let Some(row) = row else { return Ok(None) };
     let bytes = row.get::<_, Option<i64>>(1).unwrap_or(0);
     let from: Option<String> = row.get(0);
@@ -90,20 +90,20 @@ async fn kept(local: &PgConfig) -> Result<Option<(Lsn, u64)>> {
 }
 
 /// An archive that takes nothing must not fill the server's disk.
-async fn limit(shared: &Shared, local: &PgConfig) -> Result<()> {
+async fn limit(context: &BackupContext, local: &PgConfig) -> Result<()> {
     let Some((from, bytes)) = kept(local).await? else { return Ok(()) };
-    let max = shared.config.wal_kept_max_mb << 20;
+    let max = context.config.wal_kept_max_mb << 20;
     // Less than that the server keeps anyway.
-    let needs_room = shared.replication.is_short_of_space() && bytes > 2 * PIECE_BYTES as u64;
+    let needs_room = context.replication.is_short_of_space() && bytes > 2 * PIECE_BYTES as u64;
     if bytes > max || needs_room {
         replication::drop_slot(local, SLOT).await?;
         let why = match needs_room {
             true => "the disk is nearly full".to_owned(),
-            false => format!("backup.wal_kept_max_mb allows {}", shared.config.wal_kept_max_mb),
+            false => format!("backup.wal_kept_max_mb allows {}", context.config.wal_kept_max_mb),
         };
-        shared.gap(format!(
-            "the WAL since {from} was not archived: {} MiB waited for the store, and {why}. What was committed since \
-             cannot be restored until another backup is made (synapsedb backup now)",
+        context.set_gap(format!(
+            "the WAL since {from} was not archived: {} MiB were waiting for the backup store, and {why}. Later commits \
+             cannot be restored until another backup is taken (synapsedb backup now)",
             bytes >> 20,
         ));
     }
@@ -111,36 +111,37 @@ async fn limit(shared: &Shared, local: &PgConfig) -> Result<()> {
 }
 
 /// Archives until something fails.
-async fn archive(shared: &Shared, local: &PgConfig) -> Result<()> {
-    let store = shared.store()?;
+async fn archive(context: &BackupContext, local: &PgConfig) -> Result<()> {
+    let store = context.store()?;
     base_backup::keep_wal(local, SLOT).await?;
     let timeline = replication::identify(local).await?.timeline;
-    let (kept, _) = kept(local).await?.context("the slot of the archive is gone")?;
-    let (node, incarnation) = (shared.identity.node, shared.identity.incarnation);
+    let (kept, _) =
+        kept(local).await?.context("the replication slot for WAL archiving does not exist")?;
+    let (node, incarnation) = (context.identity.node, context.identity.incarnation);
     let last = wal::pieces(&store, node, incarnation).await?.iter().map(|piece| piece.end).max();
     // A server hands out what it keeps; before that is a gap, which a restore finds by the names.
     let from =
         last.filter(|last| *last >= kept).unwrap_or(wal::segment_of(kept, segment(local).await?));
     if let Some(last) = last.filter(|last| *last < from) {
-        shared.gap(format!(
-            "the WAL from {last} to {from} was not archived: moments between the backups before and after that are \
-             lost"
+        context.set_gap(format!(
+            "the WAL from {last} to {from} was not archived: point-in-time recovery is not possible from there until \
+             the next backup"
         ));
     }
-    let mut received = received::Archive::new(&store, (node, incarnation)).await?;
+    let mut received = spool_archive::Archive::new(&store, (node, incarnation)).await?;
     let mut periods = BTreeSet::new();
     let mut stream = Wal::start(local, SLOT, from, timeline).await?;
     let life = wal::life(node, incarnation);
-    let mut piece = Piece { store, life, timeline, start: from, bytes: Vec::new() };
+    let mut piece = WalBuffer { store, life, timeline, start: from, bytes: Vec::new() };
     tracing::info!(%from, store = piece.store.name(), "archiving the WAL of this server");
-    shared.archived.send_replace(Some(from));
-    let delay = Duration::from_millis(shared.config.wal_delay_ms);
+    context.archived.send_replace(Some(from));
+    let delay = Duration::from_millis(context.config.wal_delay_ms);
     let (mut due, mut alive) = (Instant::now() + delay, Instant::now() + ALIVE_EVERY);
     loop {
         let is_due = tokio::select! {
             next = stream.next() => {
                 let (start, bytes) = next?;
-                anyhow::ensure!(start == piece.end(), "the WAL goes on at {start}, not at {}", piece.end());
+                anyhow::ensure!(start == piece.end(), "the WAL stream continues at {start}, expected {}", piece.end());
                 if piece.bytes.is_empty() {
                     due = Instant::now() + delay;
                 }
@@ -148,20 +149,20 @@ async fn archive(shared: &Shared, local: &PgConfig) -> Result<()> {
                 piece.bytes.len() >= PIECE_BYTES
             }
             () = sleep_until(due), if !piece.bytes.is_empty() => true,
-            () = shared.at_once.notified() => true,
+            () = context.archive_requested.notified() => true,
             () = sleep_until(alive) => false,
         };
         if is_due && !piece.bytes.is_empty() {
-            shared.metrics.wal_bytes.inc_by(piece.bytes.len() as u64);
+            context.metrics.wal_bytes.inc_by(piece.bytes.len() as u64);
             let put = async {
                 let life = (node, incarnation);
-                orphan_periods::put_new(&piece.store, life, &shared.replication, &mut periods)
+                orphan_periods::put_new(&piece.store, life, &context.replication, &mut periods)
                     .await?;
                 piece.put().await?;
-                received.put_new(&shared.replication).await
+                received.put_new(&context.replication).await
             };
-            timeout(PUT_WITHIN, put).await.context("the store takes too long")??;
-            shared.archived.send_replace(Some(piece.start));
+            timeout(PUT_WITHIN, put).await.context("timed out writing to the backup store")??;
+            context.archived.send_replace(Some(piece.start));
         }
         if is_due || Instant::now() >= alive {
             stream.confirm(piece.start).await?;
@@ -177,8 +178,8 @@ pub(super) async fn segment(local: &PgConfig) -> Result<u64> {
     Ok(row.get::<_, i64>(0).unsigned_abs())
 }
 
-/// What waits to be archived.
-struct Piece {
+/// WAL that has been received from the server but not archived yet.
+struct WalBuffer {
     store: Store,
     life: String,
     timeline: u32,
@@ -186,7 +187,7 @@ struct Piece {
     bytes: Vec<u8>,
 }
 
-impl Piece {
+impl WalBuffer {
     fn end(&self) -> Lsn {
         Lsn(self.start.0 + self.bytes.len() as u64)
     }

@@ -1,11 +1,11 @@
-//! The JSON of `/backup/*`.
+//! The JSON bodies of `/backup/*`.
 
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::census::{Census, Compared};
 use super::points::Point;
 use super::record::{Record, seconds};
+use super::table_checksums::{ComparisonSummary, TableChecksums};
 
 /// What the backups are doing on this node.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -34,7 +34,7 @@ pub struct DrillBody {
     /// What was wrong; null if nothing was.
     pub failure: Option<String>,
     /// The rows that were found equal to those of its node; null if they were not compared.
-    pub compared: Option<Compared>,
+    pub compared: Option<ComparisonSummary>,
 }
 
 /// The last census of this node's rows.
@@ -52,7 +52,7 @@ pub enum CensusBody {
         of_tables: usize,
     },
     /// It is complete, and the WAL is archived beyond it.
-    Done(Census),
+    Done(TableChecksums),
     /// It was given up.
     Failed {
         /// Why.

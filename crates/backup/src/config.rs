@@ -1,4 +1,4 @@
-//! `[backup]` of the configuration.
+//! The `[backup]` section of the configuration.
 
 use std::path::{Path, PathBuf};
 

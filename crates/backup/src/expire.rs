@@ -1,22 +1,22 @@
-//! Removes backups, and the WAL that no other one needs.
+//! Retention: removes old backups, and the WAL that no remaining backup needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use synapsedb_core::lsn::Lsn;
 
-use super::received::{self, RECEIVED};
 use super::record::{self, BASE, Record};
+use super::spool_archive::{self, RECEIVED};
 use super::store::Store;
 use super::wal::{self, WAL};
-use super::{hold, points};
+use super::{points, retention_lock};
 
 /// A backup that another node is making has no record yet, and needs its WAL: it is made within this time.
 const UNFINISHED_SECONDS: i64 = 24 * 3600;
 
-/// What was removed.
+/// The backups and WAL that [`expire`] removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Removed {
+pub struct ExpirySummary {
     /// The names of the backups.
     pub backups: Vec<String>,
     /// How many pieces of archived WAL.
@@ -28,12 +28,12 @@ pub struct Removed {
 ///
 /// # Errors
 /// The store does not do it. What is left of a backup that was removed goes the next time.
-pub async fn expire(store: &Store, keep: usize) -> Result<Removed> {
+pub async fn expire(store: &Store, keep: usize) -> Result<ExpirySummary> {
     let all = record::all(store).await?;
     let newest = &all[..keep.max(1).min(all.len())];
     // What has changed since a backup is of no use without it.
     let mut needed: BTreeSet<String> = newest.iter().map(|backup| backup.id.clone()).collect();
-    needed.extend(hold::held(store).await?);
+    needed.extend(retention_lock::locked_backups(store).await?);
     // The one before is older, and so comes behind.
     for backup in &all {
         if needed.contains(&backup.id) {
@@ -42,7 +42,7 @@ pub async fn expire(store: &Store, keep: usize) -> Result<Removed> {
     }
     let (kept, old): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|backup| needed.contains(&backup.id));
-    let mut removed = Removed::default();
+    let mut removed = ExpirySummary::default();
     for backup in old {
         // First the record: half a backup must not look like one.
         record::remove(store, &backup.id).await?;
@@ -50,8 +50,8 @@ pub async fn expire(store: &Store, keep: usize) -> Result<Removed> {
         removed.backups.push(backup.id.clone());
     }
     if let Some(oldest) = kept.last() {
-        removed.wal_pieces = forget_wal(store, &kept).await?;
-        forget_received(store, &kept).await?;
+        removed.wal_pieces = expire_wal(store, &kept).await?;
+        expire_spool_archive(store, &kept).await?;
         for point in points::all(store).await?.iter().filter(|point| point.at < oldest.point_at) {
             points::remove(store, point).await?;
         }
@@ -75,14 +75,14 @@ pub(super) async fn clear_unfinished(
     for id in ids {
         // It may have been completed since it was listed.
         if record::find(store, id).await?.is_none() {
-            tracing::info!(id, "removing what is left of a backup that was interrupted");
+            tracing::info!(id, "removing the files of an interrupted backup");
             clear(store, id).await?;
         }
     }
     Ok(())
 }
 
-async fn forget_wal(store: &Store, kept: &[Record]) -> Result<usize> {
+async fn expire_wal(store: &Store, kept: &[Record]) -> Result<usize> {
     // The first position that is still needed of each life.
     let mut needed: BTreeMap<String, Lsn> = BTreeMap::new();
     for backup in kept {
@@ -107,12 +107,15 @@ async fn forget_wal(store: &Store, kept: &[Record]) -> Result<usize> {
 }
 
 /// A backup holds all that its node had received when it was begun.
-async fn forget_received(store: &Store, kept: &[Record]) -> Result<()> {
+async fn expire_spool_archive(store: &Store, kept: &[Record]) -> Result<()> {
     let now = time::OffsetDateTime::now_utc().unix_timestamp();
     for (name, meta) in store.list(RECEIVED).await? {
         let written = meta.last_modified.timestamp();
         let of_here = kept.iter().filter(|backup| {
-            name.starts_with(&format!("{}/", received::folder((backup.node, backup.incarnation))))
+            name.starts_with(&format!(
+                "{}/",
+                spool_archive::folder((backup.node, backup.incarnation))
+            ))
         });
         let is_needed = match of_here.map(|backup| backup.begun_at.unix_timestamp()).min() {
             Some(begun) => written >= begun,

@@ -1,37 +1,38 @@
-//! Backups of the cluster: a physical copy of one node's server in parts, and its WAL as it is written.
+//! Cluster backups: a physical copy of one node's server, stored in parts, and a continuous archive of its WAL.
 //!
-//! **Runs on:** every node; one that has made the newest backup archives its WAL. **Invariant:** a backup counts from
-//! the moment its record is written, which is the last thing written; what it names is there and is never changed.
+//! **Runs on:** every node; the node that took the newest backup archives its WAL. **Invariant:** a backup is valid
+//! once its record is written, which happens last; the objects that the record names exist and never change.
 //!
-//! All nodes hold the same rows, so one is copied and all are made of it again. A backup ends with a restore point: by
-//! then the copied node has applied whatever any node had committed when the point was asked for. Nobody waits for it.
+//! All nodes hold the same rows, so one node is copied and all nodes are restored from that copy. A backup ends with a
+//! restore point, at which the copied node has applied everything that any node had committed when the restore point
+//! was requested. Clients do not wait for a restore point.
 //!
-//! **Layers:** `census` · `config` · `cut` · `restoring` · `seal` ← `store` ← `drill` · `hold` · `record` ← `points` ←
-//! `body` · `parts` ← `wal` ← `received` ← `orphan_periods` · `shared` ← `archive` · `expire` · `increment` ·
-//! `mark` · `verify` ← `take` ← `api` · `task`
+//! **Layers:** `config` · `encryption` · `restore_command` · `table_checksums` · `tar_scanner` ← `store` ← `record` ·
+//! `restore_test` · `retention_lock` ← `points` ← `body` · `parts` ← `wal` ← `spool_archive` ← `context` ·
+//! `orphan_periods` ← `archive` · `create_point` · `expire` · `incremental` · `verify` ← `create` ← `api` · `scheduler`
 
 pub(crate) mod api;
 mod archive;
 pub mod body;
-pub mod census;
 mod config;
-mod cut;
-pub mod drill;
+mod context;
+mod create;
+mod create_point;
+mod encryption;
 pub mod expire;
-pub mod hold;
-mod increment;
-mod mark;
+mod incremental;
 pub mod orphan_periods;
 pub mod parts;
 pub mod points;
-pub mod received;
 pub mod record;
-mod restoring;
-mod seal;
-mod shared;
+mod restore_command;
+pub mod restore_test;
+pub mod retention_lock;
+mod scheduler;
+pub mod spool_archive;
 pub mod store;
-mod take;
-mod task;
+pub mod table_checksums;
+mod tar_scanner;
 pub mod verify;
 pub mod wal;
 
@@ -46,7 +47,7 @@ use synapsedb_replication as replication;
 
 pub use config::Config;
 
-use shared::Shared;
+use context::BackupContext;
 
 /// Where backups lie in the directory of a cluster, unless the configuration says else.
 pub const FOLDER: &str = "backups";
@@ -60,16 +61,22 @@ pub fn new(
     replication: &replication::Handle,
 ) -> Component<()> {
     let mut metrics = Registry::default();
-    let shared =
-        Arc::new(Shared::new(config, node_dir, cluster, postgres, replication, &mut metrics));
-    take::serve(&shared);
-    let (archiving, scheduled) = (shared.clone(), shared.clone());
-    let (told, warned) = (shared.clone(), shared.clone());
+    let context = Arc::new(BackupContext::new(
+        config,
+        node_dir,
+        cluster,
+        postgres,
+        replication,
+        &mut metrics,
+    ));
+    create::serve(&context);
+    let (archiving, scheduled) = (context.clone(), context.clone());
+    let (reporting, warned) = (context.clone(), context.clone());
     Component::new(())
-        .runs("archive", |stop| archive::run(archiving, stop))
-        .runs("backup", |stop| task::run(scheduled, stop))
-        .counts(metrics)
-        .serves(Port::Backup, api::routes(shared), api::document())
-        .tells("backup", move || told.status())
-        .warns("backup", move || warned.warnings())
+        .with_task("archive", |stop| archive::run(archiving, stop))
+        .with_task("backup", |stop| scheduler::run(scheduled, stop))
+        .with_metrics(metrics)
+        .with_routes(Port::Backup, api::routes(context), api::document())
+        .with_status("backup", move || reporting.status())
+        .with_warnings("backup", move || warned.warnings())
 }

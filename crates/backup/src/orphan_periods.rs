@@ -1,4 +1,5 @@
-//! Records in the store when the archiving node contained orphans, so that no restore returns to such a moment.
+//! Records in the backup store the periods in which the archiving node contained orphans, so that a recovery target
+//! within such a period can be rejected.
 //!
 //! As with restore points, the name of an object holds all its data.
 
@@ -7,9 +8,9 @@ use std::collections::BTreeSet;
 use anyhow::{Result, bail};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
-use synapsedb_replication::{self as replication, Moment, OrphanPeriod, sql_time};
+use synapsedb_replication::{self as replication, OrphanPeriod, WalPoint, sql_time};
 
-use super::received::Life;
+use super::spool_archive::NodeIncarnation;
 use super::store::Store;
 
 /// The target of a restore, in the WAL of the node that was copied.
@@ -23,7 +24,7 @@ pub enum Target {
 /// Writes the periods that are not among those already `written`.
 pub(super) async fn put_new(
     store: &Store,
-    life: Life,
+    life: NodeIncarnation,
     replication: &replication::Handle,
     written: &mut BTreeSet<OrphanPeriod>,
 ) -> Result<()> {
@@ -42,10 +43,10 @@ pub(super) async fn put_new(
 ///
 /// # Errors
 /// It did, or the store does not respond.
-pub async fn check(store: &Store, life: Life, target: &Target) -> Result<()> {
+pub async fn check(store: &Store, life: NodeIncarnation, target: &Target) -> Result<()> {
     let listed = store.list(&folder(life)).await?;
     let periods: Vec<_> = listed.iter().filter_map(|(name, _)| parse(name)).collect();
-    let follows = |(lsn, time): Moment| match target {
+    let follows = |(lsn, time): WalPoint| match target {
         Target::Position(at) => *at > lsn,
         Target::Time(at) => *at >= time,
     };
@@ -54,8 +55,8 @@ pub async fn check(store: &Store, life: Life, target: &Target) -> Result<()> {
         if follows(*start) && !end.is_some_and(follows) {
             let after = end.map(|(_, time)| format!(" or after {}", sql_time(time)));
             bail!(
-                "at that moment node {}, whose backup this is, contained transactions that the cluster did not accept \
-                 after a failover. Restore to a time before {}{}, or from a backup of another node",
+                "at the recovery target, node {}, the source of this backup, contained transactions that the cluster \
+                 did not accept after a failover. Restore to a time before {}{}, or from a backup of another node",
                 life.0,
                 sql_time(start.1),
                 after.unwrap_or_default()
@@ -65,7 +66,7 @@ pub async fn check(store: &Store, life: Life, target: &Target) -> Result<()> {
     Ok(())
 }
 
-fn folder((node, incarnation): Life) -> String {
+fn folder((node, incarnation): NodeIncarnation) -> String {
     format!("orphans/{node}-{incarnation}")
 }
 

@@ -1,4 +1,4 @@
-//! The objects that a backup consists of: pieces of tar archives, compressed, each by itself.
+//! The objects that make up a backup: sections of tar archives, each compressed separately.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -11,10 +11,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::io::SyncIoBridge;
 
-use super::cut::Cut;
+use super::encryption::{DecryptingReader, EncryptingWriter};
 use super::record::{Content, Part};
-use super::seal::{Opening, Sealing};
 use super::store::Store;
+use super::tar_scanner::TarScanner;
 
 /// A part is closed at the first file that ends behind this.
 const PART_BYTES: u64 = 16 << 20;
@@ -25,8 +25,8 @@ const COPIED_BYTES: usize = 1 << 20;
 /// How many messages of the server wait for the compression.
 const QUEUE: usize = 64;
 
-/// What is written.
-pub(super) enum Fed {
+/// The input of the part writer.
+pub(super) enum WriterInput {
     /// Something else begins.
     Begin(Content),
     /// Bytes of what has begun.
@@ -34,56 +34,57 @@ pub(super) enum Fed {
 }
 
 /// Writes parts into the folder of a backup, as long as it is fed.
-pub(super) fn write(store: Store) -> (mpsc::Sender<Fed>, JoinHandle<Result<Vec<Part>>>) {
-    let (feed, fed) = mpsc::channel(QUEUE);
-    (feed, tokio::task::spawn_blocking(move || write_all(&store, fed)))
+pub(super) fn write(store: Store) -> (mpsc::Sender<WriterInput>, JoinHandle<Result<Vec<Part>>>) {
+    let (feed, input) = mpsc::channel(QUEUE);
+    (feed, tokio::task::spawn_blocking(move || write_all(&store, input)))
 }
 
-fn write_all(store: &Store, mut fed: mpsc::Receiver<Fed>) -> Result<Vec<Part>> {
+fn write_all(store: &Store, mut input: mpsc::Receiver<WriterInput>) -> Result<Vec<Part>> {
     let (mut parts, mut open) = (Vec::new(), None);
-    let (mut content, mut cut) = (Content::Data, Cut::default());
-    while let Some(next) = fed.blocking_recv() {
+    let (mut content, mut scanner) = (Content::Data, TarScanner::default());
+    while let Some(next) = input.blocking_recv() {
         let mut bytes = match next {
-            Fed::Bytes(bytes) => bytes,
-            Fed::Begin(next) => {
-                parts.extend(open.take().map(Open::finish).transpose()?);
-                (content, cut) = (next, Cut::default());
+            WriterInput::Bytes(bytes) => bytes,
+            WriterInput::Begin(next) => {
+                parts.extend(open.take().map(PartWriter::finish).transpose()?);
+                (content, scanner) = (next, TarScanner::default());
                 continue;
             }
         };
         while bytes.has_remaining() {
-            let part: &mut Open = match &mut open {
+            let part: &mut PartWriter = match &mut open {
                 Some(part) => part,
-                None => open.insert(Open::new(store, parts.len() + 1, &content)?),
+                None => open.insert(PartWriter::new(store, parts.len() + 1, &content)?),
             };
             let is_archive = content != Content::Manifest;
-            let length = if is_archive { cut.pass(&bytes) } else { bytes.len() };
+            let length = if is_archive { scanner.advance(&bytes) } else { bytes.len() };
             part.take(&bytes[..length])?;
             bytes.advance(length);
-            if is_archive && cut.is_between() && part.part.bytes >= PART_BYTES {
-                parts.extend(open.take().map(Open::finish).transpose()?);
+            if is_archive && scanner.is_at_boundary() && part.part.bytes >= PART_BYTES {
+                parts.extend(open.take().map(PartWriter::finish).transpose()?);
             }
         }
     }
-    parts.extend(open.take().map(Open::finish).transpose()?);
+    parts.extend(open.take().map(PartWriter::finish).transpose()?);
     Ok(parts)
 }
 
 /// A part that is being written.
-struct Open {
+struct PartWriter {
     part: Part,
-    encoder: zstd::Encoder<'static, Sealing<Summed<SyncIoBridge<BufWriter>>>>,
+    encoder: zstd::Encoder<'static, EncryptingWriter<ChecksumStream<SyncIoBridge<BufWriter>>>>,
 }
 
-impl Open {
+impl PartWriter {
     fn new(store: &Store, number: usize, content: &Content) -> Result<Self> {
         let name = match content {
             Content::Manifest => "backup_manifest.zst".to_owned(),
             Content::Data | Content::Tablespace(_) => format!("part-{number:05}.tar.zst"),
         };
-        let object = Summed::new(SyncIoBridge::new(store.writer(&name)));
-        let object = Sealing::new(object, store.key()).context("begin the encryption")?;
-        let encoder = zstd::Encoder::new(object, LEVEL).context("start the compression")?;
+        let object = ChecksumStream::new(SyncIoBridge::new(store.writer(&name)));
+        let object =
+            EncryptingWriter::new(object, store.key()).context("could not start encryption")?;
+        let encoder = zstd::Encoder::new(object, LEVEL).context("could not start compression")?;
         let content = content.clone();
         Ok(Self { part: Part { name, content, bytes: 0, stored_bytes: 0, crc32c: 0 }, encoder })
     }
@@ -92,29 +93,29 @@ impl Open {
         self.part.bytes += bytes.len() as u64;
         self.encoder
             .write_all(bytes)
-            .with_context(|| format!("cannot write {} of the backup", self.part.name))
+            .with_context(|| format!("could not write {} of the backup", self.part.name))
     }
 
     fn finish(self) -> Result<Part> {
         let Self { mut part, encoder } = self;
-        let written = encoder.finish().and_then(Sealing::finish).and_then(|mut object| {
+        let written = encoder.finish().and_then(EncryptingWriter::finish).and_then(|mut object| {
             object.inner.shutdown()?;
             Ok((object.bytes, object.crc32c))
         });
-        let failed = || format!("cannot write {} of the backup", part.name);
+        let failed = || format!("could not write {} of the backup", part.name);
         (part.stored_bytes, part.crc32c) = written.with_context(failed)?;
         Ok(part)
     }
 }
 
-/// Counts and sums up what passes.
-struct Summed<T> {
+/// Computes the length and CRC-32C of the bytes that are read or written.
+struct ChecksumStream<T> {
     inner: T,
     bytes: u64,
     crc32c: u32,
 }
 
-impl<T> Summed<T> {
+impl<T> ChecksumStream<T> {
     fn new(inner: T) -> Self {
         Self { inner, bytes: 0, crc32c: 0 }
     }
@@ -125,7 +126,7 @@ impl<T> Summed<T> {
     }
 }
 
-impl<T: Write> Write for Summed<T> {
+impl<T: Write> Write for ChecksumStream<T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.pass(&bytes[..written]);
@@ -137,7 +138,7 @@ impl<T: Write> Write for Summed<T> {
     }
 }
 
-impl<T: Read> Read for Summed<T> {
+impl<T: Read> Read for ChecksumStream<T> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(bytes)?;
         self.pass(&bytes[..read]);
@@ -158,10 +159,11 @@ pub async fn read<T: Send + 'static>(
     let (part, key) = (part.clone(), store.key().clone());
     let reading = tokio::task::spawn_blocking(move || {
         let damaged = || format!("{} of the backup is damaged", part.name);
-        let mut object = Summed::new(object);
-        let opened = Opening::new(&mut object, &key);
-        let opened = opened.with_context(|| format!("cannot read {} of the backup", part.name))?;
-        let mut decoder = zstd::Decoder::new(opened).context("start the decompression")?;
+        let mut object = ChecksumStream::new(object);
+        let opened = DecryptingReader::new(&mut object, &key);
+        let opened =
+            opened.with_context(|| format!("could not read {} of the backup", part.name))?;
+        let mut decoder = zstd::Decoder::new(opened).context("could not start decompression")?;
         let taken = take(&mut decoder);
         // What is wrong with the object explains what is wrong with its content.
         let rest = io::copy(&mut decoder, &mut io::sink());
@@ -169,7 +171,7 @@ pub async fn read<T: Send + 'static>(
         io::copy(&mut object, &mut io::sink()).with_context(damaged)?;
         ensure!(
             (object.bytes, object.crc32c) == (part.stored_bytes, part.crc32c),
-            "{} of the backup is damaged: it has {} bytes with the sum {:08x}, and was written with {} and {:08x}",
+            "{} of the backup is damaged: found {} bytes with checksum {:08x}, expected {} bytes with checksum {:08x}",
             part.name,
             object.bytes,
             object.crc32c,
@@ -179,7 +181,7 @@ pub async fn read<T: Send + 'static>(
         rest.with_context(damaged)?;
         taken
     });
-    reading.await.context("the reading was interrupted")?
+    reading.await.context("reading the backup was interrupted")?
 }
 
 fn copy(from: &mut impl Read, mut to: File, buffer: &mut [u8]) -> io::Result<()> {
@@ -215,7 +217,7 @@ pub fn unpack(from: &mut dyn Read, into: &Path) -> Result<()> {
         let is_below =
             |part: Component<'_>| matches!(part, Component::Normal(_) | Component::CurDir);
         if !name.components().all(is_below) {
-            bail!("the backup has a file {}, which is outside of its directory", name.display());
+            bail!("file {} of the backup is outside the target directory", name.display());
         }
         // Tablespaces become directories of the data directory: nodes of one machine would share them.
         let kind = entry.header().entry_type();
@@ -227,7 +229,7 @@ pub fn unpack(from: &mut dyn Read, into: &Path) -> Result<()> {
             true => std::fs::create_dir_all(&path),
             false => create(&path).and_then(|file| copy(&mut entry, file, &mut buffer)),
         };
-        unpacked.with_context(|| format!("cannot write {}", path.display()))?;
+        unpacked.with_context(|| format!("could not write {}", path.display()))?;
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! Restore points: moments in the archived WAL by which the archiving node had applied whatever any node had committed.
+//! Restore points: positions in the archived WAL at which the archiving node had applied everything that any node had
+//! committed.
 //!
-//! The name of its object says all of a restore point, so that one question lists them all.
+//! The name of an object holds all the data of a restore point, so one list request returns all restore points.
 
 use anyhow::{Result, ensure};
 use synapsedb_core::ids::{Incarnation, NodeId};
@@ -80,8 +81,8 @@ pub fn check(name: &str) -> Result<()> {
         (1..=NAME_LENGTH_MAX).contains(&name.len())
             && name.chars().all(is_plain)
             && name.starts_with(|letter: char| letter.is_ascii_alphanumeric()),
-        "a restore point cannot be called {name:?}: its name has up to {NAME_LENGTH_MAX} letters, digits, and . _ - \
-         after the first. None was made"
+        "invalid restore point name {name:?}: use up to {NAME_LENGTH_MAX} letters, digits and the characters . _ -, \
+         starting with a letter or digit. No restore point was created"
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What is written down of a backup when it is complete: without this record there is none.
+//! The metadata record that is written when a backup is complete. A backup without a record is not valid.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,9 @@ use time::format_description::well_known::Rfc3339;
 use super::store::Store;
 
 /// The form of a backup that is whole by itself.
-const WHOLE: u32 = 1;
+const FORMAT_FULL: u32 = 1;
 /// The form of one that needs another, which earlier versions cannot restore; the newest that this version reads.
-const INCREMENT: u32 = 2;
+const FORMAT_INCREMENTAL: u32 = 2;
 /// The folder of the backups of a cluster.
 pub const BASE: &str = "base";
 /// The name of the record in the folder of its backup.
@@ -130,7 +130,7 @@ pub(crate) async fn write(store: &Store, record: &Record) -> Result<()> {
 
 /// The form of a new record.
 pub(crate) fn format(based_on: Option<&Record>) -> u32 {
-    if based_on.is_some() { INCREMENT } else { WHOLE }
+    if based_on.is_some() { FORMAT_INCREMENTAL } else { FORMAT_FULL }
 }
 
 /// The backups that one needs beside itself, the whole one first.
@@ -142,9 +142,9 @@ pub async fn needed_by(store: &Store, record: &Record) -> Result<Vec<Record>> {
     while let Some(id) = &needed.last().unwrap_or(record).based_on {
         let before = find(store, id).await?;
         let before = before.with_context(|| {
-            format!("backup {} holds only what has changed since {id}, which is gone", record.id)
+            format!("incremental backup {} depends on backup {id}, which does not exist", record.id)
         })?;
-        ensure!(needed.iter().all(|known| known.id != before.id), "backup {id} needs itself");
+        ensure!(needed.iter().all(|known| known.id != before.id), "backup {id} depends on itself");
         needed.push(before);
     }
     needed.reverse();
@@ -166,9 +166,10 @@ pub async fn find(store: &Store, id: &str) -> Result<Option<Record>> {
     let place = || format!("{name} in {} is damaged", store.name());
     let value: serde_json::Value = serde_json::from_slice(&bytes).with_context(place)?;
     let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
-    if format > u64::from(INCREMENT) {
+    if format > u64::from(FORMAT_INCREMENTAL) {
         bail!(
-            "the backup {id} is of a later version of synapsedb (form {format}); update this one to use it"
+            "backup {id} was taken by a later version of synapsedb (format {format}); upgrade synapsedb to use the \
+             backup"
         );
     }
     Ok(Some(serde_json::from_value(value).with_context(place)?))

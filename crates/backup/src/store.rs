@@ -1,4 +1,4 @@
-//! Where backups lie: a directory, or a bucket of S3 or of something that speaks like it.
+//! The backup store: a directory, or a bucket of S3 or an S3-compatible service.
 
 use std::io::Read;
 use std::path::Path as FilePath;
@@ -15,7 +15,7 @@ use object_store::{GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt as 
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::config::Config;
-use super::seal::Key;
+use super::encryption::Key;
 
 /// How much of an object waits in memory until it is sent.
 const PIECE_BYTES: usize = 8 << 20;
@@ -43,13 +43,13 @@ impl Store {
             Some(("s3", rest)) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                 let prefix = Path::parse(prefix.trim_matches('/'))
-                    .with_context(|| format!("backup.store {name} has no path of a bucket"))?;
+                    .with_context(|| format!("invalid bucket path in backup.store {name}"))?;
                 (Arc::new(bucket_of(config, bucket)?), prefix)
             }
             Some(("file", path)) => (directory(FilePath::new(path))?, Path::default()),
             Some((kind, _)) => {
                 bail!(
-                    "backup.store {name} is of the kind {kind}; name a directory or s3://BUCKET/PREFIX"
+                    "unsupported scheme {kind} in backup.store {name}; specify a directory or s3://BUCKET/PREFIX"
                 )
             }
             None => (directory(FilePath::new(name))?, Path::default()),
@@ -90,7 +90,7 @@ impl Store {
     /// The store does not take it.
     pub async fn put(&self, name: &str, bytes: impl Into<Bytes>) -> Result<()> {
         let put = self.objects.put(&self.path(name), bytes.into().into()).await;
-        put.with_context(|| format!("cannot write {name} to {}", self.name))?;
+        put.with_context(|| format!("could not write {name} to {}", self.name))?;
         Ok(())
     }
 
@@ -105,7 +105,7 @@ impl Store {
     /// # Errors
     /// The store does not answer.
     pub async fn get(&self, name: &str) -> Result<Option<Bytes>> {
-        let failed = || format!("cannot read {name} from {}", self.name);
+        let failed = || format!("could not read {name} from {}", self.name);
         match self.objects.get(&self.path(name)).await {
             Ok(found) => Ok(Some(found.bytes().await.with_context(failed)?)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
@@ -119,7 +119,7 @@ impl Store {
     /// It is not there, or the store does not answer.
     pub async fn reader(&self, name: &str) -> Result<Box<dyn Read + Send>> {
         let found = self.objects.get(&self.path(name)).await;
-        let found = found.with_context(|| format!("cannot read {name} from {}", self.name))?;
+        let found = found.with_context(|| format!("could not read {name} from {}", self.name))?;
         // A file of this machine needs no detour.
         if let GetResultPayload::File(file, _) = found.payload {
             return Ok(Box::new(file));
@@ -137,7 +137,7 @@ impl Store {
             Ok(meta) => Ok(Some(meta.size)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => {
-                Err(error).with_context(|| format!("cannot ask {} for {name}", self.name))
+                Err(error).with_context(|| format!("could not look up {name} in {}", self.name))
             }
         }
     }
@@ -148,7 +148,8 @@ impl Store {
     /// The store does not answer.
     pub async fn list(&self, below: &str) -> Result<Vec<(String, ObjectMeta)>> {
         let listed = self.objects.list(Some(&self.path(below))).try_collect::<Vec<_>>().await;
-        let listed = listed.with_context(|| format!("cannot list {} of {}", below, self.name))?;
+        let listed =
+            listed.with_context(|| format!("could not list {} in {}", below, self.name))?;
         let root = self.root.parts().count();
         let own = |meta: &ObjectMeta| {
             let parts = meta.location.parts().skip(root);
@@ -166,7 +167,8 @@ impl Store {
     pub async fn folders(&self, below: &str) -> Result<Vec<String>> {
         let above = self.path(below);
         let listed = self.objects.list_with_delimiter(Some(&above)).await;
-        let listed = listed.with_context(|| format!("cannot list {} of {}", below, self.name))?;
+        let listed =
+            listed.with_context(|| format!("could not list {} in {}", below, self.name))?;
         let name = |path: &Path| path.filename().map(str::to_owned);
         let mut names: Vec<_> = listed.common_prefixes.iter().filter_map(name).collect();
         names.sort();
@@ -180,7 +182,7 @@ impl Store {
     pub async fn delete(&self, name: &str) -> Result<()> {
         match self.objects.delete(&self.path(name)).await {
             Err(error) if !matches!(error, object_store::Error::NotFound { .. }) => {
-                Err(error).with_context(|| format!("cannot delete {name} of {}", self.name))
+                Err(error).with_context(|| format!("could not delete {name} from {}", self.name))
             }
             _ => Ok(()),
         }
@@ -191,10 +193,10 @@ fn directory(path: &FilePath) -> Result<Arc<dyn ObjectStore>> {
     ensure!(path.is_absolute(), "backup.store {} is not an absolute path", path.display());
     if !path.exists() {
         synapsedb_cluster::os::files::make_dir(path, 0o700)
-            .with_context(|| format!("cannot make the directory of backups {}", path.display()))?;
+            .with_context(|| format!("could not create backup directory {}", path.display()))?;
     }
     let store = LocalFileSystem::new_with_prefix(path)
-        .with_context(|| format!("cannot use the directory of backups {}", path.display()))?;
+        .with_context(|| format!("could not open backup directory {}", path.display()))?;
     // What a backup names must be there after the machine has lost its power.
     Ok(Arc::new(store.with_automatic_cleanup(true).with_fsync(true)))
 }
@@ -211,11 +213,11 @@ fn bucket_of(config: &Config, bucket: &str) -> Result<object_store::aws::AmazonS
     }
     if let Some(file) = &config.s3_key_file {
         let text = std::fs::read_to_string(file)
-            .with_context(|| format!("cannot read backup.s3_key_file {}", file.display()))?;
+            .with_context(|| format!("could not read backup.s3_key_file {}", file.display()))?;
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let (Some(id), Some(secret)) = (lines.next(), lines.next()) else {
             bail!(
-                "{} must have the key id in its first line and the secret key in its second",
+                "{} must contain the access key ID on the first line and the secret key on the second",
                 file.display()
             );
         };
@@ -226,8 +228,8 @@ fn bucket_of(config: &Config, bucket: &str) -> Result<object_store::aws::AmazonS
         is_given(AmazonS3ConfigKey::AccessKeyId)
             || is_given(AmazonS3ConfigKey::WebIdentityTokenFile)
             || is_given(AmazonS3ConfigKey::ContainerCredentialsRelativeUri),
-        "there is no key for the bucket {bucket}: set backup.s3_key_file, or AWS_ACCESS_KEY_ID and \
+        "no credentials for bucket {bucket}: set backup.s3_key_file, or AWS_ACCESS_KEY_ID and \
          AWS_SECRET_ACCESS_KEY in the environment of the agents"
     );
-    builder.build().with_context(|| format!("cannot use the bucket {bucket}"))
+    builder.build().with_context(|| format!("could not open bucket {bucket}"))
 }

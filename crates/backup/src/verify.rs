@@ -1,4 +1,4 @@
-//! Reads a backup as a restore would, and compares every file with the server's own list.
+//! Reads a backup as a restore would, and compares every file with the server's backup manifest.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -16,11 +16,12 @@ use super::wal;
 #[derive(Deserialize)]
 struct Manifest {
     #[serde(rename = "Files")]
-    files: Vec<Listed>,
+    files: Vec<ManifestEntry>,
 }
 
+/// A file in the backup manifest.
 #[derive(Deserialize)]
-struct Listed {
+struct ManifestEntry {
     #[serde(rename = "Path")]
     path: Option<String>,
     #[serde(rename = "Size")]
@@ -29,12 +30,12 @@ struct Listed {
     checksum: String,
 }
 
-/// Size and checksum of a file.
-type Known = (u64, String);
+/// The size and checksum of a file.
+type FileChecksum = (u64, String);
 
-/// What was read.
+/// The amount of data that [`verify`] read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct Verified {
+pub struct VerificationSummary {
     /// How many files of the server.
     pub files: usize,
     /// How large they are.
@@ -43,49 +44,49 @@ pub struct Verified {
     pub wal_bytes: u64,
 }
 
-/// Reads everything of a backup and of those that it needs. `tell` hears which part comes, and of how many.
+/// Reads everything of a backup and of those that it needs. `progress` hears which part comes, and of how many.
 ///
 /// # Errors
 /// What is missing, cut or changed.
 pub async fn verify(
     store: &Store,
     record: &Record,
-    mut tell: impl FnMut(usize, usize),
-) -> Result<Verified> {
+    mut progress: impl FnMut(usize, usize),
+) -> Result<VerificationSummary> {
     let mut all = record::needed_by(store, record).await?;
     all.push(record.clone());
     let parts = all.iter().map(|record| record.parts.len()).sum();
     let (mut files, mut bytes, mut done) = (0, 0, 0);
     for record in &all {
-        let read = read_files(store, record, |number| tell(done + number, parts)).await?;
+        let read = read_files(store, record, |number| progress(done + number, parts)).await?;
         (files, bytes, done) = (files + read.0, bytes + read.1, done + record.parts.len());
     }
     let (pieces, through) = wal::of_backup(store, record).await?;
     let wal_bytes = pieces.first().map_or(0, |first| through.bytes_since(first.start));
-    Ok(Verified { files, bytes, wal_bytes })
+    Ok(VerificationSummary { files, bytes, wal_bytes })
 }
 
 /// Reads the parts of one backup; answers how many files they have, and their size.
 async fn read_files(
     store: &Store,
     record: &Record,
-    mut tell: impl FnMut(usize),
+    mut progress: impl FnMut(usize),
 ) -> Result<(usize, u64)> {
     let folder = store.below(BASE).below(&record.id);
     let manifest = record.parts.iter().find(|part| part.content == Content::Manifest);
-    let manifest = manifest.context("the backup has no list of its files")?;
+    let manifest = manifest.context("the backup has no manifest")?;
     let manifest: Manifest = parts::read(&folder, manifest, |from| {
-        serde_json::from_reader(io::BufReader::new(from)).context("the list of files is damaged")
+        serde_json::from_reader(io::BufReader::new(from)).context("the backup manifest is damaged")
     })
     .await?;
     let named = manifest.files.into_iter();
-    let listed: BTreeMap<String, Known> = named
+    let listed: BTreeMap<String, FileChecksum> = named
         .filter_map(|file| Some((file.path?, (file.size, file.checksum.to_lowercase()))))
         .collect();
     let listed = Arc::new(listed);
     let (mut files, mut bytes) = (0, 0);
     for (number, part) in record.parts.iter().enumerate() {
-        tell(number + 1);
+        progress(number + 1);
         let below = match part.content {
             Content::Data => String::new(),
             Content::Tablespace(number) => format!("pg_tblspc/{number}/"),
@@ -97,7 +98,7 @@ async fn read_files(
     }
     ensure!(
         files == listed.len(),
-        "the backup has {files} of the {} files that the server has listed",
+        "the backup has {files} of the {} files in its manifest",
         listed.len()
     );
     Ok((files, bytes))
@@ -107,7 +108,7 @@ async fn read_files(
 fn compare(
     from: &mut dyn Read,
     below: &str,
-    listed: &BTreeMap<String, Known>,
+    listed: &BTreeMap<String, FileChecksum>,
 ) -> Result<(usize, u64)> {
     let (mut files, mut bytes) = (0, 0);
     let mut archive = tar::Archive::new(from);
@@ -128,10 +129,10 @@ fn compare(
             sum = crc32c::crc32c_append(sum, &buffer[..read]);
             length += read as u64;
         }
-        let found: String = sum.to_le_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+        let found = hex::encode(sum.to_le_bytes());
         ensure!(
             length == *size && (checksum.is_empty() || found == *checksum),
-            "{name} is not as the server has sent it"
+            "file {name} does not match the backup manifest"
         );
         (files, bytes) = (files + 1, bytes + length);
     }

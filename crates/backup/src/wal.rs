@@ -1,4 +1,4 @@
-//! The archived WAL: pieces of it as they were written, each an object whose name says from where to where.
+//! The WAL archive. Each object holds a range of WAL as it was written, and is named after its start and end.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,8 +12,8 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use time::OffsetDateTime;
 
+use super::encryption::{DecryptingReader, EncryptingWriter};
 use super::record::Record;
-use super::seal::{Opening, Sealing};
 use super::store::Store;
 
 /// The folder of the WAL of a cluster.
@@ -74,22 +74,23 @@ pub(super) async fn packed(
 ) -> Result<Vec<u8>> {
     let key = store.key().clone();
     let packed = tokio::task::spawn_blocking(move || {
-        let mut encoder = zstd::Encoder::new(Sealing::new(Vec::new(), &key)?, LEVEL)?;
+        let mut encoder = zstd::Encoder::new(EncryptingWriter::new(Vec::new(), &key)?, LEVEL)?;
         write(&mut encoder)?;
         encoder.finish()?.finish()
     });
-    packed.await.context("the compression was interrupted")?.context("compress the WAL")
+    packed.await.context("compression was interrupted")?.context("could not compress WAL")
 }
 
 /// What [`packed`] was given, from the store.
 pub(super) async fn unpacked(store: &Store, name: &str) -> Result<Vec<u8>> {
     let object = store.get(name).await?;
-    let object = object.with_context(|| format!("{name} is not there any more"))?;
+    let object = object.with_context(|| format!("{name} no longer exists"))?;
     let key = store.key().clone();
-    let unpacked =
-        tokio::task::spawn_blocking(move || zstd::decode_all(Opening::new(&object[..], &key)?));
-    let bytes = unpacked.await.context("the decompression was interrupted")?;
-    bytes.with_context(|| format!("cannot read {name}"))
+    let unpacked = tokio::task::spawn_blocking(move || {
+        zstd::decode_all(DecryptingReader::new(&object[..], &key)?)
+    });
+    let bytes = unpacked.await.context("decompression was interrupted")?;
+    bytes.with_context(|| format!("could not read {name}"))
 }
 
 /// What is archived of a life, in order.
@@ -137,7 +138,7 @@ pub async fn of_backup(store: &Store, record: &Record) -> Result<(Vec<Piece>, Ls
     let (pieces, through) = without_gap(&all, start);
     ensure!(
         through >= record.point_lsn,
-        "the archived WAL of backup {} ends at {through}, and its restore needs it up to {}",
+        "the archived WAL of backup {} ends at {through}, but a restore requires WAL up to {}",
         record.id,
         record.point_lsn
     );
@@ -163,7 +164,7 @@ pub async fn lay_out(
     let fetched = pieces.iter().cloned().map(|piece| async move {
         let bytes = unpacked(store, &piece.name).await?;
         if piece.start.0 + bytes.len() as u64 != piece.end.0 {
-            bail!("{} is damaged: it holds {} bytes", piece.name, bytes.len());
+            bail!("{} is damaged: unexpected length of {} bytes", piece.name, bytes.len());
         }
         anyhow::Ok((piece.start, bytes))
     });
@@ -173,7 +174,7 @@ pub async fn lay_out(
         let written = tokio::task::spawn_blocking(move || {
             write_at(&pg_wal, timeline, segment_bytes, start, &bytes)
         });
-        written.await.context("the writing was interrupted")??;
+        written.await.context("writing WAL was interrupted")??;
     }
     Ok(())
 }
@@ -195,7 +196,7 @@ fn write_at(
             file.set_len(segment_bytes)?;
             file.write_all_at(&bytes[..length], offset)
         });
-        written.with_context(|| format!("cannot write {}", path.display()))?;
+        written.with_context(|| format!("could not write {}", path.display()))?;
         start = Lsn(start.0 + length as u64);
         bytes = &bytes[length..];
     }

@@ -1,4 +1,4 @@
-//! What a component is to the agent: one value with its handle, its loops, and what people and programs see of it.
+//! The agent's view of a component: a handle, background tasks, and what the component exposes through the HTTP API.
 
 use std::future::Future;
 use std::time::Duration;
@@ -19,18 +19,18 @@ pub struct Component<H> {
     pub handle: H,
     tasks: Vec<(&'static str, BoxedTask)>,
     metrics: Registry,
-    shown: Shown,
+    surface: ApiSurface,
 }
 
 impl<H> Component<H> {
     /// A component that so far does nothing and shows nothing.
     pub fn new(handle: H) -> Self {
-        let (metrics, shown) = (Registry::default(), Shown::default());
-        Self { handle, tasks: Vec::new(), metrics, shown }
+        let (metrics, surface) = (Registry::default(), ApiSurface::default());
+        Self { handle, tasks: Vec::new(), metrics, surface }
     }
 
-    /// Runs a loop under this name as long as the agent runs. It ends when it is told to, and never before.
-    pub fn runs<F, T>(mut self, name: &'static str, run: F) -> Self
+    /// Adds a named task that runs as long as the agent. The task must not return before shutdown is requested.
+    pub fn with_task<F, T>(mut self, name: &'static str, run: F) -> Self
     where
         F: FnOnce(Shutdown) -> T + Send + 'static,
         T: Future<Output = Result<()>> + Send + 'static,
@@ -39,20 +39,20 @@ impl<H> Component<H> {
         self
     }
 
-    /// Has metrics, `synapsedb_<component>_<what>_<unit>`.
-    pub fn counts(mut self, metrics: Registry) -> Self {
+    /// Sets the metrics, which are named `synapsedb_<component>_<what>_<unit>`.
+    pub fn with_metrics(mut self, metrics: Registry) -> Self {
         self.metrics = metrics;
         self
     }
 
-    /// Serves these routes, which `document` describes, on a port.
-    pub fn serves(mut self, port: Port, routes: axum::Router, document: OpenApi) -> Self {
-        self.shown.routes.push((port, routes, document));
+    /// Adds routes on a port, with the OpenAPI document that describes them.
+    pub fn with_routes(mut self, port: Port, routes: axum::Router, document: OpenApi) -> Self {
+        self.surface.routes.push((port, routes, document));
         self
     }
 
-    /// Tells its status under this name in `GET /status`.
-    pub fn tells<S: Serialize>(
+    /// Adds a named status to `GET /status`.
+    pub fn with_status<S: Serialize>(
         mut self,
         name: &'static str,
         status: impl Fn() -> S + Send + Sync + 'static,
@@ -61,27 +61,27 @@ impl<H> Component<H> {
             serde_json::to_value(status())
                 .unwrap_or_else(|error| serde_json::json!({ "error": error.to_string() }))
         };
-        self.shown.status.push((name, Box::new(status)));
+        self.surface.status.push((name, Box::new(status)));
         self
     }
 
-    /// The node is not ready while this check has a reason why not.
-    pub fn needs(
+    /// Adds a check to `GET /ready`. The node is not ready while the check returns a reason.
+    pub fn with_readiness_check(
         mut self,
         name: &'static str,
         reason: impl Fn() -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        self.shown.needs.push((name, Box::new(reason)));
+        self.surface.readiness_checks.push((name, Box::new(reason)));
         self
     }
 
-    /// The node does its work, but these things are wrong on it: a sentence each.
-    pub fn warns(
+    /// Adds warnings to `GET /ready`, one sentence each. They do not affect readiness.
+    pub fn with_warnings(
         mut self,
         name: &'static str,
         warnings: impl Fn() -> Vec<String> + Send + Sync + 'static,
     ) -> Self {
-        self.shown.warnings.push((name, Box::new(warnings)));
+        self.surface.warnings.push((name, Box::new(warnings)));
         self
     }
 
@@ -103,29 +103,29 @@ impl<H> Component<H> {
 /// The components of one process: they run from the moment they are added, and stop together.
 pub struct Components {
     tasks: Tasks,
-    shown: Shown,
+    surface: ApiSurface,
 }
 
 impl Components {
     /// None yet; all that are added stop when `stop` is cancelled.
     pub fn new(stop: Shutdown) -> Self {
-        Self { tasks: Tasks::new(stop), shown: Shown::default() }
+        Self { tasks: Tasks::new(stop), surface: ApiSurface::default() }
     }
 
     /// Runs a component and keeps what it shows.
     pub fn add<H>(&mut self, component: Component<H>) -> H {
-        let Component { handle, tasks, metrics, shown } = component;
+        let Component { handle, tasks, metrics, surface } = component;
         for (name, run) in tasks {
             self.tasks.spawn(name, run);
         }
-        self.shown.extend(shown);
-        self.shown.metrics.push(metrics);
+        self.surface.extend(surface);
+        self.surface.metrics.push(metrics);
         handle
     }
 
-    /// What those added since the last call show.
-    pub fn shown(&mut self) -> Shown {
-        std::mem::take(&mut self.shown)
+    /// Returns what the components added since the last call expose.
+    pub fn take_api_surface(&mut self) -> ApiSurface {
+        std::mem::take(&mut self.surface)
     }
 
     /// Waits until they are told to stop, or one of them ends. See [`Tasks::run`].
@@ -137,36 +137,36 @@ impl Components {
     }
 }
 
-/// Tells a component's status now.
+/// Returns the current status of a component.
 pub type StatusSource = Box<dyn Fn() -> serde_json::Value + Send + Sync>;
-/// Tells why the node is not ready, if it is not.
-pub type Need = Box<dyn Fn() -> Option<String> + Send + Sync>;
+/// Returns why the node is not ready, or `None` if the check passes.
+pub type ReadinessCheck = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
-/// Tells what is wrong though the node is ready.
-pub type Warnings = Box<dyn Fn() -> Vec<String> + Send + Sync>;
+/// Returns the problems that do not affect readiness.
+pub type WarningSource = Box<dyn Fn() -> Vec<String> + Send + Sync>;
 
-/// What the components show of themselves: all that the API knows of them.
+/// Everything that the components expose through the HTTP API.
 #[derive(Default)]
-pub struct Shown {
+pub struct ApiSurface {
     /// Routes with their description, each on its port.
     pub routes: Vec<(Port, axum::Router, OpenApi)>,
     /// What `/metrics` shows.
     pub metrics: Vec<Registry>,
     /// What `/ready` asks, in the order in which a person would look.
-    pub needs: Vec<(&'static str, Need)>,
+    pub readiness_checks: Vec<(&'static str, ReadinessCheck)>,
     /// What `/ready` tells beside that.
-    pub warnings: Vec<(&'static str, Warnings)>,
+    pub warnings: Vec<(&'static str, WarningSource)>,
     /// What `/status` shows.
     pub status: Vec<(&'static str, StatusSource)>,
 }
 
-impl Shown {
+impl ApiSurface {
     /// Adds what another component shows.
     pub fn extend(&mut self, other: Self) {
-        let Self { routes, metrics, needs, warnings, status } = other;
+        let Self { routes, metrics, readiness_checks, warnings, status } = other;
         self.routes.extend(routes);
         self.metrics.extend(metrics);
-        self.needs.extend(needs);
+        self.readiness_checks.extend(readiness_checks);
         self.warnings.extend(warnings);
         self.status.extend(status);
     }

@@ -1,4 +1,4 @@
-//! A section of the configuration as its keys and values, for those that show or compare it.
+//! Converts a configuration section to a map of keys and values, for display or comparison.
 
 use serde::Serialize;
 

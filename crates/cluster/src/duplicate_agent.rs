@@ -1,7 +1,7 @@
-//! Finds a second agent under this node's identity: a copy of its directory that was started elsewhere.
+//! Detects a second agent with this node's identity, started elsewhere from a copy of the node's directory.
 //!
-//! Every start of an agent has a number of its own. Peers are asked to call this node at the address that the cluster
-//! knows; if somebody with another number answers there, this process is the copy, or has been replaced by one.
+//! Each agent start has a unique boot ID. The agent asks its peers to call this node at the address known to the
+//! cluster. If an agent with a different boot ID responds there, this process is the copy or has been replaced by one.
 
 use std::time::Duration;
 
@@ -18,16 +18,16 @@ use crate::runtime::tasks::Shutdown;
 /// Asks an agent for the number of its start.
 const BOOT: &str = "agent.boot";
 /// Asks a peer to ask that of the node that calls.
-const TWIN: &str = "agent.twin";
+const CHECK_DUPLICATE: &str = "agent.twin";
 /// How long the node at the known address may take to answer.
-const CALL_BACK: Duration = Duration::from_secs(1);
+const CALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a peer may take with all of that.
-const ANSWER: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two looks.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Looks for a twin as long as the agent runs.
-struct Watch {
+/// Periodically checks for a second agent with this node's identity.
+struct DuplicateDetector {
     peers: peers::Handle,
     node: NodeId,
     boot: Uuid,
@@ -43,21 +43,21 @@ pub async fn new(peers: &peers::Handle, node: NodeId) -> Result<Component<()>> {
         Box::pin(async move { Ok(Bytes::copy_from_slice(boot.as_bytes())) })
     });
     let caller = peers.clone();
-    peers.serve(TWIN, move |from, boot| {
+    peers.serve(CHECK_DUPLICATE, move |from, boot| {
         let peers = caller.clone();
         Box::pin(async move {
             // Who cannot be reached is nobody's twin now.
-            let there = peers.call_within(from, BOOT, Bytes::new(), CALL_BACK).await.ok();
+            let there = peers.call_within(from, BOOT, Bytes::new(), CALLBACK_TIMEOUT).await.ok();
             let other = there.filter(|there| *there != boot).and_then(|_| peers.address(from));
             Ok(Bytes::from(other.unwrap_or_default()))
         })
     });
-    let watch = Watch { peers: peers.clone(), node, boot };
-    watch.look().await?;
-    Ok(Component::new(()).runs("twin", |stop| watch.run(stop)))
+    let detector = DuplicateDetector { peers: peers.clone(), node, boot };
+    detector.check().await?;
+    Ok(Component::new(()).with_task("duplicate agent", |stop| detector.run(stop)))
 }
 
-impl Watch {
+impl DuplicateDetector {
     /// Looks again and again until `stop`.
     ///
     /// # Errors
@@ -66,17 +66,21 @@ impl Watch {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                () = tokio::time::sleep(INTERVAL) => self.look().await?,
+                () = tokio::time::sleep(INTERVAL) => self.check().await?,
             }
         }
     }
 
-    async fn look(&self) -> Result<()> {
+    async fn check(&self) -> Result<()> {
         let question = Bytes::copy_from_slice(self.boot.as_bytes());
         let calls = self.peers.others().into_iter().map(|peer| {
             let question = question.clone();
             async move {
-                let answer = self.peers.call_within(peer, TWIN, question, ANSWER).await.ok()?;
+                let answer = self
+                    .peers
+                    .call_within(peer, CHECK_DUPLICATE, question, CHECK_TIMEOUT)
+                    .await
+                    .ok()?;
                 let address = String::from_utf8_lossy(&answer).into_owned();
                 (!address.is_empty()).then_some((peer, address))
             }
@@ -84,8 +88,8 @@ impl Watch {
         match join_all(calls).await.into_iter().flatten().next() {
             None => Ok(()),
             Some((peer, address)) => bail!(
-                "another agent runs as node {} at {address}, says node {peer}: this one has a copy of its directory. \
-                 Nothing was changed; remove the copy, or make a node of its own (synapsedb node join)",
+                "another agent runs as node {} at {address} (reported by node {peer}), so this agent uses a copy of \
+                 its directory. Nothing was changed; remove the copy, or add a new node (synapsedb node join)",
                 self.node
             ),
         }

@@ -1,4 +1,4 @@
-//! Who an agent is: the cluster, the node, and the life of its data.
+//! The identity of an agent: its cluster, its node and the incarnation of its data.
 
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::{Incarnation, NodeId};

@@ -1,5 +1,5 @@
-//! Tells those who speak with other members where these are: as the cluster has agreed, and as the configuration says
-//! of those that the cluster does not know yet.
+//! Keeps the member addresses of `peers` and `gossip` up to date. Addresses come from the cluster state, and from the
+//! configuration for nodes that the cluster does not know yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub fn new(
 ) -> Component<()> {
     let (peers, gossip) = (peers.clone(), gossip.clone());
     let task = Task { me, seeds, state: raft.watch(), peers, gossip };
-    Component::new(()).runs("members", |stop| task.run(stop))
+    Component::new(()).with_task("members", |stop| task.run(stop))
 }
 
 impl Task {
@@ -72,7 +72,9 @@ impl Task {
             before = now;
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                changed = self.state.changed() => changed.context("the cluster state is gone")?,
+                changed = self.state.changed() => changed.context(
+                    "could not watch the cluster state: Raft has stopped"
+                )?,
                 () = tokio::time::sleep(FAREWELL), if farewell => {}
             }
         }

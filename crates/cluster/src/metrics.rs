@@ -1,4 +1,4 @@
-//! The registry of all metrics, with those of the process itself.
+//! The metrics registry, including the metrics of the agent process.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -23,15 +23,15 @@ pub fn registry() -> Registry {
         "When the agent started, in seconds since the Unix epoch",
         ConstGauge::new(now.as_secs_f64()),
     );
-    registry.register_collector(Box::new(Used));
+    registry.register_collector(Box::new(ResourceCollector));
     registry
 }
 
-/// Reads what the agent uses when it is asked for.
+/// Collects the agent's CPU and memory usage at scrape time.
 #[derive(Debug)]
-struct Used;
+struct ResourceCollector;
 
-impl Collector for Used {
+impl Collector for ResourceCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let metric = encoder.encode_descriptor(
             "process_cpu_seconds",

@@ -1,4 +1,4 @@
-//! Routes whose component is still to come: they are there, and say so, with what to use until then.
+//! Placeholder routes of planned components. They report that they are not implemented, and what to use instead.
 
 use axum::Router;
 use axum::http::StatusCode;
@@ -10,9 +10,9 @@ use utoipa::OpenApi;
 use crate::component::{Component, Port};
 use crate::http::api::ErrorBody;
 
-const DEADLOCKS: &str = "Deadlocks across nodes are found and broken from the release that brings distributed \
-     transactions on. Until then a transaction runs on one node, where PostgreSQL finds deadlocks itself (40P01 after \
-     deadlock_timeout); pg_locks and pg_blocking_pids() show who waits for whom.";
+const DEADLOCKS: &str = "Cross-node deadlock detection will be added with distributed transactions in a later \
+     release. Until then a transaction runs on one node, where PostgreSQL detects deadlocks (40P01 after \
+     deadlock_timeout); pg_locks and pg_blocking_pids() show which sessions block each other.";
 fn not_implemented(message: &str) -> Response {
     ErrorBody::new("not_implemented", message).with(StatusCode::NOT_IMPLEMENTED)
 }
@@ -26,7 +26,7 @@ pub fn deadlock() -> Component<()> {
     let routes = Router::new()
         .route("/deadlock/graph", get(deadlock_graph))
         .route("/deadlock/stats", get(deadlock_stats));
-    Component::new(()).serves(Port::Deadlock, routes, Deadlock::openapi())
+    Component::new(()).with_routes(Port::Deadlock, routes, Deadlock::openapi())
 }
 
 /// Who waits for whom, across nodes.

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::{Answer, Id};
+use synapsedb_core::outcome::{CommitStatus, Id};
 use synapsedb_core::version::VersionVector;
 
 use crate::peers::CallError;
@@ -33,7 +33,7 @@ pub trait ReplicationService: Send + Sync {
         &'a self,
         node: NodeId,
         query: &'a OutcomeQuery,
-    ) -> BoxFuture<'a, Result<Answer, CallError>>;
+    ) -> BoxFuture<'a, Result<CommitStatus, CallError>>;
 
     /// The default `synchronous_commit` at the write and split endpoints, if it differs from the server's.
     fn endpoint_synchronous_commit(&self) -> Option<&'static str>;

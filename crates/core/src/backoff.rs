@@ -1,4 +1,4 @@
-//! How long to wait before the next attempt, the longer the more attempts have failed in a row.
+//! Backoff: the delay before a retry, which grows with the number of consecutive failures.
 
 /// The limits of a backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

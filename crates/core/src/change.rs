@@ -1,6 +1,6 @@
-//! What a transaction did to rows, as the logical replication stream tells it, borrowed from the stream's bytes.
+//! The row changes of a transaction, borrowed from the bytes of the logical replication stream.
 //!
-//! The words are those of PostgreSQL's "Logical Replication Message Formats".
+//! The terms are those of PostgreSQL's "Logical Replication Message Formats".
 
 /// A column of a relation as its origin describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -1,6 +1,6 @@
-//! Decides between a row as it is here and a row as another node wrote it.
+//! Resolves a conflict between a local row and a row written by another node.
 //!
-//! The decision looks at the *writers* only, never at the node that applies, so that every node decides alike.
+//! The decision depends only on the *writers*, never on the applying node, so that every node reaches the same result.
 
 use crate::version::RowVersion;
 

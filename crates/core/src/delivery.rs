@@ -1,9 +1,8 @@
-//! Decides when a transaction of another node may be applied here: after its causes, and not before its time.
+//! Decides when a remote transaction can be applied: in causal order, and after the commit wait.
 //!
-//! The premise is that the transactions of one origin are offered in its commit order (its spool gives them so).
-//! Then each is applied exactly once, after everything its origin had seen when it committed (causal delivery), and
-//! only when the local clock has reached its commit time, so that whatever is written here later also carries a later
-//! timestamp.
+//! The transactions of one origin must be offered in commit order, as its spool provides them. Each transaction is then
+//! applied exactly once, after everything that its origin had seen at commit (causal delivery), and only when the local
+//! clock has reached its commit timestamp, so that every later local write has a later timestamp.
 
 use crate::ids::NodeId;
 use crate::lsn::Lsn;

@@ -1,7 +1,7 @@
-//! Decides how far a commit may be reported as safe: which members have it, and what happens when too few of them do.
+//! Decides which commits can be reported as durable, and what happens when too few members acknowledge them.
 //!
-//! A *position* is an LSN of the own server. Peers acknowledge *commit* LSNs, and the server waits for the *end* of a
-//! commit, so the pairs are remembered until enough members have acknowledged them.
+//! A *position* is an LSN of the local server. Peers acknowledge *commit* LSNs, but the server waits for the *end* LSN
+//! of a commit, so each pair is retained until enough members have acknowledged it.
 
 use std::collections::VecDeque;
 
@@ -72,14 +72,14 @@ struct Commit {
 
 /// The commits that too few members have acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingCommits {
     commits: VecDeque<Commit>,
     /// The end of the last commit that enough members have.
     safe: Lsn,
     entries_max: usize,
 }
 
-impl Pending {
+impl PendingCommits {
     /// Nothing waits. At most `entries_max` entries are kept (at least 2): beyond that, neighbours are answered for
     /// together, which may only delay the answer to the earlier one.
     pub fn new(entries_max: usize) -> Self {
@@ -140,7 +140,7 @@ pub enum Quorum {
     Degraded(u64),
 }
 
-/// What a [`Watch`] looks at.
+/// The input of a [`QuorumMonitor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Facts {
     /// How many members are there, the origin among them.
@@ -151,16 +151,16 @@ pub struct Facts {
     pub waiting_ms: Option<u64>,
 }
 
-/// Follows whether there is a quorum.
+/// Tracks whether a quorum of members acknowledges commits.
 #[derive(Clone, Copy, Debug)]
-pub struct Watch {
+pub struct QuorumMonitor {
     on_lost: OnLostQuorum,
     after_ms: u64,
     short_since_ms: Option<u64>,
     state: Quorum,
 }
 
-impl Watch {
+impl QuorumMonitor {
     /// The quorum counts as lost when a commit has waited, or too few members were there, for `after_ms`.
     pub fn new(on_lost: OnLostQuorum, after_ms: u64) -> Self {
         Self { on_lost, after_ms, short_since_ms: None, state: Quorum::Met }
@@ -196,7 +196,7 @@ impl Watch {
         changed.then_some(state)
     }
 
-    /// The state that [`Watch::step`] answered last.
+    /// The state that [`QuorumMonitor::step`] answered last.
     pub fn state(&self) -> Quorum {
         self.state
     }
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_commit_is_safe_up_to_its_end() {
-        let mut pending = Pending::new(8);
+        let mut pending = PendingCommits::new(8);
         pending.push(Lsn(10), Lsn(15), 100);
         pending.push(Lsn(20), Lsn(25), 200);
         assert_eq!(pending.position(Lsn(25)), Lsn::ZERO);
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn a_quorum_is_lost_by_waiting_or_by_absence_and_found_by_catching_up() {
-        let mut watch = Watch::new(OnLostQuorum::Degrade, 1000);
+        let mut watch = QuorumMonitor::new(OnLostQuorum::Degrade, 1000);
         assert_eq!(watch.step(5000, facts(2, Some(999))), None);
         assert_eq!(watch.step(6000, facts(2, Some(1000))), Some(Quorum::Degraded(5000)));
         assert_eq!(watch.step(6100, facts(2, Some(251))), None, "not caught up yet");
@@ -268,7 +268,7 @@ mod tests {
         assert_eq!(watch.step(6400, facts(1, None)), None);
         assert_eq!(watch.step(7399, facts(1, None)), None);
         assert_eq!(watch.step(7400, facts(1, None)), Some(Quorum::Degraded(6400)));
-        let mut blocking = Watch::new(OnLostQuorum::Block, 0);
+        let mut blocking = QuorumMonitor::new(OnLostQuorum::Block, 0);
         assert_eq!(blocking.step(1, facts(1, None)), Some(Quorum::Lost(1)));
         assert_eq!(blocking.state(), Quorum::Lost(1));
     }
@@ -277,7 +277,7 @@ mod tests {
         /// Whatever is forgotten to save memory: nothing is called safe that too few members have.
         #[test]
         fn nothing_is_safe_too_early(gaps in prop::collection::vec(2..9u64, 1..80), reached in 0..600u64) {
-            let mut pending = Pending::new(4);
+            let mut pending = PendingCommits::new(4);
             let mut commits = Vec::new();
             let mut at = 0;
             for (gap, now) in gaps.iter().zip(0..) {

@@ -1,8 +1,8 @@
-//! Decides whether the primary stays, and who follows it.
+//! Decides whether to replace the primary, and selects its successor.
 //!
-//! Every node takes writes, so a failover moves the *ownership* of the write endpoint and promotes nothing. A wrong
-//! decision here costs a moment of latency, never data: it takes effect only through
-//! [`Command::SetPrimary`](crate::state::Command::SetPrimary), which a stale epoch cannot win.
+//! Every node accepts writes, so a failover transfers the *ownership* of the write endpoint and does not promote a
+//! server. A wrong decision adds brief latency but never loses data: it takes effect only through
+//! [`Command::SetPrimary`](crate::state::Command::SetPrimary), which is rejected if its epoch is stale.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

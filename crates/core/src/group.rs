@@ -1,15 +1,16 @@
-//! Which transactions of an origin are applied together, and who wrote a row that came with others.
+//! Decides which transactions of an origin are applied together, and finds the writer of a row applied in a group.
 //!
-//! A *group* is some consecutive transactions of one origin that a node applies as one local transaction. Readers see
-//! all of it or nothing: the state behind it is one that the origin had too. A row that a group has written carries the
-//! commit time of the group's last transaction, its *stamp*, and not that of its writer; so groups are made such that
-//! the stamp still says enough:
+//! A *group* is a series of consecutive transactions of one origin that a node applies as one local transaction.
+//! Readers see all of it or none of it, and the resulting state is one that the origin also had. A row written by a
+//! group carries the commit timestamp of the group's last transaction, its *stamp*, instead of that of its writer.
+//! Groups are formed so that the stamp is still sufficient:
 //!
-//! * A stamp is never earlier than the commit time of the writer ([`Group::takes`]), and no transaction of the group
-//!   commits behind the last. So who has seen the transaction of the stamp has seen the writer, and what is taken for
-//!   older by the stamp is older.
-//! * The writer is the last transaction up to that of the stamp that wrote the row, and at most [`MAX`] before it. So
-//!   it is found in what the origin has sent ([`History::stamped`]), and nothing about groups need be remembered.
+//! * A stamp is never earlier than the writer's commit timestamp ([`Group::takes`]), and no transaction of the group
+//!   commits after the last one. Therefore a transaction that has seen the stamp's transaction has seen the writer, and
+//!   a row that is older by its stamp really is older.
+//! * The writer is the last transaction, up to the stamp's, that wrote the row, and precedes the stamp's by at most
+//!   [`MAX`] transactions. It can therefore be found in the origin's stream ([`History::stamped`]), and groups need not
+//!   be recorded.
 
 use crate::history::History;
 use crate::ids::NodeId;
@@ -53,9 +54,9 @@ pub struct Span {
     pub through: Lsn,
 }
 
-/// The transactions of an origin among which is the writer of a row.
+/// The transactions of an origin that include the writer of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamped {
+pub struct WriterCandidates {
     /// The last of them that wrote the row is its writer.
     pub span: Span,
     /// Whether no group can reach further back. If not, what is before the span may be forgotten: everybody had seen
@@ -63,18 +64,18 @@ pub struct Stamped {
     pub is_whole: bool,
 }
 
-impl Stamped {
+impl WriterCandidates {
     /// Who wrote the row when none of the transactions did that are kept, of which `first_kept` is the position before
     /// the first.
-    pub fn nobody(&self, first_kept: Lsn) -> Nobody {
+    pub fn fallback_writer(&self, first_kept: Lsn) -> FallbackWriter {
         let is_kept = first_kept <= self.span.after && (self.is_whole || first_kept == Lsn::ZERO);
-        if is_kept { Nobody::OfTheStamp } else { Nobody::Earlier }
+        if is_kept { FallbackWriter::OfTheStamp } else { FallbackWriter::Earlier }
     }
 }
 
-/// The writer of a row that none of the transactions wrote which are kept.
+/// The writer to assume for a row that none of the retained transactions wrote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Nobody {
+pub enum FallbackWriter {
     /// One before them: everybody has seen it.
     Earlier,
     /// That of the stamp, which did it here only: what a trigger writes is not sent.
@@ -84,14 +85,14 @@ pub enum Nobody {
 impl History {
     /// The transactions of `origin` among which is the writer of a row with this stamp. Nothing when it is that of the
     /// stamp, or when none of this time is remembered: everybody has seen it.
-    pub fn stamped(&self, origin: NodeId, stamp: Timestamp) -> Option<Stamped> {
+    pub fn stamped(&self, origin: NodeId, stamp: Timestamp) -> Option<WriterCandidates> {
         let commits = self.commits_of(origin)?;
         let (last, _) = commits.between(stamp, stamp).rfind(|(_, commit)| !commit.alone)?;
         let before = commits.range(last.saturating_sub(MAX - 1)..last).rev();
         let first = last - before.take_while(|commit| !commit.alone).count();
         let after = Lsn(commits.get(first)?.lsn.0.saturating_sub(1));
         let span = Span { after, through: commits.get(last)?.lsn };
-        Some(Stamped { span, is_whole: first > 0 || last + 1 >= MAX })
+        Some(WriterCandidates { span, is_whole: first > 0 || last + 1 >= MAX })
     }
 }
 

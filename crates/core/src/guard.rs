@@ -1,7 +1,7 @@
-//! Whether a node may publish what its server commits: only if no peer has received more of it than it has itself.
+//! The startup safety check: a node can publish only if no peer has more of its transactions than the node itself.
 //!
-//! A node that was restored from an older copy would give LSNs away a second time, and its peers, who have seen them,
-//! would never ask for what is behind them. The positions of the peers tell such a copy from the real one.
+//! A node restored from an older copy would reuse LSNs. Its peers have already seen those LSNs and would never request
+//! the new transactions. The peers' positions distinguish such a copy from the current data.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +13,16 @@ use crate::time::Timestamp;
 /// transactions with the time at which they were published.
 const BACKDATED: Timestamp = Timestamp(86_400_000_000);
 
-/// A transaction by which two histories of one origin are told apart.
+/// Identifies a transaction, so that two diverging histories of one origin can be distinguished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct CommitFingerprint {
     /// Its commit LSN at its origin.
     pub commit_lsn: Lsn,
     /// When it committed there and its transaction id, where they are known.
     pub content: Option<(Timestamp, u32)>,
 }
 
-impl Mark {
+impl CommitFingerprint {
     /// Whether a transaction of the WAL with this commit LSN, time and id can be the marked one.
     pub fn is(&self, commit_lsn: Lsn, time: Timestamp, xid: u32) -> bool {
         let matches = |(marked_time, marked_xid)| {
@@ -32,18 +32,18 @@ impl Mark {
     }
 }
 
-/// What a peer says of the node that asks.
+/// A peer's response to the startup safety check of the local node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Says {
+pub enum PeerReport {
     /// It may go on: this is the last transaction of it that was received or applied there, if there was any.
-    Knows(Option<Mark>),
+    Knows(Option<CommitFingerprint>),
     /// The cluster knows the asking node as another one, with the reason.
     Refuses(String),
 }
 
-/// Where the asking node stands.
+/// The spool, WAL and slot positions of the local node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Own {
+pub struct LocalPositions {
     /// The last transaction in its spool.
     pub spooled: Lsn,
     /// The end of its server's WAL.
@@ -56,7 +56,7 @@ pub struct Own {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// It may publish, once its WAL is seen to hold these transactions, which the peers received and its spool lost.
-    Publish(Vec<Mark>),
+    Publish(Vec<CommitFingerprint>),
     /// Fewer than a majority have answered.
     Wait {
         /// How many more must.
@@ -71,9 +71,9 @@ pub enum Decision {
 pub enum Refusal {
     /// A peer has what the node lacks.
     #[error(
-        "node {peer} has this node's transactions until {theirs}, this node itself has them until {ours}: it was \
-         restored from an older copy. Nothing was changed and nothing is published; re-seed it \
-         (synapsedb node reseed)"
+        "cannot publish: node {peer} has this node's transactions up to {theirs}, but this node has them only up to \
+         {ours}, so it was restored from an older copy. Nothing was changed. Reseed this node with `synapsedb node \
+         reseed`"
     )]
     OlderCopy {
         /// Who has more.
@@ -84,7 +84,7 @@ pub enum Refusal {
         ours: Lsn,
     },
     /// A peer says that this is another node than the one it knows.
-    #[error("node {peer} refuses this node: {reason}")]
+    #[error("node {peer} rejected this node: {reason}")]
     ByPeer {
         /// Who.
         peer: NodeId,
@@ -94,15 +94,19 @@ pub enum Refusal {
 }
 
 /// Decides upon what the peers have said. `members` counts all members, the asking node included.
-pub fn decide(own: Own, members: usize, answers: &BTreeMap<NodeId, Says>) -> Decision {
+pub fn decide(
+    own: LocalPositions,
+    members: usize,
+    answers: &BTreeMap<NodeId, PeerReport>,
+) -> Decision {
     let mut marks = Vec::new();
     for (&peer, says) in answers {
         let mark = match says {
-            Says::Refuses(reason) => {
+            PeerReport::Refuses(reason) => {
                 return Decision::Refuse(Refusal::ByPeer { peer, reason: reason.clone() });
             }
-            Says::Knows(None) => continue,
-            Says::Knows(Some(mark)) => *mark,
+            PeerReport::Knows(None) => continue,
+            PeerReport::Knows(Some(mark)) => *mark,
         };
         if mark.commit_lsn <= own.spooled {
             continue;
@@ -130,15 +134,16 @@ mod tests {
         NodeId::new(number).unwrap()
     }
 
-    fn mark(lsn: u64) -> Mark {
-        Mark { commit_lsn: Lsn(lsn), content: Some((Timestamp(1), 7)) }
+    fn mark(lsn: u64) -> CommitFingerprint {
+        CommitFingerprint { commit_lsn: Lsn(lsn), content: Some((Timestamp(1), 7)) }
     }
 
-    fn knows(lsn: u64) -> Says {
-        Says::Knows((lsn > 0).then(|| mark(lsn)))
+    fn knows(lsn: u64) -> PeerReport {
+        PeerReport::Knows((lsn > 0).then(|| mark(lsn)))
     }
 
-    const OWN: Own = Own { spooled: Lsn(50), wal_end: Lsn(100), slot: Lsn(40) };
+    const OWN: LocalPositions =
+        LocalPositions { spooled: Lsn(50), wal_end: Lsn(100), slot: Lsn(40) };
 
     #[test]
     fn a_majority_must_answer() {
@@ -172,13 +177,13 @@ mod tests {
     fn what_only_the_spool_lost_must_be_met_in_the_wal() {
         let answers = [(node(2), knows(70)), (node(3), knows(60))].into();
         assert_eq!(decide(OWN, 3, &answers), Decision::Publish(vec![mark(70), mark(60)]));
-        let own = Own { slot: Lsn(65), ..OWN };
+        let own = LocalPositions { slot: Lsn(65), ..OWN };
         assert!(matches!(decide(own, 3, &answers), Decision::Refuse(_)), "the slot is beyond it");
     }
 
     #[test]
     fn a_peer_that_knows_another_refuses() {
-        let answers = [(node(2), Says::Refuses("another".to_owned()))].into();
+        let answers = [(node(2), PeerReport::Refuses("another".to_owned()))].into();
         assert!(matches!(decide(OWN, 3, &answers), Decision::Refuse(Refusal::ByPeer { .. })));
     }
 
@@ -188,7 +193,7 @@ mod tests {
         assert!(!mark(70).is(Lsn(70), Timestamp(2), 7));
         assert!(!mark(70).is(Lsn(70), Timestamp(1), 8));
         assert!(mark(70).is(Lsn(70), BACKDATED, 7) && !mark(70).is(Lsn(70), BACKDATED, 8));
-        let unknown = Mark { content: None, ..mark(70) };
+        let unknown = CommitFingerprint { content: None, ..mark(70) };
         assert!(unknown.is(Lsn(70), Timestamp(2), 8) && !unknown.is(Lsn(71), Timestamp(2), 8));
     }
 }

@@ -1,14 +1,14 @@
-//! What is remembered of recent writes until every member has passed them: commit times, deletes, unique claims.
+//! The conflict history: commit timestamps, deletes and unique claims, retained until every member has seen them.
 //!
-//! A row tells who wrote it last, by its `xmin`. It does not tell what was deleted, which unique values a row held
-//! before it moved on, or whether a writer had seen another. This index answers that; it is filled from the spools
-//! (local writes as they are decoded, remote ones as they are applied) and forgets what is *stable*: what every member
-//! is known to have seen, so that no concurrent write can arrive any more.
+//! A row's `xmin` identifies its last writer. It does not show which rows were deleted, which unique values a row held
+//! earlier, or whether one writer had seen another. This index provides that information. It is filled from the spools
+//! (local writes as they are decoded, remote writes as they are applied) and prunes *stable* writes: those that every
+//! member is known to have seen, so that no concurrent write can still arrive.
 //!
-//! Rows and unique values are named by [`Digest`]s. The index never decides alone: it says that a transaction must be
-//! looked at closely, and answers exactly when it is.
+//! Rows and unique values are identified by [`Digest`]s. The index never resolves a conflict itself: it reports that a
+//! transaction needs a detailed check, and returns exact results during that check.
 //!
-//! Beyond a limit, entries move from memory to a [`Storage`]. No answer depends on where they are.
+//! Above a memory limit, entries move to a [`Storage`]. No result depends on where the entries are.
 
 mod arrivals;
 mod commits;
@@ -25,14 +25,14 @@ mod writes;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use arrivals::Arrivals;
+use arrivals::RemoteInserts;
 use commits::Commits;
 use index::Index;
 use run::Record;
-pub use run::{Merge, Merged};
+pub use run::{Merge, MergedRun};
 pub use storage::{Extent, Overflow, Storage};
-pub use truncates::TakenAway;
-pub use undecoded::Undecoded;
+pub use truncates::TruncatedWrites;
+pub use undecoded::UndecodedVisibility;
 use write_store::WriteStore;
 pub use writes::KnownWrite;
 use writes::Truncate;
@@ -82,18 +82,18 @@ impl Writer<'_> {
     }
 }
 
-/// How the writer of a row stands to a transaction that is applied.
+/// Whether the last write of a row was visible to a transaction that is being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum Visibility {
     /// The transaction had seen it, or it is older than everything that is remembered.
     Covered,
     /// Neither had seen the other; with the writer's commit LSN if it is known already.
     Concurrent(Option<Lsn>),
 }
 
-/// How much of a row a write replaces.
+/// The part of a row that a write replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Replaces {
+pub enum WriteScope {
     /// All of it.
     Row,
     /// The columns that it names; the others stay as somebody has left them.
@@ -132,7 +132,7 @@ pub struct History {
     /// The truncates of tables that a write may still come without.
     truncates: BTreeMap<Digest, Vec<Truncate>>,
     /// Rows that were inserted here by remote transactions which the decoding of the own WAL has not passed yet.
-    arrivals: Arrivals,
+    arrivals: RemoteInserts,
     /// Changes of tables' policies that a write may still come without.
     policies: BTreeMap<Digest, Epochs>,
     /// Up to where everything may be forgotten.
@@ -147,7 +147,7 @@ pub struct History {
 impl History {
     /// An empty index that remembers at most `arrivals_max` rows whose arrival has not been decoded yet.
     pub fn new(arrivals_max: usize) -> Self {
-        Self { arrivals: Arrivals::new(arrivals_max), ..Self::default() }
+        Self { arrivals: RemoteInserts::new(arrivals_max), ..Self::default() }
     }
 
     /// The same index with a memory limit.
@@ -164,7 +164,7 @@ impl History {
     }
 
     /// Takes the result of a merge into use.
-    pub fn finish_merge(&mut self, merged: &Merged) {
+    pub fn finish_merge(&mut self, merged: &MergedRun) {
         self.tombstones.finish_merge(merged);
         self.claims.finish_merge(merged);
         self.writes.finish_merge(merged);
@@ -212,15 +212,15 @@ impl History {
     /// and commit `time`, are of its own origin, or lose to it. A row whose writer is younger is looked at closely.
     ///
     /// A transaction that is not known here yet, and will be applied before this one, is older: it loses. If a write
-    /// leaves a part of the row as it is, what the older one wrote there would stay: with [`Replaces::Part`] those that
-    /// lose do not count.
+    /// leaves a part of the row as it is, what the older one wrote there would stay: with [`WriteScope::Part`] those
+    /// that lose do not count.
     pub fn bound(
         &self,
         here: NodeId,
         origin: NodeId,
         vector: &VersionVector,
         time: Timestamp,
-        replaces: Replaces,
+        replaces: WriteScope,
     ) -> Timestamp {
         let mut bound = time.plus_us(-1);
         let mut knows_own = false;
@@ -237,7 +237,7 @@ impl History {
                 let first = commits.range(unseen..unseen + INVERSION_COMMITS);
                 let earliest = first.map(|commit| commit.time).min().unwrap_or(time);
                 bound = bound.min(earliest.plus_us(-1));
-            } else if node == here || replaces == Replaces::Part {
+            } else if node == here || replaces == WriteScope::Part {
                 // Local commits that are not decoded yet are younger than the last that are, and so are those of
                 // another node that are not known yet. One that came here from outside of the cluster may have any
                 // time.
@@ -245,8 +245,8 @@ impl History {
                     commits.range(commits.len().saturating_sub(INVERSION_COMMITS)..usize::MAX);
                 let latest = latest.map(|commit| commit.time).max().unwrap_or(last.time);
                 bound = bound.min(match replaces {
-                    Replaces::Row => latest,
-                    Replaces::Part => latest.plus_us(-UNTOLD_INVERSION_US),
+                    WriteScope::Row => latest,
+                    WriteScope::Part => latest.plus_us(-UNTOLD_INVERSION_US),
                 });
             }
         }
@@ -273,8 +273,8 @@ impl History {
         writer: NodeId,
         time: Timestamp,
         xid: Option<u32>,
-    ) -> Seen {
-        let Some(commits) = self.commits.get(&writer) else { return Seen::Covered };
+    ) -> Visibility {
+        let Some(commits) = self.commits.get(&writer) else { return Visibility::Covered };
         let then = || commits.between(time, time).map(|(_, commit)| commit);
         let found = match xid {
             Some(xid) => {
@@ -286,15 +286,15 @@ impl History {
         };
         let own = writer == here && xid.is_some();
         match found {
-            Some(commit) if commit.lsn <= vector.get(writer) => Seen::Covered,
-            Some(commit) => Seen::Concurrent(Some(commit.lsn)),
+            Some(commit) if commit.lsn <= vector.get(writer) => Visibility::Covered,
+            Some(commit) => Visibility::Concurrent(Some(commit.lsn)),
             // What is not decoded yet was not sent to anybody.
             None if own
                 && commits.last().is_some_and(|last| time.us_since(last.time) > -INVERSION_US) =>
             {
-                Seen::Concurrent(None)
+                Visibility::Concurrent(None)
             }
-            None => Seen::Covered,
+            None => Visibility::Covered,
         }
     }
 
@@ -495,14 +495,14 @@ mod tests {
         let mut history = History::new(10);
         let of_three = |seen: &[(u16, u64)]| vector(seen);
         assert_eq!(
-            history.bound(node(1), node(2), &of_three(&[]), Timestamp(99), Replaces::Row).0,
+            history.bound(node(1), node(2), &of_three(&[]), Timestamp(99), WriteScope::Row).0,
             i64::MIN
         );
         history.committed(node(1), commit(5, 50), &vector(&[]));
         history.committed(node(1), commit(6, 60), &vector(&[]));
         history.committed(node(3), commit(9, 70), &vector(&[]));
         let bound = |seen: &[(u16, u64)]| {
-            history.bound(node(1), node(2), &vector(seen), Timestamp(99), Replaces::Row).0
+            history.bound(node(1), node(2), &vector(seen), Timestamp(99), WriteScope::Row).0
         };
         assert_eq!(bound(&[(1, 6), (3, 9)]), 60, "what is not decoded yet is younger than this");
         assert_eq!(bound(&[(1, 5), (3, 9)]), 59);
@@ -535,15 +535,23 @@ mod tests {
             let xid = (writer == 1 && xid > 0).then_some(xid);
             history.seen(node(1), &vector(vector_of), node(writer), Timestamp(time), xid)
         };
-        assert_eq!(seen(&[(3, 9)], 3, 70, 0), Seen::Covered);
-        assert_eq!(seen(&[(3, 8)], 3, 70, 0), Seen::Concurrent(Some(Lsn(9))));
-        assert_eq!(seen(&[], 3, 69, 0), Seen::Covered, "older than what is remembered");
-        assert_eq!(seen(&[(1, 4)], 1, 50_000_000, 5), Seen::Concurrent(Some(Lsn(5))));
-        assert_eq!(seen(&[(1, 5)], 1, 50_000_000, 5), Seen::Covered);
-        assert_eq!(seen(&[(1, 5)], 1, 50_000_001, 6), Seen::Concurrent(None), "not decoded yet");
-        assert_eq!(seen(&[(1, 5)], 1, 10, 2), Seen::Covered, "long ago");
-        assert_eq!(seen(&[(1, 4)], 1, 50_000_000, 0), Seen::Concurrent(Some(Lsn(5))), "a copy");
-        assert_eq!(seen(&[(1, 5)], 1, 50_000_001, 0), Seen::Covered, "an earlier life");
+        assert_eq!(seen(&[(3, 9)], 3, 70, 0), Visibility::Covered);
+        assert_eq!(seen(&[(3, 8)], 3, 70, 0), Visibility::Concurrent(Some(Lsn(9))));
+        assert_eq!(seen(&[], 3, 69, 0), Visibility::Covered, "older than what is remembered");
+        assert_eq!(seen(&[(1, 4)], 1, 50_000_000, 5), Visibility::Concurrent(Some(Lsn(5))));
+        assert_eq!(seen(&[(1, 5)], 1, 50_000_000, 5), Visibility::Covered);
+        assert_eq!(
+            seen(&[(1, 5)], 1, 50_000_001, 6),
+            Visibility::Concurrent(None),
+            "not decoded yet"
+        );
+        assert_eq!(seen(&[(1, 5)], 1, 10, 2), Visibility::Covered, "long ago");
+        assert_eq!(
+            seen(&[(1, 4)], 1, 50_000_000, 0),
+            Visibility::Concurrent(Some(Lsn(5))),
+            "a copy"
+        );
+        assert_eq!(seen(&[(1, 5)], 1, 50_000_001, 0), Visibility::Covered, "an earlier life");
     }
 
     /// What node 2 and a copy of it decide upon an update of node 1 that both have not applied yet.

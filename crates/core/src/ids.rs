@@ -1,4 +1,4 @@
-//! The identities of a cluster: which node, which life of it, which cluster.
+//! The identifiers used in a cluster: node IDs, incarnations and epochs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -37,24 +37,24 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Text or a number that is no node id.
+/// A string or number that is not a valid node ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not a node id (a whole number from 1 to {max})", max = NodeId::MAX)]
-pub struct NotANodeId(pub String);
+#[error("invalid node ID \"{0}\": expected an integer from 1 to {max}", max = NodeId::MAX)]
+pub struct InvalidNodeId(pub String);
 
 impl FromStr for NodeId {
-    type Err = NotANodeId;
+    type Err = InvalidNodeId;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.parse().ok().and_then(Self::new).ok_or_else(|| NotANodeId(text.to_owned()))
+        text.parse().ok().and_then(Self::new).ok_or_else(|| InvalidNodeId(text.to_owned()))
     }
 }
 
 impl TryFrom<u16> for NodeId {
-    type Error = NotANodeId;
+    type Error = InvalidNodeId;
 
     fn try_from(number: u16) -> Result<Self, Self::Error> {
-        Self::new(number).ok_or_else(|| NotANodeId(number.to_string()))
+        Self::new(number).ok_or_else(|| InvalidNodeId(number.to_string()))
     }
 }
 

@@ -1,9 +1,9 @@
-//! The primary's lease: until when writes may go to it, and from when on they may go to the next one.
+//! The primary's lease: until when writes can be routed to the primary, and from when to its successor.
 //!
-//! The primary asks all members again and again. Its lease lasts for a fixed time from the last question that a
-//! majority has granted, and it tells each router until when that is. Whoever grants or tells something notes it as a
-//! *promise*. The next primary closes the earlier epochs at a majority, collects their promises, and waits for those
-//! made to nodes that do not answer.
+//! The primary periodically requests a renewal from all members. The lease lasts for a fixed time from the last request
+//! that a majority granted, and the primary reports the expiry time to each router. A node that grants a renewal or
+//! reports an expiry time records it as a *promise*. The next primary closes the earlier epochs on a majority of nodes,
+//! collects their promises, and waits until the promises made to unresponsive nodes have expired.
 //!
 //! Every instant is in milliseconds on the clock of one node. Clocks are never compared: they only have to run at about
 //! the same rate.
@@ -99,11 +99,12 @@ impl Lease {
     }
 }
 
-/// What the next primary has heard from those who have closed the earlier epochs, itself among them.
+/// The outstanding promises reported to the next primary by the nodes that have closed the earlier epochs, including
+/// the next primary itself.
 #[derive(Clone, Debug, Default)]
-pub struct Closings(BTreeMap<NodeId, BTreeMap<NodeId, u64>>);
+pub struct TakeoverReports(BTreeMap<NodeId, BTreeMap<NodeId, u64>>);
 
-impl Closings {
+impl TakeoverReports {
     /// A node lets no earlier write pass any more, and has these promises left.
     pub fn closed(&mut self, by: NodeId, left_ms: &BTreeMap<NodeId, u64>, now_ms: u64) {
         let until =
@@ -161,7 +162,7 @@ mod tests {
             passes[1] = lease.until_ms(now_ms);
             now_ms += 100;
         }
-        let mut closings = Closings::default();
+        let mut closings = TakeoverReports::default();
         for number in of(closing) {
             let own = &mut promises[usize::from(number)];
             own.close_before(Epoch(2));

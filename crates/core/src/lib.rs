@@ -1,18 +1,19 @@
-//! **Decides.** Every rule of SynapseDB as plain functions and state machines.
+//! The decision logic of SynapseDB, as pure functions and state machines.
 //!
-//! Nothing here does IO, reads a clock, awaits or draws randomness: time and chance are arguments, and the same
-//! inputs give the same outputs in the same order on every node. Each module has one of four shapes:
+//! This crate does not perform I/O, read a clock, await or generate random numbers. Time and random values are
+//! arguments, so the same inputs produce the same outputs in the same order on every node. Each module has one of four
+//! shapes:
 //!
 //! | shape | signature | modules |
 //! |---|---|---|
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`] |
-//! | **plan** | `(intent, reality) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
+//! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`delivery`], [`conflict`], [`policy`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`state`] |
 //!
-//! The rest are the words they share: [`ids`], [`lsn`], [`time`], [`version`], [`change`], and what is
-//! remembered of recent writes, [`history`] and [`rewrite`].
+//! The other modules define shared types ([`ids`], [`lsn`], [`time`], [`version`], [`change`]) and track recent writes
+//! ([`history`], [`rewrite`]).
 
 pub mod backoff;
 pub mod change;

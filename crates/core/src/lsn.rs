@@ -32,16 +32,18 @@ impl fmt::Debug for Lsn {
     }
 }
 
-/// Text that is no LSN.
+/// A string that is not a valid LSN.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not an LSN (two hexadecimal numbers with a slash, such as 0/16B3748)")]
-pub struct NotAnLsn(pub String);
+#[error(
+    "invalid LSN \"{0}\": expected two hexadecimal numbers separated by a slash, such as 0/16B3748"
+)]
+pub struct InvalidLsn(pub String);
 
 impl FromStr for Lsn {
-    type Err = NotAnLsn;
+    type Err = InvalidLsn;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let error = || NotAnLsn(text.to_owned());
+        let error = || InvalidLsn(text.to_owned());
         let (high, low) = text.split_once('/').ok_or_else(error)?;
         let half = |digits: &str| {
             let hex = (1..=8).contains(&digits.len())
@@ -65,7 +67,7 @@ mod tests {
     #[test]
     fn refuses_what_postgresql_refuses() {
         for text in ["", "0", "/", "0/", "x/1", "0/+1", "123456789/0", "0/0/0"] {
-            assert_eq!(text.parse::<Lsn>(), Err(NotAnLsn(text.to_owned())));
+            assert_eq!(text.parse::<Lsn>(), Err(InvalidLsn(text.to_owned())));
         }
     }
 

@@ -1,10 +1,10 @@
-//! What became of a transaction whose COMMIT was interrupted: which facts prove that it took effect, and which that it
-//! never will.
+//! Determines the outcome of an interrupted COMMIT: which facts prove that the transaction committed, and which prove
+//! that it never will.
 //!
-//! A router puts a *marker* with a number of its own into a transaction that has written. Whoever reads the marker in
-//! the WAL of the transaction's node knows that it has committed. That it has not is harder to know: only the agent of
-//! that node can, in this order ([`at_origin`]): the server's session is gone, so nothing of it is still to come; the
-//! WAL ends *there*, wherever that is; the WAL has been read up to there; the marker was not in it.
+//! A router adds a *commit marker* with a unique ID to a transaction that has written. Finding the marker in the WAL of
+//! the transaction's node proves the commit. Only the agent of that node can prove an abort, by establishing these
+//! facts in order ([`at_origin`]): the server session has ended, so it can write no more WAL; the WAL then ends at some
+//! LSN; the WAL has been read up to that LSN; and it did not contain the marker.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -48,23 +48,23 @@ impl fmt::Display for Id {
     }
 }
 
-/// Text that is no [`Id`].
+/// A string that is not a valid [`Id`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not the number of a transaction (32 hexadecimal digits)")]
-pub struct NotAnId(String);
+#[error("invalid commit marker ID \"{0}\": expected 32 hexadecimal digits")]
+pub struct InvalidId(String);
 
 impl FromStr for Id {
-    type Err = NotAnId;
+    type Err = InvalidId;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let digits = text.len() == 32 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
         let number = digits.then(|| u128::from_str_radix(text, 16).ok()).flatten();
-        number.map(Self).ok_or_else(|| NotAnId(text.to_owned()))
+        number.map(Self).ok_or_else(|| InvalidId(text.to_owned()))
     }
 }
 
 impl TryFrom<String> for Id {
-    type Error = NotAnId;
+    type Error = InvalidId;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         text.parse()
@@ -77,17 +77,17 @@ impl From<Id> for String {
     }
 }
 
-/// What the commit had to wait for before it was told.
+/// What a commit had to wait for before it was acknowledged to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Promise {
+pub enum CommitDurability {
     /// At most for the disk of its node.
     Local,
     /// For other members.
     Members,
 }
 
-impl Promise {
+impl CommitDurability {
     /// Of the transaction's `synchronous_commit`.
     pub fn of(synchronous_commit: &str) -> Self {
         match synchronous_commit {
@@ -97,30 +97,30 @@ impl Promise {
     }
 }
 
-/// A marker that was read: its transaction has committed.
+/// A transaction whose commit marker was read, which proves that it committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct ObservedCommit {
     /// What the commit had to wait for.
-    pub promise: Promise,
+    pub promise: CommitDurability,
     /// Its commit LSN at its origin.
     pub lsn: Lsn,
 }
 
-/// What one agent knows of a transaction, and in the end what is known at all.
+/// The status of a transaction, as known to one agent or as finally determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Answer {
+pub enum CommitStatus {
     /// It took effect.
-    Committed(Seen),
+    Committed(ObservedCommit),
     /// It did not, and never will.
     Aborted,
     /// Nobody can tell now.
     Unknown,
 }
 
-/// What the agent of the transaction's node has found out, each fact after the one above it.
+/// The facts that the agent of the transaction's node has established, in the order of the fields.
 #[derive(Clone, Copy, Debug)]
-pub struct AtOrigin {
+pub struct OriginFacts {
     /// The server has no session of that number.
     pub session_gone: bool,
     /// Where the WAL ended after that.
@@ -128,26 +128,26 @@ pub struct AtOrigin {
     /// Up to where the WAL had been read after that.
     pub read: Lsn,
     /// What the index said after that.
-    pub seen: Option<Seen>,
+    pub seen: Option<ObservedCommit>,
     /// Whether the index had forgotten nothing that the transaction could have been, and had read all of it.
     pub index_covers: bool,
 }
 
 /// What the agent of the transaction's node may answer.
-pub fn at_origin(facts: &AtOrigin) -> Answer {
+pub fn at_origin(facts: &OriginFacts) -> CommitStatus {
     match facts.seen {
-        Some(seen) => Answer::Committed(seen),
+        Some(seen) => CommitStatus::Committed(seen),
         None if facts.session_gone && facts.read >= facts.wal_end && facts.index_covers => {
-            Answer::Aborted
+            CommitStatus::Aborted
         }
-        None => Answer::Unknown,
+        None => CommitStatus::Unknown,
     }
 }
 
 /// The transactions that were seen committed lately.
 #[derive(Debug)]
 pub struct Index {
-    seen: BTreeMap<Id, Seen>,
+    seen: BTreeMap<Id, ObservedCommit>,
     /// In the order in which they were seen, with the instants.
     order: VecDeque<(u64, Id)>,
     count_max: usize,
@@ -173,7 +173,7 @@ impl Index {
     }
 
     /// The marker of a transaction that has committed was seen.
-    pub fn note(&mut self, id: Id, seen: Seen, now_ms: u64) {
+    pub fn note(&mut self, id: Id, seen: ObservedCommit, now_ms: u64) {
         if self.seen.insert(id, seen).is_none() {
             self.order.push_back((now_ms, id));
         }
@@ -189,7 +189,7 @@ impl Index {
     }
 
     /// Whether a transaction was seen.
-    pub fn get(&self, id: Id) -> Option<Seen> {
+    pub fn get(&self, id: Id) -> Option<ObservedCommit> {
         self.seen.get(&id).copied()
     }
 

@@ -1,23 +1,23 @@
-//! Decides what a row becomes when writes on it were concurrent: one policy per table, a pure function of the writers.
+//! Conflict resolution policies: one per table, each a pure function of the writes to a row.
 //!
-//! Two writes on a row are *concurrent* when neither had seen the other; a write that had seen another one *covers* it.
-//! The *heads* are the writes that no other one covers. Every policy is a function of the set of all writes on the row,
-//! [`settle`], so nodes that know the same writes have the same row, in whatever order they met them. It does not look
-//! at the row that is here: a write that becomes known late, for whatever reason, counts as if it had come in time.
+//! Two writes to a row are *concurrent* when neither had seen the other; a write that had seen another write *covers*
+//! it. The *heads* are the writes that no other write covers. Every policy is a function of the set of all writes to
+//! the row ([`settle`]), so nodes that know the same writes have the same row, regardless of arrival order. A policy
+//! does not depend on the local row: a write that is discovered late counts as if it had arrived in time.
 //!
-//! Two premises come from elsewhere: [`crate::delivery`] delivers causally, and commit-wait makes the order of
-//! [`RowVersion`] extend causality.
+//! This module relies on two guarantees: [`crate::delivery`] delivers in causal order, and the commit wait makes the
+//! order of [`RowVersion`] consistent with causality.
 //!
-//! | policy | the row is |
+//! | policy | resulting row |
 //! |---|---|
-//! | `last_write_wins` | as the latest write left it |
-//! | `first_write_wins` | as the earliest head left it |
-//! | `origin_wins(2)` | as the latest head of node 2 left it, or else the latest head |
-//! | `merge_columns` | there as the latest write decides; each column as the latest write that changed it left it |
+//! | `last_write_wins` | the result of the latest write |
+//! | `first_write_wins` | the result of the earliest head |
+//! | `origin_wins(2)` | the result of the latest head from node 2, or else of the latest head |
+//! | `merge_columns` | the latest write decides whether the row exists; each column has its latest changed value |
 //! | `function(f)` | `f(f(first, second), third)` over the rows of the heads, earliest first |
-//! | delta columns | the latest write's, plus new − old of every update that it had not seen; the rest as that write |
+//! | delta columns | the latest write's row, with new − old of every update it had not seen added to these columns |
 //!
-//! A policy may change while nodes write: see [`Epochs`].
+//! A policy can change while nodes are writing: see [`Epochs`].
 
 mod epochs;
 
@@ -27,7 +27,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub use epochs::{Change, Epochs, Ruling};
+pub use epochs::{Change, Epochs, PolicyDecision};
 
 use crate::ids::NodeId;
 use crate::version::{RowVersion, VersionVector};
@@ -59,13 +59,13 @@ pub struct TablePolicy {
     pub delta: BTreeSet<String>,
 }
 
-/// A text that is no policy.
+/// A string that is not a valid policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "\"{0}\" is not a policy (last_write_wins, first_write_wins, origin_wins(NODE), merge_columns, function(NAME), \
      or last_write_wins with delta(COLUMN, …))"
 )]
-pub struct NotAPolicy(pub String);
+pub struct InvalidPolicy(pub String);
 
 /// What a write did to its row. A change of the primary key is a delete of the old row and an insert of the new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -267,9 +267,9 @@ fn argument<'t>(text: &'t str, name: &str) -> Option<&'t str> {
 }
 
 impl FromStr for Policy {
-    type Err = NotAPolicy;
+    type Err = InvalidPolicy;
 
-    fn from_str(text: &str) -> Result<Self, NotAPolicy> {
+    fn from_str(text: &str) -> Result<Self, InvalidPolicy> {
         let trimmed = text.trim();
         match trimmed {
             "last_write_wins" => return Ok(Self::LastWriteWins),
@@ -279,7 +279,7 @@ impl FromStr for Policy {
         }
         let node = argument(trimmed, "origin_wins").and_then(|node| node.parse().ok());
         let function = || argument(trimmed, "function").map(|name| Self::Function(name.to_owned()));
-        node.map(Self::OriginWins).or_else(function).ok_or_else(|| NotAPolicy(text.to_owned()))
+        node.map(Self::OriginWins).or_else(function).ok_or_else(|| InvalidPolicy(text.to_owned()))
     }
 }
 
@@ -302,10 +302,10 @@ impl fmt::Display for TablePolicy {
 }
 
 impl FromStr for TablePolicy {
-    type Err = NotAPolicy;
+    type Err = InvalidPolicy;
 
-    fn from_str(text: &str) -> Result<Self, NotAPolicy> {
-        let error = || NotAPolicy(text.to_owned());
+    fn from_str(text: &str) -> Result<Self, InvalidPolicy> {
+        let error = || InvalidPolicy(text.to_owned());
         let trimmed = text.trim();
         let Some(rest) = trimmed.strip_prefix("last_write_wins").map(str::trim_start) else {
             return trimmed.parse().map(|policy| Self { policy, delta: BTreeSet::new() });
@@ -357,9 +357,9 @@ fn columns(list: &str) -> Option<BTreeSet<String>> {
 }
 
 impl TryFrom<String> for Policy {
-    type Error = NotAPolicy;
+    type Error = InvalidPolicy;
 
-    fn try_from(text: String) -> Result<Self, NotAPolicy> {
+    fn try_from(text: String) -> Result<Self, InvalidPolicy> {
         text.parse()
     }
 }
@@ -371,9 +371,9 @@ impl From<Policy> for String {
 }
 
 impl TryFrom<String> for TablePolicy {
-    type Error = NotAPolicy;
+    type Error = InvalidPolicy;
 
-    fn try_from(text: String) -> Result<Self, NotAPolicy> {
+    fn try_from(text: String) -> Result<Self, InvalidPolicy> {
         text.parse()
     }
 }

@@ -1,9 +1,9 @@
-//! Who wrote the rows of a table that was rewritten.
+//! Recovers the last writers of the rows of a rewritten table.
 //!
-//! An `ALTER TABLE` that rewrites its table stores every row anew, and the server then tells its transaction as the
-//! writer of every row. But a rewrite is not a write: a row is what its last write made of it, and a concurrent write
-//! is settled with that one. So the writers from before the rewrite are read from the spools, which hold every
-//! transaction that somebody may not have seen.
+//! An `ALTER TABLE` that rewrites its table stores a new copy of every row, and the server then reports that
+//! transaction as the writer of every row. But a rewrite is not a write: a concurrent write must be resolved against
+//! the row's last real write. The writers from before the rewrite are therefore read from the spools, which hold every
+//! transaction that some node might not have seen.
 
 use std::collections::BTreeMap;
 

@@ -1,13 +1,13 @@
-//! Deals the numbers of a sequence out to the nodes, so that no two ever give the same one, while the sequence stays
-//! on each node as it was declared: it starts there and steps by its own increment.
+//! Allocates the values of a sequence to the nodes, so that no two nodes return the same value, while the sequence
+//! keeps its declared start and increment on every node.
 //!
-//! The numbers are cut into *blocks*, and the blocks go round: of every `shares` blocks in a row each node has one.
-//! The node that made the sequence has the first, so a primary that makes and fills a table gives 1, 2, 3. The shares
-//! of numbers that no member has are the primary's, who gives most. Blocks that follow each other and may be used by
-//! one node are a *run*: there the sequence goes on by itself.
+//! The values are divided into *blocks*, which are allocated round-robin: each node has one of every `shares`
+//! consecutive blocks. The node that created the sequence has the first block, so a primary that creates and fills a
+//! table generates 1, 2, 3. Shares that belong to no member go to the primary, which uses the most values. Consecutive
+//! blocks that one node can use form a *run*, within which the sequence advances without intervention.
 //!
-//! A node that is not the primary stands above what the primary has begun. So what it gives after it has become the
-//! primary is above all that was given before.
+//! A node that is not the primary stays above the blocks that the primary has started to use. The values that it
+//! generates after becoming the primary are therefore above all earlier values.
 
 use std::collections::BTreeSet;
 
@@ -66,18 +66,18 @@ pub struct Cluster {
     pub is_new_primary: bool,
 }
 
-/// How the sequence stands on the node.
+/// The state of the sequence on the local node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reality {
+pub struct LocalState {
     /// The first and last number of the run in which it was left; `None` where the node has made the sequence just now.
     pub run: Option<(i64, i64)>,
     /// The number that it gave last, if it gave one.
     pub given: Option<i64>,
 }
 
-/// What a node has told of the numbers that it takes.
+/// The sequence values that a node has announced it will use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Taken {
+pub struct Reservation {
     /// The node.
     pub node: NodeId,
     /// The last number of its run.
@@ -96,7 +96,7 @@ pub struct Plan {
     /// The number from which on it has to be looked at again.
     pub watch: i64,
     /// What the others must know.
-    pub tell: Option<Taken>,
+    pub tell: Option<Reservation>,
 }
 
 impl Layout {
@@ -190,7 +190,12 @@ impl Layout {
 }
 
 /// Where the sequence goes on, so that it gives only numbers that nobody else gives.
-pub fn plan(layout: &Layout, cluster: &Cluster, reality: &Reality, taken: &[Taken]) -> Plan {
+pub fn plan(
+    layout: &Layout,
+    cluster: &Cluster,
+    reality: &LocalState,
+    taken: &[Reservation],
+) -> Plan {
     let begun = || (layout.definition.start, layout.last(layout.run_end(cluster, 0)));
     let (from, until) = reality.run.unwrap_or_else(begun);
     let (first, last) = (layout.block_of(from), layout.block_of(until));
@@ -218,9 +223,10 @@ pub fn plan(layout: &Layout, cluster: &Cluster, reality: &Reality, taken: &[Take
     let is_known = cluster.me == layout.creator
         && (0..layout.shares).contains(&end)
         && !taken.iter().any(|other| other.claimed);
-    let stays_claimed = |own: &Taken| own.node == cluster.me && own.upto == run.1 && own.claimed;
+    let stays_claimed =
+        |own: &Reservation| own.node == cluster.me && own.upto == run.1 && own.claimed;
     let claimed = was_put || taken.iter().any(stays_claimed);
-    let tell = Taken { node: cluster.me, upto: run.1, claimed };
+    let tell = Reservation { node: cluster.me, upto: run.1, claimed };
     // The next primary may use what nobody owns, too.
     let is_lent = (here..=end).any(|block| !layout.is_owned(cluster.me, block));
     let tells = (was_put || (is_used || is_lent) && !is_known) && !taken.contains(&tell);
@@ -263,7 +269,7 @@ mod tests {
     #[test]
     fn who_writes_alone_counts_on() {
         let (layout, run) = (layout(1), (1, 13 * 65_536));
-        let fresh = Reality { run: None, given: Some(70_000) };
+        let fresh = LocalState { run: None, given: Some(70_000) };
         let plan = plan(&layout, &cluster(1, 1, false), &fresh, &[]);
         assert_eq!((plan.next, plan.run, plan.tell), (None, (65_537, run.1), None));
         assert_eq!(plan.watch, 12 * 65_536);
@@ -272,10 +278,10 @@ mod tests {
     #[test]
     fn a_dump_that_was_restored_moves_the_others() {
         let layout = layout(1);
-        let put = Reality { run: Some((1, 13 * 65_536)), given: Some(5_000_000) };
+        let put = LocalState { run: Some((1, 13 * 65_536)), given: Some(5_000_000) };
         let told = plan(&layout, &cluster(1, 1, false), &put, &[]).tell.unwrap();
         assert!(told.claimed && told.upto >= 5_000_000);
-        let second = Reality { run: Some((14 * 65_536 + 1, 15 * 65_536)), given: None };
+        let second = LocalState { run: Some((14 * 65_536 + 1, 15 * 65_536)), given: None };
         let moved = plan(&layout, &cluster(2, 1, false), &second, &[told]);
         assert!(moved.next.unwrap() > told.upto);
         assert_eq!(moved.tell, None);
@@ -306,8 +312,8 @@ mod tests {
     struct Simulation {
         layout: Layout,
         primary: u16,
-        nodes: BTreeMap<u16, (Reality, i64)>,
-        taken: BTreeMap<NodeId, Taken>,
+        nodes: BTreeMap<u16, (LocalState, i64)>,
+        taken: BTreeMap<NodeId, Reservation>,
         given: BTreeMap<i64, u16>,
     }
 
@@ -318,7 +324,7 @@ mod tests {
                 let first = layout.first(layout.share(node(number))).unwrap();
                 let last = layout.last(layout.share(node(number)));
                 let run = (number != 1).then_some((first, last));
-                (number, (Reality { run, given: None }, first))
+                (number, (LocalState { run, given: None }, first))
             };
             let nodes = [1, 2, 3].map(stands).into();
             Self { layout, primary: 1, nodes, taken: BTreeMap::new(), given: BTreeMap::new() }
@@ -336,7 +342,7 @@ mod tests {
 
         fn look(&mut self, number: u16, is_new_primary: bool) {
             let (reality, next) = self.nodes.get_mut(&number).unwrap();
-            let taken: Vec<Taken> = self.taken.values().copied().collect();
+            let taken: Vec<Reservation> = self.taken.values().copied().collect();
             let cluster = cluster(number, self.primary, is_new_primary);
             let plan = plan(&self.layout, &cluster, reality, &taken);
             if let Some(first) = plan.next {

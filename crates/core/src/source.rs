@@ -1,4 +1,4 @@
-//! From which node an origin's transactions are received: from the origin itself, or from who has most of what it sent.
+//! Selects the node from which to receive an origin's transactions: the origin itself, or the peer that has the most.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The replicated state of the cluster: what Raft agrees on, and the rule by which each command changes it.
+//! The cluster state that is replicated through Raft, and the effect of each command on it.
 
 use std::collections::BTreeMap;
 
@@ -229,8 +229,8 @@ pub enum Outcome {
 pub enum Refusal {
     /// Another uuid under a known number: the node's data was wiped, or it is a copy under a wrong number.
     #[error(
-        "node {node} is known with the identity {known}, not {got}: its data was wiped or belongs to another node. \
-         The cluster is unchanged; restore the node's identity.json and data, or give the new node a number of its own"
+        "node {node} is registered with identity {known}, not {got}: its data was wiped or belongs to another node. \
+         The cluster is unchanged. Restore the node's identity.json and data, or give the new node an unused node ID"
     )]
     OtherIdentity {
         /// The number.
@@ -242,8 +242,8 @@ pub enum Refusal {
     },
     /// The same node with the data directory of another PostgreSQL server, in the same incarnation.
     #[error(
-        "node {node} is known with the PostgreSQL system identifier {known}, not {got}: its data was replaced. \
-         The cluster is unchanged; give back the old data, or re-seed the node, which raises its incarnation"
+        "node {node} is registered with PostgreSQL system identifier {known}, not {got}: its data was replaced. The \
+         cluster is unchanged. Restore the previous data directory, or reseed the node, which starts a new incarnation"
     )]
     OtherServer {
         /// The number.
@@ -255,8 +255,8 @@ pub enum Refusal {
     },
     /// An earlier life of the node's data, such as an old copy of it.
     #[error(
-        "node {node} is known in incarnation {known}, and {got} is an earlier one: its data is an old copy. \
-         The cluster is unchanged; re-seed the node"
+        "node {node} is registered with incarnation {known}, but has the earlier incarnation {got}: its data is an old \
+         copy. The cluster is unchanged. Reseed the node"
     )]
     OldIncarnation {
         /// The number.
@@ -268,8 +268,8 @@ pub enum Refusal {
     },
     /// A life that does not follow the known one.
     #[error(
-        "node {node} is known in incarnation {known}; a copy begins {expected}, not {got}. Nothing has changed; look \
-         at the members again"
+        "node {node} is registered with incarnation {known}, so its next incarnation must be {expected}, not {got}. \
+         Nothing was changed. Check the member list and try again"
     )]
     NotTheNextIncarnation {
         /// The number.
@@ -283,8 +283,8 @@ pub enum Refusal {
     },
     /// The decision was made upon an epoch that is not the current one.
     #[error(
-        "the primary was chosen in epoch {expected}, and the cluster is in epoch {current}: \
-         the choice is stale and nothing has changed; decide again"
+        "the primary was chosen in epoch {expected}, but the cluster is in epoch {current}, so the choice is stale. \
+         Nothing was changed. Check the current primary and try again"
     )]
     StaleEpoch {
         /// The epoch upon which the proposer decided.
@@ -293,20 +293,22 @@ pub enum Refusal {
         current: Epoch,
     },
     /// No node with this number ever registered.
-    #[error("no node {node} is registered; nothing has changed, start its agent first")]
+    #[error("node {node} is not registered. Nothing was changed. Start its agent first")]
     UnknownMember {
         /// The number.
         node: NodeId,
     },
     /// The node is being copied or about to be removed.
-    #[error("node {node} is joining or leaving; nothing has changed, wait until that is done")]
+    #[error(
+        "node {node} is joining or leaving. Nothing was changed. Wait until that operation has finished"
+    )]
     NotActive {
         /// The number.
         node: NodeId,
     },
     /// The node was removed for good.
     #[error(
-        "node {node} was removed from the cluster; nothing has changed, join under a number of its own"
+        "node {node} was removed from the cluster. Nothing was changed. Join with an unused node ID"
     )]
     RemovedMember {
         /// The number.
@@ -314,7 +316,7 @@ pub enum Refusal {
     },
     /// A fenced node is never the primary.
     #[error(
-        "node {node} is fenced; nothing has changed, `synapsedb node resume {node}` puts it back"
+        "node {node} is fenced. Nothing was changed. Run `synapsedb node resume {node}` to return it to service"
     )]
     Fenced {
         /// The number.
@@ -322,7 +324,7 @@ pub enum Refusal {
     },
     /// The endpoints must lead somewhere.
     #[error(
-        "node {node} is the last one in service; nothing has changed, resume another node first"
+        "node {node} is the last node in service. Nothing was changed. Resume another node first"
     )]
     LastInService {
         /// The number.
@@ -330,7 +332,7 @@ pub enum Refusal {
     },
     /// The only active node cannot be removed.
     #[error(
-        "node {node} is the last active member; nothing has changed, take the cluster down instead"
+        "node {node} is the last active member. Nothing was changed. Shut down the cluster instead"
     )]
     LastMember {
         /// The number.

@@ -1,4 +1,4 @@
-//! Terms: the periods in which one node takes the writes of the write endpoint, and the position at which each ended.
+//! Primary terms: the periods in which one node accepts endpoint writes, and the position at which each term ended.
 //!
 //! A transaction that went through the endpoint is stamped with its node's term. It is an *orphan* if it lies beyond
 //! the recorded end of that term. Other nodes apply a stamped transaction only when it can no longer become an orphan.
@@ -45,9 +45,9 @@ pub enum Placement {
     Undecided,
 }
 
-/// What is done with an orphan.
+/// The action to take for an orphan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Disposal {
+pub enum OrphanAction {
     /// The primary repeats it as a new transaction, unless it conflicts.
     Replay,
     /// It is recorded and does not take effect.
@@ -132,11 +132,15 @@ pub fn may_end_at(
 
 /// Decides on the first unresolved orphan of a term. A later orphan may have read an earlier one, so an orphan is
 /// replayed if it or any later orphan may have been acknowledged, and nothing is replayed after a discarded orphan.
-pub fn dispose(follows_discarded: bool, acknowledged_ahead: bool, is_complete: bool) -> Disposal {
+pub fn dispose(
+    follows_discarded: bool,
+    acknowledged_ahead: bool,
+    is_complete: bool,
+) -> OrphanAction {
     match (follows_discarded, acknowledged_ahead, is_complete) {
-        (true, _, _) | (false, false, true) => Disposal::Discard,
-        (false, true, _) => Disposal::Replay,
-        (false, false, false) => Disposal::Wait,
+        (true, _, _) | (false, false, true) => OrphanAction::Discard,
+        (false, true, _) => OrphanAction::Replay,
+        (false, false, false) => OrphanAction::Wait,
     }
 }
 
@@ -212,9 +216,9 @@ mod tests {
 
     #[test]
     fn an_orphan_never_survives_without_its_predecessors() {
-        assert_eq!(dispose(true, true, false), Disposal::Discard);
-        assert_eq!(dispose(false, true, false), Disposal::Replay);
-        assert_eq!(dispose(false, false, false), Disposal::Wait);
-        assert_eq!(dispose(false, false, true), Disposal::Discard);
+        assert_eq!(dispose(true, true, false), OrphanAction::Discard);
+        assert_eq!(dispose(false, true, false), OrphanAction::Replay);
+        assert_eq!(dispose(false, false, false), OrphanAction::Wait);
+        assert_eq!(dispose(false, false, true), OrphanAction::Discard);
     }
 }

@@ -1,4 +1,4 @@
-//! Wall-clock instants in PostgreSQL's resolution, as arguments: nothing here reads a clock.
+//! Wall-clock timestamps at PostgreSQL's resolution. They are passed as arguments: this crate never reads a clock.
 
 use std::fmt;
 

@@ -1,7 +1,8 @@
-//! Whether the nodes hold the same rows: what the digests of a range say, and when a row that differs really does.
+//! Decides whether the nodes hold the same rows: compares the digests of a range, and confirms that a row differs.
 //!
-//! A look at a row on several nodes is no snapshot: a change may be on its way. So a row is looked at again after every
-//! node has applied what the others had committed at the look before, and it differs only if nothing has changed since.
+//! Reading a row on several nodes does not give a consistent snapshot, because a change might be in flight. The row is
+//! therefore checked again after every node has applied what the others had committed at the previous check, and it
+//! differs only if nothing has changed in between.
 
 use std::collections::BTreeMap;
 
@@ -51,12 +52,12 @@ pub struct RowState {
     pub version: String,
 }
 
-/// A row on every node at one time; `None` where it is not.
-pub type Look = BTreeMap<NodeId, Option<RowState>>;
+/// The state of a row on every node at one check; `None` where the row does not exist.
+pub type RowSample = BTreeMap<NodeId, Option<RowState>>;
 
-/// How often is looked.
+/// How many times a differing row is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patience {
+pub struct RecheckLimits {
     /// How many looks after the first must show the very same.
     pub confirmations: usize,
     /// After how many looks a row that keeps changing is left alone.
@@ -68,7 +69,7 @@ pub struct Patience {
 pub enum RowVerdict {
     /// All nodes hold the same.
     Equal,
-    /// Look again, after all nodes have applied what the others have committed until now.
+    /// Check again, after all nodes have applied what the others have committed until now.
     Again,
     /// The nodes differ, and nothing that could change that is on its way.
     Different,
@@ -76,24 +77,24 @@ pub enum RowVerdict {
     InFlight,
 }
 
-fn content(look: &Look, node: NodeId) -> Option<&str> {
+fn content(look: &RowSample, node: NodeId) -> Option<&str> {
     look.get(&node)?.as_ref().map(|row| row.content.as_str())
 }
 
 /// Judges a row by the looks at it. Between two of them every node has applied everything that any of them had
 /// committed at the former.
-pub fn judge_row(looks: &[Look], patience: Patience) -> RowVerdict {
+pub fn judge_row(looks: &[RowSample], limits: RecheckLimits) -> RowVerdict {
     let Some(last) = looks.last() else { return RowVerdict::Again };
     let mut contents = last.keys().map(|node| content(last, *node));
     let first = contents.next();
     if contents.all(|other| Some(other) == first) {
         return RowVerdict::Equal;
     }
-    let since = looks.len().checked_sub(patience.confirmations + 1);
+    let since = looks.len().checked_sub(limits.confirmations + 1);
     if since.is_some_and(|since| looks[since..].iter().all(|look| look == last)) {
         return RowVerdict::Different;
     }
-    if looks.len() < patience.looks_max.max(2) {
+    if looks.len() < limits.looks_max.max(2) {
         return RowVerdict::Again;
     }
     // A node whose row stands still while another's moves on, and never meets it, does not receive those writes.
@@ -121,7 +122,7 @@ pub enum Fault {
 }
 
 /// Which nodes differ from what most of them hold; among equals what the node with the lowest number holds counts.
-pub fn faults(look: &Look) -> BTreeMap<NodeId, Fault> {
+pub fn faults(look: &RowSample) -> BTreeMap<NodeId, Fault> {
     let votes = |of: Option<&str>| look.keys().filter(|node| content(look, **node) == of).count();
     let mut right: Option<(usize, Option<&str>)> = None;
     for node in look.keys() {
@@ -144,10 +145,10 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const PATIENCE: Patience = Patience { confirmations: 2, looks_max: 6 };
+    const LIMITS: RecheckLimits = RecheckLimits { confirmations: 2, looks_max: 6 };
 
     /// A look as text: one word per node, `-` for no row, else its content, and after a dot its version.
-    fn look(text: &str) -> Look {
+    fn look(text: &str) -> RowSample {
         let row = |word: &str| {
             let (content, version) = word.split_once('.').unwrap_or((word, ""));
             (word != "-").then(|| RowState { content: content.into(), version: version.into() })
@@ -160,7 +161,7 @@ mod tests {
     }
 
     fn judge(looks: &[&str]) -> RowVerdict {
-        judge_row(&looks.iter().map(|text| look(text)).collect::<Vec<_>>(), PATIENCE)
+        judge_row(&looks.iter().map(|text| look(text)).collect::<Vec<_>>(), LIMITS)
     }
 
     fn digests(digests: &[(u64, &str)]) -> BTreeMap<NodeId, Digest> {
@@ -242,10 +243,10 @@ mod tests {
         #[test]
         fn a_verdict_comes_in_time(states in proptest::collection::vec((0u8..3, 0u8..3), 1..12)) {
             let looks: Vec<_> = states.iter().map(|(a, b)| look(&format!("{a}.{a} {b}.{b}"))).collect();
-            let verdict = judge_row(&looks, PATIENCE);
+            let verdict = judge_row(&looks, LIMITS);
             let equal = states.last().is_some_and(|(a, b)| a == b);
             proptest::prop_assert_eq!(verdict == RowVerdict::Equal, equal);
-            proptest::prop_assert!(looks.len() < PATIENCE.looks_max || verdict != RowVerdict::Again);
+            proptest::prop_assert!(looks.len() < LIMITS.looks_max || verdict != RowVerdict::Again);
         }
     }
 }

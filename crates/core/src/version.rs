@@ -1,4 +1,4 @@
-//! What a node, or a transaction, has seen of every origin: version vectors and row versions.
+//! Version vectors and row versions: what a node or a transaction has seen of every origin.
 
 use std::collections::BTreeMap;
 use std::fmt;

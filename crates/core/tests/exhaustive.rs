@@ -1,4 +1,4 @@
-//! Checks the rules of the core over every small case: every history, every order of delivery, every command.
+//! Checks the rules of this crate exhaustively on small cases: every history, delivery order and command.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! The history gives the same answers wherever its entries are, and they follow a plain model.
+//! Checks that the history matches a simple model, whether its entries are in memory or in storage.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use proptest::prelude::*;
 use synapsedb_core::history::{
-    Commit, Digest, Extent, History, KnownWrite, Overflow, Replaces, Storage, Writer,
+    Commit, Digest, Extent, History, KnownWrite, Overflow, Storage, WriteScope, Writer,
 };
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
@@ -160,7 +160,7 @@ fn about_commits(history: &History, writer: &Writer<'_>) -> String {
         )
     };
     let bound = |replaces| history.bound(node(1), origin, writer.vector, commit_time, replaces);
-    let bounds = [Replaces::Row, Replaces::Part].map(bound);
+    let bounds = [WriteScope::Row, WriteScope::Part].map(bound);
     format!("{:?}", ([1, 2, 3].map(node).map(about), bounds, history.in_order(writer.vector)))
 }
 

@@ -1,10 +1,11 @@
 //! Sessions that are used again: to open one costs a server more than most statements of a test do.
 
 use std::collections::HashMap;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::client::{Server, Session};
@@ -27,7 +28,7 @@ fn place(server: &Server) -> Place {
 }
 
 fn pop(place: &Place) -> Option<Session> {
-    let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut kept = KEPT.lock();
     kept.get_mut(place)?.pop()
 }
 
@@ -48,7 +49,7 @@ pub(crate) async fn take(server: &Server) -> Result<Session> {
 /// Keeps a session, unless it is in a transaction: then it ends, and the transaction with it.
 pub(crate) async fn put(server: &Server, session: Session) {
     if session.batch_execute("discard all").await.is_ok() {
-        let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = KEPT.lock();
         kept.entry(place(server)).or_default().push(session);
     }
 }

@@ -17,6 +17,7 @@ pub mod disk;
 pub mod eventually;
 pub mod failover;
 pub mod firewall;
+pub mod http;
 mod kept;
 pub mod load;
 pub mod machines;

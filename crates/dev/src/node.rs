@@ -3,10 +3,11 @@
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use parking_lot::Mutex;
 use rustix::process::Signal;
 
 use crate::binary::Binary;
@@ -160,7 +161,7 @@ impl Node {
     /// # Panics
     /// When it runs already, or cannot be started.
     pub fn start(&self) {
-        let mut agent = self.agent();
+        let mut agent = self.agent.lock();
         assert!(agent.is_none(), "the agent of node {} runs already", self.number);
         match self.spawn() {
             Ok(child) => *agent = Some(child),
@@ -213,11 +214,11 @@ impl Node {
     pub fn refuses_to_start(&self, limit: Duration) -> String {
         let before = self.log().len();
         self.start();
-        let Some(mut child) = self.agent().take() else { panic!("the agent was not started") };
+        let Some(mut child) = self.agent.lock().take() else { panic!("the agent was not started") };
         let status = process::wait_exit(&mut child, limit);
         let log = self.log().split_off(before);
         let Some(status) = status else {
-            *self.agent() = Some(child);
+            *self.agent.lock() = Some(child);
             panic!("the agent of node {} still runs after {limit:?}:\n{log}", self.number);
         };
         self.reaper.ended(child.id());
@@ -230,7 +231,7 @@ impl Node {
     /// # Panics
     /// When it has not stopped in time or not in order.
     pub fn stop(&self) {
-        let Some(mut child) = self.agent().take() else { return };
+        let Some(mut child) = self.agent.lock().take() else { return };
         process::send(child.id(), Signal::CONT);
         process::send(child.id(), Signal::TERM);
         let status = process::wait_exit(&mut child, STOP_TIMEOUT);
@@ -251,7 +252,7 @@ impl Node {
 
     /// Kills the agent (SIGKILL); its server lives on.
     pub fn kill_agent(&self) {
-        if let Some(mut child) = self.agent().take() {
+        if let Some(mut child) = self.agent.lock().take() {
             let _ = child.kill();
             let _ = child.wait();
             self.reaper.ended(child.id());
@@ -315,7 +316,7 @@ impl Node {
     }
 
     fn signal(&self, signal: Signal) {
-        match self.agent().as_ref() {
+        match self.agent.lock().as_ref() {
             Some(child) => process::send(child.id(), signal),
             None => panic!("the agent of node {} does not run", self.number),
         }
@@ -323,7 +324,7 @@ impl Node {
 
     /// The agent's process id while it runs.
     pub fn agent_pid(&self) -> Option<u32> {
-        self.agent().as_ref().map(Child::id)
+        self.agent.lock().as_ref().map(Child::id)
     }
 
     /// The agent's resident memory and its peak.
@@ -351,7 +352,7 @@ impl Node {
 
     /// Whether the agent has ended by itself, and how.
     pub fn ended(&self) -> Option<String> {
-        match self.agent().as_mut()?.try_wait() {
+        match self.agent.lock().as_mut()?.try_wait() {
             Ok(Some(status)) => Some(status.to_string()),
             Ok(None) => None,
             Err(error) => Some(error.to_string()),
@@ -473,7 +474,7 @@ impl Node {
     /// Ends what is left of the node: the agent in order if it can, then its server.
     pub(crate) fn end(&self) {
         self.rejoin();
-        if let Some(mut child) = self.agent().take() {
+        if let Some(mut child) = self.agent.lock().take() {
             process::send(child.id(), Signal::CONT);
             process::send(child.id(), Signal::TERM);
             if process::wait_exit(&mut child, KILL_TIMEOUT).is_none() {
@@ -519,10 +520,6 @@ impl Node {
             clock::remove_leftovers();
         }
     }
-
-    fn agent(&self) -> MutexGuard<'_, Option<Child>> {
-        self.agent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Sets one key of an `agent.toml`, named as `section.key`.
@@ -551,13 +548,9 @@ fn group(base: u16, number: u16, reaper: &Reaper) -> Result<Group, String> {
 }
 
 fn get(url: &str) -> Result<(u16, String)> {
-    let agent: ureq::Agent = ureq::Agent::config_builder()
-        .timeout_global(Some(HTTP_TIMEOUT))
-        .http_status_as_error(false)
-        .build()
-        .into();
-    let mut response = agent.get(url).call().with_context(|| format!("get {url}"))?;
+    let request = crate::http::client().get(url).timeout(HTTP_TIMEOUT);
+    let response = request.send().with_context(|| format!("get {url}"))?;
     let status = response.status().as_u16();
-    let text = response.body_mut().read_to_string().with_context(|| format!("read {url}"))?;
+    let text = response.text().with_context(|| format!("read {url}"))?;
     Ok((status, text))
 }

@@ -7,9 +7,9 @@ use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 
 /// What the process does: wait for the end of its input, then end what was named.
 const SCRIPT: &str = include_str!("reaper.sh");
@@ -69,7 +69,7 @@ impl Reaper {
     /// Everything has been ended in order: nothing is left to do.
     pub fn finish(&self) {
         self.tell("done");
-        let taken = self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let taken = self.child.lock().take();
         if let Some((mut child, pipe)) = taken {
             drop(pipe);
             let _ = child.wait();
@@ -77,7 +77,7 @@ impl Reaper {
     }
 
     fn tell(&self, line: &str) {
-        let mut child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut child = self.child.lock();
         if let Some((_, pipe)) = child.as_mut() {
             // Without its reaper a test is only less tidy when it is killed.
             let _ = writeln!(pipe, "{line}");

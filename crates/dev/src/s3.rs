@@ -148,13 +148,10 @@ impl Moto {
             .stderr(Stdio::null());
         let process = command.kill_on_drop(true).spawn().context("run moto_server")?;
         let endpoint = format!("http://127.0.0.1:{}", ports.read());
-        let client: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
         eventually("moto has the bucket", Duration::from_secs(300), async || {
-            client
-                .put(format!("{endpoint}/{bucket}"))
-                .send("")
-                .map(drop)
-                .map_err(|error| error.to_string())
+            let url = format!("{endpoint}/{bucket}");
+            let created = tokio::task::spawn_blocking(move || create_bucket(&url)).await;
+            created.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))
         })
         .await;
         Ok(Some(Self { endpoint, _process: process, _ports: ports }))
@@ -164,4 +161,10 @@ impl Moto {
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
+}
+
+fn create_bucket(url: &str) -> Result<()> {
+    let client = crate::http::builder().no_proxy().build()?;
+    client.put(url).body("").send()?.error_for_status()?;
+    Ok(())
 }

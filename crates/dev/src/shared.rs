@@ -1,10 +1,11 @@
 //! Clusters that the tests of one module share, since three servers cost seconds to make.
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Mutex as Turn;
 
 use crate::{Binary, Cluster, turns};
@@ -78,9 +79,8 @@ impl Shared {
         let returned = Mutex::new(Instant::now());
         let lent = Arc::new(Lent { cluster, returned, is_spoilt: AtomicBool::new(false) });
         *turn = Some(Arc::clone(&lent));
-        if let Ok(mut made) = MADE.lock()
-            && !made.iter().any(|known| std::ptr::eq(*known, self))
-        {
+        let mut made = MADE.lock();
+        if !made.iter().any(|known| std::ptr::eq(*known, self)) {
             made.push(self);
         }
         Borrowed(lent)
@@ -92,8 +92,7 @@ impl Shared {
         let Ok(mut turn) = self.0.try_lock() else { return };
         let idle = |lent: &mut Arc<Lent>| {
             // The count of one is the cell's own: nobody has it borrowed.
-            Arc::strong_count(lent) == 1
-                && lent.returned.lock().is_ok_and(|returned| returned.elapsed() >= IDLE)
+            Arc::strong_count(lent) == 1 && lent.returned.lock().elapsed() >= IDLE
         };
         drop(turn.take_if(idle));
     }
@@ -101,7 +100,7 @@ impl Shared {
 
 /// Ends the shared clusters that nobody has used for a while.
 pub(crate) fn end_idle() {
-    let made = MADE.lock().map(|made| made.clone()).unwrap_or_default();
+    let made = MADE.lock().clone();
     made.into_iter().for_each(Shared::end_if_idle);
 }
 
@@ -118,9 +117,7 @@ impl Deref for Borrowed {
 
 impl Drop for Borrowed {
     fn drop(&mut self) {
-        if let Ok(mut returned) = self.0.returned.lock() {
-            *returned = Instant::now();
-        }
+        *self.0.returned.lock() = Instant::now();
         if std::thread::panicking() {
             self.0.is_spoilt.store(true, Ordering::Relaxed);
             self.keep();

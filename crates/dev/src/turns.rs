@@ -6,8 +6,9 @@
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::Write as _;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
+
+use parking_lot::{Condvar, Mutex};
 
 /// How many tests with servers run at a time; without it, one more than the machine has processors: they wait often.
 const TURNS: &str = "SYNAPSEDB_TEST_CLUSTERS";
@@ -46,11 +47,11 @@ impl Turn {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("a test without a name").to_owned();
         let place = format!("{name} {:?}", thread.id());
-        let mut tests = tests();
+        let mut tests = TESTS.lock();
         tests.waiting.insert(place.clone());
         let waits =
             |tests: &mut Tests| tests.running >= max || tests.waiting.first() != Some(&place);
-        let mut tests = CHANGED.wait_while(tests, waits).unwrap_or_else(PoisonError::into_inner);
+        CHANGED.wait_while(&mut tests, waits);
         tests.waiting.remove(&place);
         tests.running += 1;
         // There may be room for one more.
@@ -61,7 +62,7 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        tests().running -= 1;
+        TESTS.lock().running -= 1;
         CHANGED.notify_all();
         let Some(file) = std::env::var_os(TIMES) else { return };
         let line = format!("{:.1} {}\n", self.began.elapsed().as_secs_f64(), self.name);
@@ -71,10 +72,6 @@ impl Drop for Turn {
             eprintln!("the time of {} is not noted: {error}", self.name);
         }
     }
-}
-
-fn tests() -> MutexGuard<'static, Tests> {
-    TESTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn at_most() -> usize {
@@ -89,7 +86,7 @@ mod tests {
 
     #[test]
     fn a_turn_is_taken_once_and_given_back() {
-        let running = || super::tests().running;
+        let running = || TESTS.lock().running;
         let in_turn = std::thread::spawn(move || {
             take();
             let first = running();

@@ -2,8 +2,8 @@
 //!
 //! [`node`] creates the components of the other crates and connects them, in dependency order.
 //!
-//! **Layers:** `node` ← `vote` ← `cli`
+//! **Layers:** `node` ← `voter` ← `cli`
 
 pub mod cli;
 pub mod node;
-mod vote;
+mod voter;

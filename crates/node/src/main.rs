@@ -1,4 +1,4 @@
-//! The one binary: the agent and the command line.
+//! The `synapsedb` binary, which contains the agent and the command line.
 
 fn main() -> std::process::ExitCode {
     synapsedb::cli::main()

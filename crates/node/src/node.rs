@@ -1,4 +1,4 @@
-//! The wiring of the agent: every component, in order, on one page. A component holds no handle of a later one.
+//! Creates and connects the agent's components in dependency order. No component holds a handle to a later one.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub async fn run(
     let _end = end.clone().drop_guard();
     let mut agent = Components::new(end.clone());
     let data = DataRuntime::start()?;
-    let Survivors { postgres, router } = start(config, file, &mut agent, &data).await?;
+    let HandoverComponents { postgres, router } = start(config, file, &mut agent, &data).await?;
     let ending = async {
         stop.cancelled().await;
         // Open transactions need the rest of the agent, so the router ends first.
@@ -59,7 +59,7 @@ pub async fn run(
 }
 
 /// The components whose clients and server outlive the agent when another agent replaces it.
-struct Survivors {
+struct HandoverComponents {
     postgres: postgres::Handle,
     router: router::Handle,
 }
@@ -69,7 +69,7 @@ async fn start(
     file: &Path,
     agent: &mut Components,
     data: &DataRuntime,
-) -> Result<Survivors> {
+) -> Result<HandoverComponents> {
     let identity = config.identity()?;
     let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
     let (development, read_again) = (config.node.development, config.read_again(file.to_owned()));
@@ -94,8 +94,14 @@ async fn start(
     let failover = agent.add(failover);
 
     let service = Arc::new(replication.clone());
-    let world =
-        router::World::new(&config.router, cluster, &postgres, service, read_again, development);
+    let world = router::Environment::new(
+        &config.router,
+        cluster,
+        &postgres,
+        service,
+        read_again,
+        development,
+    );
     let router = agent.add(router::new(config.router, world)?);
 
     let dependencies =
@@ -108,10 +114,10 @@ async fn start(
     agent.add(planned::deadlock());
 
     // Serves the routes, metrics and status of every component added before.
-    let shown = agent.shown();
-    agent.add(http::new(config.http, identity.clone(), development, shown)?);
+    let surface = agent.take_api_surface();
+    agent.add(http::new(config.http, identity.clone(), development, surface)?);
     router.take_over(identity.uuid);
-    Ok(Survivors { postgres, router })
+    Ok(HandoverComponents { postgres, router })
 }
 
 /// How a node takes part in the cluster.
@@ -135,7 +141,7 @@ pub(crate) async fn join_cluster(
 
     let tls = tls::load(&config.tls, identity)?;
     let authority = config.node.data_dir.with_file_name("ca");
-    agent.add(tls::keep(&tls, config.tls.clone(), identity.clone(), authority));
+    agent.add(tls::renewal(&tls, config.tls.clone(), identity.clone(), authority));
 
     let (me, all) = own();
     let peers = agent.add(peers::new(config.peers.clone(), me, all, &tls)?);

@@ -1,7 +1,7 @@
-//! A node of another machine is copied through the connections between agents: its server and its spools.
+//! Copies the server and spools of a node on another host over the peer connections.
 //!
-//! The agent passes the bytes of its server on, to whom the cluster has admitted and nobody else; the server still asks
-//! for the password of the agent's role. So no port and no access rule is opened for a copy.
+//! The source agent relays connections to its server only for nodes that the cluster has admitted, and the server still
+//! requires the password of the agent's role. A copy therefore needs no additional port or access rule.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -43,8 +43,8 @@ pub fn offer(
     peers.serve_stream(SERVER, move |mut stream| {
         let (may, server) = (may_copy(&joining, &stream), server.clone());
         Box::pin(async move {
-            if may && let Err(error) = lead_to(&mut stream, &server).await {
-                tracing::debug!(peer = %stream.peer, "the copying of this server was interrupted: {error}");
+            if may && let Err(error) = forward_to_server(&mut stream, &server).await {
+                tracing::debug!(peer = %stream.peer, "the base backup for a joining node was interrupted: {error}");
             }
         })
     });
@@ -56,7 +56,7 @@ pub fn offer(
             let packed =
                 tokio::task::spawn_blocking(move || if may { pack(&spools, io) } else { Ok(()) });
             if let Ok(Err(error)) = packed.await {
-                tracing::warn!(%peer, "the copying of the spools was interrupted: {error}");
+                tracing::warn!(%peer, "the spool transfer to a joining node was interrupted: {error}");
             }
         })
     });
@@ -69,25 +69,28 @@ fn may_copy(state: &watch::Receiver<Arc<ClusterState>>, stream: &PeerStream) -> 
         member.status == MemberStatus::Joining && member.incarnation == stream.peer_incarnation
     });
     if !joins {
-        tracing::warn!(peer = %stream.peer, "a node that is not joining wants to copy this one, and is refused");
+        tracing::warn!(peer = %stream.peer, "rejected a copy request from a node that is not joining");
     }
     joins
 }
 
-async fn lead_to(stream: &mut PeerStream, server: &synapsedb_pg::Config) -> io::Result<()> {
+async fn forward_to_server(
+    stream: &mut PeerStream,
+    server: &synapsedb_pg::Config,
+) -> io::Result<()> {
     match &server.host {
         Host::Tcp(name) => {
             let mut server = TcpStream::connect((name.as_str(), server.port)).await?;
-            pass_on(&mut stream.io, &mut server).await
+            relay(&mut stream.io, &mut server).await
         }
         Host::Unix(dir) => {
             let socket = dir.join(format!(".s.PGSQL.{}", server.port));
-            pass_on(&mut stream.io, &mut UnixStream::connect(socket).await?).await
+            relay(&mut stream.io, &mut UnixStream::connect(socket).await?).await
         }
     }
 }
 
-async fn pass_on(
+async fn relay(
     one: &mut (impl AsyncRead + AsyncWrite + Unpin),
     other: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<()> {
@@ -139,7 +142,7 @@ impl Source {
     /// # Errors
     /// The node's certificate or address cannot be used.
     pub fn open(config: &AgentConfig, identity: &Identity, node: NodeId) -> Result<Self> {
-        let runtime = Runtime::new().context("cannot start the runtime")?;
+        let runtime = Runtime::new().context("could not start the runtime")?;
         let stop = Shutdown::new();
         let (peers, port) = runtime.block_on(async {
             let tls = tls::load(&config.tls, identity)?;
@@ -150,7 +153,7 @@ impl Source {
             tokio::spawn(components.run(Duration::ZERO));
             let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await?;
             let port = listener.local_addr()?.port();
-            tokio::spawn(lead_there(listener, peers.clone(), node, stop.clone()));
+            tokio::spawn(forward_connections(listener, peers.clone(), node, stop.clone()));
             anyhow::Ok((peers, port))
         })?;
         Ok(Self { node, peers, port, stop, runtime })
@@ -177,7 +180,7 @@ impl Source {
         for entry in archive.entries()? {
             files += usize::from(entry?.unpack_in(to)?);
         }
-        anyhow::ensure!(files > 0, "node {} sends no spools; its log may say why", self.node);
+        anyhow::ensure!(files > 0, "node {} sent no spools; check its agent log", self.node);
         Ok(())
     }
 }
@@ -189,7 +192,12 @@ impl Drop for Source {
 }
 
 /// Leads each connection to the server of `node`.
-async fn lead_there(listener: TcpListener, peers: peers::Handle, node: NodeId, stop: Shutdown) {
+async fn forward_connections(
+    listener: TcpListener,
+    peers: peers::Handle,
+    node: NodeId,
+    stop: Shutdown,
+) {
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -201,9 +209,9 @@ async fn lead_there(listener: TcpListener, peers: peers::Handle, node: NodeId, s
             match peers.open(node, SERVER).await {
                 Ok(mut stream) => {
                     // The copying program says what it has missed.
-                    let _ = pass_on(&mut client, &mut stream.io).await;
+                    let _ = relay(&mut client, &mut stream.io).await;
                 }
-                Err(error) => tracing::warn!("the server to be copied is not reached: {error}"),
+                Err(error) => tracing::warn!("could not connect to the source server: {error}"),
             }
         });
     }

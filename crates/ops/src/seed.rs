@@ -1,8 +1,8 @@
-//! Gives a node its data: a physical copy of another node's server and of its spools, made into those of this one.
+//! Seeds a node: takes a physical copy of another node's server and spools, and assigns the copy to this node.
 //!
-//! The copy keeps transaction ids, commit times and replication origins, so every row keeps its version; the spools
-//! keep what was deleted. Everything happens in a directory of another name, which is renamed when it is complete: a
-//! node has whole data or none.
+//! The copy preserves transaction IDs, commit timestamps and replication origins, so every row keeps its version; the
+//! spools preserve the record of deletes. The copy is built in a temporary directory and renamed when complete, so a
+//! node has either complete data or none.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,12 +11,12 @@ use anyhow::{Context as _, Result};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files::remove;
 use synapsedb_cluster::postgres;
-use synapsedb_cluster::postgres::copy::{self, Original, Private};
-use synapsedb_core::guard::Mark;
+use synapsedb_cluster::postgres::copy::{self, PrivateServer, SourceServer};
+use synapsedb_core::guard::CommitFingerprint;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::replication as walsender;
-use synapsedb_replication::seed::{self, Copied};
+use synapsedb_replication::seed::{self, SourceNode};
 use synapsedb_replication::spool::SpoolId;
 
 use crate::config::AgentConfig;
@@ -29,39 +29,39 @@ pub struct Plan<'a> {
     /// Who the node will be.
     pub identity: &'a Identity,
     /// The source of the copy.
-    pub from: From<'a>,
+    pub from: CopySource<'a>,
     /// The node that is copied.
-    pub copied: Copied,
+    pub copied: SourceNode,
     /// Answers where the spools of the copied node lie, as they are at that moment.
     pub spools: &'a (dyn Fn() -> Result<PathBuf> + Sync),
     /// The file with the password of the agent's role there, which the copy has too.
     pub password_file: PathBuf,
     /// The earlier incarnations of the new node.
-    pub earlier: EarlierLives,
+    pub earlier: EarlierIncarnations,
     /// The nodes that were removed from the cluster.
     pub departed: BTreeSet<NodeId>,
     /// Waits until the copied node has everything in its spools that its server committed before this.
     pub await_spooled: &'a dyn Fn(Lsn) -> Result<()>,
 }
 
-/// Where the copy of the server comes from.
-pub enum From<'a> {
+/// The source of the physical copy.
+pub enum CopySource<'a> {
     /// The running server.
-    Server(Original),
+    Server(SourceServer),
     /// A backup of it, with the WAL that it has written since.
     Store(&'a restore::Plan),
 }
 
-/// What the others know of the lives of the node that have ended.
+/// What the other nodes have received from the node's earlier incarnations.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct EarlierLives {
+pub struct EarlierIncarnations {
     /// The WAL of the copy must go on after this: what is before is used.
     pub(crate) through: Lsn,
     /// The last transaction, as far as it is kept.
-    pub(crate) last: Option<Mark>,
+    pub(crate) last: Option<CommitFingerprint>,
 }
 
-impl EarlierLives {
+impl EarlierIncarnations {
     /// What `source` has of the life of a node.
     ///
     /// # Errors
@@ -82,23 +82,23 @@ impl EarlierLives {
 ///
 /// # Errors
 /// What failed; the node's own data is untouched until the copy is complete, and the copied node is never changed.
-pub async fn make(plan: &Plan<'_>, mut tell: impl FnMut(&str)) -> Result<Vec<String>> {
+pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<Vec<String>> {
     let password_file = plan.password_file.clone();
     let config = postgres::Config { password_file, ..copy::partial(&plan.config.postgres) };
     copy::clear(&config);
     let server = match &plan.from {
-        From::Server(original) => {
-            tell(&format!("Copying the server of node {}", plan.copied.node));
+        CopySource::Server(original) => {
+            on_progress(&format!("Copying the server of node {}", plan.copied.node));
             let (backup, original) = (config.clone(), original.clone());
             tokio::task::spawn_blocking(move || copy::base_backup(&backup, &original))
                 .await
-                .context("the copying was interrupted")??;
-            tell("Replaying the WAL of the copy");
-            Private::start(config.clone()).await?
+                .context("the copy was interrupted")??;
+            on_progress("Replaying the WAL of the copy");
+            PrivateServer::start(config.clone()).await?
         }
-        From::Store(backup) => {
+        CopySource::Store(backup) => {
             restore::replay(backup, &config, |done, all| {
-                tell(&match done == all {
+                on_progress(&match done == all {
                     true => "Replaying the WAL of the backup".to_owned(),
                     false => format!("Fetching the backup: {} %", done * 100 / all.max(1)),
                 });
@@ -116,11 +116,11 @@ pub async fn make(plan: &Plan<'_>, mut tell: impl FnMut(&str)) -> Result<Vec<Str
     let adopted = adopted.await;
     server.stop().await;
     let (replayed, mut holds, end, timeline) =
-        adopted.context("cannot make the copy this node's")?;
+        adopted.context("could not assign the copy to this node")?;
     if end <= plan.earlier.through {
         copy::begin_wal_after(&config, plan.earlier.through, timeline)?;
     }
-    tell("Copying the spools");
+    on_progress("Copying the spools");
     let replication = &plan.config.replication;
     // What the copied server had applied is in them already.
     (plan.await_spooled)(replayed)?;
@@ -131,9 +131,9 @@ pub async fn make(plan: &Plan<'_>, mut tell: impl FnMut(&str)) -> Result<Vec<Str
     let (identity, departed) = (plan.identity, &plan.departed);
     let through =
         seed::hold_copied(dir, identity, plan.copied, limits, replayed, departed, &mut holds)?;
-    let given = given(plan, &mut tell).await;
-    tell("Making the slot and the spool");
-    let server = Private::start(config.clone()).await?;
+    let given = given(plan, &mut on_progress).await;
+    on_progress("Creating the replication slot and the spool");
+    let server = PrivateServer::start(config.clone()).await?;
     let begun = async {
         seed::begin_origin(server.target(), plan.copied, through).await?;
         let short = seed::reseat_sequences(server.target(), given.as_deref()).await?;
@@ -142,33 +142,37 @@ pub async fn make(plan: &Plan<'_>, mut tell: impl FnMut(&str)) -> Result<Vec<Str
     };
     let begun = begun.await;
     server.stop().await;
-    let short = begun.context("cannot begin the WAL of the copy")?;
-    take_place(plan, &config.data_dir)?;
+    let short = begun.context("could not initialize replication on the copy")?;
+    install(plan, &config.data_dir)?;
     Ok(short)
 }
 
 /// The copy becomes the data of the node, with the password that it has.
-fn take_place(plan: &Plan<'_>, complete: &Path) -> Result<()> {
+fn install(plan: &Plan<'_>, complete: &Path) -> Result<()> {
     let (from, to) = (&plan.password_file, &plan.config.postgres.password_file);
     let password =
-        std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
+        std::fs::read(from).with_context(|| format!("could not read {}", from.display()))?;
     synapsedb_cluster::os::files::write_atomic(to, &password, 0o600)?;
     let data_dir = &plan.config.postgres.data_dir;
     remove(data_dir)?;
-    std::fs::rename(complete, data_dir)
-        .with_context(|| format!("cannot rename {} to {}", complete.display(), data_dir.display()))
+    std::fs::rename(complete, data_dir).with_context(|| {
+        format!("could not rename {} to {}", complete.display(), data_dir.display())
+    })
 }
 
 /// What the ending life of the node gave from its sequences; nothing where its server cannot say so any more.
-async fn given(plan: &Plan<'_>, tell: &mut impl FnMut(&str)) -> Option<Vec<seed::Given>> {
+async fn given(
+    plan: &Plan<'_>,
+    on_progress: &mut impl FnMut(&str),
+) -> Option<Vec<seed::SequenceValue>> {
     let (last, postgres) = (plan.earlier.last?, &plan.config.postgres);
     if !postgres.data_dir.join("PG_VERSION").exists() {
         return None;
     }
-    tell("Asking the old server for its sequences");
+    on_progress("Reading sequence values from the old server");
     let private = postgres::Config { listen: String::new(), ..postgres.clone() };
     let asked = async {
-        let server = Private::start(private).await?;
+        let server = PrivateServer::start(private).await?;
         let given = seed::given(server.target(), last).await;
         server.stop().await;
         given
@@ -176,7 +180,7 @@ async fn given(plan: &Plan<'_>, tell: &mut impl FnMut(&str)) -> Option<Vec<seed:
     match asked.await {
         Ok(given) => given,
         Err(error) => {
-            tell(&format!("The old server does not tell what its sequences gave: {error:#}"));
+            on_progress(&format!("Could not read sequence values from the old server: {error:#}"));
             None
         }
     }
@@ -190,6 +194,6 @@ async fn copy_spools(plan: &Plan<'_>) -> Result<()> {
     let copied =
         tokio::task::spawn_blocking(move || seed::copy_spools(&from, &to, &identity, limits)).await;
     copied
-        .context("the copying was interrupted")?
-        .with_context(|| format!("cannot copy what node {} remembers", plan.copied.node))
+        .context("the copy was interrupted")?
+        .with_context(|| format!("could not copy the spools of node {}", plan.copied.node))
 }

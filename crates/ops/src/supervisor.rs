@@ -1,7 +1,7 @@
-//! Keeps the agents of a cluster on one machine running: one child process per node, started again when it ends.
+//! Supervises the agents of one host: runs one child process per node, and restarts it when it exits.
 //!
-//! **Runs on:** one process beside the agents of `synapsedb up`. **Invariant:** it holds nothing that an agent needs: a
-//! new supervisor adopts the agents that a killed one left.
+//! **Runs on:** each host of `synapsedb up`, as one process in addition to the agents. **Invariant:** the supervisor
+//! holds no state that an agent needs; a new supervisor adopts the agents of one that was killed.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use synapsedb_cluster::os::pid_file::{self, PidFile};
 use synapsedb_cluster::os::process::Process;
 use synapsedb_cluster::runtime::tasks::Shutdown;
-use synapsedb_cluster::runtime::watchdog::{Found, Watchdog};
+use synapsedb_cluster::runtime::watchdog::{AgentEvent, Watchdog};
 use synapsedb_core::ids::NodeId;
 use tokio::process::Child;
 
@@ -67,7 +67,7 @@ pub async fn run(cluster: &Cluster, program: &Path, stop: Shutdown) -> Result<()
         });
         for node in &nodes {
             watched.entry(node.id).or_insert_with(|| {
-                let watch = Watch {
+                let watch = AgentMonitor {
                     name: format!("node {}", node.id),
                     dir: cluster.node_dir(node.id),
                     program: program.to_owned(),
@@ -87,7 +87,7 @@ pub async fn run(cluster: &Cluster, program: &Path, stop: Shutdown) -> Result<()
         }
     }
     while let Some(ended) = watches.join_next().await {
-        ended.context("the watch over an agent panicked")?;
+        ended.context("the task that monitors an agent panicked")?;
     }
     Ok(())
 }
@@ -102,8 +102,8 @@ fn here(cluster: &Cluster, known: &BTreeMap<NodeId, Shutdown>) -> Vec<Node> {
     cluster.nodes.iter().filter(is_here).cloned().collect()
 }
 
-/// Watches over the agent of one node.
-struct Watch {
+/// Monitors and restarts the agent of one node.
+struct AgentMonitor {
     name: String,
     dir: PathBuf,
     program: PathBuf,
@@ -145,7 +145,7 @@ impl Agent {
     }
 }
 
-impl Watch {
+impl AgentMonitor {
     async fn run(self, stop: Shutdown) {
         let mut wait = RETRY_MIN;
         while !stop.is_cancelled() {
@@ -156,7 +156,7 @@ impl Watch {
                     tokio::select! {
                         () = made_way.cancelled() => continue,
                         how = agent.ended() => {
-                            tracing::warn!("the agent of {} ended ({how}); starting it again", self.name);
+                            tracing::warn!("the agent of {} exited ({how}); restarting it", self.name);
                             was_killed = agent.was_killed();
                         }
                         () = stop.cancelled() => {
@@ -165,7 +165,9 @@ impl Watch {
                         }
                     }
                 }
-                Err(error) => tracing::error!("cannot start the agent of {}: {error:#}", self.name),
+                Err(error) => {
+                    tracing::error!("could not start the agent of {}: {error:#}", self.name)
+                }
             }
             if born.elapsed() > STABLE {
                 wait = RETRY_MIN;
@@ -202,11 +204,12 @@ impl Watch {
             .create(true)
             .append(true)
             .open(&log_file)
-            .with_context(|| format!("cannot open {}", log_file.display()))?;
+            .with_context(|| format!("could not open {}", log_file.display()))?;
         let fallback = self.dir.join(FALLBACK);
         let program = if fallback.exists() { &fallback } else { &self.program };
         let mut command = Command::new(program);
-        let watchdog = Watchdog::over(&mut command).context("cannot make a socket")?;
+        let watchdog =
+            Watchdog::over(&mut command).context("could not create the watchdog socket")?;
         command
             .args(["agent", "--config"])
             .arg(self.dir.join("agent.toml"))
@@ -219,9 +222,11 @@ impl Watch {
             .process_group(0);
         let child = tokio::process::Command::from(command)
             .spawn()
-            .with_context(|| format!("cannot run {}", program.display()))?;
-        let process =
-            child.id().and_then(Process::find).context("it ended at once; see agent.log")?;
+            .with_context(|| format!("could not run {}", program.display()))?;
+        let process = child
+            .id()
+            .and_then(Process::find)
+            .context("the agent exited immediately; see agent.log")?;
         tracing::info!(pid = process.pid(), "started the agent of {}", self.name);
         let (name, made_way) = (self.name.clone(), Shutdown::new());
         let told = made_way.clone();
@@ -229,9 +234,9 @@ impl Watch {
             tokio::select! {
                 () = process.gone() => {}
                 found = watchdog.watch(process) => match found {
-                    Found::MadeWay => told.cancel(),
-                    Found::Frozen => {
-                        tracing::warn!("the agent of {name} stands still: killing it, which ends its sessions");
+                    AgentEvent::HandingOver => told.cancel(),
+                    AgentEvent::Frozen => {
+                        tracing::warn!("the agent of {name} is unresponsive: killing it, which ends its sessions");
                         process.signal(Signal::KILL);
                     }
                 },

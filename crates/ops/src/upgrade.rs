@@ -1,11 +1,11 @@
-//! Gives a node a newer major version of PostgreSQL. It stays the same node in the same life: its rows keep their
-//! writers and commit times, and its spools go on.
+//! Upgrades a node to a newer major version of PostgreSQL. The node keeps its identity and incarnation: rows keep their
+//! origins and commit timestamps, and the spools remain valid.
 
 use std::fs::File;
 
 use anyhow::{Context as _, Result};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use synapsedb_cluster::postgres::copy::{self, Private};
+use synapsedb_cluster::postgres::copy::{self, PrivateServer};
 use synapsedb_cluster::postgres::{self, Binaries};
 use synapsedb_replication::upgrade;
 
@@ -24,21 +24,27 @@ pub async fn run(config: &AgentConfig, newer: &Binaries) -> Result<()> {
     let new = postgres::Config { bin_dir: Some(newer.dir.clone()), ..copy::partial(&old) };
     copy::clear(&old);
 
-    let server = Private::start(old.clone()).await?;
+    let server = PrivateServer::start(old.clone()).await?;
     let kept = upgrade::leave(server.target(), &identity, &config.replication).await;
     server.stop().await;
     let kept = kept?;
 
     postgres::upgrade::copy(&old, &new, &kept.commit_times)?;
     copy::begin_wal_after(&new, kept.used, 1)?;
-    let server = Private::start(new.clone()).await?;
+    let server = PrivateServer::start(new.clone()).await?;
     let entered = upgrade::enter(server.target(), &identity, &config.replication, &kept).await;
     server.stop().await;
     entered?;
 
     // In one step: an agent that found no data would make an empty server.
     renameat_with(CWD, &new.data_dir, CWD, &old.data_dir, RenameFlags::EXCHANGE).with_context(
-        || format!("cannot exchange {} and {}", new.data_dir.display(), old.data_dir.display()),
+        || {
+            format!(
+                "could not swap directories {} and {}",
+                new.data_dir.display(),
+                old.data_dir.display()
+            )
+        },
     )?;
     Ok(File::open(old.data_dir.join(".."))?.sync_all()?)
 }

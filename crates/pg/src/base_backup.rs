@@ -1,4 +1,5 @@
-//! A physical copy of a running server (`BASE_BACKUP`), and its WAL as it is written (`START_REPLICATION PHYSICAL`).
+//! Physical replication: base backups of a running server (`BASE_BACKUP`) and WAL streaming (`START_REPLICATION
+//! PHYSICAL`).
 
 use bytes::{Buf as _, Bytes};
 use synapsedb_core::lsn::Lsn;
@@ -25,9 +26,9 @@ pub struct Options {
 /// How much of a manifest is sent at once.
 const MANIFEST_PIECE: usize = 1 << 20;
 
-/// What comes of a base backup, in this order: archives with their data, the manifest, the end.
+/// A part of a base backup. The order is: the archives with their data, the manifest, the end.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum BackupChunk {
     /// A tar archive begins: the data directory, or a tablespace (`NNN.tar`).
     Archive {
         /// Its name.
@@ -79,7 +80,10 @@ impl BaseBackup {
                 backend::DATA_ROW => rows.push(Row::parse(&body)?),
                 backend::COPY_OUT_RESPONSE => break,
                 backend::ERROR_RESPONSE => {
-                    return Err(Error::server("begin a base backup", ServerError::parse(&body)));
+                    return Err(Error::server(
+                        "could not start a base backup",
+                        ServerError::parse(&body),
+                    ));
                 }
                 _ => {}
             }
@@ -107,10 +111,10 @@ impl BaseBackup {
         self.bytes
     }
 
-    /// The next piece. After [`Piece::End`] nothing comes.
+    /// The next piece. After [`BackupChunk::End`] nothing comes.
     ///
     /// Errors when the server gives up, as when files have vanished or checksums are wrong; the copy is useless then.
-    pub async fn next(&mut self) -> Result<Piece> {
+    pub async fn next(&mut self) -> Result<BackupChunk> {
         let mut end = None;
         loop {
             let (tag, mut body) = self.reader.next().await?;
@@ -118,12 +122,12 @@ impl BaseBackup {
                 backend::COPY_DATA => {
                     let kind = if body.has_remaining() { body.get_u8() } else { 0 };
                     match kind {
-                        b'd' => return Ok(Piece::Data(body)),
-                        b'm' => return Ok(Piece::Manifest),
+                        b'd' => return Ok(BackupChunk::Data(body)),
+                        b'm' => return Ok(BackupChunk::Manifest),
                         b'n' => {
                             let name = body.split(|byte| *byte == 0).next().unwrap_or_default();
                             let name = String::from_utf8_lossy(name).into_owned();
-                            return Ok(Piece::Archive { name });
+                            return Ok(BackupChunk::Archive { name });
                         }
                         b'p' => {}
                         _ => return Err(unknown()),
@@ -133,9 +137,12 @@ impl BaseBackup {
                     end = Row::parse(&body)?.text(0).and_then(|text| text.parse().ok());
                 }
                 backend::ERROR_RESPONSE => {
-                    return Err(Error::server("copy the server", ServerError::parse(&body)));
+                    return Err(Error::server(
+                        "could not complete the base backup",
+                        ServerError::parse(&body),
+                    ));
                 }
-                backend::READY_FOR_QUERY => return end.map(Piece::End).ok_or_else(unknown),
+                backend::READY_FOR_QUERY => return end.map(BackupChunk::End).ok_or_else(unknown),
                 _ => {}
             }
         }
@@ -158,7 +165,7 @@ async fn upload(reader: &mut Reader, writer: &mut Writer, manifest: &[u8]) -> Re
                 writer.flush().await?;
             }
             backend::ERROR_RESPONSE => {
-                let doing = "tell the server of an earlier backup";
+                let doing = "could not upload the manifest of the previous backup";
                 return Err(Error::server(doing, ServerError::parse(&body)));
             }
             backend::READY_FOR_QUERY => return Ok(()),
@@ -168,7 +175,7 @@ async fn upload(reader: &mut Reader, writer: &mut Writer, manifest: &[u8]) -> Re
 }
 
 fn unknown() -> Error {
-    Error::protocol("BASE_BACKUP gave an unknown answer")
+    Error::protocol("unexpected response to BASE_BACKUP")
 }
 
 /// Makes a physical slot, which keeps the WAL from now on, unless there is one.
@@ -181,7 +188,7 @@ pub async fn keep_wal(config: &Config, slot: &str) -> Result<()> {
     connection.close().await;
     match made {
         Err(error) if error.sqlstate() != Some("42710") => {
-            Err(error.while_doing("keep the WAL for the archive"))
+            Err(error.while_doing("could not create the replication slot for WAL archiving"))
         }
         _ => Ok(()),
     }
@@ -211,7 +218,7 @@ impl Wal {
             match tag {
                 backend::COPY_BOTH_RESPONSE => return Ok(Self { reader, writer }),
                 backend::ERROR_RESPONSE => {
-                    let doing = format!("stream the WAL from {from}");
+                    let doing = format!("could not stream WAL from {from}");
                     return Err(Error::server(doing, ServerError::parse(&body)));
                 }
                 _ => {}
@@ -233,10 +240,10 @@ impl Wal {
                     return Ok((start, body));
                 }
                 backend::ERROR_RESPONSE => {
-                    return Err(Error::server("stream the WAL", ServerError::parse(&body)));
+                    return Err(Error::server("could not stream WAL", ServerError::parse(&body)));
                 }
                 backend::COPY_DONE | backend::COMMAND_COMPLETE => {
-                    let text = "the server has ended the stream of its WAL (it shuts down)";
+                    let text = "the server ended the WAL stream because it is shutting down";
                     return Err(Error::new(ErrorKind::Closed, text));
                 }
                 _ => {}

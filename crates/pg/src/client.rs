@@ -1,10 +1,10 @@
-//! Control SQL: a `tokio_postgres` client over our own transport, its connection driven by a task.
+//! A `tokio_postgres` client for control SQL. It uses this crate's transport, and a task drives its connection.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, NoTls, Row, Statement};
 
@@ -72,7 +72,7 @@ fn refused(config: &Config, error: tokio_postgres::Error) -> Error {
         return Error::startup(config, ServerError::from(server));
     }
     let doing = format!(
-        "login of role \"{}\" to \"{}\" at PostgreSQL {}",
+        "could not log in as role \"{}\" to database \"{}\" at PostgreSQL {}",
         config.user,
         config.database,
         config.address()
@@ -100,13 +100,12 @@ impl Client {
         sql: &'static str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> std::result::Result<Vec<Row>, tokio_postgres::Error> {
-        let known = || self.prepared.lock().unwrap_or_else(PoisonError::into_inner);
-        let statement = known().get(sql).cloned();
+        let statement = self.prepared.lock().get(sql).cloned();
         let statement = match statement {
             Some(statement) => statement,
             None => {
                 let statement = self.inner.prepare(sql).await?;
-                known().insert(sql, statement.clone());
+                self.prepared.lock().insert(sql, statement.clone());
                 statement
             }
         };

@@ -1,11 +1,11 @@
-//! Where a PostgreSQL server is and how to log in to it.
+//! Connection parameters: the address of a PostgreSQL server and the credentials for it.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::scram::KeptKeys;
+use crate::scram::KeyCache;
 
 /// The default of [`Config::connect_timeout_ms`].
 const CONNECT_TIMEOUT_MS: u64 = 10_000;
@@ -41,7 +41,7 @@ pub struct Config {
     /// TLS for TCP connections: when set, a server without TLS is refused. Unix sockets never use it.
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// What was made of the password for the last login by [`crate::conn`].
-    pub keys: KeptKeys,
+    pub keys: KeyCache,
 }
 
 impl Default for Config {
@@ -57,7 +57,7 @@ impl Default for Config {
             connect_timeout_ms: CONNECT_TIMEOUT_MS,
             options: Vec::new(),
             tls: None,
-            keys: KeptKeys::default(),
+            keys: KeyCache::default(),
         }
     }
 }
@@ -69,28 +69,33 @@ impl Config {
     /// Errors ([`ErrorKind::Config`]) when the text is no connection string, names no or several hosts, no user, or
     /// demands TLS (which is set by [`Config::tls`]). They never repeat the text, which may hold a password.
     pub fn from_url(url: &str) -> Result<Self> {
-        let refused = |why: &str| Error::new(ErrorKind::Config, format!("connection URL: {why}"));
+        let refused =
+            |why: &str| Error::new(ErrorKind::Config, format!("invalid connection URL: {why}"));
         let parsed: tokio_postgres::Config = url.parse().map_err(|error| {
-            let text = "connection URL cannot be read; the form is \
-                        postgresql://user:password@host:port/database";
+            let text = "could not parse the connection URL; the expected form is \
+                 postgresql://user:password@host:port/database";
             Error::with_source(ErrorKind::Config, text, Box::new(error))
         })?;
         let host = match parsed.get_hosts() {
             [tokio_postgres::config::Host::Tcp(name)] => Host::Tcp(name.clone()),
             [tokio_postgres::config::Host::Unix(dir)] => Host::Unix(dir.clone()),
-            [] => return Err(refused("it names no host")),
-            _ => return Err(refused("it names several hosts, one is needed")),
+            [] => return Err(refused("no host is specified")),
+            _ => return Err(refused("multiple hosts are not supported")),
         };
         if parsed.get_ssl_mode() == tokio_postgres::config::SslMode::Require {
-            return Err(refused("sslmode=require needs certificates, which are set elsewhere"));
+            return Err(refused(
+                "sslmode=require requires certificates, which are configured separately",
+            ));
         }
-        let user = parsed.get_user().ok_or_else(|| refused("it names no user"))?.to_owned();
+        let user = parsed.get_user().ok_or_else(|| refused("no user is specified"))?.to_owned();
         let password = parsed.get_password().map(|bytes| String::from_utf8(bytes.to_vec()));
         let defaults = Self::default();
         Ok(Self {
             host,
             port: parsed.get_ports().first().copied().unwrap_or(defaults.port),
-            password: password.transpose().map_err(|_| refused("its password is not UTF-8"))?,
+            password: password
+                .transpose()
+                .map_err(|_| refused("the password is not valid UTF-8"))?,
             database: parsed.get_dbname().unwrap_or(&user).to_owned(),
             application_name: parsed
                 .get_application_name()
@@ -100,7 +105,7 @@ impl Config {
                 .get_connect_timeout()
                 .map_or(defaults.connect_timeout_ms, |limit| limit.as_millis() as u64),
             options: read_options(parsed.get_options().unwrap_or_default())
-                .ok_or_else(|| refused("its options are not of the form -c name=value"))?,
+                .ok_or_else(|| refused("options must have the form -c name=value"))?,
             user,
             ..defaults
         })

@@ -1,4 +1,4 @@
-//! What can go wrong with a server: one error type that says what, where, and whether trying again can help.
+//! The error type for server operations: what failed, where, and whether a retry can succeed.
 
 use std::error::Error as StdError;
 use std::{fmt, io};

@@ -1,11 +1,11 @@
-//! **Speaks.** PostgreSQL's wire protocol (both sides), logical replication and SQL text.
+//! PostgreSQL's wire protocol (client and server side), logical replication and SQL analysis.
 //!
-//! This crate knows PostgreSQL and nothing of a cluster: an origin is a name here. Two ways lead to a server:
-//! [`client`] for control SQL (a `tokio_postgres` client) and [`conn`] for everything that must be fast (our own
-//! framing, with pipelining left to the caller). [`replication`] reads a logical slot, [`pgoutput`] decodes what
-//! it carries, [`base_backup`] copies a server with its WAL, [`wire`] has the messages of both directions, [`sql`]
-//! understands statements by PostgreSQL's own
-//! parser, [`quote`] builds SQL from names and [`scram`] makes the verifiers of passwords.
+//! This crate knows nothing about clusters: an origin is only a name here. There are two kinds of connection:
+//! [`client`] for control SQL (a `tokio_postgres` client) and [`conn`] for performance-critical work (its own framing,
+//! with pipelining left to the caller). [`replication`] reads a logical slot, [`pgoutput`] decodes the slot's messages,
+//! [`base_backup`] copies a server and its WAL, [`wire`] defines the messages of both directions, [`sql`] analyzes
+//! statements with PostgreSQL's parser, [`quote`] quotes identifiers and literals, and [`scram`] implements password
+//! verifiers and authentication.
 
 pub mod base_backup;
 pub mod client;
@@ -18,7 +18,7 @@ pub mod readiness;
 pub mod replication;
 pub mod scram;
 pub mod sql;
-pub mod texts;
+pub mod text_conversion;
 mod transport;
 pub mod wire;
 

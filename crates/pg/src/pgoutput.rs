@@ -1,8 +1,8 @@
-//! Decodes what the output plugin `pgoutput` sends (protocol version 1), borrowing values from the message.
+//! Decodes the messages of the output plugin `pgoutput` (protocol version 1), borrowing values from the message.
 //!
-//! [`peek`] tells kind and relation without looking at tuples; [`decode`] reads everything and accepts nothing that
-//! PostgreSQL would not send: cut off or too long messages are errors, and no length is believed before its bytes
-//! are there.
+//! [`peek`] returns the message type and relation without decoding tuples. [`decode`] reads the entire message and
+//! rejects anything that PostgreSQL would not send: truncated messages and trailing bytes are errors, and every length
+//! is checked against the available bytes.
 
 pub mod streamed;
 
@@ -125,7 +125,7 @@ pub fn decode(message: &[u8]) -> Result<Message<'_>, DecodeError> {
     let mut input = Input { message, rest: message };
     let decoded = read(&mut input);
     match decoded {
-        Ok(_) if !input.rest.is_empty() => Err(input.error("bytes after the end")),
+        Ok(_) if !input.rest.is_empty() => Err(input.error("trailing bytes")),
         Ok(decoded) => Ok(decoded),
         Err(what) => Err(input.error(what)),
     }
@@ -154,7 +154,7 @@ pub fn logical_message(prefix: &str, content: &[u8]) -> Vec<u8> {
 pub fn check(message: &[u8]) -> Result<(), DecodeError> {
     let mut input = Input { message, rest: message };
     match skip(&mut input) {
-        Ok(()) if !input.rest.is_empty() => Err(input.error("bytes after the end")),
+        Ok(()) if !input.rest.is_empty() => Err(input.error("trailing bytes")),
         Ok(()) => Ok(()),
         Err(what) => Err(input.error(what)),
     }
@@ -207,7 +207,7 @@ fn peek_in<'a>(input: &mut Input<'a>) -> Result<Peek<'a>, &'static str> {
             Peek::Truncate(RelationIds(input.relation_ids(count)?))
         }
         b'M' => Peek::LogicalMessage { transactional: input.u8()? & 1 != 0 },
-        _ => return Err("unknown kind of message"),
+        _ => return Err("unknown message type"),
     })
 }
 
@@ -259,7 +259,7 @@ fn read<'a>(input: &mut Input<'a>) -> Result<Message<'a>, &'static str> {
             let content = input.bytes(length)?;
             Message::LogicalMessage { transactional: flags & 1 != 0, lsn, prefix, content }
         }
-        _ => return Err("unknown kind of message"),
+        _ => return Err("unknown message type"),
     })
 }
 
@@ -279,7 +279,7 @@ impl<'a> Input<'a> {
 
     #[inline]
     fn chunk<const N: usize>(&mut self) -> Result<[u8; N], &'static str> {
-        let (chunk, rest) = self.rest.split_first_chunk().ok_or("it ends too early")?;
+        let (chunk, rest) = self.rest.split_first_chunk().ok_or("unexpected end of message")?;
         self.rest = rest;
         Ok(*chunk)
     }
@@ -310,13 +310,13 @@ impl<'a> Input<'a> {
     #[inline]
     fn bytes(&mut self, length: u32) -> Result<&'a [u8], &'static str> {
         let split = self.rest.split_at_checked(length as usize);
-        let (bytes, rest) = split.ok_or("a length goes beyond the end")?;
+        let (bytes, rest) = split.ok_or("a length exceeds the message")?;
         self.rest = rest;
         Ok(bytes)
     }
 
     fn string(&mut self) -> Result<&'a str, &'static str> {
-        let end = self.rest.iter().position(|byte| *byte == 0).ok_or("a name has no end")?;
+        let end = self.rest.iter().position(|byte| *byte == 0).ok_or("unterminated name")?;
         let text = std::str::from_utf8(&self.rest[..end]).map_err(|_| "a name is not UTF-8")?;
         self.rest = &self.rest[end + 1..];
         Ok(text)
@@ -381,7 +381,7 @@ impl<'a> Input<'a> {
                     let length = self.u32()?;
                     self.bytes(length)?;
                 }
-                _ => return Err("unknown kind of value"),
+                _ => return Err("unknown value type"),
             }
         }
         Ok(())
@@ -418,7 +418,7 @@ impl<'a> Input<'a> {
                     let length = self.u32()?;
                     Value::Binary(self.bytes(length)?)
                 }
-                _ => return Err("unknown kind of value"),
+                _ => return Err("unknown value type"),
             });
         }
         Ok(tuple)

@@ -1,4 +1,4 @@
-//! SQL text from names and values, the only place that builds it.
+//! Quotes identifiers and literals. All quoting of SQL text goes through this module.
 
 /// A quoted identifier: `"na""me"`. A NUL byte, which no identifier can hold, stays and is refused when sent.
 pub fn ident(name: &str) -> String {

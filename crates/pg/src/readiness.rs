@@ -1,4 +1,4 @@
-//! Waiting until a descriptor can be read or written.
+//! Waits until a file descriptor is readable or writable.
 
 use std::io;
 use std::os::fd::AsRawFd;

@@ -1,7 +1,8 @@
-//! Logical replication: slots, and the stream of one slot.
+//! Logical replication: slot management and streaming from a slot.
 //!
-//! A [`Stream`] must be read and confirmed all the time it lives: a server that shuts down waits until its walsenders'
-//! clients have confirmed what they were sent, and one that hears nothing for `wal_sender_timeout` hangs up.
+//! A [`Stream`] must be read and confirmed continuously. A server that is shutting down waits until the clients of its
+//! WAL senders have confirmed everything sent, and a server disconnects a client that is silent for
+//! `wal_sender_timeout`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -50,7 +51,7 @@ pub async fn identify(config: &Config) -> Result<SystemIdentity> {
 
 async fn identify_on(connection: &mut Connection) -> Result<SystemIdentity> {
     let rows = connection.query("IDENTIFY_SYSTEM").await;
-    let row = only_row("identify the server", rows)?;
+    let row = only_row("could not identify the server", rows)?;
     let read = || {
         Some(SystemIdentity {
             system_identifier: row.text(0)?.to_owned(),
@@ -58,7 +59,7 @@ async fn identify_on(connection: &mut Connection) -> Result<SystemIdentity> {
             lsn: row.text(2)?.parse().ok()?,
         })
     };
-    read().ok_or_else(|| Error::protocol("IDENTIFY_SYSTEM gave an unknown answer"))
+    read().ok_or_else(|| Error::protocol("unexpected response to IDENTIFY_SYSTEM"))
 }
 
 /// Makes a permanent logical slot for pgoutput and returns its consistent point: everything committed later is in its
@@ -71,9 +72,9 @@ pub async fn create_slot(config: &Config, name: &str) -> Result<Lsn> {
     let sql = format!("CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput NOEXPORT_SNAPSHOT");
     let rows = connection.query(&sql).await;
     connection.close().await;
-    let row = only_row(&format!("create replication slot {slot}"), rows)?;
+    let row = only_row(&format!("could not create replication slot {slot}"), rows)?;
     let point = row.text(1).and_then(|text| text.parse().ok());
-    point.ok_or_else(|| Error::protocol("CREATE_REPLICATION_SLOT gave an unknown answer"))
+    point.ok_or_else(|| Error::protocol("unexpected response to CREATE_REPLICATION_SLOT"))
 }
 
 /// A session in a transaction that sees exactly what was committed before the answered position. Values have the text
@@ -84,10 +85,10 @@ pub async fn snapshot(config: &Config, slot: &str) -> Result<(client::Client, Ls
         "CREATE_REPLICATION_SLOT {} TEMPORARY LOGICAL pgoutput EXPORT_SNAPSHOT",
         quote::ident(slot)
     );
-    let row = only_row("take a snapshot", connection.query(&sql).await)?;
+    let row = only_row("could not export a snapshot", connection.query(&sql).await)?;
     let told = row.text(1).and_then(|text| text.parse().ok()).zip(row.text(2));
     let (lsn, name) =
-        told.ok_or_else(|| Error::protocol("CREATE_REPLICATION_SLOT gave an unknown answer"))?;
+        told.ok_or_else(|| Error::protocol("unexpected response to CREATE_REPLICATION_SLOT"))?;
     let client = client::connect(&with_value_settings(config)).await?;
     let sql = format!(
         "begin isolation level repeatable read read only; set transaction snapshot {}",
@@ -96,7 +97,7 @@ pub async fn snapshot(config: &Config, slot: &str) -> Result<(client::Client, Ls
     client
         .batch_execute(&sql)
         .await
-        .map_err(|error| Error::protocol(format!("use a snapshot: {error}")))?;
+        .map_err(|error| Error::protocol(format!("could not import a snapshot: {error}")))?;
     connection.close().await;
     Ok((client, lsn))
 }
@@ -109,18 +110,19 @@ pub async fn drop_slot(config: &Config, name: &str) -> Result<()> {
     let slot = quote::ident(name);
     let dropped = connection.query(&format!("DROP_REPLICATION_SLOT {slot}")).await;
     connection.close().await;
-    dropped.map_err(|error| error.while_doing(&format!("drop replication slot {slot}")))?;
+    dropped
+        .map_err(|error| error.while_doing(&format!("could not drop replication slot {slot}")))?;
     Ok(())
 }
 
 fn only_row(doing: &str, rows: Result<Vec<Row>>) -> Result<Row> {
     let mut rows = rows.map_err(|error| error.while_doing(doing))?;
-    rows.pop().ok_or_else(|| Error::protocol(format!("{doing}: the server answered nothing")))
+    rows.pop().ok_or_else(|| Error::protocol(format!("{doing}: the server returned no rows")))
 }
 
-/// What a stream tells beside the rows, and how.
+/// What a stream carries in addition to rows, and in which format.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Told {
+pub struct StreamOptions {
     /// Logical messages.
     pub messages: bool,
     /// Values in binary form.
@@ -181,7 +183,7 @@ impl Stream {
         slot: &str,
         from: Lsn,
         publication: &str,
-        Told { messages, binary, streaming }: Told,
+        StreamOptions { messages, binary, streaming }: StreamOptions,
     ) -> Result<Self> {
         let mut connection = Connection::connect(&with_value_settings(config), true).await?;
         let identity = identify_on(&mut connection).await?;
@@ -205,7 +207,7 @@ impl Stream {
                     return Ok(Self { reader, writer, cancel, identity });
                 }
                 backend::ERROR_RESPONSE => {
-                    let doing = format!("stream replication slot \"{slot}\" from {from}");
+                    let doing = format!("could not stream replication slot \"{slot}\" from {from}");
                     return Err(Error::server(doing, ServerError::parse(&body)));
                 }
                 backend::NOTICE_RESPONSE | backend::PARAMETER_STATUS => {}
@@ -294,10 +296,13 @@ fn read_event(tag: u8, mut body: Bytes) -> Result<Option<Event>> {
     match tag {
         backend::COPY_DATA => {}
         backend::ERROR_RESPONSE => {
-            return Err(Error::server("replication stream", ServerError::parse(&body)));
+            return Err(Error::server(
+                "could not read the replication stream",
+                ServerError::parse(&body),
+            ));
         }
         backend::COPY_DONE | backend::COMMAND_COMPLETE => {
-            let text = "the server has ended the replication stream (it shuts down)";
+            let text = "the server ended the replication stream because it is shutting down";
             return Err(Error::new(ErrorKind::Closed, text));
         }
         backend::NOTICE_RESPONSE | backend::PARAMETER_STATUS => return Ok(None),
@@ -316,7 +321,7 @@ fn read_event(tag: u8, mut body: Bytes) -> Result<Option<Event>> {
             body.advance(1);
             Ok(Some(Event::Keepalive { wal_end: Lsn(body.get_u64()), reply_requested }))
         }
-        _ => Err(Error::protocol("the replication stream holds a malformed message")),
+        _ => Err(Error::protocol("invalid message in the replication stream")),
     }
 }
 

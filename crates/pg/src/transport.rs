@@ -1,4 +1,4 @@
-//! The socket to a server: TCP or unix, with TLS when it is asked for, and its two halves.
+//! The socket to a server (TCP with optional TLS, or a Unix socket) and its read and write halves.
 
 mod unix;
 
@@ -49,7 +49,7 @@ pub(crate) async fn in_time<T>(
         Err(_) => Err(Error::new(
             ErrorKind::Timeout,
             format!(
-                "PostgreSQL at {} has not let role \"{}\" into \"{}\" within {} ms",
+                "could not log in to PostgreSQL at {} (role \"{}\", database \"{}\") within {} ms",
                 config.address(),
                 config.user,
                 config.database,
@@ -63,7 +63,7 @@ pub(crate) async fn in_time<T>(
 pub(crate) async fn open(config: &Config) -> Result<Socket> {
     let unreachable = |error: io::Error| {
         let text = format!(
-            "cannot reach PostgreSQL at {} (role \"{}\", database \"{}\")",
+            "could not connect to PostgreSQL at {} (role \"{}\", database \"{}\")",
             config.address(),
             config.user,
             config.database
@@ -98,21 +98,25 @@ async fn start_tls(
     mut stream: TcpStream,
 ) -> Result<TlsStream<TcpStream>> {
     let failed = |why: &str, error: Option<io::Error>| {
-        let text = format!("no TLS with PostgreSQL at {}: {why}", config.address());
+        let text =
+            format!("could not establish TLS with PostgreSQL at {}: {why}", config.address());
         match error {
             Some(error) => Error::with_source(ErrorKind::Tls, text, Box::new(error)),
             None => Error::new(ErrorKind::Tls, text),
         }
     };
     let name = ServerName::try_from(host.to_owned())
-        .map_err(|_| failed("its host name cannot be in a certificate", None))?;
+        .map_err(|_| failed("the host is not a valid TLS server name", None))?;
     let mut request = BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
-    stream.write_all(&request).await.map_err(|error| failed("cannot ask for it", Some(error)))?;
+    stream
+        .write_all(&request)
+        .await
+        .map_err(|error| failed("could not send the TLS request", Some(error)))?;
     // Exactly one byte is read before the handshake: nothing an attacker slipped in front of it is ever used.
-    let answer = stream.read_u8().await.map_err(|error| failed("no answer", Some(error)))?;
+    let answer = stream.read_u8().await.map_err(|error| failed("no response", Some(error)))?;
     if answer != b'S' {
-        return Err(failed("the server has it switched off (setting ssl)", None));
+        return Err(failed("TLS is disabled on the server (setting ssl)", None));
     }
     connector
         .connect(name, stream)
@@ -130,8 +134,9 @@ impl Socket {
             }
             Self::Unix(stream) => {
                 let halves = unix::split(stream);
-                let (read, write) = halves
-                    .map_err(|error| Error::io("splitting a connection to PostgreSQL", error))?;
+                let (read, write) = halves.map_err(|error| {
+                    Error::io("could not split a connection to PostgreSQL", error)
+                })?;
                 (ReadHalf::Unix(read), WriteHalf::Unix(write))
             }
             Self::Tls(stream) => {

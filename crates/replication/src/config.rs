@@ -1,4 +1,4 @@
-//! The limits of replication, as the agent's file has them under `[replication]`.
+//! The replication settings: the section `[replication]` of the agent's configuration file.
 
 use std::path::PathBuf;
 

@@ -1,10 +1,10 @@
-//! The DDL messages of the stream: which statement a peer must repeat, and as whom.
+//! The DDL messages of the stream, which specify the statement that a peer must run and the role to run it as.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, anyhow};
 use serde::{Deserialize, Serialize};
-use synapsedb_pg::sql::{self, Place, SqlError, Statement};
+use synapsedb_pg::sql::{self, SqlError, Statement, StatementPosition};
 
 /// The prefix of the messages that carry DDL in the spool.
 pub const PREFIX: &str = "synapsedb.ddl";
@@ -49,7 +49,8 @@ impl Ddl {
     /// # Errors
     /// It is not the JSON that this version writes.
     pub fn parse(content: &[u8]) -> Result<Self> {
-        serde_json::from_slice(content).context("read a DDL message of the stream")
+        serde_json::from_slice(content)
+            .context("could not parse a DDL message in the replication stream")
     }
 
     /// What a peer runs; `None` if it concerns temporary objects only.
@@ -60,8 +61,12 @@ impl Ddl {
         if self.settings.is_some() {
             return Ok(Some(self.query.clone()));
         }
-        let place = if self.whole { Place::Statement(1) } else { Place::Fired(self.ordinal) };
-        Split::of(&self.query).find(&self.tag, place)
+        let place = if self.whole {
+            StatementPosition::Statement(1)
+        } else {
+            StatementPosition::Fired(self.ordinal)
+        };
+        ParsedQuery::of(&self.query).find(&self.tag, place)
     }
 
     /// Whether the rows of a table are in the stream before this statement, which makes it.
@@ -72,7 +77,7 @@ impl Ddl {
 
 /// A row of `synapsedb.ddl`, as `synapsedb.record_ddl()` writes it.
 #[derive(Debug, Deserialize)]
-struct Captured {
+struct CapturedDdl {
     /// What the client sent, or the statement itself when `whole`; absent where an earlier row of the transaction has
     /// it.
     query: Option<String>,
@@ -99,7 +104,7 @@ struct Captured {
 pub struct SentTexts {
     by_row: BTreeMap<i64, String>,
     /// A migration sends hundreds of statements in one text, and each is looked for in it.
-    last: Option<Split>,
+    last: Option<ParsedQuery>,
 }
 
 impl SentTexts {
@@ -113,27 +118,29 @@ impl SentTexts {
     /// # Errors
     /// It is not the JSON that this version writes.
     pub fn tell(&mut self, row: i64, payload: &[u8]) -> Result<Option<Vec<u8>>> {
-        let captured: Captured =
-            serde_json::from_slice(payload).context("read a row of synapsedb.ddl")?;
+        let captured: CapturedDdl =
+            serde_json::from_slice(payload).context("could not parse a row of synapsedb.ddl")?;
         if !captured.rest.contains_key("settings") {
             // Written before the server was updated.
             return Ok(Some(payload.to_vec()));
         }
-        let Captured { query, query_of, number, temporary, bound, computed, then, mut rest } =
+        let CapturedDdl { query, query_of, number, temporary, bound, computed, then, mut rest } =
             captured;
         let text = match (query, query_of) {
             (Some(text), _) => text,
             (None, Some(earlier)) => {
                 self.by_row.get(&earlier).context("the text of a DDL statement is missing")?.clone()
             }
-            (None, None) => return Err(anyhow!("a DDL statement without a text")),
+            (None, None) => return Err(anyhow!("a DDL statement has no query text")),
         };
         rest.insert("query".to_owned(), text.clone().into());
-        let mut ddl: Ddl = serde_json::from_value(rest.into()).context("read a DDL statement")?;
+        let mut ddl: Ddl =
+            serde_json::from_value(rest.into()).context("could not parse a DDL statement")?;
         if !ddl.whole {
-            let place = number.map_or(Place::Fired(ddl.ordinal), Place::Statement);
+            let place =
+                number.map_or(StatementPosition::Fired(ddl.ordinal), StatementPosition::Statement);
             self.last.take_if(|last| last.text != text);
-            match self.last.get_or_insert_with(|| Split::of(&text)).find(&ddl.tag, place) {
+            match self.last.get_or_insert_with(|| ParsedQuery::of(&text)).find(&ddl.tag, place) {
                 Ok(Some(found)) => ddl.query = found,
                 Ok(None) => return Ok(None),
                 // The peers keep it in quarantine, with the reason.
@@ -170,14 +177,14 @@ impl SentTexts {
     }
 }
 
-/// A text with its statements.
+/// A query string, split into statements.
 #[derive(Debug)]
-struct Split {
+struct ParsedQuery {
     text: String,
     statements: Result<Vec<Statement>, SqlError>,
 }
 
-impl Split {
+impl ParsedQuery {
     fn of(text: &str) -> Self {
         let split = || sql::split(text);
         let statements =
@@ -186,7 +193,7 @@ impl Split {
     }
 
     /// Finds a statement; `None` if it concerns temporary objects only.
-    fn find(&self, tag: &str, place: Place) -> Result<Option<String>> {
+    fn find(&self, tag: &str, place: StatementPosition) -> Result<Option<String>> {
         let text = &self.text;
         let found = match &self.statements {
             Ok(statements) => sql::fired(statements, tag, place),
@@ -194,11 +201,17 @@ impl Split {
             Err(_) if !text.trim_end_matches([';', ' ', '\n']).contains(';') => {
                 return Ok(Some(text.to_owned()));
             }
-            Err(error) => return Err(anyhow!("split the statements of a client: {error}")),
+            Err(error) => {
+                return Err(anyhow!("could not split the client's query into statements: {error}"));
+            }
         };
         let statement = found.ok_or_else(|| match place {
-            Place::Fired(number) => anyhow!("no {tag} number {number} in what the client sent"),
-            Place::Statement(number) => anyhow!("no statement number {number} in what was run"),
+            StatementPosition::Fired(number) => {
+                anyhow!("could not find {tag} number {number} in the client's query")
+            }
+            StatementPosition::Statement(number) => {
+                anyhow!("could not find statement number {number} in the executed query")
+            }
         })?;
         if statement.temporary {
             return Ok(None);

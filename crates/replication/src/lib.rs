@@ -1,10 +1,11 @@
-//! Rows between nodes: reads the local WAL once, spools it, serves it to the peers, and applies theirs exactly once.
+//! Multi-master replication: decodes the local WAL once, spools it, serves it to the peers, and applies the peers'
+//! transactions exactly once.
 //!
 //! **Runs on:** every node. **Invariant:** every transaction is applied exactly once, in its origin's commit order, and
-//! only after everything that it had seen; progress commits in the transaction whose rows it describes.
+//! only after every transaction that it had seen. Progress is committed in the same transaction as the rows.
 //!
 //! The path of a row: local WAL → [`publish`] → own [`spool`] → [`stream`] → (mTLS) → the peer's spool of this origin →
-//! [`apply`]. The spools of all origins lie on every node, so a peer can hand on what a dead origin sent.
+//! [`apply`]. Every node stores the spools of all origins, so a peer can forward the transactions of a failed origin.
 //!
 //! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `terms` ← `recent` ← `durability` ← `lifecycle` ← `publish` ·
 //! `stream` · `apply` ← `repair` ← `monitoring` ← `orphans` ← `task`
@@ -34,22 +35,22 @@ use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
 
 use durability::Durability;
-use monitoring::{Parts, api, lag, position};
-use recent::Recent;
+use monitoring::{Subsystems, api, lag, position};
+use recent::RecentWrites;
 use repair::verify::Comparisons;
 use spool::Spools;
 use task::Task;
 use this_node::ThisNode;
-use this_node::board::Board;
+use this_node::activity::ActivityTracker;
 use this_node::clock::OwnClock;
+use this_node::disk_space::DiskSpace;
 use this_node::metrics::Metrics;
-use this_node::progress::Applied;
-use this_node::space::Space;
+use this_node::progress::AppliedPositions;
 
 pub use config::{Config, DurabilityConfig};
 pub use lifecycle::{seed, upgrade};
 pub use monitoring::Handle;
-pub use monitoring::orphan_periods::{Moment, OrphanPeriod};
+pub use monitoring::orphan_periods::{OrphanPeriod, WalPoint};
 pub use terms::Verdict;
 pub use this_node::clock::sql_time;
 
@@ -66,7 +67,7 @@ pub fn new(
     let without_effect = config.without_effect();
     if !without_effect.is_empty() {
         tracing::warn!(
-            "replication.{} can be removed from the agent's configuration: nothing is done by it any more",
+            "replication.{} can be removed from the agent's configuration: it no longer has any effect",
             without_effect.join(", replication.")
         );
     }
@@ -81,15 +82,15 @@ pub fn new(
         gossip,
         raft,
         postgres,
-        applied: Applied::default(),
+        applied: AppliedPositions::default(),
         clock: OwnClock::new(&mut registry),
-        space: Space::new(spools.folder()),
-        board: Board::default(),
+        space: DiskSpace::new(spools.folder()),
+        activity: ActivityTracker::default(),
         metrics: Metrics::register(&mut registry),
         boot: uuid::Uuid::new_v4(),
     });
-    let parts = Arc::new(Parts {
-        recent: Arc::new(Recent::new(node.clone(), spools.clone())),
+    let parts = Arc::new(Subsystems {
+        recent: Arc::new(RecentWrites::new(node.clone(), spools.clone())),
         durability: Arc::new(Durability::new(node.clone(), &mut registry)),
         comparisons: Arc::new(Comparisons::new(node, spools, &mut registry)),
         positions: position::PositionSession::new(),
@@ -102,11 +103,11 @@ pub fn new(
     let (told, needed, warned) = (handle.clone(), handle.clone(), handle.clone());
     let lagging = handle.clone();
     Ok(Component::new(handle.clone())
-        .runs("replication", |stop| task.run(stop))
-        .counts(registry)
-        .serves(Port::Raft, api::routes(handle).merge(routes), document)
-        .tells("replication", move || told.status())
-        .needs("replication", move || needed.not_ready())
-        .warns("replication", move || warned.warnings())
-        .warns(LAG_WARNING, move || lagging.lag_warnings()))
+        .with_task("replication", |stop| task.run(stop))
+        .with_metrics(registry)
+        .with_routes(Port::Raft, api::routes(handle).merge(routes), document)
+        .with_status("replication", move || told.status())
+        .with_readiness_check("replication", move || needed.not_ready())
+        .with_warnings("replication", move || warned.warnings())
+        .with_warnings(LAG_WARNING, move || lagging.lag_warnings()))
 }

@@ -1,4 +1,5 @@
-//! The loops of replication: preparation, publisher, fetchers, generations of lanes, probes, progress and trimming.
+//! Runs the replication tasks: setup, the publisher, fetchers, apply workers (restarted as a group), probes, progress
+//! tracking and spool trimming.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,16 +16,16 @@ use synapsedb_pg::client;
 use tokio::task::JoinSet;
 
 use super::apply::{self, Source};
-use super::lifecycle::{bootstrap, guard, part};
-use super::monitoring::{Handle, Parts, lag, position, probe};
+use super::lifecycle::{bootstrap, guard, removal};
+use super::monitoring::{Handle, Subsystems, lag, position, probe};
 use super::orphans::{api::count_unresolved, resolve, revert, snapshot};
-use super::recent::{self, Recent, outcome, rebuild, rewrites};
-use super::repair::{globals, orphans, quarantine, recheck, sequences, verify};
+use super::recent::{self, RecentWrites, outcome, rebuild, rewrites};
+use super::repair::{foreign_keys, globals, quarantine, recheck, sequences, verify};
 use super::spool::SpoolError;
 use super::stream::{self, fetch};
-use super::this_node::board::{Board, NotReplicated};
+use super::this_node::activity::{ActivityTracker, UnreplicatedObjects};
 use super::this_node::progress::progress_of;
-use super::this_node::{ThisNode, pace};
+use super::this_node::{ThisNode, timing};
 use super::{durability, publish};
 
 /// How often progress is read, told to the peers, and the spools are trimmed by it.
@@ -50,11 +51,11 @@ const CONFLICTS_TRIMMED_EVERY: Duration = Duration::from_secs(10);
 
 /// Runs replication.
 pub struct Task {
-    parts: Arc<Parts>,
+    parts: Arc<Subsystems>,
 }
 
 impl Task {
-    pub(crate) fn new(parts: Arc<Parts>) -> Self {
+    pub(crate) fn new(parts: Arc<Subsystems>) -> Self {
         Self { parts }
     }
 
@@ -71,18 +72,18 @@ impl Task {
             tokio::select! {
                 ended = loops.join_next() => {
                     let Some(ended) = ended else { return Ok(()) };
-                    ended.map_err(|error| anyhow!("a loop of replication panicked: {error}"))??;
+                    ended.map_err(|error| anyhow!("a replication task panicked: {error}"))??;
                     if !stop.is_cancelled() {
-                        return Err(anyhow!("a loop of replication ended by itself"));
+                        return Err(anyhow!("a replication task exited unexpectedly"));
                     }
                 }
-                () = part::removed(&node), if !stop.is_cancelled() => {
+                () = removal::removed(&node), if !stop.is_cancelled() => {
                     halt.cancel();
                     let ended = async { while loops.join_next().await.is_some() {} };
                     let _ = tokio::time::timeout(HALT_WITHIN, ended).await;
                     loops.shutdown().await;
-                    part::give_back(&node).await;
-                    return part::end(node.identity.node);
+                    removal::make_standalone(&node).await;
+                    return removal::end(node.identity.node);
                 }
             }
         }
@@ -90,14 +91,14 @@ impl Task {
 }
 
 /// Starts what is asked by others, and the loops.
-fn start(parts: &Arc<Parts>, stop: &Shutdown) -> JoinSet<Result<()>> {
-    let Parts { recent, durability, comparisons, .. } = &**parts;
+fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
+    let Subsystems { recent, durability, comparisons, .. } = &**parts;
     stream::serve::offer(recent, durability);
     lag::serve(parts);
     position::serve(parts);
-    super::monitoring::stragglers::serve(parts);
+    super::monitoring::late_transactions::serve(parts);
     verify::serve(comparisons);
-    apply::row_of::serve(&recent.node);
+    apply::row_transfer::serve(&recent.node);
     guard::serve(recent);
     outcome::serve(recent);
     snapshot::serve(recent, &Handle::new(parts.clone()));
@@ -106,25 +107,29 @@ fn start(parts: &Arc<Parts>, stop: &Shutdown) -> JoinSet<Result<()>> {
     loops.spawn(publisher(parts.clone(), stop.clone()));
     loops.spawn(fetchers(recent.clone(), stop.clone()));
     loops.spawn(generations(recent.clone(), stop.clone()));
-    loops.spawn(durability::keeper::run(durability.clone(), stop.clone()));
-    loops.spawn(orphans::run(recent.clone(), stop.clone()));
+    loops.spawn(durability::monitor::run(durability.clone(), stop.clone()));
+    loops.spawn(foreign_keys::run(recent.clone(), stop.clone()));
     loops.spawn(recent::maintenance::run(recent.clone(), stop.clone()));
     loops.spawn(recheck::run(recent.clone(), stop.clone()));
-    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Probe));
-    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Progress));
-    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Sequences));
-    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Unanswered));
-    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::Globals));
-    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::ResolveOrphans));
-    loops.spawn(repeated(parts.clone(), stop.clone(), Repeated::RevertOrphans));
+    loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Probe));
+    loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Progress));
+    loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Sequences));
+    loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Unanswered));
+    loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Globals));
+    loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::ResolveOrphans));
+    loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::RevertOrphans));
     loops
 }
 
 /// Waits until the server is there and `what` holds; false on shutdown.
-async fn wait_for(recent: &Recent, stop: &Shutdown, what: impl Fn(&Board) -> bool) -> bool {
+async fn wait_for(
+    recent: &RecentWrites,
+    stop: &Shutdown,
+    what: impl Fn(&ActivityTracker) -> bool,
+) -> bool {
     while !stop.is_cancelled() {
         recent.node.postgres.wait_ready(stop).await;
-        if what(&recent.node.board) {
+        if what(&recent.node.activity) {
             return !stop.is_cancelled();
         }
         tokio::select! {
@@ -135,11 +140,11 @@ async fn wait_for(recent: &Recent, stop: &Shutdown, what: impl Fn(&Board) -> boo
     false
 }
 
-async fn publisher(parts: Arc<Parts>, stop: Shutdown) -> Result<()> {
+async fn publisher(parts: Arc<Subsystems>, stop: Shutdown) -> Result<()> {
     let recent = &parts.recent;
-    let mut backoff = pace::backoff(&recent.node.config);
-    let (mut own, mut decoding) = (recent.spools.take_own(), publish::Decoding::default());
-    while wait_for(recent, &stop, Board::is_installed).await {
+    let mut backoff = timing::backoff(&recent.node.config);
+    let (mut own, mut decoding) = (recent.spools.take_own(), publish::DecodingMode::default());
+    while wait_for(recent, &stop, ActivityTracker::is_installed).await {
         let mut writer = match own.take() {
             Some(writer) => writer,
             None => {
@@ -151,12 +156,12 @@ async fn publisher(parts: Arc<Parts>, stop: Shutdown) -> Result<()> {
         let Err(error) = published.await else {
             return Ok(());
         };
-        if error.is::<guard::Refused>() {
+        if error.is::<guard::SafetyCheckError>() {
             return Err(error);
         }
-        recent.node.board.publish_failed(&error);
+        recent.node.activity.publish_failed(&error);
         if error.is::<bootstrap::SlotLost>() {
-            recent.node.board.slot_is_lost();
+            recent.node.activity.slot_is_lost();
         }
         if writer.tail().end_lsn > before {
             backoff.succeeded();
@@ -164,13 +169,13 @@ async fn publisher(parts: Arc<Parts>, stop: Shutdown) -> Result<()> {
         // After a failed fsync nobody knows what is on disk: the spool is opened anew, which finds out.
         let failed = matches!(error.downcast_ref(), Some(SpoolError::Failed { .. }));
         own = (!failed).then_some(writer);
-        pace::pause(&mut backoff, &stop).await;
+        timing::pause(&mut backoff, &stop).await;
     }
     Ok(())
 }
 
 /// One fetcher per life of each other member; a member that is restored gets a new one.
-async fn fetchers(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
+async fn fetchers(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
     let mut state = recent.node.raft.watch();
     let mut running: BTreeMap<NodeId, (Incarnation, Shutdown)> = BTreeMap::new();
     let mut removed: BTreeMap<NodeId, Instant> = BTreeMap::new();
@@ -205,7 +210,7 @@ async fn fetchers(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            changed = state.changed() => changed.context("the cluster state is gone")?,
+            changed = state.changed() => changed.context("the cluster state is no longer available")?,
             () = tokio::time::sleep(PROGRESS_INTERVAL), if !removed.is_empty() => {}
             Some(ended) = fetching.join_next() => {
                 ended.map_err(|error| anyhow!("a fetcher panicked: {error}"))??;
@@ -220,7 +225,7 @@ async fn fetchers(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
 
 /// Whether all members have the same of a node that was removed `since` then. One of them may have received its last
 /// commits after the others had hung up: they get them from there.
-fn is_handed_round(recent: &Recent, origin: NodeId, since: Duration) -> bool {
+fn is_handed_round(recent: &RecentWrites, origin: NodeId, since: Duration) -> bool {
     if since >= HANDED_ROUND_WITHIN {
         return true;
     }
@@ -237,8 +242,8 @@ fn is_handed_round(recent: &Recent, origin: NodeId, since: Duration) -> bool {
 
 /// Lanes live and die together: when the server goes away, what it had applied is asked anew before any of them goes
 /// on, since a crash may have taken the last of it back.
-async fn generations(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
-    let mut backoff = pace::backoff(&recent.node.config);
+async fn generations(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
+    let mut backoff = timing::backoff(&recent.node.config);
     while !stop.is_cancelled() {
         recent.node.postgres.wait_ready(&stop).await;
         let ended = tokio::select! {
@@ -250,17 +255,17 @@ async fn generations(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
             Ok(()) => backoff.succeeded(),
             Err(error) => {
                 tracing::info!("restarting the apply workers: {error:#}");
-                pace::pause(&mut backoff, &stop).await;
+                timing::pause(&mut backoff, &stop).await;
             }
         }
     }
     Ok(())
 }
 
-async fn generation(recent: &Arc<Recent>) -> Result<()> {
-    if !recent.node.board.is_installed() {
+async fn generation(recent: &Arc<RecentWrites>) -> Result<()> {
+    if !recent.node.activity.is_installed() {
         bootstrap::prepare(recent).await?;
-        recent.node.board.installed();
+        recent.node.activity.installed();
     }
     let mut opened = recent.spools.watch();
     let sources: Vec<Source> = opened
@@ -284,7 +289,7 @@ async fn generation(recent: &Arc<Recent>) -> Result<()> {
     for (node, _) in recent.node.raft.state().members.iter() {
         // It left when everybody had applied all of it; its origin may be gone.
         let is_open = recent.spools.get(*node).is_some();
-        if !is_open && part::is_removed(&recent.node.raft.state(), *node) {
+        if !is_open && removal::is_removed(&recent.node.raft.state(), *node) {
             visible.advance(*node, Lsn(u64::MAX));
         }
     }
@@ -298,17 +303,17 @@ async fn generation(recent: &Arc<Recent>) -> Result<()> {
         lanes.spawn(apply::run(recent.clone(), source));
     }
     tokio::select! {
-        changed = opened.changed() => changed.context("the spools are gone"),
+        changed = opened.changed() => changed.context("the spools were closed"),
         Some(ended) = lanes.join_next() => match ended {
             Ok(Err(error)) => Err(error),
             Ok(Ok(never)) => match never {},
-            Err(error) => Err(anyhow!("a lane panicked: {error}")),
+            Err(error) => Err(anyhow!("an apply worker panicked: {error}")),
         },
     }
 }
 
 /// Waits until the spools of all members are open: they hold recent writes that every lane must know.
-async fn await_spools(recent: &Recent) -> Result<()> {
+async fn await_spools(recent: &RecentWrites) -> Result<()> {
     let (mut opened, mut state) = (recent.spools.watch(), recent.node.raft.watch());
     loop {
         state.borrow_and_update();
@@ -322,8 +327,8 @@ async fn await_spools(recent: &Recent) -> Result<()> {
             return Ok(());
         }
         tokio::select! {
-            changed = opened.changed() => changed.context("the spools are gone")?,
-            changed = state.changed() => changed.context("the cluster state is gone")?,
+            changed = opened.changed() => changed.context("the spools were closed")?,
+            changed = state.changed() => changed.context("the cluster state is no longer available")?,
         }
     }
 }
@@ -334,9 +339,9 @@ async fn read_progress(node: &ThisNode) -> Result<(VersionVector, VersionVector,
     progress_of(node, &client).await
 }
 
-/// Loops over one session, opened anew when it breaks.
+/// The tasks that each run in one database session, which is reopened after a failure.
 #[derive(Clone, Copy)]
-enum Repeated {
+enum SessionTask {
     Probe,
     Progress,
     Sequences,
@@ -346,36 +351,36 @@ enum Repeated {
     RevertOrphans,
 }
 
-async fn repeated(parts: Arc<Parts>, stop: Shutdown, part: Repeated) -> Result<()> {
+async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> Result<()> {
     let (recent, handle) = (parts.recent.clone(), Handle::new(parts));
-    let mut backoff = pace::backoff(&recent.node.config);
-    while wait_for(&recent, &stop, Board::is_prepared).await {
+    let mut backoff = timing::backoff(&recent.node.config);
+    while wait_for(&recent, &stop, ActivityTracker::is_prepared).await {
         let ended = tokio::select! {
             () = stop.cancelled() => break,
             ended = async {
                 match part {
-                    Repeated::Probe => probe::run(&recent.node).await,
-                    Repeated::Progress => progress(&recent).await,
-                    Repeated::Sequences => sequences::run(&recent.node).await,
-                    Repeated::Unanswered => quarantine::unanswered::run(&recent).await,
-                    Repeated::Globals => globals::run(&recent.node).await,
-                    Repeated::ResolveOrphans => resolve::run(&recent, &handle).await,
-                    Repeated::RevertOrphans => revert::run(&recent, &handle).await,
+                    SessionTask::Probe => probe::run(&recent.node).await,
+                    SessionTask::Progress => progress(&recent).await,
+                    SessionTask::Sequences => sequences::run(&recent.node).await,
+                    SessionTask::Unanswered => quarantine::auto_retry::run(&recent).await,
+                    SessionTask::Globals => globals::run(&recent.node).await,
+                    SessionTask::ResolveOrphans => resolve::run(&recent, &handle).await,
+                    SessionTask::RevertOrphans => revert::run(&recent, &handle).await,
                 }
             } => ended,
         };
         match (ended, part) {
-            (Err(error), Repeated::ResolveOrphans) => {
+            (Err(error), SessionTask::ResolveOrphans) => {
                 tracing::warn!(
                     "could not resolve the former primary's orphans, retrying: {error:#}"
                 );
             }
             (Err(error), _) => {
-                tracing::debug!("a session of replication is opened anew: {error:#}")
+                tracing::debug!("reopening a replication session: {error:#}")
             }
             (Ok(()), _) => {}
         }
-        if matches!(part, Repeated::Progress) {
+        if matches!(part, SessionTask::Progress) {
             // Nobody says any more how far this node is.
             recent.node.gossip.publish(Facts {
                 postgres_ready: false,
@@ -385,12 +390,12 @@ async fn repeated(parts: Arc<Parts>, stop: Shutdown, part: Repeated) -> Result<(
                 ..Facts::default()
             });
         }
-        pace::pause(&mut backoff, &stop).await;
+        timing::pause(&mut backoff, &stop).await;
     }
     Ok(())
 }
 
-async fn progress(recent: &Recent) -> Result<()> {
+async fn progress(recent: &RecentWrites) -> Result<()> {
     let client = recent.node.sql("progress").await?;
     let mut trimmed = Instant::now();
     let mut looked: Option<Instant> = None;
@@ -416,7 +421,7 @@ async fn progress(recent: &Recent) -> Result<()> {
         )?;
         recent.node.applied.set_durable(durable.clone());
         // What is written to a server whose WAL nobody can read any more reaches nobody.
-        let ready = recent.node.board.is_prepared() && !recent.node.board.has_lost_slot();
+        let ready = recent.node.activity.is_prepared() && !recent.node.activity.has_lost_slot();
         let ready = ready && recent.terms.own_orphans().is_none();
         let received = recent.spools.tails();
         recent
@@ -438,14 +443,14 @@ async fn progress(recent: &Recent) -> Result<()> {
 
 /// Deletes the spools and the origins of lives that have ended, when everybody has seen all of them.
 async fn forget_lives(
-    recent: &Recent,
+    recent: &RecentWrites,
     client: &client::Client,
     stable: &VersionVector,
 ) -> Result<()> {
     for ((origin, incarnation), spool) in recent.spools.ended() {
         let tail = *spool.tail_watch().borrow();
         let seen = tail <= stable.get(origin).max(spool.first_available());
-        if seen && part::drop_origin(&recent.node, client, origin, incarnation).await? {
+        if seen && removal::drop_origin(&recent.node, client, origin, incarnation).await? {
             recent.spools.forget(origin, incarnation);
         }
     }
@@ -453,28 +458,28 @@ async fn forget_lives(
 }
 
 /// What is on this node only and cannot be replicated is told: PostgreSQL shows it to no stream.
-async fn look_at_local(recent: &Recent, client: &client::Client) -> Result<()> {
+async fn look_at_local(recent: &RecentWrites, client: &client::Client) -> Result<()> {
     let most = i64::try_from(LARGE_OBJECTS_COUNTED_MAX).unwrap_or(i64::MAX);
     let row = client.query_one(include_str!("sql/not_replicated.sql"), &[&most]).await?;
     let count = |column: usize| u64::try_from(row.get::<_, i64>(column)).unwrap_or_default();
     let databases = row.get(2);
-    let found = NotReplicated { large_objects: count(0), unlogged_tables: count(1), databases };
-    let before = recent.node.board.not_replicated();
+    let found =
+        UnreplicatedObjects { large_objects: count(0), unlogged_tables: count(1), databases };
+    let before = recent.node.activity.not_replicated();
     if found.large_objects > before.large_objects && before.large_objects == 0 {
         tracing::warn!(
             large_objects = found.large_objects,
-            "there are large objects on this node: they are not \
-            replicated, the other nodes do not have them, and a copy of this node's rows holds only their numbers. Use \
-            a column of type bytea instead"
+            "there are large objects on this node: they are not replicated, so the other nodes receive only the \
+             OIDs that rows refer to. Use a column of type bytea instead"
         );
     }
     recent.node.metrics.not_replicated(&found);
-    recent.node.board.set_not_replicated(found);
+    recent.node.activity.set_not_replicated(found);
     Ok(())
 }
 
 /// Deletes from the spools what every member has applied, if it is `stable`, and what is beyond the limit.
-fn trim(recent: &Recent, stable: &VersionVector) -> Result<()> {
+fn trim(recent: &RecentWrites, stable: &VersionVector) -> Result<()> {
     let view = recent.node.gossip.view();
     let members = recent.node.other_members();
     for (origin, (_, spool)) in recent.spools.all() {
@@ -497,8 +502,9 @@ fn trim(recent: &Recent, stable: &VersionVector) -> Result<()> {
             spool.trim(least)?;
         }
         if let Some(gone) = spool.enforce_limit()? {
-            tracing::error!(%origin, through = %gone, "the spool is over its limit (replication.spool.bytes_max): its \
-                oldest transactions were deleted. A member that has not applied them must be re-seeded");
+            tracing::error!(%origin, through = %gone, "the spool exceeded its size limit \
+                (replication.spool.bytes_max): its oldest transactions were deleted. A member that has not applied \
+                them must be re-seeded");
         }
     }
     Ok(())

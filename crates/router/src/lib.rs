@@ -1,26 +1,27 @@
-//! The endpoints of the cluster: clients connect here, and each transaction goes to a node that can serve it.
+//! The cluster's client endpoints, which route each transaction to a node that can serve it.
 //!
-//! **Runs on:** every node; on one machine all agents share the two addresses, and a dead agent simply vanishes.
-//! **Invariant:** a write transaction goes to the primary that the cluster has agreed on and to no other node; a
-//! client sees what it would see on a connection of its own; no password is kept.
+//! **Runs on:** every node. All agents of one host share the endpoint addresses, and a failed agent simply drops out.
+//! **Invariant:** a write transaction goes only to the primary that the cluster has agreed on; a client sees what it
+//! would see on a dedicated connection; no password is stored.
 //!
-//! Each worker is a thread of its own with its clients and its server connections ([`task`]). A client's session
-//! ([`session`]) is lent a connection ([`servers`]) to a node ([`route`]) for a transaction; its bytes are passed on by
-//! their headers, and what it may have left behind is asked of the server.
+//! Each worker is a thread with its own clients and server connections ([`task`]). For each transaction, a client's
+//! session ([`session`]) is assigned a connection ([`servers`]) to a node ([`route`]). Messages are forwarded based on
+//! their headers, and the server is queried for any session state that the client might have left.
 //!
-//! **Layers:** `config` ← `api` ← `metrics` ← `wire` ← `servers` ← `route` ← `session` ← `login` ← `show` ← `task`
+//! **Layers:** `config` ← `api` ← `metrics` ← `wire` ← `servers` ← `route` ← `session` ← `login` ←
+//! `monitoring` ← `task`
 //!
-//! | layer | what is in it |
+//! | layer | contents |
 //! |---|---|
-//! | [`config`] | the section `[router]` of the agent's file, and how it is read again |
-//! | [`api`], [`metrics`] | the status as JSON, what is counted |
-//! | [`wire`] | a worker's event loop, sockets, PostgreSQL's messages |
-//! | [`servers`] | connections to servers, their pools by role and database, shared listeners |
-//! | [`route`] | which node a transaction goes to, and what that must show by then |
-//! | [`session`] | one client: its requests, the answers, what it may have left on a connection |
-//! | [`login`] | from the first byte to a session: TLS, password, limits; cancel requests |
-//! | [`show`] | the console, the statistics, the metrics at the moment of the scrape |
-//! | [`task`] | the threads, which accept clients and are told what to do |
+//! | [`config`] | the `[router]` section of the configuration file, and reloading |
+//! | [`api`], [`metrics`] | the status as JSON, counters |
+//! | [`wire`] | a worker's event loop, sockets, PostgreSQL protocol messages |
+//! | [`servers`] | server connections, pools by role and database, shared listeners |
+//! | [`route`] | the choice of node for a transaction, and the data that the node must have applied |
+//! | [`session`] | one client: requests, responses and session state |
+//! | [`login`] | from the first byte to a session: TLS, authentication, limits; cancel requests |
+//! | [`monitoring`] | the admin console, statistics, metrics computed at scrape time |
+//! | [`task`] | the worker threads, which accept clients and execute commands |
 
 use std::sync::Arc;
 
@@ -36,17 +37,17 @@ use synapsedb_core::state::ClusterState;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use config::reload::{Current, Reloader};
+use config::reload::{ActiveConfig, Reloader};
 use login::Admission;
 use login::certificates::Certificates;
 use metrics::Metrics;
+use monitoring::Overview;
+use monitoring::exposition::Collector;
 use route::cluster::Cluster;
-use route::held::Held;
+use route::write_pause::WritePause;
 use servers::dial::Dialer;
 use servers::workers::Workers;
-use show::Overview;
-use show::exposition::Collector;
-use task::{Parts, Task};
+use task::{Task, WorkerResources};
 use wire::handover::Handover;
 use wire::listen;
 
@@ -54,10 +55,10 @@ pub mod api;
 mod config;
 mod login;
 mod metrics;
+mod monitoring;
 mod route;
 mod servers;
 mod session;
-mod show;
 mod task;
 #[cfg(test)]
 mod testing;
@@ -66,20 +67,20 @@ mod tests;
 mod wire;
 
 pub use config::pools::PoolRule;
-pub use config::reload::ReadAgain;
+pub use config::reload::ConfigLoader;
 pub use config::{
     CertificateRole, ClientCertificates, Config, Consistency, Endpoint, PoolMode, ServerTls,
     WithoutMajority,
 };
-pub use route::cluster::Local;
+pub use monitoring::Handle;
+use monitoring::stats;
+pub use route::cluster::LocalServer;
 pub use route::permit::Permit;
 pub use servers::backends::{Backend, Backends};
-pub use show::Handle;
-use show::stats;
 pub use wire::handover::Clients;
 
-/// What the router stands on.
-pub struct World {
+/// The router's dependencies on the rest of the agent.
+pub struct Environment {
     /// This agent's node.
     pub own: NodeId,
     /// What the cluster has agreed on.
@@ -87,7 +88,7 @@ pub struct World {
     /// What gossip sees.
     pub view: watch::Receiver<Arc<gossip::View>>,
     /// The server beside this agent, if its clients may be let in by it.
-    pub local: Option<Local>,
+    pub local: Option<LocalServer>,
     /// The way to the other agents.
     pub peers: Option<peers::Handle>,
     /// Says how far the members are, and what became of transactions.
@@ -97,19 +98,19 @@ pub struct World {
     /// The authorities that servers' certificates are checked against, unless the configuration names others.
     pub authorities: Arc<RootCertStore>,
     /// Reads the agent's file again.
-    pub read_again: ReadAgain,
+    pub read_again: ConfigLoader,
     /// For trying and testing: who has the password that everybody knows is not asked for it.
     pub development: bool,
 }
 
-impl World {
-    /// Of the components that the router stands on.
+impl Environment {
+    /// Collects the dependencies from the other components.
     pub fn new(
         config: &Config,
         cluster: &ClusterHandles,
         postgres: &postgres::Handle,
         replication: Arc<dyn ReplicationService>,
-        read_again: ReadAgain,
+        read_again: ConfigLoader,
         development: bool,
     ) -> Self {
         let ClusterHandles { identity, tls, peers, gossip, raft } = cluster;
@@ -117,7 +118,7 @@ impl World {
             own: identity.node,
             state: raft.watch(),
             view: gossip.watch(),
-            local: Some(Local::new(postgres)),
+            local: Some(LocalServer::new(postgres)),
             peers: Some(peers.clone()),
             replication: Some(replication),
             tls: Some(tls.client_files(config.client_authority(), config.client_revocations())),
@@ -133,28 +134,33 @@ impl World {
 /// # Errors
 /// An address cannot be bound, for instance because another program has taken the port; names the endpoint, the
 /// address and what to do. Or a file of the configuration cannot be used; names it.
-pub fn new(config: Config, world: World) -> Result<Component<Handle>> {
+pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>> {
     let mut registry = Registry::default();
     let count = task::workers(&config);
     let mut listeners = Vec::with_capacity(count);
     let first = listen::all(config.read_listen, config.write_listen, config.split_listen)?;
-    let read_listen =
-        first.read.local_addr().context("router: the read endpoint has no address")?;
-    let write_listen =
-        first.write.local_addr().context("router: the write endpoint has no address")?;
+    let read_listen = first
+        .read
+        .local_addr()
+        .context("router: could not get the address of the read endpoint")?;
+    let write_listen = first
+        .write
+        .local_addr()
+        .context("router: could not get the address of the write endpoint")?;
     let split_listen = first.split.as_ref().map(std::net::TcpListener::local_addr).transpose();
-    let split_listen = split_listen.context("router: the split endpoint has no address")?;
+    let split_listen =
+        split_listen.context("router: could not get the address of the split endpoint")?;
     listeners.push(first);
     for _ in 1..count {
         listeners.push(listen::all(read_listen, write_listen, split_listen)?);
     }
-    let World { own, state, view, local, peers, replication, tls, .. } = world;
-    let World { authorities, read_again, development, .. } = world;
+    let Environment { own, state, view, local, peers, replication, tls, .. } = environment;
+    let Environment { authorities, read_again, development, .. } = environment;
     let tls = tls.map(|files| Certificates::load(files, &mut registry)).transpose()?;
     let dialer = Arc::new(Dialer::new(&config, authorities)?);
-    let reloader = Reloader::new(Current::new(config), read_again);
+    let reloader = Reloader::new(ActiveConfig::new(config), read_again);
     let draining = CancellationToken::new();
-    let (held, permit) = (Held::default(), Permit::default());
+    let (write_pause, permit) = (WritePause::default(), Permit::default());
     if peers.is_none() {
         // Nobody could grant a lease.
         permit.give_unlimited();
@@ -167,7 +173,7 @@ pub fn new(config: Config, world: World) -> Result<Component<Handle>> {
         peers,
         replication,
         draining,
-        held,
+        write_pause,
         permit,
         handover: Handover::default(),
     };
@@ -189,11 +195,11 @@ pub fn new(config: Config, world: World) -> Result<Component<Handle>> {
     }
     let handle =
         Handle { overview: Arc::clone(&overview), read_listen, write_listen, split_listen };
-    let task = Task::new(Parts { overview, dialer, listeners, commands });
-    let told = handle.clone();
+    let task = Task::new(WorkerResources { overview, dialer, listeners, commands });
+    let reporter = handle.clone();
     Ok(Component::new(handle.clone())
-        .runs("router", |stop| task.run(stop))
-        .counts(registry)
-        .serves(Port::Stats, stats::routes(handle), stats::document())
-        .tells("router", move || told.status()))
+        .with_task("router", |stop| task.run(stop))
+        .with_metrics(registry)
+        .with_routes(Port::Stats, stats::routes(handle), stats::document())
+        .with_status("router", move || reporter.status()))
 }

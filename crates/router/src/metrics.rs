@@ -6,7 +6,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use synapsedb_core::outcome::Answer;
+use synapsedb_core::outcome::CommitStatus;
 
 use crate::api::Totals;
 use crate::config::Endpoint;
@@ -31,9 +31,9 @@ pub(crate) struct ByOutcome {
     outcome: &'static str,
 }
 
-/// Why a connection never became a session.
+/// Why a connection did not become a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
+pub(crate) enum RefusalReason {
     TooManyStartups,
     TooManyClients,
     Slow,
@@ -49,7 +49,7 @@ pub(crate) enum Refused {
     Draining,
 }
 
-impl Refused {
+impl RefusalReason {
     const ALL: [Self; 11] = [
         Self::TooManyStartups,
         Self::TooManyClients,
@@ -145,48 +145,47 @@ impl Metrics {
         };
         registry.register(
             "synapsedb_router_sessions_opened",
-            "Sessions that began",
+            "Sessions started",
             metrics.opened.clone(),
         );
         registry.register(
             "synapsedb_router_sessions_ended",
-            "Sessions that ended, by who or what ended them",
+            "Sessions ended, by cause",
             metrics.ended.clone(),
         );
         registry.register(
             "synapsedb_router_refused",
-            "Connections that never became a session",
+            "Connections rejected or closed before a session started",
             metrics.refused.clone(),
         );
         registry.register(
             "synapsedb_router_connect_failures",
-            "Attempts to reach a node's PostgreSQL server that failed",
+            "Failed attempts to connect to a node's PostgreSQL server",
             metrics.connect_failures.clone(),
         );
         registry.register(
             "synapsedb_router_cancels",
-            "Cancel requests passed on",
+            "Cancel requests forwarded",
             metrics.cancels.clone(),
         );
         registry.register(
             "synapsedb_router_reads_repeated",
-            "Reads whose node was lost before it answered, run again on another",
+            "Reads retried on another node because their node was lost before it responded",
             metrics.repeats.clone(),
         );
         registry.register(
             "synapsedb_router_misjudged",
-            "Statements of the split endpoint that were taken for reads and wanted to write; they wrote nothing",
+            "Statements of the split endpoint that were classified as reads but attempted to write; they wrote nothing",
             metrics.misjudged.clone(),
         );
         registry.register(
             "synapsedb_router_not_shown",
-            "Transactions refused since no node showed in time what they must see",
+            "Transactions rejected because no node reached the required consistency in time",
             metrics.not_shown.clone(),
         );
         registry.register(
             "synapsedb_router_outcomes",
-            "Commits and writes outside a transaction that were lost with their server connection, by what became of \
-             them",
+            "Commits and writes outside a transaction that were lost with their server connection, by outcome",
             metrics.outcomes.clone(),
         );
         metrics
@@ -204,11 +203,11 @@ impl Metrics {
         self.repeats.inc();
     }
 
-    pub(crate) fn outcome(&self, known: Answer) {
+    pub(crate) fn outcome(&self, known: CommitStatus) {
         let outcome = match known {
-            Answer::Committed(_) => "committed",
-            Answer::Aborted => "aborted",
-            Answer::Unknown => "unknown",
+            CommitStatus::Committed(_) => "committed",
+            CommitStatus::Aborted => "aborted",
+            CommitStatus::Unknown => "unknown",
         };
         self.outcomes.get_or_create_owned(&ByOutcome { outcome }).inc();
     }
@@ -221,16 +220,19 @@ impl Metrics {
         self.ended_counter(by).inc();
     }
 
-    pub(crate) fn refused(&self, endpoint: Endpoint, why: Refused) {
+    pub(crate) fn refused(&self, endpoint: Endpoint, why: RefusalReason) {
         let counter = match why {
-            Refused::Slow | Refused::Malformed | Refused::Tls | Refused::Gone => &self.malformed,
-            Refused::TooManyStartups
-            | Refused::TooManyClients
-            | Refused::NoNode
-            | Refused::ServerNotNow
-            | Refused::Server
-            | Refused::Password
-            | Refused::Draining => &self.denied,
+            RefusalReason::Slow
+            | RefusalReason::Malformed
+            | RefusalReason::Tls
+            | RefusalReason::Gone => &self.malformed,
+            RefusalReason::TooManyStartups
+            | RefusalReason::TooManyClients
+            | RefusalReason::NoNode
+            | RefusalReason::ServerNotNow
+            | RefusalReason::Server
+            | RefusalReason::Password
+            | RefusalReason::Draining => &self.denied,
         };
         counter[endpoint as usize].fetch_add(1, Ordering::Relaxed);
         self.refused.get_or_create_owned(&ByReason { reason: why.name() }).inc();
@@ -254,13 +256,14 @@ impl Metrics {
     }
 
     pub(crate) fn totals(&self) -> Totals {
-        let refused =
-            |why: Refused| self.refused.get_or_create_owned(&ByReason { reason: why.name() }).get();
+        let refused = |why: RefusalReason| {
+            self.refused.get_or_create_owned(&ByReason { reason: why.name() }).get()
+        };
         Totals {
             read_sessions: self.opened_counter(Endpoint::Read).get(),
             write_sessions: self.opened_counter(Endpoint::Write).get(),
             split_sessions: self.opened_counter(Endpoint::Split).get(),
-            refused: Refused::ALL.into_iter().map(refused).sum(),
+            refused: RefusalReason::ALL.into_iter().map(refused).sum(),
             connect_failures: self.connect_failures_all.get(),
             ended_primary_changed: self.ended_counter(EndedBy::PrimaryChanged).get(),
             ended_server_lost: self.ended_counter(EndedBy::ServerLost).get(),

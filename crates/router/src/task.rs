@@ -1,7 +1,7 @@
-//! Runs the workers, each on a thread of its own with the clients that it accepts, and ends them when the agent stops.
+//! Runs each worker on its own thread, and stops the workers when the agent stops.
 //!
-//! A client stays on the worker that accepted it, and is served by that worker's server connections: no lock, no
-//! wake-up of another thread, nothing moved between cores while a query passes.
+//! A client stays on the worker that accepted it and uses that worker's server connections. Forwarding a query
+//! therefore takes no lock, wakes no other thread and moves no data between cores.
 
 use std::cell::Cell;
 use std::io;
@@ -20,19 +20,19 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::config::{CONSOLE_DATABASE, Config, Endpoint, PoolMode};
-use crate::login::{self, Entrance, Welcome};
-use crate::metrics::Refused;
+use crate::login::{self, Acceptor, LoginOutcome};
+use crate::metrics::RefusalReason;
+use crate::monitoring::Overview;
+use crate::monitoring::console::Console;
+use crate::monitoring::snapshot::Snapshot;
 use crate::route::Routes;
 use crate::servers::Servers;
 use crate::servers::account::Account;
 use crate::servers::dial::Dialer;
-use crate::servers::session_entry::{Activity, End, SessionEntry};
-use crate::servers::workers::{Command, Order};
+use crate::servers::session_entry::{Activity, EndRequest, SessionEntry};
+use crate::servers::workers::{AdminCommand, Command};
 use crate::session::pid;
 use crate::session::worker::Worker;
-use crate::show::Overview;
-use crate::show::console::Console;
-use crate::show::snapshot::Snapshot;
 use crate::wire::event_loop::{self, EventLoop, Listener, Tcp, Unix};
 use crate::wire::handover::Ticket;
 use crate::wire::listen::Listeners;
@@ -57,8 +57,8 @@ pub(super) fn workers(config: &Config) -> usize {
     wanted.clamp(1, usize::from(pid::WORKERS_MAX))
 }
 
-/// What the workers are made of.
-pub(super) struct Parts {
+/// The resources that the workers start with.
+pub(super) struct WorkerResources {
     pub(super) overview: Arc<Overview>,
     pub(super) dialer: Arc<Dialer>,
     /// For each worker, where its clients connect.
@@ -68,11 +68,11 @@ pub(super) struct Parts {
 }
 
 /// The running router.
-pub struct Task(Parts);
+pub struct Task(WorkerResources);
 
-/// What all workers share that nobody else sees.
+/// The private state that all workers share.
 #[derive(Clone)]
-struct Shared {
+struct SharedState {
     overview: Arc<Overview>,
     dialer: Arc<Dialer>,
     /// How often statements passed that may have changed which functions and views there are.
@@ -82,7 +82,7 @@ struct Shared {
 }
 
 impl Task {
-    pub(super) fn new(parts: Parts) -> Self {
+    pub(super) fn new(parts: WorkerResources) -> Self {
         Self(parts)
     }
 
@@ -91,8 +91,8 @@ impl Task {
     /// # Errors
     /// A thread cannot be made, or a worker cannot begin. What goes wrong with one session ends that session.
     pub async fn run(self, stop: Shutdown) -> anyhow::Result<()> {
-        let Parts { overview, dialer, listeners, commands } = self.0;
-        let shared = Shared {
+        let WorkerResources { overview, dialer, listeners, commands } = self.0;
+        let shared = SharedState {
             overview: Arc::clone(&overview),
             dialer,
             definitions: Arc::default(),
@@ -102,9 +102,10 @@ impl Task {
         for (index, (listeners, commands)) in listeners.into_iter().zip(commands).enumerate() {
             ends.push(start(shared.clone(), index as u16, listeners, commands)?);
         }
-        let all = futures_util::future::try_join_all(ends.into_iter().map(|end| async {
-            end.await.context("router: a worker has ended in the middle of its work")?
-        }));
+        let all = futures_util::future::try_join_all(
+            ends.into_iter()
+                .map(|end| async { end.await.context("router: a worker exited unexpectedly")? }),
+        );
         let drain = async {
             stop.cancelled().await;
             overview.cluster.draining.cancel();
@@ -132,7 +133,7 @@ impl Task {
 
 /// Starts a worker; the receiver gets what it ended with.
 fn start(
-    shared: Shared,
+    shared: SharedState,
     index: u16,
     listeners: Listeners,
     commands: mpsc::UnboundedReceiver<Command>,
@@ -143,21 +144,22 @@ fn start(
     let work = move || {
         let _context = runtime.enter();
         let work = |events| run(shared, index, events, listeners, commands);
-        let outcome = event_loop::run(work).context("router: an event loop broke");
-        let outcome = outcome.and_then(|end| end.context("router: a listener cannot be used"));
+        let outcome = event_loop::run(work).context("router: an event loop failed");
+        let outcome =
+            outcome.and_then(|end| end.context("router: could not use a listening socket"));
         // The receiver is gone when the agent has stopped waiting.
         let _ = ended.send(outcome);
     };
     thread::Builder::new()
         .name(format!("router-{index}"))
         .spawn(work)
-        .context("router: no thread for a worker")?;
+        .context("router: could not start a worker thread")?;
     Ok(end)
 }
 
 /// Runs a worker until the agent drains its router and the sessions have ended.
 async fn run(
-    shared: Shared,
+    shared: SharedState,
     index: u16,
     events: Rc<EventLoop>,
     listeners: Listeners,
@@ -210,7 +212,7 @@ async fn run(
     };
     if timeout(Duration::from_millis(patience), ended).await.is_err() {
         let left = running.load(Ordering::Acquire);
-        tracing::warn!("router: {left} sessions did not end in time and are cut");
+        tracing::warn!("router: {left} sessions did not end in time and are being terminated");
     }
     thread.publish();
     Ok(())
@@ -218,15 +220,15 @@ async fn run(
 
 /// The thread of a worker.
 struct Thread {
-    shared: Shared,
+    shared: SharedState,
     index: u16,
-    entrance: Rc<Entrance>,
+    acceptor: Rc<Acceptor>,
     /// Since the console's averages began anew.
     sweeps: Cell<u32>,
 }
 
 impl Thread {
-    fn new(shared: Shared, index: u16, events: Rc<EventLoop>) -> Self {
+    fn new(shared: SharedState, index: u16, events: Rc<EventLoop>) -> Self {
         let Overview { cluster, metrics, workers, admission, reloader, .. } = &*shared.overview;
         let config = &reloader.config;
         let (metrics, workers) = (Arc::clone(metrics), Arc::clone(workers));
@@ -234,12 +236,12 @@ impl Thread {
         let servers = Rc::new(Servers::new(config.clone(), events, metrics, workers, dialer));
         let routes = Rc::new(Routes::new(servers, Arc::clone(cluster)));
         let worker = Worker::new(index, config, routes, Arc::clone(&shared.definitions));
-        let entrance = Rc::new(Entrance::new(Rc::new(worker), Arc::clone(admission)));
-        Self { shared, index, entrance, sweeps: Cell::new(0) }
+        let acceptor = Rc::new(Acceptor::new(Rc::new(worker), Arc::clone(admission)));
+        Self { shared, index, acceptor, sweeps: Cell::new(0) }
     }
 
     fn worker(&self) -> &Worker {
-        &self.entrance.worker
+        &self.acceptor.worker
     }
 
     /// Tells the sessions that the agent stops. A busy client is told behind its next answer: at other times it may
@@ -249,7 +251,7 @@ impl Thread {
             let is_busy = entry.asked.get().is_some_and(|asked| asked.elapsed() < BUSY_WITHIN);
             entry.is_leaving.set(true);
             if !is_busy || entry.activity.get() != Activity::Idle || entry.pin.get().is_some() {
-                entry.tell(End::Draining);
+                entry.tell(EndRequest::Draining);
             }
         }
     }
@@ -266,7 +268,7 @@ impl Thread {
         while !cluster.draining.is_cancelled() {
             for entry in self.worker().sessions.borrow().values() {
                 entry.is_moving.set(true);
-                if entry.can_move() { entry.wake() } else { entry.tell(End::Draining) }
+                if entry.can_move() { entry.wake() } else { entry.tell(EndRequest::Draining) }
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -284,9 +286,9 @@ impl Thread {
             true => Socket::Unix(Unix::new(events, client.into())?),
             false => Socket::Tcp(Tcp::new(events, client.into())?),
         };
-        let admitted = login::move_in(&self.entrance, io, serde_json::from_value(packed)?);
-        let (session, slot) = admitted.context("router.user_clients_max allows no more")?;
-        let running = Running::new(&self.shared.running);
+        let admitted = login::move_in(&self.acceptor, io, serde_json::from_value(packed)?);
+        let (session, slot) = admitted.context("router.user_clients_max has been reached")?;
+        let running = ConnectionGuard::new(&self.shared.running);
         events.spawn(async move {
             session.run().await;
             drop((slot, running));
@@ -301,7 +303,9 @@ impl Thread {
                 Ok(stream) => self.begin(endpoint, stream),
                 Err(error) => {
                     let name = endpoint.name();
-                    tracing::warn!("router: the {name} endpoint cannot accept: {error}");
+                    tracing::warn!(
+                        "router: could not accept a connection on the {name} endpoint: {error}"
+                    );
                     tokio::time::sleep(ACCEPT_REST).await;
                 }
             }
@@ -318,23 +322,23 @@ impl Thread {
     /// A client is a task of its own until it is a session, which is another.
     fn begin(&self, endpoint: Endpoint, stream: Tcp) {
         let config = self.worker().config();
-        let Some(starting) = self.entrance.admission.startups.take(config.startups_max) else {
-            self.shared.overview.metrics.refused(endpoint, Refused::TooManyStartups);
+        let Some(starting) = self.acceptor.admission.startups.take(config.startups_max) else {
+            self.shared.overview.metrics.refused(endpoint, RefusalReason::TooManyStartups);
             return;
         };
-        let running = Running::new(&self.shared.running);
-        let (entrance, overview) = (Rc::clone(&self.entrance), Arc::clone(&self.shared.overview));
+        let running = ConnectionGuard::new(&self.shared.running);
+        let (acceptor, overview) = (Rc::clone(&self.acceptor), Arc::clone(&self.shared.overview));
         let events = Rc::clone(&self.worker().servers.events);
         self.worker().servers.events.spawn(async move {
-            let welcome = login::come_in(Rc::clone(&entrance), endpoint, stream, starting).await;
+            let welcome = login::come_in(Rc::clone(&acceptor), endpoint, stream, starting).await;
             match welcome {
                 // An idle session keeps nothing of what it took to come in.
-                Some(Welcome::Session(session, slot)) => events.spawn(async move {
+                Some(LoginOutcome::Session(session, slot)) => events.spawn(async move {
                     session.run().await;
                     drop((slot, running));
                 }),
-                Some(Welcome::Operator(operator)) => {
-                    let worker = Rc::clone(&entrance.worker);
+                Some(LoginOutcome::Operator(operator)) => {
+                    let worker = Rc::clone(&acceptor.worker);
                     Console::new(overview, worker, *operator).run().await;
                 }
                 None => {}
@@ -360,7 +364,7 @@ impl Thread {
                     None => {}
                 }
                 if entry.node().is_some_and(|node| agreed.is_fenced(node)) {
-                    entry.tell(End::Killed);
+                    entry.tell(EndRequest::Killed);
                 }
             }
             let changed = tokio::select! {
@@ -380,7 +384,7 @@ impl Thread {
         while let Some(command) = commands.recv().await {
             match command {
                 Command::Cancel { pid, key, done } => {
-                    let worker = Rc::clone(&self.entrance.worker);
+                    let worker = Rc::clone(&self.acceptor.worker);
                     self.worker().servers.events.spawn(async move {
                         cancel(&worker, pid, &key).await;
                         let _ = done.send(());
@@ -396,7 +400,9 @@ impl Thread {
                 Command::Sweep => self.sweep(),
                 Command::Adopt(ticket, client) => {
                     if let Err(error) = self.adopt(ticket, client) {
-                        tracing::warn!("a client of the former agent is not taken over: {error:#}");
+                        tracing::warn!(
+                            "could not take over a client from the previous agent: {error:#}"
+                        );
                     }
                 }
             }
@@ -455,22 +461,22 @@ fn connections_min(servers: &Servers, account: &Account) -> usize {
 
 /// Carries an order out: the number of server connections that are open in the databases it is about, or of sessions
 /// that were ended.
-fn carry_out(worker: &Worker, order: &Order) -> u64 {
-    if matches!(order, Order::Reload) {
+fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
+    if matches!(order, AdminCommand::Reload) {
         worker.routes.reroute();
     }
-    if let Order::Writing(node) | Order::Working(node) = order {
+    if let AdminCommand::Writing(node) | AdminCommand::Working(node) = order {
         // Whoever asks goes by what the cluster has agreed on by now.
         worker.routes.reroute();
         let sessions = worker.sessions.borrow();
-        let counts = if matches!(order, Order::Writing(_)) {
+        let counts = if matches!(order, AdminCommand::Writing(_)) {
             SessionEntry::is_writing_at
         } else {
             SessionEntry::is_working_at
         };
         return sessions.values().filter(|entry| counts(entry, *node)).count() as u64;
     }
-    if let Order::Lasting(long) = order {
+    if let AdminCommand::Lasting(long) = order {
         let lasts = |entry: &&Rc<SessionEntry>| {
             entry.can_move()
                 && entry.activity.get() != Activity::Idle
@@ -482,23 +488,23 @@ fn carry_out(worker: &Worker, order: &Order) -> u64 {
     for entry in worker.sessions.borrow().values() {
         let database = &entry.client.database;
         let kill = match order {
-            Order::Kill(_) => database != CONSOLE_DATABASE && order.is_about(database),
-            Order::KillClient(pid) => entry.client.pid == *pid,
-            Order::Pause(_)
-            | Order::Resume(_)
-            | Order::Reconnect(_)
-            | Order::Count(_)
-            | Order::Disable(_)
-            | Order::Enable(_)
-            | Order::CloseIdle(_)
-            | Order::CloseIdleOf(_)
-            | Order::Writing(_)
-            | Order::Working(_)
-            | Order::Lasting(_)
-            | Order::Reload => false,
+            AdminCommand::Kill(_) => database != CONSOLE_DATABASE && order.is_about(database),
+            AdminCommand::KillClient(pid) => entry.client.pid == *pid,
+            AdminCommand::Pause(_)
+            | AdminCommand::Resume(_)
+            | AdminCommand::Reconnect(_)
+            | AdminCommand::Count(_)
+            | AdminCommand::Disable(_)
+            | AdminCommand::Enable(_)
+            | AdminCommand::CloseIdle(_)
+            | AdminCommand::CloseIdleOf(_)
+            | AdminCommand::Writing(_)
+            | AdminCommand::Working(_)
+            | AdminCommand::Lasting(_)
+            | AdminCommand::Reload => false,
         };
         if kill {
-            entry.tell(End::Killed);
+            entry.tell(EndRequest::Killed);
             ended += 1;
         }
         // A connection that a session has for itself is in no pool.
@@ -506,7 +512,7 @@ fn carry_out(worker: &Worker, order: &Order) -> u64 {
             open += 1;
         }
     }
-    if matches!(order, Order::KillClient(_)) { ended } else { open }
+    if matches!(order, AdminCommand::KillClient(_)) { ended } else { open }
 }
 
 /// Cancels what a session works on, if there is such a session, with such a key, and it works.
@@ -519,21 +525,21 @@ async fn cancel(worker: &Worker, pid: u32, key: &[u8]) {
     let Some(target) = target else { return };
     if let Err(error) = target.send(&worker.servers).await {
         let address = &target.address.tcp;
-        tracing::debug!("a cancel request did not reach {address}: {error}");
+        tracing::debug!("could not send a cancel request to {address}: {error}");
     }
 }
 
-/// Counts a connection while it lives.
-struct Running(Arc<AtomicUsize>);
+/// Counts a connection until dropped.
+struct ConnectionGuard(Arc<AtomicUsize>);
 
-impl Running {
+impl ConnectionGuard {
     fn new(count: &Arc<AtomicUsize>) -> Self {
         count.fetch_add(1, Ordering::AcqRel);
         Self(Arc::clone(count))
     }
 }
 
-impl Drop for Running {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }

@@ -1,4 +1,4 @@
-//! Small clusters as values, for the router's tests.
+//! Cluster states and gossip views for the router's tests.
 #![allow(clippy::unwrap_used, clippy::needless_update)]
 
 use std::collections::BTreeMap;
@@ -7,9 +7,9 @@ use synapsedb_cluster::gossip::{Facts, MemberState, MemberView, View};
 use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::state::{Addresses, ClusterState, Member, MemberStatus};
 
-/// How gossip sees a node.
+/// The status of a node according to gossip.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Seen {
+pub(super) enum GossipStatus {
     Ready,
     NotReady,
     Suspect,
@@ -45,7 +45,7 @@ pub(super) fn state_at(postgres: &[String], primary: Option<u16>) -> ClusterStat
     }
 }
 
-pub(super) fn view(seen: &[Seen]) -> View {
+pub(super) fn view(seen: &[GossipStatus]) -> View {
     let member = |state, ready| MemberView {
         state,
         incarnation: Incarnation::FIRST,
@@ -56,11 +56,11 @@ pub(super) fn view(seen: &[Seen]) -> View {
     };
     let members = (1..).map(node).zip(seen).filter_map(|(node, seen)| {
         let member = match seen {
-            Seen::Ready => member(MemberState::Alive, true),
-            Seen::NotReady => member(MemberState::Alive, false),
-            Seen::Suspect => member(MemberState::Suspect, true),
-            Seen::Down => member(MemberState::Down, true),
-            Seen::Missing => return None,
+            GossipStatus::Ready => member(MemberState::Alive, true),
+            GossipStatus::NotReady => member(MemberState::Alive, false),
+            GossipStatus::Suspect => member(MemberState::Suspect, true),
+            GossipStatus::Down => member(MemberState::Down, true),
+            GossipStatus::Missing => return None,
         };
         Some((node, member))
     });

@@ -1,4 +1,4 @@
-//! `GET /gossip/members`: the members as this node sees them.
+//! `GET /gossip/members`: this node's view of the members.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What is inside a datagram: a SWIM message, a heartbeat, or a goodbye.
+//! The payload of a datagram: a SWIM message, a heartbeat or a goodbye.
 //!
 //! ```text
 //! 1 | foca's bytes
@@ -15,7 +15,7 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 
-use super::life::Life;
+use super::instance::AgentInstance;
 use super::{Facts, Fault};
 
 const SWIM: u8 = 1;
@@ -30,32 +30,32 @@ pub(super) enum Message {
     /// The sender lives, and this is what it says.
     Heartbeat(Heartbeat),
     /// The sender stops of its own will.
-    Goodbye(Life),
+    Goodbye(AgentInstance),
 }
 
 /// A sign of life.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Heartbeat {
-    pub(super) life: Life,
+    pub(super) instance: AgentInstance,
     /// Grows with every heartbeat of a life.
     pub(super) counter: u64,
     pub(super) facts: Facts,
     /// Whom the sender has heard, and how long ago.
-    pub(super) hears: BTreeMap<NodeId, Heard>,
+    pub(super) hears: BTreeMap<NodeId, Observation>,
 }
 
-/// What somebody remembers of a node.
+/// The sender's latest information about another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Heard {
+pub(super) struct Observation {
     /// The latest life that it knows, by whatever way.
     pub(super) incarnation: Incarnation,
     /// See `incarnation`.
     pub(super) start: u64,
-    /// The age of the last heartbeat; [`Heard::NEVER`] when only others have told of the node.
+    /// The age of the last heartbeat; [`Observation::NEVER`] when only others have told of the node.
     pub(super) age_ms: u32,
 }
 
-impl Heard {
+impl Observation {
     /// The age of a heartbeat that was never heard, or so long ago.
     pub(super) const NEVER: u32 = u32::MAX;
 }
@@ -68,9 +68,9 @@ impl Message {
                 out.put_u8(SWIM);
                 out.put_slice(bytes);
             }
-            Self::Goodbye(life) => {
+            Self::Goodbye(instance) => {
                 out.put_u8(GOODBYE);
-                put_life(&mut out, life);
+                put_instance(&mut out, instance);
             }
             Self::Heartbeat(heartbeat) => {
                 out.put_u8(HEARTBEAT);
@@ -86,7 +86,7 @@ impl Message {
         let message = match from.try_get_u8().ok()? {
             SWIM => return Some(Self::Swim(from)),
             HEARTBEAT => Self::Heartbeat(Heartbeat::decode(sender, &mut from)?),
-            GOODBYE => Self::Goodbye(get_life(sender, &mut from)?),
+            GOODBYE => Self::Goodbye(get_instance(sender, &mut from)?),
             _ => return None,
         };
         from.is_empty().then_some(message)
@@ -104,7 +104,7 @@ const FAULT_SHIFT: u8 = 3;
 
 impl Heartbeat {
     fn encode(&self, out: &mut Vec<u8>) {
-        put_life(out, &self.life);
+        put_instance(out, &self.instance);
         out.put_u64(self.counter);
         let clock = if self.facts.clock_set_back { CLOCK_SET_BACK } else { 0 };
         let space = if self.facts.short_of_space { SHORT_OF_SPACE } else { 0 };
@@ -126,7 +126,7 @@ impl Heartbeat {
     }
 
     fn decode(sender: NodeId, from: &mut Bytes) -> Option<Self> {
-        let life = get_life(sender, from)?;
+        let instance = get_instance(sender, from)?;
         let counter = from.try_get_u64().ok()?;
         let flags = from.try_get_u8().ok()?;
         let facts = Facts {
@@ -146,14 +146,14 @@ impl Heartbeat {
         let mut hears = BTreeMap::new();
         for _ in 0..from.try_get_u8().ok()? {
             let node = NodeId::new(from.try_get_u16().ok()?)?;
-            let heard = Heard {
+            let heard = Observation {
                 incarnation: Incarnation(from.try_get_u32().ok()?),
                 start: from.try_get_u64().ok()?,
                 age_ms: from.try_get_u32().ok()?,
             };
             hears.insert(node, heard);
         }
-        Some(Self { life, counter, facts, hears })
+        Some(Self { instance, counter, facts, hears })
     }
 }
 
@@ -175,14 +175,14 @@ fn get_vector(from: &mut Bytes) -> Option<VersionVector> {
     Some(vector)
 }
 
-fn put_life(out: &mut Vec<u8>, life: &Life) {
-    out.put_u32(life.incarnation.0);
-    out.put_u64(life.start);
+fn put_instance(out: &mut Vec<u8>, instance: &AgentInstance) {
+    out.put_u32(instance.incarnation.0);
+    out.put_u64(instance.start);
 }
 
-fn get_life(node: NodeId, from: &mut Bytes) -> Option<Life> {
+fn get_instance(node: NodeId, from: &mut Bytes) -> Option<AgentInstance> {
     let incarnation = Incarnation(from.try_get_u32().ok()?);
-    Some(Life { node, incarnation, start: from.try_get_u64().ok()? })
+    Some(AgentInstance { node, incarnation, start: from.try_get_u64().ok()? })
 }
 
 #[cfg(test)]
@@ -193,11 +193,11 @@ mod tests {
     #[test]
     fn messages_survive_the_way_and_truncations_do_not() {
         let node = NodeId::new(2).unwrap();
-        let life = Life { node, incarnation: Incarnation(3), start: 77 };
+        let instance = AgentInstance { node, incarnation: Incarnation(3), start: 77 };
         let applied = [(node, Lsn(5)), (NodeId::new(16).unwrap(), Lsn(u64::MAX))];
-        let heard = Heard { incarnation: Incarnation(1), start: 9, age_ms: 40 };
+        let heard = Observation { incarnation: Incarnation(1), start: 9, age_ms: 40 };
         let heartbeat = Heartbeat {
-            life,
+            instance,
             counter: 8,
             facts: Facts {
                 postgres_ready: true,
@@ -213,7 +213,7 @@ mod tests {
             },
             hears: [(NodeId::new(1).unwrap(), heard)].into(),
         };
-        for message in [Message::Heartbeat(heartbeat), Message::Goodbye(life)] {
+        for message in [Message::Heartbeat(heartbeat), Message::Goodbye(instance)] {
             let bytes = message.encode();
             assert_eq!(Message::decode(node, bytes.clone()), Some(message));
             for length in 0..bytes.len() {

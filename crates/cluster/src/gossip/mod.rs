@@ -1,18 +1,20 @@
-//! Who lives, who hears whom, and what every node says of itself: liveness, and nothing that must not be lost.
+//! Failure detection: member liveness, the reachability matrix and the state that each node reports. Gossip carries
+//! nothing that must be delivered reliably.
 //!
-//! **Runs on:** every node. **Invariant:** gossip gives evidence and decides nothing: what it says may be late or
-//! wrong, and costs latency then, never data.
+//! **Runs on:** every node. **Invariant:** gossip provides evidence but makes no decisions. Late or wrong information
+//! costs latency, never data.
 //!
-//! Two things travel in sealed datagrams. foca's SWIM messages answer *does it live by any way* (a probe through
-//! a third node counts), and drive [`MemberState`]. Heartbeats, sent to every peer, answer *does it reach me directly*:
-//! they carry the sender's [`Facts`] and its row of the reachability matrix.
+//! Encrypted datagrams carry two kinds of messages. foca's SWIM messages determine whether a node is reachable by any
+//! path, including a probe through a third node, and drive [`MemberState`]. Heartbeats, sent to every peer, determine
+//! whether a node reaches this one directly. They carry the sender's [`Facts`] and its row of the reachability matrix.
 
 use std::collections::BTreeMap;
 use std::net::UdpSocket;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
@@ -26,8 +28,8 @@ use crate::peers::PeerAddress;
 use crate::tls;
 
 pub mod api;
-mod intake;
-mod life;
+mod filter;
+mod instance;
 mod message;
 mod roster;
 mod swim;
@@ -163,11 +165,11 @@ pub enum Fault {
 
 impl Fault {
     /// What is said of the node.
-    pub fn words(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
-            Self::Server => "its server has ended or does not answer",
-            Self::Disk => "its disk does not finish a write",
-            Self::Unreached => "most routers get no connection to its server",
+            Self::Server => "its server has exited or does not respond",
+            Self::Disk => "its disk is stalled",
+            Self::Unreached => "most routers cannot connect to its server",
         }
     }
 }
@@ -237,7 +239,7 @@ struct Shared {
 
 impl Shared {
     fn with_roster<T>(&self, work: impl FnOnce(&mut roster::Roster) -> T) -> T {
-        work(&mut self.roster.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.roster.lock())
     }
 }
 
@@ -260,10 +262,10 @@ pub fn new(
     let (handle, task, metrics) = prepare(config, identity, addresses, tls)?;
     let told = handle.clone();
     Ok(Component::new(handle.clone())
-        .runs("gossip", |stop| task.run(stop))
-        .counts(metrics)
-        .serves(Port::Gossip, api::routes(handle), api::document())
-        .tells("gossip", move || told.status()))
+        .with_task("gossip", |stop| task.run(stop))
+        .with_metrics(metrics)
+        .with_routes(Port::Gossip, api::routes(handle), api::document())
+        .with_status("gossip", move || told.status()))
 }
 
 fn prepare(
@@ -281,7 +283,7 @@ fn prepare(
     })?;
     let listen = config.listen.as_ref().unwrap_or(own);
     let socket = UdpSocket::bind(listen).with_context(|| {
-        format!("cannot receive datagrams on {listen} (gossip.listen); is it in use?")
+        format!("could not bind the gossip socket to {listen} (gossip.listen); check whether the address is in use")
     })?;
     socket.set_nonblocking(true)?;
     // A busy machine must not lose heartbeats that have already arrived; the system may grant less.

@@ -1,4 +1,4 @@
-//! What this node knows of every member: the material of the view.
+//! The state that this node tracks for each member, from which the view is built.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use tokio::time::Instant;
 
-use super::life::Life;
-use super::message::{Heard, Heartbeat};
+use super::instance::AgentInstance;
+use super::message::{Heartbeat, Observation};
 use super::{Facts, Fault, MemberState, MemberView, View};
 
 /// All members, this node included.
@@ -17,16 +17,16 @@ pub(super) struct Roster {
     started: Instant,
     facts: Facts,
     faults: BTreeSet<Fault>,
-    others: BTreeMap<NodeId, Other>,
+    others: BTreeMap<NodeId, PeerRecord>,
 }
 
-/// What is known of another member.
-struct Other {
+/// The state tracked for a peer.
+struct PeerRecord {
     state: MemberState,
     since: Instant,
     heartbeat: Option<(Instant, Heartbeat)>,
     /// The life that said goodbye.
-    left: Option<Life>,
+    left: Option<AgentInstance>,
 }
 
 impl Roster {
@@ -36,7 +36,7 @@ impl Roster {
         others: Vec<NodeId>,
         now: Instant,
     ) -> Self {
-        let others = others.into_iter().map(|node| (node, Other::unknown(now))).collect();
+        let others = others.into_iter().map(|node| (node, PeerRecord::unknown(now))).collect();
         Self {
             me,
             incarnation,
@@ -51,7 +51,7 @@ impl Roster {
     pub(super) fn set_others(&mut self, others: &BTreeSet<NodeId>, now: Instant) {
         self.others.retain(|node, _| others.contains(node));
         for node in others {
-            self.others.entry(*node).or_insert_with(|| Other::unknown(now));
+            self.others.entry(*node).or_insert_with(|| PeerRecord::unknown(now));
         }
     }
 
@@ -75,9 +75,9 @@ impl Roster {
 
     /// Takes a heartbeat in; an older one than the last, or one of an earlier life, is ignored.
     pub(super) fn heard(&mut self, now: Instant, heartbeat: Heartbeat) -> bool {
-        let Some(other) = self.others.get_mut(&heartbeat.life.node) else { return false };
+        let Some(other) = self.others.get_mut(&heartbeat.instance.node) else { return false };
         let newer = other.heartbeat.as_ref().is_none_or(|(_, last)| {
-            (heartbeat.life, heartbeat.counter) > (last.life, last.counter)
+            (heartbeat.instance, heartbeat.counter) > (last.instance, last.counter)
         });
         if newer {
             other.heartbeat = Some((now, heartbeat));
@@ -85,9 +85,9 @@ impl Roster {
         newer
     }
 
-    pub(super) fn said_goodbye(&mut self, life: Life) {
-        if let Some(other) = self.others.get_mut(&life.node) {
-            other.left = Some(life);
+    pub(super) fn said_goodbye(&mut self, instance: AgentInstance) {
+        if let Some(other) = self.others.get_mut(&instance.node) {
+            other.left = Some(instance);
         }
     }
 
@@ -100,7 +100,7 @@ impl Roster {
     /// Takes over what SWIM believes; answers the changes.
     pub(super) fn believe(
         &mut self,
-        believed: &BTreeMap<NodeId, (Life, foca::State)>,
+        believed: &BTreeMap<NodeId, (AgentInstance, foca::State)>,
         now: Instant,
         fresh: Duration,
     ) -> Vec<(NodeId, MemberState)> {
@@ -113,7 +113,9 @@ impl Roster {
                 Some((_, foca::State::Alive)) => MemberState::Alive,
                 Some((_, foca::State::Suspect)) if fresh => MemberState::Alive,
                 Some((_, foca::State::Suspect)) => MemberState::Suspect,
-                Some((life, foca::State::Down)) if other.left == Some(*life) => MemberState::Left,
+                Some((instance, foca::State::Down)) if other.left == Some(*instance) => {
+                    MemberState::Left
+                }
                 // A node that was cut off comes back with the news that all others are down.
                 Some((_, foca::State::Down)) if fresh => MemberState::Alive,
                 Some((_, foca::State::Down)) => MemberState::Down,
@@ -130,16 +132,20 @@ impl Roster {
     /// which of its lives is remembered, also when SWIM has told of that one and no heartbeat.
     pub(super) fn hears(
         &self,
-        believed: &BTreeMap<NodeId, (Life, foca::State)>,
+        believed: &BTreeMap<NodeId, (AgentInstance, foca::State)>,
         now: Instant,
-    ) -> BTreeMap<NodeId, Heard> {
+    ) -> BTreeMap<NodeId, Observation> {
         let row = self.others.iter().filter_map(|(&node, other)| {
             let heartbeat = other.heartbeat.as_ref();
-            let told = believed.get(&node).map(|(life, _)| *life);
-            let life = heartbeat.map(|(_, heartbeat)| heartbeat.life).max(told)?;
+            let told = believed.get(&node).map(|(instance, _)| *instance);
+            let instance = heartbeat.map(|(_, heartbeat)| heartbeat.instance).max(told)?;
             let age_ms = heartbeat.map(|(at, _)| now.duration_since(*at).as_millis());
-            let age_ms = age_ms.and_then(|age| u32::try_from(age).ok()).unwrap_or(Heard::NEVER);
-            Some((node, Heard { incarnation: life.incarnation, start: life.start, age_ms }))
+            let age_ms =
+                age_ms.and_then(|age| u32::try_from(age).ok()).unwrap_or(Observation::NEVER);
+            Some((
+                node,
+                Observation { incarnation: instance.incarnation, start: instance.start, age_ms },
+            ))
         });
         row.collect()
     }
@@ -167,7 +173,7 @@ impl Roster {
     }
 }
 
-impl Other {
+impl PeerRecord {
     fn unknown(now: Instant) -> Self {
         Self { state: MemberState::Down, since: now, heartbeat: None, left: None }
     }
@@ -179,11 +185,11 @@ impl Other {
         MemberView {
             state: self.state,
             incarnation: heartbeat
-                .map_or(Incarnation(0), |(_, heartbeat)| heartbeat.life.incarnation),
+                .map_or(Incarnation(0), |(_, heartbeat)| heartbeat.instance.incarnation),
             heartbeat_age_ms: age_ms,
             facts: heartbeat.map(|(_, heartbeat)| heartbeat.facts.clone()),
             hears: hears
-                .filter(|(_, heard)| heard.age_ms != Heard::NEVER)
+                .filter(|(_, heard)| heard.age_ms != Observation::NEVER)
                 .map(|(&node, heard)| (node, u64::from(heard.age_ms) + age_ms.unwrap_or(0)))
                 .collect(),
             since_ms: ms(self.since),
@@ -200,13 +206,13 @@ mod tests {
     fn a_member_that_is_heard_is_not_down_by_what_others_say() {
         let [me, node] = [1, 2].map(|number| NodeId::new(number).unwrap());
         let (now, fresh) = (Instant::now(), Duration::from_millis(350));
-        let life = Life { node, incarnation: Incarnation(1), start: 1 };
+        let instance = AgentInstance { node, incarnation: Incarnation(1), start: 1 };
         let mut roster = Roster::new(me, Incarnation(1), vec![node], now);
         roster.heard(
             now,
-            Heartbeat { life, counter: 1, facts: Facts::default(), hears: BTreeMap::new() },
+            Heartbeat { instance, counter: 1, facts: Facts::default(), hears: BTreeMap::new() },
         );
-        let said = [(node, (life, foca::State::Down))].into();
+        let said = [(node, (instance, foca::State::Down))].into();
         assert_eq!(roster.believe(&said, now, fresh), [(node, MemberState::Alive)]);
         assert_eq!(roster.believe(&said, now + fresh, fresh), [(node, MemberState::Down)]);
     }

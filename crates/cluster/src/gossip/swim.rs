@@ -1,4 +1,4 @@
-//! foca and its timers: messages and elapsed time in, messages to send out.
+//! Drives foca and its timers: takes received messages and elapsed time, and returns the messages to send.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -12,31 +12,31 @@ use synapsedb_core::ids::NodeId;
 use tokio::time::Instant;
 
 use super::Config;
-use super::life::Life;
+use super::instance::AgentInstance;
 
 /// The SWIM protocol of this node.
 pub(super) struct Swim {
-    foca: Foca<Life, PostcardCodec, StdRng, NoCustomBroadcast>,
-    runtime: AccumulatingRuntime<Life>,
-    timers: BinaryHeap<Reverse<(Instant, Timer<Life>)>>,
+    foca: Foca<AgentInstance, PostcardCodec, StdRng, NoCustomBroadcast>,
+    runtime: AccumulatingRuntime<AgentInstance>,
+    timers: BinaryHeap<Reverse<(Instant, Timer<AgentInstance>)>>,
 }
 
 impl Swim {
-    pub(super) fn new(config: &Config, life: Life) -> Self {
+    pub(super) fn new(config: &Config, instance: AgentInstance) -> Self {
         let rng: StdRng = foca_rand::make_rng();
         Self {
-            foca: Foca::new(life, foca_config(config), rng, PostcardCodec),
+            foca: Foca::new(instance, foca_config(config), rng, PostcardCodec),
             runtime: AccumulatingRuntime::new(),
             timers: BinaryHeap::new(),
         }
     }
 
-    pub(super) fn life(&self) -> Life {
+    pub(super) fn instance(&self) -> AgentInstance {
         *self.foca.identity()
     }
 
     /// What is believed of each node.
-    pub(super) fn beliefs(&self) -> BTreeMap<NodeId, (Life, foca::State)> {
+    pub(super) fn beliefs(&self) -> BTreeMap<NodeId, (AgentInstance, foca::State)> {
         let members = self.foca.iter_membership_state();
         members.map(|member| (member.id().node, (*member.id(), member.state()))).collect()
     }
@@ -48,38 +48,42 @@ impl Swim {
 
     /// Somebody was heard directly: an unknown life joins, and one that was declared down is told so, which makes it
     /// come back as a new life.
-    pub(super) fn heard(&mut self, life: Life, now: Instant) {
-        let known = self.foca.iter_membership_state().find(|member| member.id().node == life.node);
+    pub(super) fn heard(&mut self, instance: AgentInstance, now: Instant) {
+        let known =
+            self.foca.iter_membership_state().find(|member| member.id().node == instance.node);
         let (newer, down) = match known {
             None => (true, false),
-            Some(member) if *member.id() == life => (false, member.state() == foca::State::Down),
-            Some(member) => (foca::Identity::win_addr_conflict(&life, member.id()), false),
+            Some(member) if *member.id() == instance => {
+                (false, member.state() == foca::State::Down)
+            }
+            Some(member) => (foca::Identity::win_addr_conflict(&instance, member.id()), false),
         };
         if newer {
-            let joined = std::iter::once(foca::Member::alive(life));
+            let joined = std::iter::once(foca::Member::alive(instance));
             let result = self.foca.apply_many(joined, true, &mut self.runtime);
             self.done("a join", result, now);
         }
         if newer || down {
-            let result = self.foca.announce(life, &mut self.runtime);
+            let result = self.foca.announce(instance, &mut self.runtime);
             self.done("an announcement", result, now);
         }
     }
 
     /// Somebody said goodbye.
-    pub(super) fn gone(&mut self, life: Life, now: Instant) {
-        let known = self.foca.iter_membership_state().any(|member| *member.id() == life);
+    pub(super) fn gone(&mut self, instance: AgentInstance, now: Instant) {
+        let known = self.foca.iter_membership_state().any(|member| *member.id() == instance);
         if known {
-            let left = std::iter::once(foca::Member::down(life));
+            let left = std::iter::once(foca::Member::down(instance));
             let result = self.foca.apply_many(left, true, &mut self.runtime);
             self.done("a goodbye", result, now);
         }
     }
 
     /// Peers remember a later start of this node than this one (its clock was set back): start after that.
-    pub(super) fn outlive(&mut self, remembered: Life, now: Instant) {
-        let life = Life { start: remembered.start.saturating_add(1), ..self.life() };
-        let result = self.foca.change_identity(life, &mut self.runtime);
+    pub(super) fn outlive(&mut self, remembered: AgentInstance, now: Instant) {
+        let instance =
+            AgentInstance { start: remembered.start.saturating_add(1), ..self.instance() };
+        let result = self.foca.change_identity(instance, &mut self.runtime);
         self.done("a change of identity", result, now);
     }
 
@@ -110,13 +114,13 @@ impl Swim {
 
     /// What is to be sent now.
     pub(super) fn next_to_send(&mut self) -> Option<(NodeId, Bytes)> {
-        self.runtime.to_send().map(|(life, bytes)| (life.node, bytes))
+        self.runtime.to_send().map(|(instance, bytes)| (instance.node, bytes))
     }
 
     fn done(&mut self, what: &str, result: Result<(), foca::Error>, now: Instant) {
         if let Err(error) = result {
             // foca recovers by itself; late timers on a busy machine end here too.
-            tracing::debug!("gossip: {what} was not handled: {error}");
+            tracing::debug!("gossip: could not handle {what}: {error}");
         }
         while let Some((delay, timer)) = self.runtime.to_schedule() {
             self.timers.push(Reverse((now + delay, timer)));

@@ -1,11 +1,12 @@
-//! The loop of gossip: one socket, foca's timers, and a heartbeat to everybody.
+//! The gossip loop: serves the socket, runs foca's timers and sends heartbeats to all peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -13,8 +14,8 @@ use synapsedb_core::ids::NodeId;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-use super::intake::Intake;
-use super::life::Life;
+use super::filter::DatagramFilter;
+use super::instance::AgentInstance;
 use super::message::{Heartbeat, Message};
 use super::swim::Swim;
 use super::{Config, Shared};
@@ -37,7 +38,7 @@ pub struct Task {
     config: Config,
     socket: std::net::UdpSocket,
     shared: Arc<Shared>,
-    intake: Intake,
+    filter: DatagramFilter,
     swim: Swim,
     addresses: Addresses,
     /// Room for the longest datagram there can be.
@@ -57,14 +58,15 @@ impl Task {
         registry: &mut Registry,
     ) -> Self {
         let others = others(&shared).into_iter().collect();
-        let intake = Intake::new(&config, shared.me, others, cipher);
+        let filter = DatagramFilter::new(&config, shared.me, others, cipher);
         let start = u64::try_from(unix_us() / 1_000).unwrap_or(0);
-        let life = Life { node: identity.node, incarnation: identity.incarnation, start };
+        let instance =
+            AgentInstance { node: identity.node, incarnation: identity.incarnation, start };
         let (changes, received) = (Family::default(), Counter::default());
         registry.register(
             "synapsedb_gossip_datagrams_dropped",
             "Datagrams that were not of a member, not fresh, repeated or malformed, by reason",
-            intake.dropped.clone(),
+            filter.dropped.clone(),
         );
         registry.register(
             "synapsedb_gossip_changes",
@@ -76,14 +78,14 @@ impl Task {
             "Heartbeats of other members that arrived",
             received.clone(),
         );
-        let swim = Swim::new(&config, life);
+        let swim = Swim::new(&config, instance);
         let addresses = Addresses::default();
         let datagram = vec![0; usize::from(u16::MAX)].into();
         Self {
             config,
             socket,
             shared,
-            intake,
+            filter,
             swim,
             addresses,
             datagram,
@@ -119,8 +121,8 @@ impl Task {
             if members.has_changed().unwrap_or(false) {
                 members.mark_unchanged();
                 let others = others(&self.shared);
-                self.intake.set_others(&others);
-                self.addresses().retain(|node, _| others.contains(node));
+                self.filter.set_others(&others);
+                self.addresses.lock().retain(|node, _| others.contains(node));
             }
             // What has arrived comes before what is due: after a pause of this process, answers that wait in the
             // socket must not count as missing.
@@ -153,37 +155,38 @@ impl Task {
                 Ok((length, _)) => self.take(&bytes[..length]),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => break,
                 // Such as an ICMP answer to something sent earlier: the next datagram may be fine.
-                Err(error) => tracing::debug!("gossip: receiving: {error}"),
+                Err(error) => tracing::debug!("gossip: could not receive a datagram: {error}"),
             }
         }
         self.datagram = bytes;
     }
 
     fn take(&mut self, datagram: &[u8]) {
-        let Some((_, message)) = self.intake.take(datagram, unix_us()) else { return };
+        let Some((_, message)) = self.filter.take(datagram, unix_us()) else { return };
         let now = Instant::now();
         match message {
             Message::Swim(bytes) => self.swim.message(&bytes, now),
-            Message::Goodbye(life) => {
-                self.shared.with_roster(|roster| roster.said_goodbye(life));
-                self.swim.gone(life, now);
+            Message::Goodbye(instance) => {
+                self.shared.with_roster(|roster| roster.said_goodbye(instance));
+                self.swim.gone(instance, now);
             }
             Message::Heartbeat(heartbeat) => self.heard(heartbeat, now),
         }
     }
 
     fn heard(&mut self, heartbeat: Heartbeat, now: Instant) {
-        let me = self.swim.life();
+        let me = self.swim.instance();
         if let Some(heard) = heartbeat.hears.get(&self.shared.me) {
-            let remembered = Life { incarnation: heard.incarnation, start: heard.start, ..me };
+            let remembered =
+                AgentInstance { incarnation: heard.incarnation, start: heard.start, ..me };
             if remembered.incarnation == me.incarnation && remembered.start > me.start {
                 self.swim.outlive(remembered, now);
             }
         }
-        let life = heartbeat.life;
+        let instance = heartbeat.instance;
         if self.shared.with_roster(|roster| roster.heard(now, heartbeat)) {
             self.received.inc();
-            self.swim.heard(life, now);
+            self.swim.heard(instance, now);
         }
     }
 
@@ -199,12 +202,13 @@ impl Task {
         let said =
             |roster: &mut super::roster::Roster| (roster.facts(), roster.hears(&believed, now));
         let (facts, hears) = self.shared.with_roster(said);
-        let heartbeat = Heartbeat { life: self.swim.life(), counter: self.counter, facts, hears };
+        let heartbeat =
+            Heartbeat { instance: self.swim.instance(), counter: self.counter, facts, hears };
         self.send_to_all(socket, &Message::Heartbeat(heartbeat));
     }
 
     fn send_to_all(&self, socket: &UdpSocket, message: &Message) {
-        for (&node, &address) in &*self.addresses() {
+        for (&node, &address) in &*self.addresses.lock() {
             if node != self.shared.me {
                 self.send(socket, address, message);
             }
@@ -213,7 +217,7 @@ impl Task {
 
     fn send_swim(&mut self, socket: &UdpSocket) {
         while let Some((node, bytes)) = self.swim.next_to_send() {
-            let address = self.addresses().get(&node).copied();
+            let address = self.addresses.lock().get(&node).copied();
             if let Some(address) = address {
                 self.send(socket, address, &Message::Swim(bytes));
             }
@@ -222,15 +226,11 @@ impl Task {
 
     fn send(&self, socket: &UdpSocket, address: SocketAddr, message: &Message) {
         // A datagram may always be lost; one that the system does not take is.
-        if let Some(datagram) = self.intake.seal(message, unix_us())
+        if let Some(datagram) = self.filter.seal(message, unix_us())
             && let Err(error) = socket.try_send_to(&datagram, address)
         {
-            tracing::trace!("gossip: sending to {address}: {error}");
+            tracing::trace!("gossip: could not send a datagram to {address}: {error}");
         }
-    }
-
-    fn addresses(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, SocketAddr>> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn publish(&mut self, now: Instant, always: bool) {
@@ -241,7 +241,7 @@ impl Task {
             (changes, view)
         });
         for (node, state) in changes {
-            tracing::info!(%node, state = state.word(), "a member's state has changed");
+            tracing::info!(%node, state = state.word(), "member state changed");
             self.changes.get_or_create(&[("state", state.word())]).inc();
         }
         if let Some(view) = view {
@@ -250,7 +250,7 @@ impl Task {
     }
 
     async fn say_goodbye(&mut self, socket: &UdpSocket) {
-        let goodbye = Message::Goodbye(self.swim.life());
+        let goodbye = Message::Goodbye(self.swim.instance());
         self.swim.leave(Instant::now());
         for _ in 0..GOODBYES {
             self.send_to_all(socket, &goodbye);
@@ -280,10 +280,10 @@ async fn look_up(shared: Arc<Shared>, addresses: Addresses, every_ms: u64) {
         for (&node, address) in &known {
             match tokio::net::lookup_host(address).await.map(|mut found| found.next()) {
                 Ok(Some(found)) => {
-                    addresses.lock().unwrap_or_else(PoisonError::into_inner).insert(node, found);
+                    addresses.lock().insert(node, found);
                 }
-                Ok(None) => tracing::warn!(%node, "the name {address} has no address"),
-                Err(error) => tracing::warn!(%node, "cannot look {address} up: {error}"),
+                Ok(None) => tracing::warn!(%node, "host name {address} resolves to no address"),
+                Err(error) => tracing::warn!(%node, "could not resolve {address}: {error}"),
             }
         }
         tokio::select! {

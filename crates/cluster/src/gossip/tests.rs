@@ -1,10 +1,10 @@
-//! Three nodes on real sockets: they find each other, miss the dead, greet the returned and ignore strangers.
+//! Three nodes on real sockets: discovery, failure detection, rejoining and rejection of unknown senders.
 #![allow(clippy::unwrap_used)]
 
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::life::Life;
+use super::instance::AgentInstance;
 use super::message::{Heartbeat, Message};
 use super::*;
 use crate::peers::tests::{TestCluster, counted, eventually, node};
@@ -131,7 +131,8 @@ async fn a_whole_cluster_that_was_apart_finds_together() {
     let (identity, tls) = (cluster.identity(2), cluster.tls(2));
     let made = prepare(Config::default(), identity, cluster.addresses.clone(), &tls);
     let (gossip, mut task, registry) = made.unwrap();
-    let earlier = Life { start: task.swim().life().start - 1_000_000, ..task.swim().life() };
+    let earlier =
+        AgentInstance { start: task.swim().instance().start - 1_000_000, ..task.swim().instance() };
     *task.swim() = swim::Swim::new(&Config::default(), earlier);
     let stop = CancellationToken::new();
     let running = tokio::spawn(task.run(stop.clone()));
@@ -149,9 +150,9 @@ async fn a_life_of_which_only_others_have_told_is_outlived() {
     };
     let (gossip, mut task, registry) = made(1);
     // Node 2 had started an hour later than it does now, and was gone before any heartbeat of it came here.
-    let now = task.swim().life().start;
+    let now = task.swim().instance().start;
     let incarnation = cluster.identity(2).incarnation;
-    let later = Life { node: node(2), incarnation, start: now + 3_600_000 };
+    let later = AgentInstance { node: node(2), incarnation, start: now + 3_600_000 };
     task.swim().heard(later, tokio::time::Instant::now());
     task.swim().gone(later, tokio::time::Instant::now());
     let stop = CancellationToken::new();
@@ -170,10 +171,10 @@ async fn datagrams_of_strangers_are_dropped_and_counted() {
     let send = |datagram: &[u8]| socket.send_to(datagram, cluster.address(1)).unwrap();
     let now = task::unix_us();
     let cipher = cluster.tls(2).gossip_cipher();
-    let life = Life { node: node(2), incarnation: Incarnation(2), start: 1 };
+    let instance = AgentInstance { node: node(2), incarnation: Incarnation(2), start: 1 };
     let heartbeat = |counter| {
         let (facts, hears) = (Facts::default(), BTreeMap::new());
-        Message::Heartbeat(Heartbeat { life, counter, facts, hears }).encode()
+        Message::Heartbeat(Heartbeat { instance, counter, facts, hears }).encode()
     };
 
     send(b"hello");
@@ -217,7 +218,7 @@ async fn settings_and_addresses_that_cannot_work_are_named() {
     assert!(text.contains("gossip.probe_rtt_ms = 300 must be below"), "{text}");
     let _taken = UdpSocket::bind(cluster.address(1)).unwrap();
     let text = attempt(Config::default());
-    assert!(text.contains("cannot receive datagrams on 127.0.0.1:"), "{text}");
+    assert!(text.contains("could not bind the gossip socket to 127.0.0.1:"), "{text}");
 }
 
 /// Takes 20 s of all cores: `cargo test -- --ignored a_busy_machine`.

@@ -1,5 +1,5 @@
-//! Who may do what: everybody may look, unless that is closed; who changes something must be on this machine or show
-//! the cluster's token.
+//! Access control. Reads are open to everyone unless they are restricted. A modifying request must come from this host
+//! or present the cluster's API token.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -16,12 +16,12 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::api::ErrorBody;
-use super::listen::Limited;
+use super::listen::LimitedListener;
 
-/// Who may read.
+/// Which clients may send read-only requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Reads {
+pub enum ReadAccess {
     /// Everybody who reaches the port.
     #[default]
     Open,
@@ -41,37 +41,48 @@ const ALWAYS_OPEN: [&str; 8] = [
     "/read-only",
 ];
 
-/// The rules of one agent.
+/// The access rules of one agent.
 #[derive(Clone, Debug)]
-pub(super) struct Access {
+pub(super) struct AccessPolicy {
     /// Its lines are the tokens that count. It is read each time, so that a new token counts at once.
     pub(super) token_file: PathBuf,
-    pub(super) reads: Reads,
+    pub(super) reads: ReadAccess,
     /// Whoever reaches the ports may do everything.
     pub(super) development: bool,
+}
+
+/// Why the token of a request is not accepted.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum TokenError {
+    #[error("the request has no token")]
+    Missing,
+    #[error("this agent has no token: could not read http.token_file ({})", .0.display())]
+    UnreadableFile(PathBuf),
+    #[error("the token is not valid for this cluster")]
+    Invalid,
 }
 
 /// Where a connection comes from.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Caller(SocketAddr);
 
-impl Connected<IncomingStream<'_, Limited>> for Caller {
-    fn connect_info(stream: IncomingStream<'_, Limited>) -> Self {
+impl Connected<IncomingStream<'_, LimitedListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
         Self(*stream.remote_addr())
     }
 }
 
 /// The router behind these rules.
-pub(super) fn around(router: axum::Router, access: Access) -> axum::Router {
+pub(super) fn around(router: axum::Router, access: AccessPolicy) -> axum::Router {
     router.layer(from_fn_with_state(Arc::new(access), check))
 }
 
-async fn check(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
+async fn check(State(access): State<Arc<AccessPolicy>>, request: Request, next: Next) -> Response {
     let caller = request.extensions().get::<ConnectInfo<Caller>>().map(|info| info.0.0.ip());
     let changes = !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     let open = match (changes, access.reads) {
-        (false, Reads::Open) => true,
-        (false, Reads::Token) => ALWAYS_OPEN.contains(&request.uri().path()),
+        (false, ReadAccess::Open) => true,
+        (false, ReadAccess::Token) => ALWAYS_OPEN.contains(&request.uri().path()),
         (true, _) => false,
     };
     if open || access.development || is_from_here(caller, request.headers()) {
@@ -79,7 +90,7 @@ async fn check(State(access): State<Arc<Access>>, request: Request, next: Next) 
     }
     match access.admits(request.headers()) {
         Ok(()) => next.run(request).await,
-        Err(why) => refuse(if changes { "change something" } else { "read" }, &why),
+        Err(why) => refuse(if changes { "make changes" } else { "read" }, &why),
     }
 }
 
@@ -95,28 +106,28 @@ fn is_from_here(caller: Option<IpAddr>, headers: &HeaderMap) -> bool {
     is_own && caller.is_some_and(|caller| caller.to_canonical().is_loopback())
 }
 
-fn refuse(what: &str, why: &str) -> Response {
+fn refuse(what: &str, why: &TokenError) -> Response {
     let message = format!(
-        "{why}: to {what} from another machine, send the header \"Authorization: Bearer TOKEN\". Nothing was changed"
+        "{why}: to {what} from another host, send the header \"Authorization: Bearer TOKEN\". Nothing was changed"
     );
     let mut response = ErrorBody::new("unauthorized", message).with(StatusCode::UNAUTHORIZED);
     response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     response
 }
 
-impl Access {
+impl AccessPolicy {
     /// Whether a request shows a token that counts; if not, why.
-    fn admits(&self, headers: &HeaderMap) -> Result<(), String> {
+    fn admits(&self, headers: &HeaderMap) -> Result<(), TokenError> {
         let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let shown = shown.and_then(|value| value.split_once(' '));
         let Some((_, shown)) = shown.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
         else {
-            return Err("the request has no token".to_owned());
+            return Err(TokenError::Missing);
         };
         let file = self.token_file.display();
         let text = fs::read_to_string(&self.token_file).map_err(|error| {
-            tracing::warn!("http: {file}, the file of the tokens, cannot be read: {error}");
-            format!("this agent has no token, since its http.token_file ({file}) cannot be read")
+            tracing::warn!("http: could not read token file {file}: {error}");
+            TokenError::UnreadableFile(self.token_file.clone())
         })?;
         // Of equal length and unforeseeable, so that the time of the comparison tells nothing.
         let hash = |token: &str| digest(&SHA256, token.trim().as_bytes());
@@ -126,7 +137,7 @@ impl Access {
         if known.any(|token| hash(token).as_ref() == shown.as_ref()) {
             return Ok(());
         }
-        Err("the token is none of this cluster".to_owned())
+        Err(TokenError::Invalid)
     }
 }
 
@@ -161,10 +172,14 @@ mod tests {
     fn a_token_counts_however_the_file_was_saved() {
         let directory = tempfile::tempdir().unwrap();
         let token_file = directory.path().join("http.token");
-        let access =
-            Access { token_file: token_file.clone(), reads: Reads::Open, development: false };
+        let access = AccessPolicy {
+            token_file: token_file.clone(),
+            reads: ReadAccess::Open,
+            development: false,
+        };
         let shows = |value: &str| headers(&[(header::AUTHORIZATION, value)]);
-        assert!(access.admits(&shows("Bearer abc")).unwrap_err().contains("cannot be read"));
+        let unreadable = TokenError::UnreadableFile(token_file.clone());
+        assert_eq!(access.admits(&shows("Bearer abc")), Err(unreadable));
         for text in ["abc", "abc\n", "\u{feff}abc\r\n", "old\r\n\r\n  abc  \r\n"] {
             std::fs::write(&token_file, text).unwrap();
             for good in ["Bearer abc", "bearer abc", "BEARER  abc "] {

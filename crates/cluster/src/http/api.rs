@@ -1,4 +1,4 @@
-//! The routes that every port has, and their JSON.
+//! The routes common to all ports, and their JSON bodies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use serde::Serialize;
 use time::OffsetDateTime;
 use utoipa::ToSchema;
 
-use super::{Port, Served};
+use super::{ApiState, Port};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -55,9 +55,10 @@ pub struct Health {
     pub uptime_ms: u64,
 }
 
-/// `GET /ready`: whether the agent can do its work.
+/// `GET /ready`: whether the agent is ready to serve.
 #[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct Ready {
+#[schema(as = Ready)]
+pub struct Readiness {
     /// Whether all checks are.
     pub ready: bool,
     /// This node's number.
@@ -121,15 +122,15 @@ pub struct ComponentStatus {
     pub status: serde_json::Value,
 }
 
-/// What a handler of the common routes knows: what is served, and the port the request came in on.
+/// The state of a common route's handler: the shared state and the port that received the request.
 #[derive(Clone)]
-pub(super) struct Here {
-    served: Arc<Served>,
+pub(super) struct PortState {
+    api: Arc<ApiState>,
     port: Port,
 }
 
 /// The common routes, and the answers to what is no route of this port.
-pub(super) fn common_routes(port: Port, served: &Arc<Served>) -> Router {
+pub(super) fn common_routes(port: Port, api: &Arc<ApiState>) -> Router {
     Router::new()
         .route("/health", get(health))
         .route("/ready", get(ready))
@@ -138,18 +139,18 @@ pub(super) fn common_routes(port: Port, served: &Arc<Served>) -> Router {
         .route("/openapi.json", get(openapi_json))
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
-        .with_state(Here { served: Arc::clone(served), port })
+        .with_state(PortState { api: Arc::clone(api), port })
 }
 
 /// The agent runs.
 #[utoipa::path(get, path = "/health", tag = "agent", responses(
     (status = 200, description = "The agent runs, whatever the state of its parts", body = Health)
 ))]
-pub(super) async fn health(State(here): State<Here>) -> Json<Health> {
-    let uptime = here.served.started.elapsed().unwrap_or_default();
+pub(super) async fn health(State(state): State<PortState>) -> Json<Health> {
+    let uptime = state.api.started.elapsed().unwrap_or_default();
     Json(Health {
         status: "ok",
-        node: here.served.identity.node.get(),
+        node: state.api.identity.node.get(),
         version: env!("CARGO_PKG_VERSION"),
         uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
     })
@@ -157,33 +158,33 @@ pub(super) async fn health(State(here): State<Here>) -> Json<Health> {
 
 /// Whether the agent can do its work, and if not, why.
 #[utoipa::path(get, path = "/ready", tag = "agent", responses(
-    (status = 200, description = "All that the agent needs is there", body = Ready),
-    (status = 503, description = "Something is missing; `checks` says what", body = Ready)
+    (status = 200, description = "All that the agent needs is there", body = Readiness),
+    (status = 503, description = "Something is missing; `checks` says what", body = Readiness)
 ))]
-pub(super) async fn ready(State(here): State<Here>) -> Response {
-    let check = |(name, need): &(&'static str, super::Need)| {
-        let reason = need();
+pub(super) async fn ready(State(state): State<PortState>) -> Response {
+    let check = |(name, check): &(&'static str, super::ReadinessCheck)| {
+        let reason = check();
         ReadyCheck { name, ready: reason.is_none(), reason }
     };
-    let checks: Vec<_> = here.served.needs.iter().map(check).collect();
+    let checks: Vec<_> = state.api.readiness_checks.iter().map(check).collect();
     let ready = checks.iter().all(|check| check.ready);
     let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let node = here.served.identity.node.get();
-    let warnings = here
-        .served
+    let node = state.api.identity.node.get();
+    let warnings = state
+        .api
         .warnings
         .iter()
         .flat_map(|(name, warnings)| warnings().into_iter().map(|text| Warning { name, text }));
     let warnings = warnings.collect();
-    (status, Json(Ready { ready, node, checks, warnings })).into_response()
+    (status, Json(Readiness { ready, node, checks, warnings })).into_response()
 }
 
 /// What every component says of itself.
 #[utoipa::path(get, path = "/status", tag = "agent", responses(
     (status = 200, description = "The status of each component, with the time it was taken", body = Status)
 ))]
-pub(super) async fn status(State(here): State<Here>) -> Json<Status> {
-    let Served { identity, started, status, .. } = &*here.served;
+pub(super) async fn status(State(state): State<PortState>) -> Json<Status> {
+    let ApiState { identity, started, status, .. } = &*state.api;
     let components = status.iter().map(|(name, source)| {
         let status = source();
         (*name, ComponentStatus { taken_at: rfc3339(SystemTime::now()), status })
@@ -204,12 +205,12 @@ pub(super) async fn status(State(here): State<Here>) -> Json<Status> {
     (status = 200, description = "OpenMetrics text", body = String,
      content_type = "application/openmetrics-text")
 ))]
-pub(super) async fn metrics(State(here): State<Here>) -> Response {
+pub(super) async fn metrics(State(state): State<PortState>) -> Response {
     let mut text = String::new();
-    let written = here.served.metrics.iter().try_for_each(|one| encode_registry(&mut text, one));
+    let written = state.api.metrics.iter().try_for_each(|one| encode_registry(&mut text, one));
     match written.and_then(|()| encode_eof(&mut text)) {
         Ok(()) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
-        Err(error) => ErrorBody::new("internal", format!("the metrics cannot be written: {error}"))
+        Err(error) => ErrorBody::new("internal", format!("could not encode the metrics: {error}"))
             .with(StatusCode::INTERNAL_SERVER_ERROR),
     }
 }
@@ -218,37 +219,39 @@ pub(super) async fn metrics(State(here): State<Here>) -> Response {
 #[utoipa::path(get, path = "/openapi.json", tag = "agent", responses(
     (status = 200, description = "The OpenAPI document of all ports", body = Object)
 ))]
-pub(super) async fn openapi_json(State(here): State<Here>) -> Response {
+pub(super) async fn openapi_json(State(state): State<PortState>) -> Response {
     let json = [(header::CONTENT_TYPE, "application/json")];
-    (json, here.served.openapi.clone()).into_response()
+    (json, state.api.openapi.clone()).into_response()
 }
 
-async fn no_route(State(here): State<Here>, uri: Uri) -> Response {
+async fn no_route(State(state): State<PortState>, uri: Uri) -> Response {
     let path = uri.path();
     let error = match Port::of_path(path) {
-        Some(right) if right != here.port => {
-            let address = here.served.addresses.get(&right);
+        Some(right) if right != state.port => {
+            let address = state.api.addresses.get(&right);
             let address = address.map_or_else(String::new, |address| format!(", {address}"));
             ErrorBody::new(
                 "wrong_port",
                 format!(
                     "{path} is served on the {} port of this node{address}; this is its {} port",
                     right.name(),
-                    here.port.name()
+                    state.port.name()
                 ),
             )
         }
         Some(_) | None => ErrorBody::new(
             "not_found",
-            format!("there is no {path} here; GET /openapi.json lists what there is"),
+            format!("route {path} does not exist; GET /openapi.json lists all routes"),
         ),
     };
     error.with(StatusCode::NOT_FOUND)
 }
 
 async fn no_method(method: Method, uri: Uri) -> Response {
-    let message =
-        format!("{} does not take {method}; GET /openapi.json lists what does", uri.path());
+    let message = format!(
+        "{} does not support method {method}; GET /openapi.json lists the supported methods",
+        uri.path()
+    );
     ErrorBody::new("method_not_allowed", message).with(StatusCode::METHOD_NOT_ALLOWED)
 }
 

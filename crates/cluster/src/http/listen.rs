@@ -1,4 +1,4 @@
-//! A listener with limits: so many connections, and none that sits there without getting anything done.
+//! A listener that limits the number of connections and closes idle ones.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,8 +29,9 @@ pub(super) fn bind(port: Port, address: SocketAddr) -> Result<TcpListener> {
     listen(address, port == Port::Stats).with_context(|| {
         let (name, number) = (port.name(), address.port());
         format!(
-            "http: the {name} port cannot listen on {address}: the port is taken by another program, or the address \
-             is not of this machine; free it or set http.{name} (`ss -ltnp sport = :{number}` shows who has it)"
+            "http: could not bind the {name} port to {address}: the port is taken by another program, or the address \
+             does not belong to this host; free the port or set http.{name} (`ss -ltnp sport = :{number}` shows which \
+             process uses it)"
         )
     })
 }
@@ -48,25 +49,25 @@ fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Accepts while fewer than `connections_max` connections are open.
-pub(super) struct Limited {
+/// A listener that accepts only while fewer than `connections_max` connections are open.
+pub(super) struct LimitedListener {
     listener: TcpListener,
     places: Arc<Semaphore>,
     idle: Duration,
 }
 
-impl Limited {
+impl LimitedListener {
     pub(super) fn new(listener: TcpListener, connections_max: usize, idle: Duration) -> Self {
         let places = connections_max.clamp(1, Semaphore::MAX_PERMITS);
         Self { listener, places: Arc::new(Semaphore::new(places)), idle }
     }
 }
 
-impl axum::serve::Listener for Limited {
-    type Io = Watched;
+impl axum::serve::Listener for LimitedListener {
+    type Io = IdleTimeoutStream;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Watched, SocketAddr) {
+    async fn accept(&mut self) -> (IdleTimeoutStream, SocketAddr) {
         let place = loop {
             match Arc::clone(&self.places).acquire_owned().await {
                 Ok(place) => break place,
@@ -79,10 +80,10 @@ impl axum::serve::Listener for Limited {
                 Ok((stream, from)) => {
                     let idle = self.idle;
                     let deadline = Box::pin(sleep_until(Instant::now() + idle));
-                    return (Watched { stream, deadline, idle, _place: place }, from);
+                    return (IdleTimeoutStream { stream, deadline, idle, _place: place }, from);
                 }
                 Err(error) => {
-                    tracing::warn!("http: cannot accept: {error}");
+                    tracing::warn!("http: could not accept a connection: {error}");
                     tokio::time::sleep(ACCEPT_REST).await;
                 }
             }
@@ -94,17 +95,17 @@ impl axum::serve::Listener for Limited {
     }
 }
 
-/// A connection that fails when too much time passes without an answer going out on it.
+/// A connection that fails if no response is written to it within the idle timeout.
 ///
-/// Only answers count: a client that sends a header byte now and then holds a place for no longer than an idle one.
-pub(super) struct Watched {
+/// Only responses reset the timeout, so a client that sends its headers slowly holds a slot no longer than an idle one.
+pub(super) struct IdleTimeoutStream {
     stream: TcpStream,
     deadline: Pin<Box<Sleep>>,
     idle: Duration,
     _place: OwnedSemaphorePermit,
 }
 
-impl Watched {
+impl IdleTimeoutStream {
     fn check<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -112,14 +113,16 @@ impl Watched {
     ) -> Poll<io::Result<T>> {
         match polled {
             Poll::Ready(ready) => Poll::Ready(ready),
-            Poll::Pending => self.deadline.as_mut().poll(cx).map(|()| {
-                Err(io::Error::new(io::ErrorKind::TimedOut, "nothing was asked for too long"))
-            }),
+            Poll::Pending => self
+                .deadline
+                .as_mut()
+                .poll(cx)
+                .map(|()| Err(io::Error::new(io::ErrorKind::TimedOut, "idle timeout expired"))),
         }
     }
 }
 
-impl AsyncRead for Watched {
+impl AsyncRead for IdleTimeoutStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -131,7 +134,7 @@ impl AsyncRead for Watched {
     }
 }
 
-impl AsyncWrite for Watched {
+impl AsyncWrite for IdleTimeoutStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

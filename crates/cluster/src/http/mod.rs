@@ -1,7 +1,7 @@
-//! The agent's HTTP API: five ports, one for each component that has routes, and the common routes on each of them.
+//! The agent's HTTP API: five ports, one per component with routes, each of which also serves the common routes.
 //!
-//! **Runs on:** every node. **Invariant:** every answer that is not a success is one JSON object `{code, message}`,
-//! whoever refused the request; no request can take more than its limits or stop the agent.
+//! **Runs on:** every node. **Invariant:** every error response is one JSON object `{code, message}`, whichever layer
+//! rejected the request. No request can exceed its limits or stop the agent.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,20 +13,20 @@ use anyhow::{Context as _, Result};
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 
-use crate::component::{Component, Need, Port, Shown, StatusSource, Warnings};
+use crate::component::{ApiSurface, Component, Port, ReadinessCheck, StatusSource, WarningSource};
 use crate::identity::Identity;
 
 mod access;
 pub mod api;
-mod guard;
+mod limits;
 mod listen;
 mod openapi;
 mod task;
 #[cfg(test)]
 mod tests;
 
-use access::Access;
-pub use access::Reads;
+use access::AccessPolicy;
+pub use access::ReadAccess;
 pub use api::ReadyCheck;
 use task::Task;
 
@@ -47,7 +47,7 @@ pub struct Config {
     /// The tokens, one a line, by which somebody on another machine may change something.
     pub token_file: PathBuf,
     /// Who may read: everybody, or only who has a token.
-    pub reads: Reads,
+    pub reads: ReadAccess,
     /// Connections at once on each port; more wait in the kernel.
     pub connections_max: usize,
     /// From a complete request head to the answer.
@@ -72,7 +72,7 @@ impl Default for Config {
             backup: loopback(8083),
             stats: loopback(8404),
             token_file: PathBuf::new(),
-            reads: Reads::Open,
+            reads: ReadAccess::Open,
             connections_max: 128,
             request_timeout_ms: 10_000,
             idle_timeout_ms: 60_000,
@@ -110,13 +110,13 @@ impl Handle {
     }
 }
 
-/// What the handlers share.
-struct Served {
+/// The state that the handlers of all ports share.
+struct ApiState {
     identity: Identity,
     started: SystemTime,
     metrics: Vec<Registry>,
-    needs: Vec<(&'static str, Need)>,
-    warnings: Vec<(&'static str, Warnings)>,
+    readiness_checks: Vec<(&'static str, ReadinessCheck)>,
+    warnings: Vec<(&'static str, WarningSource)>,
     status: Vec<(&'static str, StatusSource)>,
     openapi: String,
     addresses: BTreeMap<Port, SocketAddr>,
@@ -132,18 +132,19 @@ pub fn new(
     config: Config,
     identity: Identity,
     development: bool,
-    shown: Shown,
+    surface: ApiSurface,
 ) -> Result<Component<Handle>> {
     let mut listeners = Vec::new();
     let mut addresses = BTreeMap::new();
     for port in Port::ALL {
         let listener = listen::bind(port, config.address(port))?;
-        let address =
-            listener.local_addr().with_context(|| format!("http: port {port:?} has no address"))?;
+        let address = listener
+            .local_addr()
+            .with_context(|| format!("http: could not get the address of port {port:?}"))?;
         addresses.insert(port, address);
         listeners.push((port, listener));
     }
-    let Shown { routes, mut metrics, needs, warnings, status } = shown;
+    let ApiSurface { routes, mut metrics, readiness_checks, warnings, status } = surface;
     metrics.insert(0, crate::metrics::registry());
     let mut documents = Vec::new();
     let mut by_port: BTreeMap<Port, axum::Router> = BTreeMap::new();
@@ -152,25 +153,26 @@ pub fn new(
         let others = by_port.remove(&port).unwrap_or_default();
         by_port.insert(port, others.merge(routes));
     }
-    let served = Arc::new(Served {
+    let state = Arc::new(ApiState {
         identity,
         started: SystemTime::now(),
         metrics,
-        needs,
+        readiness_checks,
         warnings,
         status,
         openapi: openapi::document(documents, &addresses)
             .to_json()
-            .context("http: the OpenAPI document cannot be written")?,
+            .context("http: could not serialize the OpenAPI document")?,
         addresses: addresses.clone(),
     });
-    let access = Access { token_file: config.token_file.clone(), reads: config.reads, development };
+    let access =
+        AccessPolicy { token_file: config.token_file.clone(), reads: config.reads, development };
     let serve = |(port, listener)| {
         let own = by_port.remove(&port).unwrap_or_default();
-        let routes = api::common_routes(port, &served).merge(own);
-        (listener, guard::around(access::around(routes, access.clone()), &config))
+        let routes = api::common_routes(port, &state).merge(own);
+        (listener, limits::around(access::around(routes, access.clone()), &config))
     };
     let servers = listeners.into_iter().map(serve).collect();
     let task = Task::new(config, servers);
-    Ok(Component::new(Handle { addresses }).runs("http", |stop| task.run(stop)))
+    Ok(Component::new(Handle { addresses }).with_task("http", |stop| task.run(stop)))
 }

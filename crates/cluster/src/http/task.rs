@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::Config;
 use super::access::Caller;
-use super::listen::Limited;
+use super::listen::LimitedListener;
 use crate::runtime::tasks::Shutdown;
 
 /// The bound API.
@@ -30,7 +30,7 @@ impl Task {
         let idle = Duration::from_millis(self.config.idle_timeout_ms.max(1));
         let mut serving = JoinSet::new();
         for (listener, router) in self.servers {
-            let listener = Limited::new(listener, self.config.connections_max, idle);
+            let listener = LimitedListener::new(listener, self.config.connections_max, idle);
             let service = router.into_make_service_with_connect_info::<Caller>();
             let server = axum::serve(listener, service)
                 .with_graceful_shutdown(stop.clone().cancelled_owned());
@@ -46,7 +46,7 @@ impl Task {
         }
         let drained = async { while serving.join_next().await.is_some() {} };
         if timeout(Duration::from_millis(self.config.drain_ms), drained).await.is_err() {
-            tracing::debug!("http: some requests did not end in time and are cut");
+            tracing::debug!("http: canceling requests that did not finish in time");
         }
         Ok(())
     }

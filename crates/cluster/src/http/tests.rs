@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 use crate::component::Components;
 
-struct Running {
+struct RunningApi {
     handle: Handle,
     stop: CancellationToken,
     task: tokio::task::JoinHandle<anyhow::Result<()>>,
@@ -25,7 +25,7 @@ fn config() -> Config {
     Config { raft: any, gossip: any, deadlock: any, backup: any, stats: any, ..Config::default() }
 }
 
-fn start(config: Config) -> Running {
+fn start(config: Config) -> RunningApi {
     let ready = Arc::new(AtomicBool::new(false));
     let postgres = Arc::clone(&ready);
     let identity = Identity {
@@ -46,18 +46,18 @@ fn start(config: Config) -> Running {
         .route("/gossip/echo", axum::routing::post(|body: String| async { body }));
     components.add(
         Component::new(())
-            .serves(Port::Raft, raft, crate::raft::api::document())
-            .serves(Port::Gossip, gossip, crate::gossip::api::document())
-            .needs("postgres", move || {
+            .with_routes(Port::Raft, raft, crate::raft::api::document())
+            .with_routes(Port::Gossip, gossip, crate::gossip::api::document())
+            .with_readiness_check("postgres", move || {
                 let ready = postgres.load(Ordering::Relaxed);
                 (!ready).then(|| "it is starting".to_owned())
             })
-            .tells("router", || serde_json::json!({"clients": 3})),
+            .with_status("router", || serde_json::json!({"clients": 3})),
     );
-    let shown = components.shown();
-    let handle = components.add(new(config, identity, false, shown).unwrap());
+    let surface = components.take_api_surface();
+    let handle = components.add(new(config, identity, false, surface).unwrap());
     let task = tokio::spawn(components.run(std::time::Duration::from_secs(60)));
-    Running { handle, stop, task, ready }
+    RunningApi { handle, stop, task, ready }
 }
 
 async fn panics() -> &'static str {
@@ -69,7 +69,7 @@ async fn sleeps() -> &'static str {
     "late"
 }
 
-impl Running {
+impl RunningApi {
     /// Sends a request as it is: the status, the head and the body of the answer.
     async fn raw(&self, port: Port, request: String) -> (u16, String, String) {
         let address = self.handle.address(port);
@@ -249,7 +249,7 @@ fn the_document_names_each_path_and_where_it_is() {
     let addresses = Port::ALL.into_iter().map(|port| (port, Config::default().address(port)));
     let mut components = Components::new(CancellationToken::new());
     components.add(crate::planned::deadlock());
-    let described = components.shown().routes.into_iter();
+    let described = components.take_api_surface().routes.into_iter();
     let mut documents: Vec<_> = described.map(|(port, _, document)| (port, document)).collect();
     documents.push((Port::Raft, crate::raft::api::document()));
     documents.push((Port::Gossip, crate::gossip::api::document()));

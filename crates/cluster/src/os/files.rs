@@ -1,4 +1,4 @@
-//! Files that are whole or not there: written under another name, synced, renamed.
+//! Atomic file operations: a file is written under a temporary name, synced and renamed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -22,7 +22,7 @@ pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
         fs::rename(&partial, path)?;
         sync_parent(path)
     };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    write().with_context(|| format!("could not write {}", path.display()))
 }
 
 /// [`write_atomic`] of a value as JSON.
@@ -43,14 +43,14 @@ pub fn make_dir(path: &Path, mode: u32) -> Result<()> {
         .create(path)
         // Exactly this mode, whatever the umask takes away: another user's server may have to pass.
         .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(mode)))
-        .with_context(|| format!("cannot make the directory {}", path.display()))
+        .with_context(|| format!("could not create directory {}", path.display()))
 }
 
 /// Puts a finished directory where it belongs.
 pub fn publish_dir(partial: &Path, path: &Path) -> Result<()> {
     fs::rename(partial, path)
         .and_then(|()| sync_parent(path))
-        .with_context(|| format!("cannot rename {} to {}", partial.display(), path.display()))
+        .with_context(|| format!("could not rename {} to {}", partial.display(), path.display()))
 }
 
 /// Removes a file, or a directory with all that is in it. One that is not there is no error.
@@ -60,14 +60,17 @@ pub fn remove(path: &Path) -> Result<()> {
         Ok(_) => fs::remove_file(path),
         Err(_) => Ok(()),
     };
-    removed.with_context(|| format!("cannot remove {}", path.display()))
+    removed.with_context(|| format!("could not remove {}", path.display()))
 }
 
 /// Removes what an interrupted run left under the name of an unfinished directory.
 pub fn clear_partial(partial: &Path) -> Result<()> {
     match fs::remove_dir_all(partial) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error)
-            .with_context(|| format!("cannot remove the unfinished {}", partial.display())),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(error).with_context(|| {
+                format!("could not remove incomplete directory {}", partial.display())
+            })
+        }
         _ => Ok(()),
     }
 }

@@ -1,5 +1,5 @@
-//! A file that is locked as long as its process lives, with the pid in it: at most one agent runs on a node's
-//! directory, and at most one supervisor on a cluster's.
+//! A PID file that stays locked for the lifetime of its process. It ensures that at most one agent runs on a node's
+//! directory, and at most one supervisor on a cluster's directory.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -33,26 +33,23 @@ impl PidFile {
             .truncate(false)
             .write(true)
             .open(path)
-            .with_context(|| format!("cannot open {}", path.display()))?;
+            .with_context(|| format!("could not open {}", path.display()))?;
         let mut tries = 0;
         while let Err(error) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
             tries += 1;
             if error != Errno::WOULDBLOCK {
-                return Err(error).with_context(|| format!("cannot lock {}", path.display()));
+                return Err(error).with_context(|| format!("could not lock {}", path.display()));
             }
             if tries > TRIES {
                 let pid =
                     holder(path).map_or("unknown".to_owned(), |process| process.pid().to_string());
-                bail!(
-                    "{} is held by the process {pid}, which runs already; nothing was changed",
-                    path.display()
-                );
+                bail!("{} is locked by running process {pid}; nothing was changed", path.display());
             }
             std::thread::sleep(PAUSE);
         }
         file.set_len(0)
             .and_then(|()| writeln!(file, "{}", std::process::id()))
-            .with_context(|| format!("cannot write {}", path.display()))?;
+            .with_context(|| format!("could not write {}", path.display()))?;
         Ok(Self { _file: file })
     }
 }

@@ -1,5 +1,5 @@
-//! A process of this machine that may be no child of this one: known by pid and start time, so that a reused pid is
-//! never mistaken for it.
+//! A local process that need not be a child of this one. It is identified by PID and start time, so that a reused PID
+//! is never mistaken for it.
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -15,7 +15,8 @@ const POLL: Duration = Duration::from_millis(50);
 
 /// This program, also when its file was replaced while it ran.
 pub fn own_program() -> Result<PathBuf> {
-    let path = std::env::current_exe().context("cannot find the own program")?;
+    let path =
+        std::env::current_exe().context("could not locate the executable of this process")?;
     let text = path.to_string_lossy();
     Ok(text.strip_suffix(" (deleted)").map(PathBuf::from).unwrap_or(path.clone()))
 }

@@ -1,4 +1,4 @@
-//! Calls and answers as they travel: length, kind, number, and what belongs to the kind.
+//! The wire format of calls and responses: length, kind, call number and the fields of that kind.
 //!
 //! ```text
 //! length u32 (of the rest) | kind u8 | number u64 | request: service length u8, service | body
@@ -72,7 +72,7 @@ impl Frame {
         else {
             return Ok(None);
         };
-        let invalid = || io::Error::new(io::ErrorKind::InvalidData, "a malformed frame");
+        let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid frame");
         Self::decode(bytes).map(Some).ok_or_else(invalid)
     }
 }

@@ -1,4 +1,4 @@
-//! The greeting after the handshake: both sides say who they are, and each checks the other.
+//! The greeting after the TLS handshake, in which each side identifies itself and validates the other.
 
 use std::io;
 
@@ -35,10 +35,10 @@ pub(super) struct Hello {
     pub(super) service: String,
 }
 
-/// What the accepting side answers.
+/// The accepting side's response to a greeting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Answer {
+pub(super) enum HelloResponse {
     /// Who it is: the connection is open.
     Welcome(Hello),
     /// The connection ends here.
@@ -67,10 +67,10 @@ impl Shared {
         hello: &Hello,
     ) -> Result<(), (Refusal, String)> {
         let refuse = |reason, message| Err((reason, message));
-        let least = self.levels().agreed;
+        let least = self.levels.lock().agreed;
         if hello.protocol > Level::OWN || hello.level < least {
             let text = format!(
-                "it works at the levels {} to {}, this node at {} to {}: update the older agent",
+                "the peer supports protocol levels {} to {}, but this node supports {} to {}: upgrade the older agent",
                 hello.protocol.0,
                 hello.level.0,
                 least.0,
@@ -80,24 +80,28 @@ impl Shared {
         }
         if hello.cluster_id != self.identity.cluster_id {
             let (theirs, ours) = (hello.cluster_id, self.identity.cluster_id);
-            let text = format!("it belongs to cluster {theirs}, this node to {ours}");
+            let text = format!(
+                "the peer belongs to cluster {theirs}, but this node belongs to cluster {ours}"
+            );
             return refuse(Refusal::OtherCluster, text);
         }
         if hello.restored != self.identity.restored {
-            let text = "it has not been restored together with this node: run the same `synapsedb restore` on the \
-                        machines of both";
+            let text = "the peer was not restored together with this node: run the same `synapsedb restore` on \
+                        both hosts";
             return refuse(Refusal::OtherCluster, text.to_owned());
         }
         if hello.node != certified.get() {
-            let text =
-                format!("it says it is node {}, its certificate says {certified}", hello.node);
+            let text = format!(
+                "the peer claims to be node {}, but its certificate names node {certified}",
+                hello.node
+            );
             return refuse(Refusal::WrongNode, text);
         }
         if self.link(certified).is_none() {
             let text = format!("node {certified} is not another member of this cluster");
             return refuse(Refusal::UnknownNode, text);
         }
-        self.levels().greeted.insert(certified, hello.level);
+        self.levels.lock().greeted.insert(certified, hello.level);
         Ok(())
     }
 }

@@ -1,11 +1,12 @@
-//! The calls to one peer: one connection, dialled when it is needed, shared by all calls at once.
+//! Calls to one peer, multiplexed over one connection that is opened on demand.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use synapsedb_core::ids::NodeId;
 use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
@@ -109,7 +110,7 @@ impl Link {
                 }
                 State::Dialling { .. } => {
                     if watch.changed().await.is_err() {
-                        return Err(self.unreachable("the agent stops".to_owned()));
+                        return Err(self.unreachable("the agent is stopping".to_owned()));
                     }
                 }
                 State::Idle | State::Open(_) | State::Failed { .. } => self.start_dialling(shared),
@@ -138,8 +139,10 @@ impl Link {
         let (link, shared) = (self.clone(), shared.clone());
         tokio::spawn(async move {
             let dialled = tokio::select! {
-                dialled = dial::dial(&shared, link.node, &link.address, hello::CALLS) => dialled,
-                () = shared.closed.cancelled() => Err("the agent stops".to_owned()),
+                dialled = dial::dial(&shared, link.node, &link.address, hello::CALLS) => {
+                    dialled.map_err(|error| format!("{error:#}"))
+                }
+                () = shared.closed.cancelled() => Err("the agent is stopping".to_owned()),
             };
             link.state.send_modify(|state| {
                 *state = match dialled {
@@ -183,14 +186,14 @@ fn failed(before: &State, shared: &Shared, reason: String) -> State {
     State::Failed { failures, again: Instant::now() + delay, reason }
 }
 
-type Pending = BTreeMap<u64, oneshot::Sender<Result<Bytes, Bytes>>>;
+type PendingCalls = BTreeMap<u64, oneshot::Sender<Result<Bytes, Bytes>>>;
 
 /// An open connection for calls, seen from the side that calls.
 struct Connection {
     requests: mpsc::Sender<Frame>,
     /// Calls beyond the limit wait here for their turn.
     in_flight: Semaphore,
-    pending: Mutex<Pending>,
+    pending: Mutex<PendingCalls>,
     next: AtomicU64,
     received: Mutex<Instant>,
     closed: CancellationToken,
@@ -219,13 +222,13 @@ impl Connection {
                 frame = Frame::read(&mut read, bytes_max) => frame,
                 () = self.closed.cancelled() => break,
             };
-            *self.received.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+            *self.received.lock() = Instant::now();
             let (number, answer) = match frame {
                 Ok(Some(Frame::Answer { number, body })) => (number, Ok(body)),
                 Ok(Some(Frame::Error { number, message })) => (number, Err(message)),
                 Ok(Some(Frame::Request { .. })) | Ok(None) | Err(_) => break,
             };
-            if let Some(caller) = self.pending().remove(&number) {
+            if let Some(caller) = self.pending.lock().remove(&number) {
                 // The caller may have given up: then nobody wants the answer.
                 let _ = caller.send(answer);
             }
@@ -244,14 +247,14 @@ impl Connection {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
         {
-            let mut pending = self.pending();
+            let mut pending = self.pending.lock();
             // Under the lock: `close` cancels first and then empties the map, so nobody is left waiting in it.
             if self.closed.is_cancelled() {
                 return Err(disconnected());
             }
             pending.insert(number, sender);
         }
-        let _forget = Forget { connection: self, number };
+        let _guard = PendingCallGuard { connection: self, number };
         let service_name = Bytes::from_static(service.as_bytes());
         let request = Frame::Request { number, service: service_name, body };
         self.requests.send(request).await.map_err(|_| disconnected())?;
@@ -267,27 +270,23 @@ impl Connection {
 
     fn close(&self) {
         self.closed.cancel();
-        self.pending().clear();
+        self.pending.lock().clear();
     }
 
     fn last_received(&self) -> Instant {
-        *self.received.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.received.lock()
     }
 }
 
-/// Takes a call out of the list when its caller leaves, however that happens.
-struct Forget<'a> {
+/// Removes a call from the pending calls when its caller returns or is canceled.
+struct PendingCallGuard<'a> {
     connection: &'a Connection,
     number: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingCallGuard<'_> {
     fn drop(&mut self) {
-        self.connection.pending().remove(&self.number);
+        self.connection.pending.lock().remove(&self.number);
     }
 }
 

@@ -1,8 +1,8 @@
-//! What is counted of the connections between agents.
+//! Metrics of the connections between agents.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -50,7 +50,7 @@ impl Metrics {
     /// Counts a refusal, and logs it unless another was logged a moment ago.
     pub(super) fn refuse(&self, reason: Refusal, from: &str, detail: &str) {
         self.refused.get_or_create(&[("reason", reason.label())]).inc();
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged = Some(Instant::now());
             tracing::warn!(reason = reason.label(), from, "refused a connection: {detail}");
@@ -71,15 +71,15 @@ impl Metrics {
     }
 
     /// Counts an accepted connection as open until the answer is dropped.
-    pub(super) fn accepted(&self) -> Accepted {
+    pub(super) fn accepted(&self) -> ConnectionGuard {
         self.accepted.inc();
-        Accepted(self.accepted.clone())
+        ConnectionGuard(self.accepted.clone())
     }
 }
 
-pub(super) struct Accepted(Gauge);
+pub(super) struct ConnectionGuard(Gauge);
 
-impl Drop for Accepted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.dec();
     }

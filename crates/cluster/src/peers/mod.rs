@@ -1,21 +1,22 @@
-//! The one way between agents: mutually authenticated TLS connections for calls and for streams.
+//! The transport between agents: mutually authenticated TLS connections for calls and streams.
 //!
-//! **Runs on:** every node. **Invariant:** not one byte of a peer is read by anyone else before the peer has proved
-//! with a certificate of this cluster's CA which node it is.
+//! **Runs on:** every node. **Invariant:** no other component reads any data from a peer before the peer has proved its
+//! node identity with a certificate signed by the cluster CA.
 //!
-//! Calls to one peer share one connection and are told apart by numbers, so a slow call delays no other
-//! ([`link`] dials and calls, [`serve`] answers). A stream is a connection of its own. Both begin with a greeting
-//! ([`hello`]) in which cluster, node and service are checked.
+//! Calls to one peer share one connection and are distinguished by number, so a slow call does not delay others
+//! ([`link`] connects and calls, [`serve`] responds). Each stream has a dedicated connection. Both begin with a
+//! greeting ([`hello`]) that validates cluster, node and service.
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::{SocketAddr, TcpListener};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::Level;
@@ -29,7 +30,7 @@ mod dial;
 mod frame;
 mod hello;
 mod link;
-mod messages;
+pub mod messages;
 mod metrics;
 mod serve;
 #[cfg(test)]
@@ -128,7 +129,7 @@ pub enum CallError {
         node: NodeId,
     },
     /// No connection could be made.
-    #[error("node {node} cannot be reached at {address}: {reason}")]
+    #[error("could not connect to node {node} at {address}: {reason}")]
     Unreachable {
         /// The node that was asked for.
         node: NodeId,
@@ -139,7 +140,7 @@ pub enum CallError {
     },
     /// The connection broke after the call was sent: it may or may not have been worked on.
     #[error(
-        "the connection to node {node} broke during a call of {service}; it may have been worked on"
+        "lost the connection to node {node} during a call of {service}; the call may have been processed"
     )]
     Disconnected {
         /// The node that was called.
@@ -148,7 +149,7 @@ pub enum CallError {
         service: &'static str,
     },
     /// No answer came in time: the call may or may not have been worked on.
-    #[error("node {node} did not answer a call of {service} within {timeout_ms} ms")]
+    #[error("node {node} did not respond to a call of {service} within {timeout_ms} ms")]
     Timeout {
         /// The node that was called.
         node: NodeId,
@@ -158,7 +159,7 @@ pub enum CallError {
         timeout_ms: u64,
     },
     /// The peer answered with an error.
-    #[error("node {node} answered a call of {service} with an error: {message}")]
+    #[error("node {node} returned an error for a call of {service}: {message}")]
     Remote {
         /// The node that was called.
         node: NodeId,
@@ -210,27 +211,23 @@ struct Shared {
 }
 
 impl Shared {
-    fn levels(&self) -> MutexGuard<'_, Levels> {
-        self.levels.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Their owners hold this in turn: their files and sockets would stay open in an agent that lives on as a relay.
     fn forget_services(&self) {
         self.closed.cancel();
-        self.calls.write().unwrap_or_else(PoisonError::into_inner).clear();
-        self.streams.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.calls.write().clear();
+        self.streams.write().clear();
     }
 
     fn call_handler(&self, service: &str) -> Option<CallHandler> {
-        self.calls.read().unwrap_or_else(PoisonError::into_inner).get(service).cloned()
+        self.calls.read().get(service).cloned()
     }
 
     fn link(&self, node: NodeId) -> Option<Arc<link::Link>> {
-        self.links.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+        self.links.read().get(&node).cloned()
     }
 
     fn stream_handler(&self, service: &str) -> Option<StreamHandler> {
-        self.streams.read().unwrap_or_else(PoisonError::into_inner).get(service).cloned()
+        self.streams.read().get(service).cloned()
     }
 }
 
@@ -257,7 +254,10 @@ pub fn new(
         identity.node
     );
     let listener = TcpListener::bind(&config.listen).with_context(|| {
-        format!("cannot listen for peers on {} (peers.listen); is it in use?", config.listen)
+        format!(
+            "could not listen for peers on {} (peers.listen); check whether the address is in use",
+            config.listen
+        )
     })?;
     listener.set_nonblocking(true)?;
     let local_address = listener.local_addr()?;
@@ -281,7 +281,9 @@ pub fn new(
         closed: CancellationToken::new(),
     });
     let task = Task::new(listener, Arc::clone(&shared));
-    Ok(Component::new(Handle { shared }).runs("peers", |stop| task.run(stop)).counts(registry))
+    Ok(Component::new(Handle { shared })
+        .with_task("peers", |stop| task.run(stop))
+        .with_metrics(registry))
 }
 
 impl Handle {
@@ -311,28 +313,28 @@ impl Handle {
     /// As [`Handle::call_within`], with question and answer in JSON.
     ///
     /// # Errors
-    /// Why there is no answer that is understood.
+    /// The call fails with a [`CallError`], or the response is invalid.
     pub async fn call_json<A: serde::de::DeserializeOwned>(
         &self,
         node: NodeId,
         service: &'static str,
         question: &(impl serde::Serialize + ?Sized),
         timeout: Duration,
-    ) -> Result<A, String> {
-        let body = serde_json::to_vec(question).map_err(|error| error.to_string())?;
-        let answer = self.call_within(node, service, body.into(), timeout).await;
-        serde_json::from_slice(&answer.map_err(|error| error.to_string())?)
-            .map_err(|error| format!("node {node} answers what is not understood here: {error}"))
+    ) -> Result<A> {
+        let body = serde_json::to_vec(question)?;
+        let response = self.call_within(node, service, body.into(), timeout).await?;
+        serde_json::from_slice(&response)
+            .map_err(|error| anyhow!("invalid response from node {node}: {error}"))
     }
 
     /// What a peer can do; unknown until it has greeted this agent.
     pub fn level_of(&self, node: NodeId) -> Option<Level> {
-        self.shared.levels().greeted.get(&node).copied()
+        self.shared.levels.lock().greeted.get(&node).copied()
     }
 
     /// Refuses agents that can do less from now on.
     pub fn require(&self, level: Level) {
-        self.shared.levels().agreed = level;
+        self.shared.levels.lock().agreed = level;
     }
 
     /// Answers calls of `service` with `handler`; a later handler of the same service replaces it. The handler
@@ -342,7 +344,7 @@ impl Handle {
         service: &'static str,
         handler: impl Fn(NodeId, Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync + 'static,
     ) {
-        let mut calls = self.shared.calls.write().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.shared.calls.write();
         calls.insert(service, (Arc::new(handler), tokio::runtime::Handle::current()));
     }
 
@@ -352,7 +354,7 @@ impl Handle {
         service: &'static str,
         handler: impl Fn(PeerStream) -> BoxFuture<()> + Send + Sync + 'static,
     ) {
-        let mut streams = self.shared.streams.write().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = self.shared.streams.write();
         streams.insert(service, (Arc::new(handler), tokio::runtime::Handle::current()));
     }
 
@@ -395,7 +397,8 @@ impl Handle {
     /// [`CallError::UnknownPeer`] and [`CallError::Unreachable`].
     pub async fn open(&self, node: NodeId, service: &'static str) -> Result<PeerStream, CallError> {
         let link = self.link(node)?;
-        dial::dial(&self.shared, node, link.address(), service).await.map_err(|reason| {
+        dial::dial(&self.shared, node, link.address(), service).await.map_err(|error| {
+            let reason = format!("{error:#}");
             CallError::Unreachable { node, address: link.address().to_owned(), reason }
         })
     }
@@ -403,7 +406,7 @@ impl Handle {
     /// The members are these from now on, this node apart: links to others end, an address that has changed is dialled
     /// anew.
     pub fn set_members(&self, members: &BTreeMap<NodeId, String>) {
-        let mut links = self.shared.links.write().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.shared.links.write();
         links.retain(|node, link| {
             let kept = members.get(node).is_some_and(|address| address == link.address());
             if !kept {
@@ -420,7 +423,7 @@ impl Handle {
 
     /// The other members, in order.
     pub fn others(&self) -> Vec<NodeId> {
-        let links = self.shared.links.read().unwrap_or_else(PoisonError::into_inner);
+        let links = self.shared.links.read();
         links.keys().copied().collect()
     }
 

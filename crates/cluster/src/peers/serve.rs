@@ -1,4 +1,4 @@
-//! Accepts the connections of peers, checks them, answers their calls and hands out their streams.
+//! Accepts and authenticates peer connections, responds to calls, and passes streams to their handlers.
 
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
@@ -16,7 +16,7 @@ use tokio_rustls::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::frame::Frame;
-use super::hello::{self, Answer, Hello};
+use super::hello::{self, Hello, HelloResponse};
 use super::link::write_frames;
 use super::{PeerStream, Shared, StreamHandler, dial};
 use crate::runtime::tasks::Shutdown;
@@ -33,8 +33,8 @@ pub struct Task {
     shared: Arc<Shared>,
 }
 
-/// What a checked peer wants.
-enum Wanted {
+/// The service that an authenticated peer has requested.
+enum RequestedService {
     Calls,
     Stream(StreamHandler),
 }
@@ -64,7 +64,7 @@ impl Task {
                 accepted = listener.accept() => match accepted {
                     Ok(accepted) => accepted,
                     Err(error) => {
-                        tracing::warn!("cannot accept a peer's connection: {error}");
+                        tracing::warn!("could not accept a peer connection: {error}");
                         tokio::time::sleep(ACCEPT_PAUSE).await;
                         continue;
                     }
@@ -73,7 +73,7 @@ impl Task {
             let permits =
                 (connections.clone().try_acquire_owned(), handshakes.clone().try_acquire_owned());
             let (Ok(connection), Ok(handshake)) = permits else {
-                let text = "too many connections or handshakes at once";
+                let text = "too many concurrent connections or handshakes";
                 shared.metrics.refuse(Refusal::TooMany, &from.to_string(), text);
                 continue;
             };
@@ -92,7 +92,7 @@ async fn receive(
     let work = async {
         let greeted = timeout(shared.config.handshake_timeout(), greet(&shared, tcp)).await;
         drop(handshake);
-        let (peer, wanted, stream) = match greeted {
+        let (peer, requested, stream) = match greeted {
             Ok(Ok(greeted)) => greeted,
             Ok(Err((reason, detail))) => {
                 return shared.metrics.refuse(reason, &from.to_string(), &detail);
@@ -106,9 +106,9 @@ async fn receive(
             link.peer_is_back();
         }
         let _accepted = shared.metrics.accepted();
-        match wanted {
-            Wanted::Calls => answer_calls(&shared, peer, stream.io).await,
-            Wanted::Stream(handler) => serve_stream(handler, stream).await,
+        match requested {
+            RequestedService::Calls => answer_calls(&shared, peer, stream.io).await,
+            RequestedService::Stream(handler) => serve_stream(handler, stream).await,
         }
     };
     tokio::select! {
@@ -135,7 +135,7 @@ async fn serve_stream((handler, runtime): StreamHandler, mut stream: PeerStream)
 async fn greet(
     shared: &Shared,
     tcp: TcpStream,
-) -> Result<(NodeId, Wanted, PeerStream), (Refusal, String)> {
+) -> Result<(NodeId, RequestedService, PeerStream), (Refusal, String)> {
     let by_io = |error: std::io::Error| (Refusal::of_io(&error), error.to_string());
     dial::tune(&tcp, &shared.config).map_err(by_io)?;
     let stream = match shared.tls.acceptor().accept(tcp).into_fallible().await {
@@ -151,18 +151,19 @@ async fn greet(
     let hello = hello::receive::<Hello>(&mut io).await.map_err(by_io)?;
     let checked = check(shared, certified, hello);
     let (reason, message) = match checked {
-        Ok((peer, hello, wanted)) => {
-            let welcome = Answer::Welcome(shared.hello(&hello.service));
+        Ok((peer, hello, requested)) => {
+            let welcome = HelloResponse::Welcome(shared.hello(&hello.service));
             hello::send(&mut io, &welcome).await.map_err(by_io)?;
             return Ok((
                 peer,
-                wanted,
+                requested,
                 PeerStream { peer, peer_incarnation: hello.incarnation, io },
             ));
         }
         Err(refusal) => refusal,
     };
-    let answer = Answer::Refused { reason: reason.label().to_owned(), message: message.clone() };
+    let answer =
+        HelloResponse::Refused { reason: reason.label().to_owned(), message: message.clone() };
     if hello::send(&mut io, &answer).await.is_ok() {
         let _ = io.shutdown().await;
     }
@@ -173,23 +174,26 @@ fn check(
     shared: &Shared,
     certified: Result<NodeId, Refusal>,
     hello: Option<Hello>,
-) -> Result<(NodeId, Hello, Wanted), (Refusal, String)> {
+) -> Result<(NodeId, Hello, RequestedService), (Refusal, String)> {
     let peer = certified.map_err(|reason| {
-        (reason, "its certificate does not name a node of this cluster".to_owned())
+        (reason, "the peer's certificate does not name a node of this cluster".to_owned())
     })?;
-    let hello = hello.ok_or_else(|| (Refusal::BadHello, "its greeting is malformed".to_owned()))?;
+    let hello =
+        hello.ok_or_else(|| (Refusal::BadHello, "invalid greeting from the peer".to_owned()))?;
     shared.check_hello(peer, &hello)?;
-    let wanted = if hello.service == hello::CALLS {
-        Wanted::Calls
+    let requested = if hello.service == hello::CALLS {
+        RequestedService::Calls
     } else {
         let handler = shared.stream_handler(&hello.service).ok_or_else(|| {
-            let text =
-                format!("node {} serves no stream \"{}\"", shared.identity.node, hello.service);
+            let text = format!(
+                "node {} does not provide stream service \"{}\"",
+                shared.identity.node, hello.service
+            );
             (Refusal::UnknownService, text)
         })?;
-        Wanted::Stream(handler)
+        RequestedService::Stream(handler)
     };
-    Ok((peer, hello, wanted))
+    Ok((peer, hello, requested))
 }
 
 /// Reads what a refused peer still sends: closing with unread bytes would reset the connection, and the alert that
@@ -229,18 +233,19 @@ async fn read_calls(
 ) {
     let in_flight = Arc::new(Semaphore::new(shared.config.calls_in_flight_max));
     loop {
-        let (number, service, body) =
-            match Frame::read(&mut read, shared.config.frame_bytes_max).await {
-                Ok(Some(Frame::Request { number, service, body })) => (number, service, body),
-                Ok(None) => return,
-                Ok(Some(Frame::Answer { .. } | Frame::Error { .. })) => {
-                    return tracing::warn!(%peer, "a peer answered where it should ask");
-                }
-                Err(error) => return tracing::debug!(%peer, "a peer's connection ended: {error}"),
-            };
+        let (number, service, body) = match Frame::read(&mut read, shared.config.frame_bytes_max)
+            .await
+        {
+            Ok(Some(Frame::Request { number, service, body })) => (number, service, body),
+            Ok(None) => return,
+            Ok(Some(Frame::Answer { .. } | Frame::Error { .. })) => {
+                return tracing::warn!(%peer, "received a response from a peer where a request was expected");
+            }
+            Err(error) => return tracing::debug!(%peer, "a peer's connection ended: {error}"),
+        };
         let Ok(permit) = in_flight.clone().try_acquire_owned() else {
             let limit = shared.config.calls_in_flight_max;
-            let text = format!("too many calls at once (peers.calls_in_flight_max = {limit})");
+            let text = format!("too many concurrent calls (peers.calls_in_flight_max = {limit})");
             let busy = Frame::Error { number, message: text.into() };
             if answers.send(busy).await.is_err() {
                 return;
@@ -272,14 +277,17 @@ async fn work(
 ) -> Result<Bytes, String> {
     let service = String::from_utf8_lossy(service);
     let Some((handler, runtime)) = shared.call_handler(&service) else {
-        return Err(format!("node {} serves no calls of \"{service}\"", shared.identity.node));
+        return Err(format!(
+            "node {} does not provide service \"{service}\"",
+            shared.identity.node
+        ));
     };
     let done = runtime.spawn(async move { handler(peer, body).await }).await;
     let answer = done.unwrap_or_else(|error| Err(format!("the service failed: {error}")))?;
     let max = shared.config.frame_bytes_max;
     if answer.len() > max {
         let bytes = answer.len();
-        return Err(format!("an answer of {bytes} bytes exceeds peers.frame_bytes_max = {max}"));
+        return Err(format!("a response of {bytes} bytes exceeds peers.frame_bytes_max = {max}"));
     }
     Ok(answer)
 }

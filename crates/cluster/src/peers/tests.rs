@@ -1,4 +1,4 @@
-//! Real sockets and certificates: who is refused and why, and calls and streams between three nodes.
+//! Tests with real sockets and certificates: refused connections, and calls and streams between three nodes.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::path::PathBuf;
@@ -364,7 +364,7 @@ async fn three_nodes_call_each_other() {
     assert!(matches!(&failed, CallError::Remote { message, .. } if message == "as you wish"));
     assert!(call(b"panic").await.unwrap_err().to_string().contains("the service failed"));
     let unknown = peers.call(node(2), "nothing", Bytes::new()).await.unwrap_err();
-    assert!(unknown.to_string().contains("serves no calls of \"nothing\""), "{unknown}");
+    assert!(unknown.to_string().contains("does not provide service \"nothing\""), "{unknown}");
     let itself = peers.call(node(1), "echo", Bytes::new()).await.unwrap_err();
     assert!(matches!(itself, CallError::UnknownPeer { .. }));
     let long = Bytes::from(vec![0; 16 * 1024 * 1024 + 1]);

@@ -49,8 +49,7 @@ pub(crate) fn verifier(node_dir: &Path, cluster_key_file: &Path) -> Result<Strin
 
 fn generate(key: &hmac::Key, file: &Path) -> Result<String> {
     let bytes = hmac::sign(key, b"synapsedb_admin password");
-    let password: String =
-        bytes.as_ref()[..PASSWORD_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
+    let password = hex::encode(&bytes.as_ref()[..PASSWORD_BYTES]);
     if let Some(directory) = file.parent().filter(|directory| !directory.is_dir()) {
         make_dir(directory, 0o700)?;
     }

@@ -1,10 +1,11 @@
-//! What a server that somebody else runs must be like, checked all at once.
+//! Checks the requirements for an externally managed server, and reports all violations together.
 
+use anyhow::{Result, anyhow};
 use synapsedb_pg::client::{Client, connect};
 use synapsedb_pg::{Error, ErrorKind};
 
 use super::Config;
-use super::probe::{Facts, Probe, probe};
+use super::probe::{Probe, ServerInfo, probe};
 
 /// `server_version_num` of the oldest server that is supported.
 const VERSION_MIN: i32 = 150_000;
@@ -13,16 +14,16 @@ const VERSION_MIN: i32 = 150_000;
 ///
 /// # Errors
 /// What is wrong with it, to be put behind the key's name.
-pub fn target(url: &str) -> Result<synapsedb_pg::Config, String> {
+pub fn target(url: &str) -> Result<synapsedb_pg::Config> {
     synapsedb_pg::Config::from_url(url)
-        .map_err(|error| format!("{error}; expected postgresql://user@host:port/database"))
+        .map_err(|error| anyhow!("{error}; expected postgresql://user@host:port/database"))
 }
 
 /// Checks an attached server once.
 ///
 /// # Errors
 /// Everything that is wrong with it: each a sentence with the setting, its value and the value it needs.
-pub async fn check_once(config: &Config) -> Result<Facts, Vec<String>> {
+pub async fn check_once(config: &Config) -> Result<ServerInfo, Vec<String>> {
     let target = super::target(config).map_err(|error| vec![format!("{error:#}")])?;
     check(config, &target).await
 }
@@ -31,20 +32,21 @@ pub async fn check_once(config: &Config) -> Result<Facts, Vec<String>> {
 pub(super) async fn check(
     config: &Config,
     target: &synapsedb_pg::Config,
-) -> Result<Facts, Vec<String>> {
+) -> Result<ServerInfo, Vec<String>> {
     let client = connect(target).await.map_err(|error| vec![explain(config, target, &error)])?;
     // Nothing else is asked of a server that may not know the answer.
-    let version = number(&client).await.map_err(|why| vec![why])?;
+    let version = number(&client).await.map_err(|error| vec![error.to_string()])?;
     if let Some(why) = too_old(version) {
         return Err(vec![why]);
     }
-    let problems = settings(config, target, &client).await.unwrap_or_else(|why| vec![why]);
+    let problems =
+        settings(config, target, &client).await.unwrap_or_else(|error| vec![error.to_string()]);
     drop(client);
     match probe(target, config.probe_timeout_ms).await {
         Probe::Alive(facts) if problems.is_empty() => Ok(facts),
         Probe::Alive(_) => Err(problems),
         Probe::Busy => {
-            Err(vec!["the server has no session left; raise max_connections".to_owned()])
+            Err(vec!["the server has no free connection slots; raise max_connections".to_owned()])
         }
         Probe::Starting(why) | Probe::Failed(why) => {
             Err(problems.into_iter().chain([why]).collect())
@@ -58,29 +60,22 @@ fn too_old(version: i32) -> Option<String> {
     let (major, minor) = (version / 10_000, version % 10_000);
     (version < VERSION_MIN).then(|| {
         format!(
-            "the server is PostgreSQL {major}.{minor}; PostgreSQL 15 to 18 is needed: upgrade it"
+            "the server is PostgreSQL {major}.{minor}, but PostgreSQL 15 to 18 is required: upgrade the server"
         )
     })
 }
 
-async fn number(client: &Client) -> Result<i32, String> {
+async fn number(client: &Client) -> Result<i32, Error> {
     let sql = "SELECT current_setting('server_version_num')::int";
-    client
-        .query_one(sql, &[])
-        .await
-        .map(|row| row.get(0))
-        .map_err(|error| Error::from(error).to_string())
+    client.query_one(sql, &[]).await.map(|row| row.get(0)).map_err(Error::from)
 }
 
 async fn settings(
     config: &Config,
     target: &synapsedb_pg::Config,
     client: &Client,
-) -> Result<Vec<String>, String> {
-    let row = client
-        .query_one(include_str!("attached.sql"), &[])
-        .await
-        .map_err(|error| Error::from(error).to_string())?;
+) -> Result<Vec<String>, Error> {
+    let row = client.query_one(include_str!("attached.sql"), &[]).await?;
     let (wal_level, track): (String, String) = (row.get(0), row.get(1));
     let (slots, senders): (i32, i32) = (row.get(2), row.get(3));
     let superuser: Option<bool> = row.get(4);
@@ -107,7 +102,7 @@ async fn settings(
     );
     if superuser != Some(true) {
         problems.push(format!(
-            "the role {user} is no superuser, but the agent needs one: ALTER ROLE \"{user}\" SUPERUSER",
+            "role {user} is not a superuser, but the agent requires one: ALTER ROLE \"{user}\" SUPERUSER",
             user = target.user
         ));
     }
@@ -119,16 +114,16 @@ fn explain(config: &Config, target: &synapsedb_pg::Config, error: &Error) -> Str
     let at = target.address();
     let user = &target.user;
     match (error.kind(), error.sqlstate()) {
-        (ErrorKind::TooOld, _) => format!("{error}: upgrade it"),
+        (ErrorKind::TooOld, _) => format!("{error}: upgrade the server"),
         (_, Some("28P01")) if target.password.is_some() => {
             let wrong = if config.password_file.as_os_str().is_empty() {
                 "postgres.url".to_owned()
             } else {
                 format!("postgres.password_file ({})", config.password_file.display())
             };
-            format!("{at} refuses the password of the role {user}; correct {wrong}")
+            format!("{at} rejected the password of role {user}; correct {wrong}")
         }
-        (_, Some("28000")) => format!("{at} refuses the role {user}: {error}; correct pg_hba.conf"),
+        (_, Some("28000")) => format!("{at} rejected role {user}: {error}; correct pg_hba.conf"),
         (_, Some("3D000")) => {
             let database = &target.database;
             format!(
@@ -136,9 +131,9 @@ fn explain(config: &Config, target: &synapsedb_pg::Config, error: &Error) -> Str
             )
         }
         (_, _) if target.password.is_none() && error.to_string().contains("password") => {
-            format!("{at} wants a password for the role {user}; set postgres.password_file")
+            format!("{at} requires a password for role {user}; set postgres.password_file")
         }
-        (_, _) => format!("{at} cannot be reached: {error}"),
+        (_, _) => format!("could not connect to {at}: {error}"),
     }
 }
 
@@ -151,7 +146,7 @@ mod tests {
         let told = too_old(140_011).unwrap_or_default();
         assert_eq!(
             told,
-            "the server is PostgreSQL 14.11; PostgreSQL 15 to 18 is needed: upgrade it"
+            "the server is PostgreSQL 14.11, but PostgreSQL 15 to 18 is required: upgrade the server"
         );
         assert_eq!(too_old(150_000), None);
         assert_eq!(too_old(180_001), None);

@@ -1,4 +1,4 @@
-//! Finds PostgreSQL's programs.
+//! Locates the PostgreSQL binaries.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -47,14 +47,14 @@ impl Binaries {
         }
         seen.extend(found.iter().map(|f| format!("  {}: version {}", f.dir.display(), f.major)));
         let needed = match major {
-            Some(major) => format!("PostgreSQL {major}, which made the data directory,"),
+            Some(major) => format!("PostgreSQL {major}, which created the data directory,"),
             None => format!("PostgreSQL {MAJOR_MIN} to {MAJOR_MAX}"),
         };
         let seen =
             if seen.is_empty() { String::new() } else { format!("\nfound:\n{}", seen.join("\n")) };
         bail!(
-            "{needed} is not installed; install it (Debian, Ubuntu: apt install postgresql) or name the directory of \
-             its programs with --bin-dir or postgres.bin_dir{seen}"
+            "{needed} is not installed; install it (Debian, Ubuntu: apt install postgresql) or specify the directory \
+             of its binaries with --bin-dir or postgres.bin_dir{seen}"
         );
     }
 
@@ -76,19 +76,20 @@ fn inspect(dir: &Path) -> Result<Binaries, Option<String>> {
             String::from_utf8_lossy(&output.stdout).into_owned()
         }
         Ok(output) => {
-            return Err(Some(format!("`postgres --version` ended with {}", output.status)));
+            return Err(Some(format!("`postgres --version` failed with {}", output.status)));
         }
-        Err(error) => return Err(Some(format!("`postgres --version` cannot be run: {error}"))),
+        Err(error) => return Err(Some(format!("could not run `postgres --version`: {error}"))),
     };
-    let major = major_of(&text)
-        .ok_or_else(|| Some(format!("`postgres --version` says {:?}", text.trim())))?;
+    let major = major_of(&text).ok_or_else(|| {
+        Some(format!("unexpected output of `postgres --version`: {:?}", text.trim()))
+    })?;
     if !(MAJOR_MIN..=MAJOR_MAX).contains(&major) {
         return Err(Some(format!(
             "version {major} is not supported ({MAJOR_MIN} to {MAJOR_MAX} are)"
         )));
     }
     if !dir.join("initdb").is_file() {
-        return Err(Some("no initdb beside postgres".to_owned()));
+        return Err(Some("initdb is missing".to_owned()));
     }
     Ok(Binaries { dir: dir.to_owned(), major })
 }

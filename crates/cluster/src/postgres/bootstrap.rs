@@ -1,4 +1,4 @@
-//! The role and the database that every node has, made when they are missing.
+//! Creates the role and the database that every node has, if they are missing.
 
 use anyhow::{Context as _, Result};
 
@@ -16,12 +16,12 @@ pub(super) async fn ensure(config: &Config, target: &synapsedb_pg::Config) -> Re
         let verifier = verifier(config)?;
         let create = "SELECT format('CREATE ROLE %I LOGIN PASSWORD %L', $1::text, $2::text)";
         run(&client, create, &config.role, &verifier).await?;
-        tracing::info!(role = config.role, "made the role");
+        tracing::info!(role = config.role, "created the role");
     }
     if !exists(&client, "SELECT 1 FROM pg_database WHERE datname = $1", &config.database).await? {
         let create = "SELECT format('CREATE DATABASE %I OWNER %I', $1::text, $2::text)";
         run(&client, create, &config.database, &config.role).await?;
-        tracing::info!(database = config.database, "made the database");
+        tracing::info!(database = config.database, "created the database");
         // Only its owner may add it later, and an ordinary owner may not where the package does not trust it.
         let database = connect(target).await?;
         database.batch_execute(include_str!("add_vector.sql")).await?;
@@ -36,10 +36,13 @@ pub(super) fn maintenance(target: &synapsedb_pg::Config) -> synapsedb_pg::Config
 
 fn verifier(config: &Config) -> Result<String> {
     let file = config.role_verifier_file.as_ref().with_context(|| {
-        format!("there is no role `{}`; make it, or set postgres.role_verifier_file", config.role)
+        format!(
+            "role `{}` does not exist; create it, or set postgres.role_verifier_file",
+            config.role
+        )
     })?;
     let text = std::fs::read_to_string(file).with_context(|| {
-        format!("postgres.role_verifier_file {} cannot be read", file.display())
+        format!("could not read postgres.role_verifier_file {}", file.display())
     })?;
     Ok(text.trim().to_owned())
 }

@@ -1,4 +1,4 @@
-//! A physical copy of another server, and a server on it that only this process reaches.
+//! Takes a physical copy of another server, and runs a private server on it that only this process can reach.
 
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -16,9 +16,9 @@ const POLL: Duration = Duration::from_millis(100);
 /// The size of a WAL segment, which initdb is never told otherwise.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// A server to be copied.
+/// The server from which a copy is taken.
 #[derive(Clone, Debug)]
-pub struct Original {
+pub struct SourceServer {
     /// Its port on this machine.
     pub port: u16,
     /// The agent's superuser role there.
@@ -51,7 +51,7 @@ pub fn clear(config: &Config) {
             let left = stop_leftover(&entry.path(), timeout)
                 .and_then(|_| Ok(std::fs::remove_dir_all(entry.path())?));
             if let Err(error) = left {
-                tracing::warn!("{} is left behind: {error:#}", entry.path().display());
+                tracing::warn!("could not remove {}: {error:#}", entry.path().display());
             }
         }
     }
@@ -61,25 +61,25 @@ pub fn clear(config: &Config) {
 ///
 /// # Errors
 /// There are no programs of that version, the server refuses, or the disk does.
-pub fn base_backup(config: &Config, original: &Original) -> Result<()> {
+pub fn base_backup(config: &Config, source: &SourceServer) -> Result<()> {
     let user = OsUser::for_server(&config.os_user)?;
-    let binaries = Binaries::find(config.bin_dir.as_deref(), Some(original.major))?;
+    let binaries = Binaries::find(config.bin_dir.as_deref(), Some(source.major))?;
     let dir = &config.data_dir;
-    std::fs::create_dir(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    std::fs::create_dir(dir).with_context(|| format!("could not create {}", dir.display()))?;
     let mode = <std::fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode(0o700);
     std::fs::set_permissions(dir, mode)?;
     if let Some(user) = &user {
         user.own(dir)?;
     }
     let output = data_dir::command(&binaries.program("pg_basebackup"), user.as_ref())
-        .env("PGPASSWORD", &original.password)
+        .env("PGPASSWORD", &source.password)
         .arg("--pgdata")
         .arg(dir)
         .args(["--host=127.0.0.1", "--wal-method=stream", "--checkpoint=fast", "--no-password"])
-        .arg(format!("--port={}", original.port))
-        .arg(format!("--username={}", original.role))
+        .arg(format!("--port={}", source.port))
+        .arg(format!("--username={}", source.role))
         .output()
-        .context("cannot run pg_basebackup")?;
+        .context("could not run pg_basebackup")?;
     succeeded("pg_basebackup", &output)
 }
 
@@ -95,14 +95,14 @@ pub(super) fn succeeded(program: &str, output: &Output) -> Result<()> {
 /// # Errors
 /// There are no programs of that version, or they refuse.
 pub fn combine(bin_dir: Option<&Path>, layers: &[PathBuf], dir: &Path) -> Result<()> {
-    let last = layers.last().context("there is nothing to put together")?;
+    let last = layers.last().context("there are no backups to combine")?;
     let binaries = Binaries::find(bin_dir, Some(data_dir::major_of(last)?))?;
     let output = data_dir::command(&binaries.program("pg_combinebackup"), None)
         .args(layers)
         .arg("-o")
         .arg(dir)
         .output()
-        .context("cannot run pg_combinebackup")?;
+        .context("could not run pg_combinebackup")?;
     succeeded("pg_combinebackup", &output)
 }
 
@@ -122,7 +122,7 @@ pub fn begin_wal_after(config: &Config, lsn: Lsn, timeline: u32) -> Result<()> {
         .arg("-D")
         .arg(&config.data_dir)
         .output()
-        .context("cannot run pg_resetwal")?;
+        .context("could not run pg_resetwal")?;
     succeeded("pg_resetwal", &output)
 }
 
@@ -132,14 +132,14 @@ pub fn segment_name(timeline: u32, number: u64, segment_bytes: u64) -> String {
     format!("{timeline:08X}{:08X}{:08X}", number / per_log, number % per_log)
 }
 
-/// A server on a copy.
-pub struct Private {
+/// A server that runs on a copy and that only this process can reach.
+pub struct PrivateServer {
     server: Server,
     config: Config,
     target: synapsedb_pg::Config,
 }
 
-impl Private {
+impl PrivateServer {
     /// Starts the server and waits until it takes sessions, its recovery included.
     ///
     /// # Errors
@@ -151,7 +151,7 @@ impl Private {
     /// The same on a copy whose passwords are not known: it asks for none.
     ///
     /// # Errors
-    /// As [`Private::start`].
+    /// As [`PrivateServer::start`].
     pub async fn start_trusting(config: Config) -> Result<Self> {
         Self::begin(config, true).await
     }
@@ -169,18 +169,18 @@ impl Private {
         loop {
             let why = tokio::select! {
                 reason = private.server.exited(&private.config.log_file) => {
-                    bail!("the server on the copy ended: {reason}");
+                    bail!("the server on the copy exited: {reason}");
                 }
                 answer = probe(&private.target, private.config.probe_timeout_ms) => match answer {
                     Probe::Alive(_) => return Ok(private),
-                    Probe::Busy => "it is busy".to_owned(),
+                    Probe::Busy => "no free connection slots".to_owned(),
                     Probe::Starting(why) | Probe::Failed(why) => why,
                 }
             };
             if Instant::now() > deadline {
                 let log = private.config.log_file.display().to_string();
                 private.stop().await;
-                bail!("the server on the copy does not become ready ({why}); see {log}");
+                bail!("the server on the copy did not become ready ({why}); see {log}");
             }
             tokio::time::sleep(POLL).await;
         }

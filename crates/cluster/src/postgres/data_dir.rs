@@ -1,4 +1,4 @@
-//! The managed server's data directory: made once, and given this agent's settings at every start.
+//! The data directory of the managed server. It is initialized once, and receives the agent's settings at every start.
 
 use std::fmt::Write as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -41,9 +41,11 @@ pub(super) fn prepare(
 pub fn major_of(dir: &Path) -> Result<u32> {
     let file = dir.join("PG_VERSION");
     let text = std::fs::read_to_string(&file).with_context(|| {
-        format!("{} is no data directory of PostgreSQL: PG_VERSION cannot be read", dir.display())
+        format!("{} is not a PostgreSQL data directory: could not read PG_VERSION", dir.display())
     })?;
-    text.trim().parse().with_context(|| format!("{} says {:?}", file.display(), text.trim()))
+    text.trim()
+        .parse()
+        .with_context(|| format!("invalid version in {}: {:?}", file.display(), text.trim()))
 }
 
 /// A command as the server's user, with an environment that does not depend on who called.
@@ -69,7 +71,7 @@ fn make(
     password: Option<&str>,
     binaries: &Binaries,
 ) -> Result<()> {
-    let password = password.context("a new server needs postgres.password_file")?;
+    let password = password.context("cannot initialize a server without postgres.password_file")?;
     let partial = sibling(&config.data_dir, "partial");
     let password_file = sibling(&config.data_dir, "password");
     write_atomic(&password_file, password.as_bytes(), 0o600)?;
@@ -79,10 +81,10 @@ fn make(
     let made = initdb(config, user, binaries, &partial, &password_file);
     let removed = std::fs::remove_file(&password_file);
     made?;
-    removed.with_context(|| format!("cannot remove {}", password_file.display()))?;
+    removed.with_context(|| format!("could not remove {}", password_file.display()))?;
     write_settings(config, user, &partial)?;
     std::fs::rename(&partial, &config.data_dir).with_context(|| {
-        format!("cannot rename {} to {}", partial.display(), config.data_dir.display())
+        format!("could not rename {} to {}", partial.display(), config.data_dir.display())
     })
 }
 
@@ -97,10 +99,11 @@ fn initdb(
     // A system without the locale C.UTF-8 has C; both sort by code point.
     for locale in ["C.UTF-8", "C"] {
         if dir.exists() {
-            std::fs::remove_dir_all(dir)
-                .with_context(|| format!("cannot remove the unfinished {}", dir.display()))?;
+            std::fs::remove_dir_all(dir).with_context(|| {
+                format!("could not remove incomplete directory {}", dir.display())
+            })?;
         }
-        std::fs::create_dir(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        std::fs::create_dir(dir).with_context(|| format!("could not create {}", dir.display()))?;
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700))?;
         if let Some(user) = user {
             user.own(dir)?;
@@ -120,7 +123,7 @@ fn initdb(
             ])
             .arg(format!("--locale={locale}"))
             .output()
-            .context("cannot run initdb")?;
+            .context("could not run initdb")?;
         if output.status.success() {
             return Ok(());
         }
@@ -143,7 +146,7 @@ fn write_settings(config: &Config, user: Option<&OsUser>, dir: &Path) -> Result<
     }
     let main = dir.join("postgresql.conf");
     let text = std::fs::read_to_string(&main)
-        .with_context(|| format!("cannot read {}", main.display()))?;
+        .with_context(|| format!("could not read {}", main.display()))?;
     let include = format!("include '{CONF_FILE}'");
     if !text.lines().any(|line| line.trim() == include) {
         let text = format!("{}\n\n{include}\n", text.trim_end());
@@ -237,15 +240,17 @@ fn make_socket_dir(dir: &Path, user: Option<&OsUser>) -> Result<()> {
             return Ok(());
         }
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(error).with_context(|| format!("cannot make {}", dir.display())),
+        Err(error) => {
+            return Err(error).with_context(|| format!("could not create {}", dir.display()));
+        }
     }
     // Under /tmp anybody may have made it first, to listen in on the agent.
     let metadata =
-        dir.symlink_metadata().with_context(|| format!("cannot read {}", dir.display()))?;
+        dir.symlink_metadata().with_context(|| format!("could not read {}", dir.display()))?;
     let own = user.map_or_else(|| rustix::process::geteuid().as_raw(), |user| user.uid);
     if !metadata.is_dir() || metadata.uid() != own || metadata.mode() & 0o077 != 0 {
         bail!(
-            "{} is not a directory that only the server's user may enter; remove it, or set postgres.socket_dir",
+            "{} must be a directory that only the server's user can access; remove it, or set postgres.socket_dir",
             dir.display()
         );
     }

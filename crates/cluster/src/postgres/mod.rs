@@ -1,8 +1,8 @@
-//! The PostgreSQL server beside the agent: made, started, supervised and stopped by it (*managed*), or run by somebody
-//! else and only checked (*attached*).
+//! The local PostgreSQL server. The agent either initializes, starts, supervises and stops it (*managed*), or only
+//! monitors an externally managed server (*attached*).
 //!
 //! **Runs on:** every node. **Invariant:** at most one server runs on a data directory, and it survives the agent: a
-//! new agent adopts the server that a killed one left.
+//! new agent adopts the server of an agent that was killed.
 
 pub mod admin;
 pub mod as_owner;
@@ -36,7 +36,7 @@ pub use binaries::Binaries;
 pub use data_dir::major_of;
 pub use os_user::OsUser;
 pub use password::{has_default_password, verifier};
-pub use probe::Facts;
+pub use probe::ServerInfo;
 pub use server::{is_running, stop_leftover};
 pub use task::Task;
 
@@ -346,10 +346,10 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
     let task = Task::new(config, local, sender, metrics, handle.outlives.clone());
     let (told, needed) = (handle.clone(), handle.health());
     Ok(Component::new(handle)
-        .runs("postgres", |stop| task.run(stop))
-        .counts(registry)
-        .tells("postgres", move || told.status())
-        .needs("postgres", move || needed.borrow().not_ready()))
+        .with_task("postgres", |stop| task.run(stop))
+        .with_metrics(registry)
+        .with_status("postgres", move || told.status())
+        .with_readiness_check("postgres", move || needed.borrow().not_ready()))
 }
 
 /// How the agent's superuser reaches the replicated database.
@@ -363,7 +363,7 @@ fn login(config: &Config) -> Result<synapsedb_pg::Config> {
             return Ok(None);
         }
         let text = std::fs::read_to_string(&config.password_file).with_context(|| {
-            format!("postgres.password_file {} cannot be read", config.password_file.display())
+            format!("could not read postgres.password_file {}", config.password_file.display())
         })?;
         Ok(Some(text.trim_end_matches(['\r', '\n']).to_owned()))
     };

@@ -26,7 +26,8 @@ impl OsUser {
         if !rustix::process::geteuid().is_root() {
             return Ok(None);
         }
-        let passwd = std::fs::read_to_string("/etc/passwd").context("cannot read /etc/passwd")?;
+        let passwd =
+            std::fs::read_to_string("/etc/passwd").context("could not read /etc/passwd")?;
         let user = passwd.lines().find_map(|line| {
             let fields: Vec<&str> = line.split(':').collect();
             (fields.first() == Some(&name))
@@ -34,8 +35,8 @@ impl OsUser {
         });
         let (uid, gid) = user.with_context(|| {
             format!(
-                "PostgreSQL does not run as root, and there is no user `{name}` to run it as; nothing was changed. \
-                 Install PostgreSQL's package, make the user, or set postgres.os_user"
+                "cannot run PostgreSQL as root, and user `{name}` does not exist; nothing was changed. Install the \
+                 PostgreSQL package, create the user, or set postgres.os_user"
             )
         })?;
         Ok(Some(Self { name: name.to_owned(), uid, gid }))
@@ -51,7 +52,8 @@ impl OsUser {
     /// # Errors
     /// When the system refuses.
     pub fn own(&self, path: &Path) -> Result<()> {
-        std::os::unix::fs::chown(path, Some(self.uid), Some(self.gid))
-            .with_context(|| format!("cannot give {} to the user {}", path.display(), self.name))
+        std::os::unix::fs::chown(path, Some(self.uid), Some(self.gid)).with_context(|| {
+            format!("could not change the owner of {} to {}", path.display(), self.name)
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! Asks the server whether it takes sessions.
+//! Health probes that check whether the server accepts connections.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ const CANNOT_CONNECT_NOW: &str = "57P03";
 /// All sessions are in use: busy, but alive.
 const TOO_MANY_CONNECTIONS: &str = "53300";
 
-/// What the server says of itself.
+/// The version and identity that the server reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct ServerInfo {
     /// `server_version_num`.
     pub version: u32,
     /// When its postmaster was started.
@@ -24,7 +24,7 @@ pub struct Facts {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Probe {
     /// It answered.
-    Alive(Facts),
+    Alive(ServerInfo),
     /// It answered that it has no session left.
     Busy,
     /// It answered that it takes none yet.
@@ -106,7 +106,7 @@ async fn within(
 ) -> Probe {
     let timeout = Duration::from_millis(timeout_ms);
     tokio::time::timeout(timeout, ask).await.unwrap_or_else(|_| {
-        Probe::Failed(format!("no answer from {} within {timeout_ms} ms", target.address()))
+        Probe::Failed(format!("no response from {} within {timeout_ms} ms", target.address()))
     })
 }
 
@@ -118,10 +118,10 @@ async fn login(target: &synapsedb_pg::Config) -> Result<Connection, Probe> {
     })
 }
 
-async fn facts(session: &mut Connection) -> synapsedb_pg::error::Result<Facts> {
+async fn facts(session: &mut Connection) -> synapsedb_pg::error::Result<ServerInfo> {
     let rows = session.query(include_str!("probe.sql")).await?;
     let text = |column| rows.first().and_then(|row| row.text(column)).unwrap_or("");
-    Ok(Facts {
+    Ok(ServerInfo {
         version: text(0).parse().unwrap_or(0),
         postmaster_started: text(1).to_owned(),
         system_identifier: text(2).to_owned(),

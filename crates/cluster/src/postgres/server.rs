@@ -31,16 +31,16 @@ pub(super) struct Server {
     log_from: u64,
 }
 
-/// Finds a postmaster that is stopped. One that does not answer may only be busy, so probes have to wait far longer.
-pub(super) struct Standstill {
+/// Detects a postmaster that a signal has stopped. Probes take far longer, as an unresponsive server may just be busy.
+pub(super) struct SuspensionDetector {
     process: Process,
     /// At so many in a row it was. They are counted and not timed: the whole machine may have stood still.
     looks: u32,
 }
 
-impl Standstill {
+impl SuspensionDetector {
     /// Returns when it is stopped. Cancel safe.
-    pub(super) async fn begun(&mut self) {
+    pub(super) async fn suspended(&mut self) {
         while self.looks < STOPPED_LOOKS {
             tick::rest(LOOKED_EVERY).await;
             self.looks = if self.process.is_stopped() { self.looks + 1 } else { 0 };
@@ -48,7 +48,7 @@ impl Standstill {
     }
 
     /// Returns when it goes on, or has ended.
-    pub(super) async fn ended(&mut self) {
+    pub(super) async fn resumed(&mut self) {
         self.looks = 0;
         while self.process.is_stopped() {
             tick::rest(LOOKED_EVERY).await;
@@ -56,8 +56,8 @@ impl Standstill {
     }
 }
 
-/// What `postmaster.pid` says of a process that runs on the data directory.
-struct Running {
+/// The contents of `postmaster.pid` for a postmaster that is running on the data directory.
+struct PostmasterInfo {
     process: Process,
     port: Option<u16>,
     socket_dir: String,
@@ -81,7 +81,7 @@ impl Server {
             }
             tracing::info!(
                 pid = server.process.pid(),
-                "the running server has other addresses: restarting it"
+                "restarting the running server because its addresses differ from the configuration"
             );
             server.stop(Duration::from_millis(config.stop_timeout_ms)).await;
         }
@@ -89,21 +89,21 @@ impl Server {
             .create(true)
             .append(true)
             .open(&config.log_file)
-            .with_context(|| format!("cannot open {}", config.log_file.display()))?;
+            .with_context(|| format!("could not open {}", config.log_file.display()))?;
         let mut command = data_dir::command(&binaries.program("postgres"), user);
         command.arg("-D").arg(&config.data_dir).stdout(log.try_clone()?).stderr(log);
         // Its own group: a Ctrl-C at the terminal is for the agent, which stops the server in order.
         command.process_group(0);
         let child =
-            tokio::process::Command::from(command).spawn().context("cannot run postgres")?;
-        let process = child.id().and_then(Process::find).context("postgres ended at once")?;
+            tokio::process::Command::from(command).spawn().context("could not run postgres")?;
+        let process = child.id().and_then(Process::find).context("postgres exited immediately")?;
         tracing::info!(pid = process.pid(), "started the server");
         Ok(Self { process, child: Some(child), log_from })
     }
 
     /// Tells from now on whether a signal has stopped it.
-    pub(super) fn standstill(&self) -> Standstill {
-        Standstill { process: self.process, looks: 0 }
+    pub(super) fn suspension(&self) -> SuspensionDetector {
+        SuspensionDetector { process: self.process, looks: 0 }
     }
 
     /// Whether an agent before this one started it.
@@ -115,12 +115,12 @@ impl Server {
     pub(super) async fn exited(&mut self, log_file: &Path) -> String {
         let how = match &mut self.child {
             Some(child) => match child.wait().await {
-                Ok(status) => format!("postgres ended ({status})"),
-                Err(error) => format!("postgres is lost: {error}"),
+                Ok(status) => format!("postgres exited ({status})"),
+                Err(error) => format!("could not wait for postgres: {error}"),
             },
             None => {
                 self.process.gone().await;
-                "postgres ended".to_owned()
+                "postgres exited".to_owned()
             }
         };
         match last_words(log_file, self.log_from) {
@@ -165,7 +165,7 @@ pub fn stop_leftover(data_dir: &Path, timeout: Duration) -> Result<Option<u32>> 
             return Ok(Some(pid));
         }
     }
-    anyhow::bail!("the PostgreSQL server with pid {pid} on {} does not stop", data_dir.display())
+    anyhow::bail!("could not stop the PostgreSQL server with PID {pid} on {}", data_dir.display())
 }
 
 /// Whether a server runs on a data directory.
@@ -175,17 +175,19 @@ pub fn is_running(data_dir: &Path) -> bool {
 
 /// The postmaster on a data directory, if one runs. `postmaster.pid` alone proves nothing: after a crash its pid may
 /// belong to any process.
-fn running(data_dir: &Path) -> Option<Running> {
+fn running(data_dir: &Path) -> Option<PostmasterInfo> {
     let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let process = Process::find(lines.first()?.parse().ok()?)?;
     let name = process.name()?;
     // A postmaster works in its data directory.
     let here = process.working_dir()? == data_dir.canonicalize().ok()?;
-    (here && (name.starts_with("postgres") || name.starts_with("postmaster"))).then(|| Running {
-        process,
-        port: lines.get(3).and_then(|port| port.parse().ok()),
-        socket_dir: lines.get(4).map(|dir| (*dir).to_owned()).unwrap_or_default(),
+    (here && (name.starts_with("postgres") || name.starts_with("postmaster"))).then(|| {
+        PostmasterInfo {
+            process,
+            port: lines.get(3).and_then(|port| port.parse().ok()),
+            socket_dir: lines.get(4).map(|dir| (*dir).to_owned()).unwrap_or_default(),
+        }
     })
 }
 

@@ -1,4 +1,4 @@
-//! The loop: keeps the managed server running, and tells how the server is.
+//! The loop that keeps the managed server running and publishes the server's health.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use tokio::sync::watch;
 
-use super::probe::{Facts, Probe, Prober, probe};
+use super::probe::{Probe, Prober, ServerInfo, probe};
 use super::server::Server;
 use super::{Config, Health, Metrics, Mode, OsUser, State, attached, bootstrap, data_dir};
 use crate::runtime::tasks::Shutdown;
@@ -28,10 +28,10 @@ pub struct Task {
     outlives: Arc<AtomicBool>,
 }
 
-/// What a life of the server came to.
-enum End {
+/// How one run of the server ended.
+enum ServerExit {
     /// Shutdown was asked for, and the server is stopped.
-    Asked,
+    Requested,
     /// It ended, or could not be started.
     Failed {
         reason: String,
@@ -67,9 +67,9 @@ impl Task {
     async fn manage(&self, stop: &Shutdown) {
         let mut failures: u32 = 0;
         while !stop.is_cancelled() {
-            match self.one_life(stop).await {
-                End::Asked => return,
-                End::Failed { reason, ready } => {
+            match self.run_server(stop).await {
+                ServerExit::Requested => return,
+                ServerExit::Failed { reason, ready } => {
                     tracing::error!("the server is down: {reason}");
                     self.down(reason);
                     failures = if ready > STABLE { 0 } else { failures.saturating_add(1) };
@@ -86,15 +86,15 @@ impl Task {
     }
 
     /// Makes, adopts or starts the server, and stays with it until it ends.
-    async fn one_life(&self, stop: &Shutdown) -> End {
+    async fn run_server(&self, stop: &Shutdown) -> ServerExit {
         let mut server = match self.start().await {
             Ok(server) => server,
             Err(error) => {
-                return End::Failed { reason: format!("{error:#}"), ready: Duration::ZERO };
+                return ServerExit::Failed { reason: format!("{error:#}"), ready: Duration::ZERO };
             }
         };
         let mut prober = Prober::default();
-        let mut standstill = server.standstill();
+        let mut suspension = server.suspension();
         let born = Instant::now();
         let mut ready_since: Option<Instant> = None;
         let mut failures = 0;
@@ -103,20 +103,20 @@ impl Task {
             let outcome = tokio::select! {
                 () = stop.cancelled() => {
                     if self.outlives.load(Ordering::Acquire) {
-                        return End::Asked;
+                        return ServerExit::Requested;
                     }
-                    self.change(|health| health.state = State::Down { reason: "the agent stops".to_owned() });
+                    self.change(|health| health.state = State::Down { reason: "the agent is stopping".to_owned() });
                     server.stop(Duration::from_millis(self.config.stop_timeout_ms)).await;
-                    return End::Asked;
+                    return ServerExit::Requested;
                 }
                 reason = server.exited(&self.config.log_file) => {
                     self.metrics.exits.inc();
                     let ready = ready_since.map_or(Duration::ZERO, |since| since.elapsed());
-                    return End::Failed { reason, ready };
+                    return ServerExit::Failed { reason, ready };
                 }
-                () = standstill.begun() => {
+                () = suspension.suspended() => {
                     self.down("a signal has stopped the postmaster: send it SIGCONT".to_owned());
-                    stop.run_until_cancelled(standstill.ended()).await;
+                    stop.run_until_cancelled(suspension.resumed()).await;
                     continue;
                 }
                 outcome = self.ask(&mut prober, wait, ready_since.is_some()) => outcome,
@@ -154,7 +154,7 @@ impl Task {
         let prepare = move || data_dir::prepare(&config, owner.as_ref(), password.as_deref());
         let binaries = tokio::task::spawn_blocking(prepare)
             .await
-            .map_err(|error| anyhow!("making the server was interrupted: {error}"))??;
+            .map_err(|error| anyhow!("server initialization was interrupted: {error}"))??;
         let server = Server::adopt_or_start(&self.config, user.as_ref(), &binaries).await?;
         if !server.is_adopted() {
             self.metrics.starts.inc();
@@ -172,8 +172,10 @@ impl Task {
                 other => return other,
             }
             if let Err(error) = bootstrap::ensure(&self.config, &self.target).await {
-                tracing::warn!("cannot make the role and the database: {error:#}");
-                return Probe::Failed(format!("cannot make the role and the database: {error:#}"));
+                tracing::warn!("could not create the role and the database: {error:#}");
+                return Probe::Failed(format!(
+                    "could not create the role and the database: {error:#}"
+                ));
             }
         }
         prober.probe(&self.target, self.config.probe_timeout_ms).await
@@ -235,7 +237,7 @@ impl Task {
         }
         let made = bootstrap::ensure(&self.config, &self.target).await;
         if let Err(error) = &made {
-            tracing::debug!("cannot make the role and the database yet: {error:#}");
+            tracing::debug!("could not create the role and the database yet: {error:#}");
         }
         made.is_ok()
     }
@@ -259,7 +261,7 @@ impl Task {
         }
     }
 
-    fn ready(&self, facts: Facts) {
+    fn ready(&self, facts: ServerInfo) {
         let known = self.health.borrow().is_ready();
         if !known {
             tracing::info!(version = facts.version, "the server is ready");
@@ -275,7 +277,7 @@ impl Task {
 
     fn down(&self, reason: String) {
         if self.health.borrow().is_ready() {
-            tracing::warn!("the server does not take sessions: {reason}");
+            tracing::warn!("the server does not accept connections: {reason}");
         }
         self.metrics.ready.set(0);
         self.change(|health| health.state = State::Down { reason });

@@ -1,4 +1,4 @@
-//! Against a real PostgreSQL: made, killed, adopted, and refused when it is not as it must be.
+//! Tests against a real PostgreSQL server: initialization, crashes, adoption and unmet requirements.
 
 #![allow(clippy::unwrap_used)]
 
@@ -16,10 +16,10 @@ use crate::os::process::Process;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn run(config: Config) -> Running {
+fn run(config: Config) -> RunningComponent {
     let stop = Shutdown::new();
     let (handle, _, task) = new(config).unwrap().alone(stop.clone());
-    Running { handle, stop, task: tokio::spawn(task) }
+    RunningComponent { handle, stop, task: tokio::spawn(task) }
 }
 
 struct Node {
@@ -49,7 +49,7 @@ impl Node {
         Self { dir, config }
     }
 
-    fn start(&self) -> Running {
+    fn start(&self) -> RunningComponent {
         run(self.config.clone())
     }
 
@@ -77,13 +77,13 @@ impl Drop for Node {
     }
 }
 
-struct Running {
+struct RunningComponent {
     handle: Handle,
     stop: Shutdown,
     task: JoinHandle<Result<()>>,
 }
 
-impl Running {
+impl RunningComponent {
     async fn until(&self, what: impl FnMut(&Health) -> bool) -> Health {
         let mut health = self.handle.health();
         let seen = tokio::time::timeout(PATIENCE, health.wait_for(what)).await;
@@ -186,14 +186,14 @@ async fn an_attached_server_is_checked_for_everything_at_once() {
 
     let wrong = check_once(&node.attached("synapsedb_agent", "wrong")).await.unwrap_err();
     assert_eq!(wrong.len(), 1);
-    assert!(wrong[0].contains("refuses the password of the role synapsedb_agent"), "{wrong:?}");
+    assert!(wrong[0].contains("rejected the password of role synapsedb_agent"), "{wrong:?}");
     let mut nobody = node.attached("synapsedb_agent", "sesame");
     nobody.url =
         Some(format!("postgresql://synapsedb_agent@127.0.0.1:{}/nowhere", node.config.port));
     let missing = check_once(&nobody).await.unwrap_err();
     assert!(missing[0].contains("has no database nowhere"), "{missing:?}");
     let plain = check_once(&node.attached("synapsedb", "synapsedb")).await.unwrap_err();
-    assert!(plain.iter().any(|problem| problem.contains("is no superuser")), "{plain:?}");
+    assert!(plain.iter().any(|problem| problem.contains("is not a superuser")), "{plain:?}");
 
     // The health follows the server: settings that are wrong after a restart, then right again.
     let watching = run(Config { probe_interval_ms: 50, ..good.clone() });
@@ -249,7 +249,7 @@ fn start_as_is(node: &Node) -> Process {
 async fn nobody_there() {
     let node = Node::new();
     let problems = check_once(&node.attached("synapsedb_agent", "sesame")).await.unwrap_err();
-    assert!(problems[0].contains("cannot be reached"), "{problems:?}");
+    assert!(problems[0].contains("could not connect to"), "{problems:?}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A copy of a stopped server for a newer major version, by `pg_upgrade`, with the commit times of its rows.
+//! Copies a stopped server to a newer major version with `pg_upgrade`, preserving commit timestamps.
 
 use std::fs::File;
 use std::path::Path;
@@ -33,8 +33,10 @@ pub fn copy(old: &Config, new: &Config, commit_times: &str) -> Result<()> {
     ] {
         command.arg(option).arg(path);
     }
-    let output =
-        command.args(["--username", &old.agent_role]).output().context("cannot run pg_upgrade")?;
+    let output = command
+        .args(["--username", &old.agent_role])
+        .output()
+        .context("could not run pg_upgrade")?;
     let said = [output.stdout, output.stderr].concat();
     let said = String::from_utf8_lossy(&said);
     let failure = said.rsplit(" ok\n").next().unwrap_or_default();
@@ -49,7 +51,7 @@ pub fn copy(old: &Config, new: &Config, commit_times: &str) -> Result<()> {
     std::fs::write(new.data_dir.join(settings), std::fs::read(old.data_dir.join(settings))?)?;
     let mut command = data_dir::command(&to.program("pg_resetwal"), user);
     command.args(["--commit-timestamp-ids", commit_times]).arg(&new.data_dir);
-    succeeded("pg_resetwal", &command.output().context("cannot run pg_resetwal")?)
+    succeeded("pg_resetwal", &command.output().context("could not run pg_resetwal")?)
 }
 
 /// Writes a file over the beginning of another: the pages that the new server has added behind it stay.
@@ -59,6 +61,6 @@ fn overlay(from: &Path, to: &Path, user: Option<&OsUser>) -> Result<()> {
         std::io::copy(&mut File::open(from)?, &mut file)?;
         file.sync_all()
     };
-    write().with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
+    write().with_context(|| format!("could not copy {} to {}", from.display(), to.display()))?;
     user.map_or(Ok(()), |user| user.own(to))
 }

@@ -1,4 +1,4 @@
-//! `GET /raft/status`: what this node knows of the agreement.
+//! The Raft routes: `GET /raft/status` and `POST /raft/members`.
 
 use std::sync::atomic::Ordering;
 
@@ -165,7 +165,10 @@ pub async fn change_members(
         }
         ChangeBody::Dismiss { node } => Command::DismissMember { node },
         ChangeBody::Require { level } if level > Level::OWN => {
-            let text = format!("this agent has level {}; nothing was changed", Level::OWN.0);
+            let text = format!(
+                "this agent supports only protocol level {}; nothing was changed",
+                Level::OWN.0
+            );
             return ErrorBody::new("refused", text).with(StatusCode::CONFLICT);
         }
         ChangeBody::Require { level } => Command::RaiseLevel { level },

@@ -1,4 +1,4 @@
-//! The votes and entries of openraft, in the store.
+//! openraft's log storage: votes and entries in the store.
 
 use std::fmt::Debug;
 use std::ops::RangeBounds;
@@ -6,7 +6,7 @@ use std::ops::RangeBounds;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{LogId, LogState, OptionalSend, RaftLogReader, StorageError, Vote};
 
-use super::machine::{Entry, Types};
+use super::machine::{Entry, TypeConfig};
 use super::store::{self, Store, name};
 
 /// openraft's view of the log. openraft calls it from one task, one call after the other, which makes all writes of
@@ -22,7 +22,7 @@ impl Log {
     }
 }
 
-impl RaftLogReader<Types> for Log {
+impl RaftLogReader<TypeConfig> for Log {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
@@ -31,10 +31,10 @@ impl RaftLogReader<Types> for Log {
     }
 }
 
-impl RaftLogStorage<Types> for Log {
+impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError<u64>> {
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError<u64>> {
         let last_purged_log_id: Option<LogId<u64>> = self.store.read_meta(name::PURGED).await?;
         let last = self.store.last_entry().await?.map(|entry| entry.log_id);
         Ok(LogState { last_purged_log_id, last_log_id: last.or(last_purged_log_id) })
@@ -56,7 +56,7 @@ impl RaftLogStorage<Types> for Log {
     async fn append<I>(
         &mut self,
         entries: I,
-        flushed: LogFlushed<Types>,
+        flushed: LogFlushed<TypeConfig>,
     ) -> Result<(), StorageError<u64>>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,

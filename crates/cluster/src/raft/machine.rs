@@ -1,4 +1,4 @@
-//! The replicated state machine: `core::state` applied in the order of the log, kept on disk, and published.
+//! The replicated state machine: applies commands to `core::state` in log order, persists the state and publishes it.
 
 use std::collections::VecDeque;
 use std::io::Cursor;
@@ -20,7 +20,7 @@ use super::store::{self, Store, name};
 
 openraft::declare_raft_types!(
     /// What openraft is about here.
-    pub(super) Types:
+    pub(super) TypeConfig:
         D = Request,
         R = Outcome,
         NodeId = u64,
@@ -28,7 +28,7 @@ openraft::declare_raft_types!(
 );
 
 /// An entry of the log.
-pub(super) type Entry = openraft::Entry<Types>;
+pub(super) type Entry = openraft::Entry<TypeConfig>;
 
 /// How many outcomes are remembered to recognise a repeated request.
 const REMEMBERED: usize = 256;
@@ -40,9 +40,9 @@ pub(crate) struct Request {
     pub(super) command: Command,
 }
 
-/// The state machine as it is stored and as it travels in a snapshot.
+/// The state machine, as stored on disk and sent in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Applied {
+pub(super) struct AppliedState {
     pub(super) last_applied: Option<LogId<u64>>,
     membership: StoredMembership<u64, EmptyNode>,
     state: ClusterState,
@@ -50,7 +50,7 @@ pub(super) struct Applied {
     recent: VecDeque<(Uuid, Outcome)>,
 }
 
-impl Applied {
+impl AppliedState {
     /// What the cluster had agreed on.
     pub(super) fn into_state(self) -> ClusterState {
         self.state
@@ -61,11 +61,11 @@ impl Applied {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct StoredSnapshot {
     meta: SnapshotMeta<u64, EmptyNode>,
-    content: Applied,
+    content: AppliedState,
 }
 
 impl StoredSnapshot {
-    fn of(content: Applied) -> Self {
+    fn of(content: AppliedState) -> Self {
         let meta = SnapshotMeta {
             last_log_id: content.last_applied,
             last_membership: content.membership.clone(),
@@ -84,29 +84,29 @@ impl StoredSnapshot {
     }
 }
 
-/// How far this node has applied the log.
-pub(super) type Published = Option<u64>;
+/// The index of the last log entry that this node has applied.
+pub(super) type AppliedIndex = Option<u64>;
 
 /// openraft's view of the state machine.
 pub(super) struct Machine {
     store: Store,
-    applied: Applied,
-    published: watch::Sender<Published>,
+    applied: AppliedState,
+    published: watch::Sender<AppliedIndex>,
     state: watch::Sender<Arc<ClusterState>>,
 }
 
 impl Machine {
     pub(super) fn new(
         store: Store,
-        applied: Applied,
-    ) -> (Self, watch::Receiver<Published>, watch::Receiver<Arc<ClusterState>>) {
+        applied: AppliedState,
+    ) -> (Self, watch::Receiver<AppliedIndex>, watch::Receiver<Arc<ClusterState>>) {
         let (published, index) = watch::channel(applied.index());
         let (state, reader) = watch::channel(Arc::new(applied.state.clone()));
         (Self { store, applied, published, state }, index, reader)
     }
 
     /// Takes over what is on disk now, and tells everybody.
-    fn publish(&mut self, applied: Applied) {
+    fn publish(&mut self, applied: AppliedState) {
         self.applied = applied;
         self.state.send_if_modified(|state| {
             let changed = **state != self.applied.state;
@@ -119,8 +119,8 @@ impl Machine {
     }
 }
 
-impl Applied {
-    fn index(&self) -> Published {
+impl AppliedState {
+    fn index(&self) -> AppliedIndex {
         self.last_applied.map(|last| last.index)
     }
 
@@ -149,7 +149,7 @@ impl Applied {
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(
@@ -189,7 +189,7 @@ impl RaftStateMachine<Types> for Machine {
         meta: &SnapshotMeta<u64, EmptyNode>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), StorageError<u64>> {
-        let mut content: Applied = serde_json::from_slice(snapshot.get_ref())
+        let mut content: AppliedState = serde_json::from_slice(snapshot.get_ref())
             .map_err(|error| StorageIOError::read_snapshot(Some(meta.signature()), &error))?;
         content.last_applied = meta.last_log_id;
         content.membership = meta.last_membership.clone();
@@ -199,7 +199,9 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError<u64>> {
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<Snapshot<TypeConfig>>, StorageError<u64>> {
         let stored: Option<StoredSnapshot> = self.store.read_meta(name::SNAPSHOT).await?;
         stored.map(travelling).transpose()
     }
@@ -210,9 +212,9 @@ impl RaftStateMachine<Types> for Machine {
 const LEAP: u64 = 1 << 30;
 
 /// Replaces the log by a snapshot in which `me` is the only voter, and the `lost` members are removed.
-pub(super) async fn found_anew(
+pub(super) async fn force_single_voter(
     store: &Store,
-    loaded: store::Loaded,
+    loaded: store::StoredState,
     me: NodeId,
     lost: &[NodeId],
 ) -> anyhow::Result<()> {
@@ -238,11 +240,11 @@ pub(super) async fn found_anew(
 /// Makes a snapshot of the state as it was when the builder was made.
 pub(super) struct Builder {
     store: Store,
-    applied: Applied,
+    applied: AppliedState,
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError<u64>> {
+impl RaftSnapshotBuilder<TypeConfig> for Builder {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<u64>> {
         let stored = StoredSnapshot::of(self.applied.clone());
         let snapshot = travelling(stored.clone())?;
         self.store
@@ -253,7 +255,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 }
 
 #[allow(clippy::result_large_err, reason = "the error is openraft's")]
-fn travelling(stored: StoredSnapshot) -> Result<Snapshot<Types>, StorageError<u64>> {
+fn travelling(stored: StoredSnapshot) -> Result<Snapshot<TypeConfig>, StorageError<u64>> {
     let content = serde_json::to_vec(&stored.content)
         .map_err(|error| StorageIOError::read_snapshot(Some(stored.meta.signature()), &error))?;
     Ok(Snapshot { meta: stored.meta, snapshot: Box::new(Cursor::new(content)) })

@@ -1,20 +1,22 @@
-//! The cluster's intent, agreed by a majority and kept on disk: who is a member, who is the primary.
+//! The cluster state, such as the members and the primary, agreed by a majority and stored on disk.
 //!
-//! **Runs on:** every node. **Invariant:** an outcome is answered only after a majority has the command on disk, and a
-//! node never forgets a vote or an entry: when its file is damaged or gone, it refuses to start.
+//! **Runs on:** every node. **Invariant:** an outcome is returned only after a majority has the command on disk, and a
+//! node never loses a vote or an entry: it refuses to start if its file is damaged or missing.
 //!
-//! openraft agrees ([`log`] and [`machine`] keep what it says in one redb file, [`network`] carries its messages over
-//! `peers`). Around it: a guard ([`task`]) that silences a leader without a majority or with a stalled disk, so that
-//! the others can elect; proposals that find the leader, and that count once however often they are repeated.
+//! openraft provides consensus ([`log`] and [`machine`] store its data in one redb file, [`network`] sends its messages
+//! over `peers`). In addition, [`task`] suspends the heartbeats of a leader that has no majority or a stalled disk, so
+//! that the other nodes can elect a new one. Proposals are forwarded to the leader and take effect once, even if
+//! retried.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use openraft::{ServerState, SnapshotPolicy};
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
@@ -25,12 +27,12 @@ use crate::component::{Component, Port};
 use crate::identity::Identity;
 use crate::peers::{self, PeerAddress};
 
-mod acknowledged;
 pub mod api;
 mod log;
 mod machine;
 mod network;
 mod propose;
+mod rollback_check;
 mod store;
 mod task;
 #[cfg(test)]
@@ -104,10 +106,10 @@ impl Config {
         }
         let election_max_ms = self.election_max_ms.max(election_ms.saturating_mul(2));
         tracing::warn!(
-            "a durable write of the Raft log takes {write_ms} ms: a node without a leader stands for election after \
+            "a durable write of the Raft log takes {write_ms} ms, so this node uses an election timeout of \
              {election_ms} to {election_max_ms} ms instead of {} to {} ms. If other nodes have faster disks, set \
-             raft.election_min_ms and raft.election_max_ms to these values there too, or they do not wait for this \
-             node's vote; a faster disk for {} lets a failover be as quick as the section [raft] says",
+             raft.election_min_ms and raft.election_max_ms to these values there too, or they will not wait for this \
+             node's vote; with a faster disk for {}, failover is as fast as configured in section [raft]",
             self.election_min_ms,
             self.election_max_ms,
             self.dir.display()
@@ -149,7 +151,7 @@ impl Config {
             ..openraft::Config::default()
         };
         config.validate().context(
-            "the section [raft] contradicts itself: heartbeat_ms < election_min_ms < election_max_ms must hold",
+            "invalid section [raft]: heartbeat_ms < election_min_ms < election_max_ms must hold",
         )
     }
 }
@@ -172,12 +174,12 @@ pub fn last_state(dir: &Path, identity: &Identity) -> Option<ClusterState> {
 ///
 /// # Errors
 /// The log cannot be read or written; it is unchanged then.
-pub async fn go_on_without(dir: &Path, identity: &Identity, lost: &[NodeId]) -> Result<()> {
+pub async fn restore_quorum(dir: &Path, identity: &Identity, lost: &[NodeId]) -> Result<()> {
     let (store, loaded) = store::Store::open(dir, identity)?;
-    machine::found_anew(&store, loaded, identity.node, lost).await
+    machine::force_single_voter(&store, loaded, identity.node, lost).await
 }
 
-type RaftNode = openraft::Raft<machine::Types>;
+type RaftNode = openraft::Raft<machine::TypeConfig>;
 
 /// What the handle, the task and the services share.
 struct Shared {
@@ -186,7 +188,7 @@ struct Shared {
     raft: RaftNode,
     peers: peers::Handle,
     store: store::Store,
-    applied: watch::Receiver<machine::Published>,
+    applied: watch::Receiver<machine::AppliedIndex>,
     state: watch::Receiver<Arc<ClusterState>>,
     /// This node leads without a majority, or with a stalled disk: it neither counts as leader nor renews its lease.
     silenced: AtomicBool,
@@ -230,20 +232,20 @@ pub async fn new(
     let (store, loaded) = match opened {
         Ok(opened) => opened?,
         // redb trusts what it reads to be well-formed and may panic when it is not.
-        Err(panic) => bail!(store::damaged(&file, &format!("it could not be read ({panic})"))),
+        Err(panic) => bail!(store::damaged(&file, &format!("could not read it ({panic})"))),
     };
     let pristine = loaded.pristine;
     let told_ms = config.heartbeat_ms;
     let config = config.paced(loaded.write);
     let openraft_config = Arc::new(config.openraft(identity.cluster_id)?);
-    acknowledged::check(&peers, identity.uuid, loaded.last_index).await?;
+    rollback_check::check(&peers, identity.uuid, loaded.last_index).await?;
     store.register(&mut metrics);
     let (machine, applied, state) = machine::Machine::new(store.clone(), loaded.applied);
     let network = network::Network::new(peers.clone(), &identity, state.clone());
     let log = log::Log::new(store.clone());
     let raft = RaftNode::new(me, openraft_config, network, log, machine)
         .await
-        .with_context(|| format!("cannot start Raft from {}", file.display()))?;
+        .with_context(|| format!("could not start Raft from {}", file.display()))?;
     let shared = Arc::new(Shared {
         config,
         identity,
@@ -257,23 +259,23 @@ pub async fn new(
         leader_commit: AtomicU64::new(0),
         leader_seen: Mutex::new(None),
     });
-    acknowledged::serve(&shared);
+    rollback_check::serve(&shared);
     network::serve(&shared);
     propose::serve(&shared);
     if pristine && members.first() == Some(&me) {
-        tracing::info!(?members, "founding the cluster");
-        shared.raft.initialize(members).await.context("cannot found the cluster")?;
+        tracing::info!(?members, "bootstrapping the cluster");
+        shared.raft.initialize(members).await.context("could not bootstrap the cluster")?;
     }
     let task = Task::new(shared.clone(), Duration::from_millis(told_ms), &mut metrics);
     let handle = Handle { shared };
     let (told, led, appointed) = (handle.clone(), handle.clone(), handle.clone());
     Ok(Component::new(handle.clone())
-        .runs("raft", |stop| task.run(stop))
-        .counts(metrics)
-        .serves(Port::Raft, api::routes(handle), api::document())
-        .tells("raft", move || told.status())
-        .needs("raft", leader_check(led))
-        .needs("primary", move || {
+        .with_task("raft", |stop| task.run(stop))
+        .with_metrics(metrics)
+        .with_routes(Port::Raft, api::routes(handle), api::document())
+        .with_status("raft", move || told.status())
+        .with_readiness_check("raft", leader_check(led))
+        .with_readiness_check("primary", move || {
             let nobody = appointed.state().primary.is_none();
             nobody.then(|| "no primary has been appointed".to_owned())
         }))
@@ -322,7 +324,7 @@ impl Handle {
 
     /// Whether [`Handle::state`] includes everything that was committed before the agent started. Until then it is the
     /// state that was stored on disk, and [`Handle::leader`] is the leader of that time.
-    pub fn has_caught_up(&self) -> bool {
+    pub fn has_current_state(&self) -> bool {
         let Shared { raft, leader_commit, .. } = &*self.shared;
         let (leads, committed) = (self.is_leader(), leader_commit.load(Ordering::Acquire));
         let metrics = raft.metrics();
@@ -375,7 +377,7 @@ impl Shared {
     /// Records whether a leader is known now, and returns when one last was.
     fn observe_leader(&self) -> Option<Instant> {
         let now = self.leader().map(|_| Instant::now());
-        let mut seen = self.leader_seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.leader_seen.lock();
         *seen = now.or(*seen);
         *seen
     }

@@ -1,5 +1,5 @@
-//! Raft's messages over `peers`. Each carries the sender's identity, so that a node whose data was wiped or copied
-//! neither votes nor counts under a number that the cluster knows as another's.
+//! Sends Raft messages over `peers`. Each message carries the sender's identity, so that a node whose data was wiped or
+//! copied can neither vote nor count toward a majority under a node ID that is registered with another identity.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ use synapsedb_core::state::ClusterState;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::machine::Types;
+use super::machine::TypeConfig;
 use super::{Shared, node_id};
 use crate::identity::Identity;
 use crate::peers::{self, CallError};
@@ -51,6 +51,22 @@ pub(super) struct Client {
     called: Option<Instant>,
 }
 
+/// Why a Raft message could not be sent or accepted.
+#[derive(Debug, thiserror::Error)]
+enum MessageError {
+    #[error("could not encode a Raft message: {0}")]
+    Encode(serde_json::Error),
+    #[error("invalid Raft message: too short")]
+    TooShort,
+    #[error("invalid Raft message: {0}")]
+    Decode(serde_json::Error),
+    #[error(
+        "node {from} is registered as {registered}, but the sender is {uuid}: its data was wiped or copied, and it \
+         must join as a new node"
+    )]
+    WrongSender { from: NodeId, registered: String, uuid: Uuid },
+}
+
 impl Network {
     pub(super) fn new(
         peers: peers::Handle,
@@ -61,7 +77,7 @@ impl Network {
     }
 }
 
-impl RaftNetworkFactory<Types> for Network {
+impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Client {
@@ -82,13 +98,14 @@ impl Client {
         let unreachable =
             |text: String| Failure::Unreachable(Unreachable::from(AnyError::error(text)));
         let node = node_id(self.target)
-            .ok_or_else(|| unreachable(format!("{} is no node", self.target)))?;
+            .ok_or_else(|| unreachable(format!("invalid node ID {}", self.target)))?;
         // A leader that hears nothing must not be heard either, or the others elect nobody.
         if self.called.is_some_and(|called| self.network.peers.is_silent_since(node, called)) {
-            return Err(unreachable(format!("node {node} has not answered the last call")));
+            return Err(unreachable(format!("node {node} has not responded to the last call")));
         }
         self.called = Some(Instant::now());
-        let body = seal(self.network.uuid, &request).map_err(unreachable)?;
+        let body =
+            seal(self.network.uuid, &request).map_err(|error| unreachable(error.to_string()))?;
         // A little less than openraft's own limit: then `peers` sees the time-out and gives a dead connection up.
         let timeout = option.hard_ttl().mul_f32(0.95);
         let answer = self.network.peers.call_within(node, service, body, timeout).await;
@@ -102,15 +119,16 @@ impl Client {
             error => unreachable(error.to_string()),
         })?;
         let answer: Result<A, RaftError<u64, E>> =
-            open(&self.network.state.borrow(), node, &answer).map_err(unreachable)?;
+            open(&self.network.state.borrow(), node, &answer)
+                .map_err(|error| unreachable(error.to_string()))?;
         answer.map_err(|error| Failure::RemoteError(RemoteError::new(self.target, error)))
     }
 }
 
-impl RaftNetwork<Types> for Client {
+impl RaftNetwork<TypeConfig> for Client {
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<Types>,
+        request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64>>> {
         self.call(APPEND, RPCTypes::AppendEntries, request, option).await
@@ -118,7 +136,7 @@ impl RaftNetwork<Types> for Client {
 
     async fn install_snapshot(
         &mut self,
-        request: InstallSnapshotRequest<Types>,
+        request: InstallSnapshotRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<
         InstallSnapshotResponse<u64>,
@@ -142,7 +160,7 @@ impl RaftNetwork<Types> for Client {
 
 /// Answers the messages of the other members.
 pub(super) fn serve(shared: &Arc<Shared>) {
-    register(shared, APPEND, |shared, request: AppendEntriesRequest<Types>| async move {
+    register(shared, APPEND, |shared, request: AppendEntriesRequest<TypeConfig>| async move {
         shared.led_at.send_replace(Instant::now());
         let committed = request.leader_commit.map_or(0, |entry| entry.index);
         shared.leader_commit.fetch_max(committed, Ordering::AcqRel);
@@ -171,16 +189,16 @@ fn register<Q, A, E, F>(
         Box::pin(async move {
             let shared = shared.ok_or("Raft has stopped")?;
             let state = shared.state.borrow().clone();
-            let request: Q = open(&state, from, &body)?;
+            let request: Q = open(&state, from, &body).map_err(|error| error.to_string())?;
             let uuid = shared.identity.uuid;
-            seal(uuid, &work(shared, request).await)
+            seal(uuid, &work(shared, request).await).map_err(|error| error.to_string())
         })
     });
 }
 
 /// A message as it travels: who sends it, and what.
-fn seal(uuid: Uuid, message: &impl Serialize) -> Result<Bytes, String> {
-    let json = serde_json::to_vec(message).map_err(|error| error.to_string())?;
+fn seal(uuid: Uuid, message: &impl Serialize) -> Result<Bytes, MessageError> {
+    let json = serde_json::to_vec(message).map_err(MessageError::Encode)?;
     let mut bytes = BytesMut::with_capacity(UUID_BYTES + json.len());
     bytes.put_slice(uuid.as_bytes());
     bytes.put_slice(&json);
@@ -192,18 +210,13 @@ fn open<T: DeserializeOwned>(
     state: &ClusterState,
     from: NodeId,
     bytes: &[u8],
-) -> Result<T, String> {
-    let (uuid, json) =
-        bytes.split_first_chunk::<UUID_BYTES>().ok_or("a Raft message is too short")?;
+) -> Result<T, MessageError> {
+    let (uuid, json) = bytes.split_first_chunk::<UUID_BYTES>().ok_or(MessageError::TooShort)?;
     let (known, uuid) = (state.members.get(&from), Uuid::from_bytes(*uuid));
     if let Some(known) = known
         && known.uuid.parse() != Ok(uuid)
     {
-        return Err(format!(
-            "node {from} is known as {}, this one is {uuid}: its data was wiped or copied, and it must join as a new \
-             node",
-            known.uuid
-        ));
+        return Err(MessageError::WrongSender { from, registered: known.uuid.clone(), uuid });
     }
-    serde_json::from_slice(json).map_err(|error| format!("a malformed Raft message: {error}"))
+    serde_json::from_slice(json).map_err(MessageError::Decode)
 }

@@ -1,4 +1,4 @@
-//! Brings a command to the leader, wherever it is, and its outcome back.
+//! Forwards a command to the current leader and returns its outcome.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,8 +36,8 @@ pub enum ProposeError {
     },
     /// A member could not read the command.
     #[error(
-        "this needs agents of level {} on all nodes, and that of node {node} is older or has not been heard. Nothing \
-         was changed: update it, start it, or take it out (synapsedb node part {node})",
+        "this command requires protocol level {} on all nodes, but the agent of node {node} is older or has not been \
+         reached. Nothing was changed: upgrade that agent, start it, or remove the node (synapsedb node part {node})",
         level.0
     )]
     OlderMember {
@@ -97,7 +97,7 @@ async fn commit(shared: &Arc<Shared>, command: Command) -> Result<Outcome, Propo
             None => Attempt::NotLeader { leader: None },
             Some(leader) => {
                 timeout_at(deadline, attempt(shared, leader, &request)).await.unwrap_or_else(|_| {
-                    Attempt::Failed { reason: format!("node {leader} did not answer in time") }
+                    Attempt::Failed { reason: format!("node {leader} did not respond in time") }
                 })
             }
         };
@@ -109,7 +109,7 @@ async fn commit(shared: &Arc<Shared>, command: Command) -> Result<Outcome, Propo
             Attempt::NotLeader { leader: Some(other) } if leader != node_id(other) => {
                 // Told where to go: no pause, but only if that is somewhere else.
                 hint = node_id(other);
-                reason = format!("node {other} should lead");
+                reason = format!("redirected to node {other} as the leader");
                 if hint != Some(shared.identity.node) || shared.leads() {
                     tokio::task::yield_now().await;
                     continue;
@@ -158,7 +158,7 @@ async fn write(shared: &Arc<Shared>, request: Request) -> Attempt {
             Attempt::Failed { reason: error.to_string() }
         }
         Ok(Err(RaftError::Fatal(error))) => Attempt::Stopped { reason: error.to_string() },
-        Err(_) => Attempt::Failed { reason: "the leader waits for a majority".to_owned() },
+        Err(_) => Attempt::Failed { reason: "the leader is waiting for a majority".to_owned() },
     }
 }
 

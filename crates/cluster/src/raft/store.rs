@@ -1,18 +1,18 @@
-//! The file of Raft: everything in one redb database, each value under a checksum of its own, each write durable
-//! before it is answered.
+//! Raft storage: one redb database in which each value has a checksum and each write is durable before it returns.
 //!
-//! The tables are `log` (index → entry) and `meta` (name → value). A value is `crc32c | JSON`; the checksum covers
-//! the key too, so a value that turns up in another place is found out. Commits are of redb's two-phase kind: with the
-//! one-phase kind a damaged newest commit would be taken for a torn one, and the file would silently be one commit
-//! older, which a vote must never be.
+//! The tables are `log` (index → entry) and `meta` (name → value). A value is `crc32c | JSON`. The checksum also covers
+//! the key, so a misplaced value is detected. Commits use redb's two-phase mode: in one-phase mode, a damaged latest
+//! commit would be mistaken for a torn write and the file would silently roll back by one commit, which must never
+//! happen to a vote.
 
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use openraft::{AnyError, LogId, StorageError, StorageIOError, Vote};
+use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use redb::{Database, ReadableDatabase as _, ReadableTable, TableDefinition, WriteTransaction};
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::machine::{Applied, Entry};
+use super::machine::{AppliedState, Entry};
 use crate::identity::Identity;
 
 /// The name of the file.
@@ -66,13 +66,13 @@ struct Inner {
     write_seconds: Histogram,
 }
 
-/// What the file held when it was opened.
-pub(super) struct Loaded {
+/// The contents of the file at the time it was opened.
+pub(super) struct StoredState {
     /// It has never held a vote or an entry.
     pub(super) pristine: bool,
     /// The index of the last entry, also if only a snapshot holds it.
     pub(super) last_index: Option<u64>,
-    pub(super) applied: Applied,
+    pub(super) applied: AppliedState,
     /// How long a small durable write takes on this disk.
     pub(super) write: Duration,
 }
@@ -82,22 +82,23 @@ const TIMED_WRITES: usize = 3;
 
 impl Store {
     /// Opens and verifies the file in `dir`, or makes it when this node has never had one. Blocks.
-    pub(super) fn open(dir: &Path, identity: &Identity) -> Result<(Self, Loaded)> {
+    pub(super) fn open(dir: &Path, identity: &Identity) -> Result<(Self, StoredState)> {
         let file = dir.join(FILE);
         let started = dir.parent().unwrap_or(dir).join(STARTED);
         let exists =
-            file.try_exists().with_context(|| format!("cannot look for {}", file.display()))?;
+            file.try_exists().with_context(|| format!("could not access {}", file.display()))?;
         if !exists && started.exists() {
             bail!(
-                "the Raft log {} is gone, but node {} has had one ({} says so). A node that forgets its votes could \
-                 undo what the cluster has agreed on, so it does not start; nothing was changed. Put the file back, \
-                 or remove the node from the cluster and add it as a new one",
+                "the Raft log {} is missing, but node {} previously had one (according to {}). A node that has lost \
+                 its votes could undo committed decisions, so it cannot start; nothing was changed. Restore the file, \
+                 or remove the node from the cluster and add it as a new node",
                 file.display(),
                 identity.node,
                 started.display()
             );
         }
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        std::fs::create_dir_all(dir)
+            .with_context(|| format!("could not create {}", dir.display()))?;
         let owner = Owner {
             format: FORMAT,
             cluster_id: identity.cluster_id,
@@ -116,7 +117,7 @@ impl Store {
         let loaded =
             store.verify().map_err(|error| anyhow!(damaged(&file, &format!("{error:#}"))))?;
         let write = store.time_writes(&owner)?;
-        Ok((store, Loaded { write, ..loaded }))
+        Ok((store, StoredState { write, ..loaded }))
     }
 
     /// How long a durable write takes: that of the owner, who stays the same.
@@ -125,7 +126,7 @@ impl Store {
         for time in &mut times {
             let begin = Instant::now();
             self.commit(|transaction| put(transaction, name::OWNER, owner))
-                .with_context(|| format!("cannot write {}", self.inner.file.display()))?;
+                .with_context(|| format!("could not write {}", self.inner.file.display()))?;
             *time = begin.elapsed();
         }
         times.sort_unstable();
@@ -141,8 +142,8 @@ impl Store {
         match found {
             Some(found) if found == *owner => Ok(()),
             Some(found) => bail!(
-                "the Raft log {} belongs to node {} ({}) of cluster {} (format {}), this is node {} ({}) of cluster \
-                 {}; nothing was changed. Give each node its own data directory",
+                "the Raft log {} belongs to node {} ({}) of cluster {} (format {}), but this is node {} ({}) of \
+                 cluster {}; nothing was changed. Give each node its own data directory",
                 file.display(),
                 found.node,
                 found.uuid,
@@ -152,21 +153,21 @@ impl Store {
                 owner.uuid,
                 owner.cluster_id
             ),
-            None if started => bail!(damaged(file, "it is empty, but it once was not")),
+            None if started => bail!(damaged(file, "it is unexpectedly empty")),
             None => self
                 .commit(|transaction| {
                     transaction.open_table(LOG)?;
                     put(transaction, name::OWNER, owner)
                 })
-                .with_context(|| format!("cannot write {}", file.display())),
+                .with_context(|| format!("could not write {}", file.display())),
         }
     }
 
     /// Reads everything once: checksums, no holes, and an order that makes sense.
-    fn verify(&self) -> Result<Loaded> {
+    fn verify(&self) -> Result<StoredState> {
         let vote: Option<Vote<u64>> = self.meta(name::VOTE)?;
         let purged: Option<LogId<u64>> = self.meta(name::PURGED)?;
-        let applied: Applied = self.meta(name::APPLIED)?.unwrap_or_default();
+        let applied: AppliedState = self.meta(name::APPLIED)?.unwrap_or_default();
         let _: Option<super::machine::StoredSnapshot> = self.meta(name::SNAPSHOT)?;
         let entries = self.entries_now((Bound::Unbounded, Bound::Unbounded))?;
         let mut previous = purged;
@@ -179,7 +180,7 @@ impl Store {
         // Where a kill came between a snapshot and the removal of what it replaces, the log ends earlier: openraft
         // clears that up.
         let last_index = previous.max(applied.last_applied).map(|last| last.index);
-        Ok(Loaded {
+        Ok(StoredState {
             pristine: vote.is_none() && previous.is_none(),
             last_index,
             applied,
@@ -197,7 +198,7 @@ impl Store {
 
     /// How long the write that is under way has been so.
     pub(super) fn writing_for(&self) -> Option<Duration> {
-        let since = self.inner.writing_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = self.inner.writing_since.lock();
         since.map(|since| since.elapsed())
     }
 
@@ -251,7 +252,8 @@ impl Store {
     ) -> Result<T, StorageError<u64>> {
         let done = done.map_err(anyhow::Error::from).and_then(|done| done);
         done.map_err(|error| {
-            let text = format!("the Raft log {}: {error:#}", self.inner.file.display());
+            let text =
+                format!("could not access the Raft log {}: {error:#}", self.inner.file.display());
             tracing::error!("{text}");
             wrap(AnyError::error(text)).into()
         })
@@ -259,7 +261,7 @@ impl Store {
 
     fn commit(&self, work: impl FnOnce(&WriteTransaction) -> Result<()>) -> Result<()> {
         let begin = Instant::now();
-        let _writing = Writing::begin(&self.inner.writing_since, begin);
+        let _writing = WriteGuard::begin(&self.inner.writing_since, begin);
         let mut transaction = self.inner.database.begin_write()?;
         // Durability::Immediate is redb's default: the commit returns after fsync.
         transaction.set_two_phase_commit(true);
@@ -291,27 +293,27 @@ impl Store {
     }
 }
 
-/// Marks the time of a write, however it ends.
-struct Writing<'a>(&'a Mutex<Option<Instant>>);
+/// Records the start time of a write until the write completes or fails.
+struct WriteGuard<'a>(&'a Mutex<Option<Instant>>);
 
-impl<'a> Writing<'a> {
+impl<'a> WriteGuard<'a> {
     fn begin(since: &'a Mutex<Option<Instant>>, now: Instant) -> Self {
-        *since.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+        *since.lock() = Some(now);
         Self(since)
     }
 }
 
-impl Drop for Writing<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock() = None;
     }
 }
 
 /// What to say of a damaged file.
 pub(super) fn damaged(file: &Path, what: &str) -> String {
     format!(
-        "the Raft log {} is damaged: {what}. Nothing of it is used. Restore the file from a \
-         copy of this very node taken after its last stop, or remove the node from the cluster and add it as a new one",
+        "the Raft log {} is damaged: {what}. None of its contents are used. Restore the file from a copy of the same \
+         node taken after its last shutdown, or remove the node from the cluster and add it as a new node",
         file.display()
     )
 }
@@ -324,14 +326,14 @@ fn open_database(file: &Path) -> Result<Database> {
     match opened {
         Ok(database) => Ok(database),
         Err(redb::DatabaseError::DatabaseAlreadyOpen) => bail!(
-            "the Raft log {} is in use by another process; is the agent of this node already running?",
+            "the Raft log {} is in use by another process; check whether the agent of this node is already running",
             file.display()
         ),
         Err(redb::DatabaseError::Storage(redb::StorageError::Io(error)))
             if error.kind() != std::io::ErrorKind::InvalidData
                 && error.kind() != std::io::ErrorKind::UnexpectedEof =>
         {
-            Err(error).with_context(|| format!("cannot open the Raft log {}", file.display()))
+            Err(error).with_context(|| format!("could not open the Raft log {}", file.display()))
         }
         Err(error) => bail!(damaged(file, &error.to_string())),
     }
@@ -347,7 +349,7 @@ fn remember(started: &Path) -> Result<()> {
         let directory = started.parent().unwrap_or(Path::new("."));
         std::fs::File::open(directory)?.sync_all()
     };
-    write().with_context(|| format!("cannot write {}", started.display()))
+    write().with_context(|| format!("could not write {}", started.display()))
 }
 
 /// Writes a value of the table `meta`.
@@ -364,7 +366,7 @@ pub(super) fn put(
 /// Removes the entries up to here, as far as the state has them: what a snapshot is to replace is needed until that is
 /// installed.
 pub(super) fn purge(transaction: &WriteTransaction, through: LogId<u64>) -> Result<()> {
-    let applied: Applied = {
+    let applied: AppliedState = {
         let table = transaction.open_table(META)?;
         let value = table.get(name::APPLIED)?;
         let applied = value.map(|value| open(name::APPLIED.as_bytes(), value.value()));
@@ -401,7 +403,7 @@ pub(super) fn remove_entries(
 fn open_entry(index: u64, value: &[u8]) -> Result<Entry> {
     let entry: Entry =
         open(&index.to_be_bytes(), value).with_context(|| format!("entry {index}"))?;
-    ensure!(entry.log_id.index == index, "entry {index} says it is {}", entry.log_id.index);
+    ensure!(entry.log_id.index == index, "entry {index} contains index {}", entry.log_id.index);
     Ok(entry)
 }
 
@@ -417,7 +419,7 @@ fn seal(key: &[u8], value: &impl Serialize) -> Result<Vec<u8>> {
 }
 
 fn open<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T> {
-    let (sum, json) = value.split_first_chunk::<4>().context("it is too short")?;
-    ensure!(u32::from_le_bytes(*sum) == checksum(key, json), "its checksum does not fit");
-    serde_json::from_slice(json).context("it is not what this version writes")
+    let (sum, json) = value.split_first_chunk::<4>().context("the value is too short")?;
+    ensure!(u32::from_le_bytes(*sum) == checksum(key, json), "checksum mismatch");
+    serde_json::from_slice(json).context("unrecognized format")
 }

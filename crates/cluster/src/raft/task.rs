@@ -1,9 +1,9 @@
-//! The guard of the leader, and the figures of Raft.
+//! Monitors the leader and updates the Raft metrics.
 //!
-//! openraft 0.9 lets a leader that has lost its majority go on with its heartbeats; each renews the lease of the
-//! followers that it still reaches, so that they never elect (openraft issue 2080). And a leader whose disk has stalled
-//! leads on although nothing can be committed. The guard silences both: without heartbeats the leases run out and
-//! those that can agree elect another.
+//! In openraft 0.9, a leader that has lost its majority continues to send heartbeats. Each one renews the leader lease
+//! on the followers that it still reaches, so they never start an election (openraft issue 2080). A leader with a
+//! stalled disk also remains leader although nothing can be committed. In both cases this task suspends the heartbeats,
+//! so that the leases expire and the nodes that can form a majority elect a new leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -115,7 +115,7 @@ impl Task {
         if !alone && unconfirmed > patience {
             self.set_silenced(Some("no majority has confirmed it"));
         } else if stalled > Duration::from_millis(config.disk_stall_ms) {
-            self.set_silenced(Some("its disk does not finish a write"));
+            self.set_silenced(Some("its disk is stalled"));
         } else if unconfirmed < patience / 2 {
             // A majority is back, or the disk is, before anybody else was elected: lead on.
             self.set_silenced(None);
@@ -145,9 +145,11 @@ impl Task {
         match reason {
             Some(reason) => {
                 self.silenced.inc();
-                tracing::warn!("this node led and is silenced, so that others can elect: {reason}");
+                tracing::warn!(
+                    "this leader suspended its heartbeats so that the other nodes can elect a new leader: {reason}"
+                );
             }
-            None => tracing::info!("this node is no longer silenced"),
+            None => tracing::info!("this node no longer suspends its heartbeats"),
         }
     }
 

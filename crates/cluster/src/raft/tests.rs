@@ -1,4 +1,4 @@
-//! Three nodes on real sockets and real files agree, survive each other, and refuse what is damaged.
+//! Three nodes with real sockets and files: consensus, node failures and rejection of damaged logs.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -225,11 +225,11 @@ async fn a_node_that_lost_its_log_or_its_identity_stays_out() {
     let kept = cluster.directory("kept.redb");
     std::fs::rename(&file, &kept).unwrap();
     let text = refusal(&cluster, 3).await;
-    assert!(text.contains("is gone, but node 3 has had one"), "{text}");
+    assert!(text.contains("is missing, but node 3 previously had one"), "{text}");
     assert!(!file.exists(), "nothing was made in its place");
     std::fs::write(&file, b"").unwrap();
     let text = refusal(&cluster, 3).await;
-    assert!(text.contains("is damaged: it is empty"), "{text}");
+    assert!(text.contains("is damaged: it is unexpectedly empty"), "{text}");
     std::fs::write(&file, b"no database at all").unwrap();
     let text = refusal(&cluster, 3).await;
     assert!(text.contains("is damaged"), "{text}");
@@ -485,7 +485,7 @@ fn a_kill_while_a_snapshot_is_installed_is_no_damage() {
     let (dir, identity) = (folder.path().join("raft"), identity());
     let open = || store::Store::open(&dir, &identity).unwrap();
     let applied = |index| {
-        let mut applied = machine::Applied::default();
+        let mut applied = machine::AppliedState::default();
         applied.last_applied = Some(id(index));
         applied
     };

@@ -1,9 +1,11 @@
-//! On the leader: who votes follows who is a member. A joining node receives the log first and votes when it is active.
+//! On the leader, keeps the Raft membership in line with the cluster's members. A joining node starts as a learner and
+//! becomes a voter when it is active.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use openraft::{ChangeMembers, EmptyNode, Membership};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, MemberStatus};
@@ -22,7 +24,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     /// It receives the log.
-    Teach(NodeId),
+    AddLearner(NodeId),
     /// It votes.
     Promote(NodeId),
     /// It is no longer there.
@@ -50,11 +52,15 @@ pub(super) async fn follow(shared: Arc<Shared>, stop: Shutdown) {
             let all = ChangeMembers::ReplaceAllVoters(voters);
             // Whoever is no voter then still receives the log, until its own change comes.
             match timeout(CHANGE_TIMEOUT, shared.raft.change_membership(all, true)).await {
-                Ok(Ok(_)) => tracing::info!("an interrupted change of the voters is finished"),
+                Ok(Ok(_)) => tracing::info!("completed an interrupted Raft membership change"),
                 Ok(Err(error)) => {
-                    tracing::warn!("an interrupted change of the voters goes on: {error}");
+                    tracing::warn!(
+                        "could not complete an interrupted Raft membership change: {error}"
+                    );
                 }
-                Err(_) => tracing::warn!("an interrupted change of the voters takes its time"),
+                Err(_) => {
+                    tracing::warn!("timed out completing an interrupted Raft membership change")
+                }
             }
             continue;
         }
@@ -68,38 +74,35 @@ pub(super) async fn follow(shared: Arc<Shared>, stop: Shutdown) {
         };
         if let Some(change) = next {
             match timeout(CHANGE_TIMEOUT, make(&shared, change)).await {
-                Ok(Ok(())) => tracing::info!("the voters have changed: {change:?}"),
+                Ok(Ok(())) => tracing::info!("Raft membership changed: {change:?}"),
                 Ok(Err(error)) => {
-                    tracing::warn!("the voters were not changed ({change:?}): {error}")
+                    tracing::warn!("could not change the Raft membership ({change:?}): {error}")
                 }
-                Err(_) => tracing::warn!("the voters were not changed in time ({change:?})"),
+                Err(_) => tracing::warn!("timed out changing the Raft membership ({change:?})"),
             }
         }
     }
 }
 
-async fn make(shared: &Shared, change: Change) -> Result<(), String> {
+async fn make(shared: &Shared, change: Change) -> Result<()> {
     let id = |node: NodeId| u64::from(node.get());
-    let text = |error: &dyn std::error::Error| error.to_string();
     match change {
-        Change::Teach(node) => {
-            let done = shared.raft.add_learner(id(node), EmptyNode {}, false).await;
-            done.map(drop).map_err(|error| text(&error))
+        Change::AddLearner(node) => {
+            shared.raft.add_learner(id(node), EmptyNode {}, false).await?;
         }
         Change::Promote(node) => {
             let add = ChangeMembers::AddVoterIds(BTreeSet::from([id(node)]));
-            shared.raft.change_membership(add, true).await.map(drop).map_err(|error| text(&error))
+            shared.raft.change_membership(add, true).await?;
         }
         Change::Remove(node) => {
             let voter = ChangeMembers::RemoveVoters(BTreeSet::from([id(node)]));
-            let done = shared.raft.change_membership(voter, false).await;
-            done.map(drop).map_err(|error| text(&error))?;
+            shared.raft.change_membership(voter, false).await?;
             let learner = ChangeMembers::RemoveNodes(BTreeSet::from([id(node)]));
             // Gone already, unless it never voted.
             let _ = shared.raft.change_membership(learner, false).await;
-            Ok(())
         }
     }
+    Ok(())
 }
 
 fn next(
@@ -110,7 +113,7 @@ fn next(
     for (&node, member) in &state.members {
         let change = match member.status {
             MemberStatus::Removed => known.contains(&node).then_some(Change::Remove(node)),
-            _ if !known.contains(&node) => Some(Change::Teach(node)),
+            _ if !known.contains(&node) => Some(Change::AddLearner(node)),
             MemberStatus::Active => (!voters.contains(&node)).then_some(Change::Promote(node)),
             MemberStatus::Joining | MemberStatus::Leaving => None,
         };
@@ -160,7 +163,7 @@ mod tests {
         state.apply(&register(2));
         assert_eq!(next(&state, &set(&[1, 2]), &set(&[1, 2])), None);
         state.apply(&admit(3));
-        assert_eq!(next(&state, &set(&[1, 2]), &set(&[1, 2])), Some(Change::Teach(node(3))));
+        assert_eq!(next(&state, &set(&[1, 2]), &set(&[1, 2])), Some(Change::AddLearner(node(3))));
         assert_eq!(next(&state, &set(&[1, 2]), &set(&[1, 2, 3])), None);
         state.apply(&register(3));
         assert_eq!(next(&state, &set(&[1, 2]), &set(&[1, 2, 3])), Some(Change::Promote(node(3))));

@@ -1,4 +1,4 @@
-//! Runs the components: spawned by name, stopped together, and the first that ends stops the agent.
+//! Runs the components as named tasks that stop together. The first task to exit stops the agent.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -47,7 +47,7 @@ impl Tasks {
             biased;
             () = self.shutdown.cancelled() => Ok(()),
             Some(ended) = self.set.join_next() => Err(match ended {
-                Ok((name, Ok(()))) => anyhow!("component {name} ended without being asked to"),
+                Ok((name, Ok(()))) => anyhow!("component {name} exited unexpectedly"),
                 Ok((name, Err(error))) => error.context(format!("component {name} failed")),
                 Err(error) => anyhow!("a component panicked: {error}"),
             }),

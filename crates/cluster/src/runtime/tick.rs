@@ -1,5 +1,5 @@
-//! Moments that the loops of this process share. What is due at about the same time is done by one wake-up: an agent
-//! that has nothing to do would else be woken for each of its loops by itself, and waking costs more than most looks.
+//! Timer coalescing for the loops of this process. Work that is due at about the same time shares one wake-up.
+//! Otherwise an idle agent would wake up separately for each loop, and a wake-up costs more than most checks.
 
 use std::time::Duration;
 

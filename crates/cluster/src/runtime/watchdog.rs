@@ -1,10 +1,10 @@
-//! How the supervisor knows that an agent runs: the agent sends a byte again and again, on a socket that it has as its
-//! standard input.
+//! The supervisor's liveness check: an agent periodically sends a byte on the socket that is its standard input.
 //!
-//! An agent that stands still keeps its clients waiting, with their locks on the servers, and the kernel goes on giving
-//! it new ones. So it is killed, which ends all their sessions.
+//! A stalled agent keeps its clients waiting while they hold locks on the servers, and the kernel continues to pass it
+//! new connections. The supervisor therefore kills it, which terminates all of those sessions.
 //!
-//! An agent that is exchanged may live on as a relay for its clients. It says on the same socket that it has made way.
+//! An agent that is being replaced may keep running as a relay for its clients. It reports on the same socket that its
+//! successor can start.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -36,12 +36,12 @@ const MISSED_STOPPED_MAX: u32 = 3;
 /// The supervisor's end.
 pub struct Watchdog(tokio::net::UnixStream);
 
-/// Why a process that lives is no agent any more.
-pub enum Found {
+/// Why a running process no longer serves as the node's agent.
+pub enum AgentEvent {
     /// It has stopped sending heartbeats.
     Frozen,
     /// It is handing its clients over to a new agent.
-    MadeWay,
+    HandingOver,
 }
 
 impl Watchdog {
@@ -57,20 +57,22 @@ impl Watchdog {
     }
 
     /// Never returns for an agent of a version that sends nothing.
-    pub async fn watch(mut self, agent: Process) -> Found {
+    pub async fn watch(mut self, agent: Process) -> AgentEvent {
         let (mut missed, mut signs) = (None, [0; 1024]);
         while missed < Some(MISSED_MAX)
             && (missed < Some(MISSED_STOPPED_MAX) || !agent.is_stopped())
         {
             missed = match tokio::time::timeout(PULSE, self.0.read(&mut signs)).await {
-                Ok(Ok(count)) if signs[..count].contains(&MADE_WAY) => return Found::MadeWay,
+                Ok(Ok(count)) if signs[..count].contains(&MADE_WAY) => {
+                    return AgentEvent::HandingOver;
+                }
                 Ok(Ok(1..)) => Some(0),
                 // It has ended.
                 Ok(Ok(0) | Err(_)) => std::future::pending().await,
                 Err(_) => missed.map(|missed| missed + 1),
             };
         }
-        Found::Frozen
+        AgentEvent::Frozen
     }
 }
 

@@ -1,4 +1,4 @@
-//! The cluster's own certificate authority: made once, it signs one certificate per node.
+//! The cluster's certificate authority (CA). It is created once and signs one certificate per node.
 
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -37,7 +37,8 @@ pub fn create_ca(directory: &Path, cluster_name: &str, cluster_id: Uuid) -> Resu
     let key_file = directory.join(CA_KEY);
     ensure!(
         !key_file.exists(),
-        "{} exists: the cluster has an authority, and a second one would lock out every node; nothing was changed",
+        "{} already exists: the cluster has a certificate authority, and a second one would lock out every node; \
+         nothing was changed",
         key_file.display()
     );
     make_directory(directory)?;
@@ -52,9 +53,8 @@ pub fn create_ca(directory: &Path, cluster_name: &str, cluster_id: Uuid) -> Resu
     params
         .distinguished_name
         .push(DnType::CommonName, format!("SynapseDB {cluster_name} {cluster_id}"));
-    let key = KeyPair::generate().context("cannot make the authority's key")?;
-    let certificate =
-        params.self_signed(&key).context("cannot make the authority's certificate")?;
+    let key = KeyPair::generate().context("could not generate the CA key")?;
+    let certificate = params.self_signed(&key).context("could not create the CA certificate")?;
     write(&directory.join(GOSSIP_KEY), super::cipher::generate_key()?.as_bytes(), PRIVATE)?;
     write(&directory.join(CA_CERTIFICATE), certificate.pem().as_bytes(), PUBLIC)?;
     // The key comes last: its presence says that the authority is complete.
@@ -107,13 +107,14 @@ pub fn issue_for(
     let read = |name: &str| {
         let file = ca_directory.join(name);
         std::fs::read_to_string(&file)
-            .with_context(|| format!("cannot read the authority's {}", file.display()))
+            .with_context(|| format!("could not read CA file {}", file.display()))
     };
     let (ca_certificate, gossip_key) = (read(CA_CERTIFICATE)?, read(GOSSIP_KEY)?);
-    let ca_key = KeyPair::from_pem(&read(CA_KEY)?)
-        .with_context(|| format!("{} is no private key", ca_directory.join(CA_KEY).display()))?;
+    let ca_key = KeyPair::from_pem(&read(CA_KEY)?).with_context(|| {
+        format!("invalid private key in {}", ca_directory.join(CA_KEY).display())
+    })?;
     let issuer = Issuer::from_ca_cert_pem(&ca_certificate, ca_key).with_context(|| {
-        format!("{} is no certificate", ca_directory.join(CA_CERTIFICATE).display())
+        format!("invalid certificate in {}", ca_directory.join(CA_CERTIFICATE).display())
     })?;
     let mut names = vec![super::certificate_name(cluster_id, node)];
     for host in
@@ -124,7 +125,7 @@ pub fn issue_for(
         }
     }
     let mut params = CertificateParams::new(names)
-        .with_context(|| format!("a host of node {node} is neither a name nor an address"))?;
+        .with_context(|| format!("invalid host name or address for node {node}"))?;
     params.not_before = validity.not_before;
     params.not_after = validity.not_after;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -133,9 +134,9 @@ pub fn issue_for(
     params.use_authority_key_identifier_extension = true;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, format!("node-{node}"));
-    let key = KeyPair::generate().context("cannot make the node's key")?;
+    let key = KeyPair::generate().context("could not generate the node's key")?;
     let certificate =
-        params.signed_by(&key, &issuer).context("cannot sign the node's certificate")?;
+        params.signed_by(&key, &issuer).context("could not sign the node's certificate")?;
     make_directory(directory)?;
     // While the authority is exchanged, a node trusts two, and all go on with one key for gossip.
     let trusted = std::fs::read_to_string(directory.join(CA_CERTIFICATE)).unwrap_or_default();
@@ -158,7 +159,7 @@ fn make_directory(directory: &Path) -> Result<()> {
         .recursive(true)
         .mode(0o700)
         .create(directory)
-        .with_context(|| format!("cannot make the directory {}", directory.display()))
+        .with_context(|| format!("could not create directory {}", directory.display()))
 }
 
 /// Writes a file whole or not at all.
@@ -180,5 +181,5 @@ fn write(file: &Path, content: &[u8], mode: u32) -> Result<()> {
             None => Ok(()),
         }
     };
-    attempt().with_context(|| format!("cannot write {}; it was left as it was", file.display()))
+    attempt().with_context(|| format!("could not write {}; the file is unchanged", file.display()))
 }

@@ -1,10 +1,11 @@
-//! Datagrams that only members of this cluster can write and read.
+//! Authenticated encryption of datagrams, which only members of this cluster can create or read.
 //!
 //! ```text
 //! version u8 | sender u16 | nonce 12 bytes | sealed( sent_unix_us i64 | payload ) | tag 16 bytes
 //! ```
-//! Version, cluster and sender are authenticated with the rest (ChaCha20-Poly1305). The nonce is random: with 96 bits
-//! and some hundred datagrams a second, a repetition is not to be expected in the life of a key.
+//!
+//! Version, cluster and sender are authenticated together with the payload (ChaCha20-Poly1305). The nonce is random:
+//! with 96 bits and a few hundred datagrams per second, a collision is not expected in the lifetime of a key.
 
 use std::sync::Arc;
 
@@ -29,13 +30,17 @@ pub const OVERHEAD_BYTES: usize = HEADER_BYTES + STAMP_BYTES + TAG_BYTES;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum DatagramError {
     /// Shorter than its own header, or of a version that is not spoken here.
-    #[error("it is not a datagram of this protocol")]
+    #[error("invalid datagram format")]
     Malformed,
     /// The seal does not fit: another key, another cluster, or a changed bit.
-    #[error("its seal does not fit: it is of a stranger, of another cluster, or damaged")]
+    #[error(
+        "could not authenticate the datagram: it is from an unknown sender, from another cluster, or damaged"
+    )]
     Forged,
     /// Sent too long ago, or in the future: replayed, or the clocks differ too much.
-    #[error("its time is too far from this node's clock: it is replayed, or the clocks differ")]
+    #[error(
+        "the datagram's timestamp is too far from this node's clock: it was replayed, or the clocks differ"
+    )]
     Stale,
 }
 
@@ -50,9 +55,9 @@ impl DatagramError {
     }
 }
 
-/// An opened datagram.
+/// A decrypted and authenticated datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Opened {
+pub struct Datagram {
     /// The node that sealed it.
     pub sender: NodeId,
     /// When it was sealed, by the sender's clock, in microseconds since 1970.
@@ -84,7 +89,7 @@ impl GossipCipher {
     /// The system's source of randomness failed.
     pub fn seal(&self, sender: NodeId, now_unix_us: i64, payload: &[u8]) -> Result<Vec<u8>> {
         let mut nonce = [0; NONCE_LEN];
-        self.random.fill(&mut nonce).ok().context("the system gives no random numbers")?;
+        self.random.fill(&mut nonce).ok().context("could not generate random numbers")?;
         let mut datagram = Vec::with_capacity(payload.len() + OVERHEAD_BYTES);
         datagram.push(VERSION);
         datagram.extend_from_slice(&sender.get().to_be_bytes());
@@ -96,7 +101,7 @@ impl GossipCipher {
         self.key
             .seal_in_place_append_tag(nonce, self.authenticated(sender.get()), &mut body)
             .ok()
-            .context("a datagram is too long to be sealed")?;
+            .context("the datagram is too long to encrypt")?;
         datagram.append(&mut body);
         Ok(datagram)
     }
@@ -110,7 +115,7 @@ impl GossipCipher {
         datagram: &[u8],
         now_unix_us: i64,
         age_max_us: i64,
-    ) -> Result<Opened, DatagramError> {
+    ) -> Result<Datagram, DatagramError> {
         if datagram.len() < OVERHEAD_BYTES || datagram[0] != VERSION {
             return Err(DatagramError::Malformed);
         }
@@ -133,7 +138,7 @@ impl GossipCipher {
         if now_unix_us.abs_diff(sent_unix_us) > age_max_us.unsigned_abs() {
             return Err(DatagramError::Stale);
         }
-        Ok(Opened { sender, sent_unix_us, nonce, payload: payload.to_vec() })
+        Ok(Datagram { sender, sent_unix_us, nonce, payload: payload.to_vec() })
     }
 
     fn authenticated(&self, sender: u16) -> Aad<[u8; 1 + 16 + 2]> {
@@ -148,19 +153,17 @@ impl GossipCipher {
 /// A fresh key as text: hexadecimal digits and a line end.
 pub(super) fn generate_key() -> Result<String> {
     let mut key = [0; KEY_BYTES];
-    SystemRandom::new().fill(&mut key).ok().context("the system gives no random numbers")?;
-    let digits: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(digits + "\n")
+    SystemRandom::new().fill(&mut key).ok().context("could not generate random numbers")?;
+    Ok(hex::encode(key) + "\n")
 }
 
 /// Reads what [`generate_key`] wrote.
 pub(super) fn parse_key(text: &[u8]) -> Result<[u8; KEY_BYTES]> {
     let digits = text.trim_ascii();
-    ensure!(digits.len() == 2 * KEY_BYTES, "it has {} characters", digits.len());
-    ensure!(digits.iter().all(u8::is_ascii_hexdigit), "it has other characters");
+    ensure!(digits.len() == 2 * KEY_BYTES, "the key has {} characters", digits.len());
     let mut key = [0; KEY_BYTES];
-    for (byte, pair) in key.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair)?, 16)?;
-    }
+    hex::decode_to_slice(digits, &mut key)
+        .ok()
+        .context("the key contains non-hexadecimal characters")?;
     Ok(key)
 }

@@ -1,5 +1,5 @@
-//! How TLS is spoken with SQL clients: with the node's certificate, and with theirs if an authority for them is named.
-//! The files may change: what they hold is loaded anew, and only what can be used takes the place of what was before.
+//! TLS for SQL clients, with the node's certificate and, if a client CA is configured, client certificates. Changed
+//! files are reloaded, and replace the previous configuration only if they are usable.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use synapsedb_pg::scram::tls_server_end_point;
 use tokio_rustls::TlsAcceptor;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::version_one::{self, Signatures, Verifier};
+use super::x509_v1::{self, Signatures, Verifier};
 use super::{ALPN, authorities, provider, read_certificates, read_file, read_key};
 
 /// The files of what clients are shown, and of whom of them is believed.
@@ -32,8 +32,8 @@ pub struct Files {
     pub revoked: Option<PathBuf>,
 }
 
-/// What the files hold.
-pub struct Served {
+/// The certificate for SQL clients and the TLS configuration, as loaded from [`Files`].
+pub struct LoadedCertificate {
     /// Does the handshakes.
     pub acceptor: TlsAcceptor,
     /// The hash of the certificate that clients are shown (RFC 5929): they may bind their password's proof to it.
@@ -50,23 +50,26 @@ impl Files {
     ///
     /// # Errors
     /// One cannot be read or used, the certificate is out of its time, or the key is another's; names the file.
-    pub fn load(&self) -> Result<Served> {
+    pub fn load(&self) -> Result<LoadedCertificate> {
         let file = self.certificate.display();
         let chain = read_certificates(&self.certificate)?;
-        let leaf = chain.first().with_context(|| format!("{file} holds no certificate"))?;
-        let (_, parsed) =
-            X509Certificate::from_der(leaf).with_context(|| format!("{file} is no certificate"))?;
+        let leaf = chain.first().with_context(|| format!("{file} contains no certificate"))?;
+        let (_, parsed) = X509Certificate::from_der(leaf)
+            .with_context(|| format!("invalid certificate in {file}"))?;
         let valid = parsed.validity();
-        ensure!(valid.is_valid(), "the certificate {file} is out of its time ({valid:?})");
+        ensure!(
+            valid.is_valid(),
+            "the certificate {file} has expired or is not valid yet ({valid:?})"
+        );
         let seconds = u64::try_from(valid.not_after.timestamp()).unwrap_or(0);
         let expires_at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let end_point = tls_server_end_point(leaf);
         let key = read_key(&self.key)?;
         let (authority, revoked) = (self.authority.as_deref(), self.revoked.as_deref());
         let acceptor = acceptor(chain, key, authority, revoked).with_context(|| {
-            format!("the certificate {file} with the key {} cannot be used", self.key.display())
+            format!("could not use the certificate {file} with the key {}", self.key.display())
         })?;
-        Ok(Served { acceptor, end_point, expires_at })
+        Ok(LoadedCertificate { acceptor, end_point, expires_at })
     }
 
     /// How the files are now.
@@ -86,7 +89,7 @@ fn revocations(file: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>
     let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&read_file(file)?)
         .collect::<Result<_, _>>()
         .map_err(|error| anyhow::anyhow!("{} is not a PEM file: {error}", file.display()))?;
-    ensure!(!lists.is_empty(), "{} holds no list of revoked certificates", file.display());
+    ensure!(!lists.is_empty(), "{} contains no certificate revocation list", file.display());
     Ok(lists)
 }
 
@@ -116,7 +119,7 @@ pub fn acceptor(
                     .with_crls(lists.unwrap_or_default())
                     .allow_unauthenticated()
                     .build()
-                    .with_context(|| format!("{} cannot be used", file.display()))?;
+                    .with_context(|| format!("could not use {}", file.display()))?;
             let verifier: Arc<dyn ClientCertVerifier> = match revoked {
                 // Those of version 1 are in no list that is looked at: none is believed.
                 Some(_) => strict,
@@ -143,12 +146,12 @@ fn with_certificate(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<ServerConfig> {
-    let Some(old) = chain.first().and_then(version_one::read) else {
+    let Some(old) = chain.first().and_then(x509_v1::read) else {
         return Ok(builder.with_single_cert(chain, key)?);
     };
     let key = provider().key_provider.load_private_key(key)?;
     let is_its_key = key.public_key().is_none_or(|own| own.as_ref() == old.public_key().raw);
-    ensure!(is_its_key, "the key is of another certificate");
+    ensure!(is_its_key, "the key does not belong to the certificate");
     let both = SingleCertAndKey::from(CertifiedKey::new(chain, key));
     Ok(builder.with_cert_resolver(Arc::new(both)))
 }

@@ -1,8 +1,8 @@
-//! Who is who: the cluster's certificates for every byte between agents, and the key of its datagrams.
+//! Authentication of agents: the certificates for all connections between agents, and the key for gossip datagrams.
 //!
 //! **Runs on:** every node. **Invariant:** a TLS handshake through [`Handle::acceptor`] or [`Handle::connector`]
-//! succeeds only between two agents whose certificates this cluster's own authority has signed, and each side learns
-//! from the certificate, not from what the other says, which node it talks to.
+//! succeeds only between two agents whose certificates the cluster CA has signed. Each side takes the other's node ID
+//! from the certificate, not from what the other side claims.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,15 +25,15 @@ use crate::identity::Identity;
 pub mod authority;
 mod cipher;
 pub mod clients;
-mod keep;
 mod refusal;
+mod renewal;
 #[cfg(test)]
 mod tests;
-pub mod version_one;
+pub mod x509_v1;
 
-pub use cipher::{DatagramError, GossipCipher, NONCE_LEN, OVERHEAD_BYTES, Opened};
-pub use keep::keep;
+pub use cipher::{Datagram, DatagramError, GossipCipher, NONCE_LEN, OVERHEAD_BYTES};
 pub use refusal::Refusal;
+pub use renewal::renewal;
 
 /// A certificate that expires sooner than this is complained about when it is loaded.
 const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
@@ -78,14 +78,14 @@ impl Config {
 pub struct Handle {
     cluster_id: Uuid,
     /// Changes with the files.
-    current: Arc<ArcSwap<Current>>,
+    current: Arc<ArcSwap<TlsState>>,
     /// The certificate and its key.
     files: (PathBuf, PathBuf),
     cipher: GossipCipher,
 }
 
-/// What the files of the certificates say.
-struct Current {
+/// The TLS configuration loaded from the current certificate files.
+struct TlsState {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
     authorities: Arc<RootCertStore>,
@@ -112,7 +112,7 @@ pub fn load(config: &Config, identity: &Identity) -> Result<Handle> {
     })
 }
 
-fn read(config: &Config, identity: &Identity) -> Result<Current> {
+fn read(config: &Config, identity: &Identity) -> Result<TlsState> {
     let chain = read_certificates(&config.certificate)?;
     let key = read_key(&config.key)?;
     let roots = authorities(&config.ca)?;
@@ -120,7 +120,7 @@ fn read(config: &Config, identity: &Identity) -> Result<Current> {
 
     let key_error = || {
         format!(
-            "the key {} does not belong to the certificate {}; issue both anew",
+            "the key {} does not belong to the certificate {}; reissue both",
             config.key.display(),
             config.certificate.display()
         )
@@ -141,7 +141,7 @@ fn read(config: &Config, identity: &Identity) -> Result<Current> {
         .with_client_auth_cert(chain, key)
         .with_context(key_error)?;
     outgoing.resumption = rustls::client::Resumption::disabled();
-    Ok(Current {
+    Ok(TlsState {
         acceptor: TlsAcceptor::from(Arc::new(mutual)),
         connector: TlsConnector::from(Arc::new(outgoing)),
         authorities: roots,
@@ -222,8 +222,8 @@ fn name_in_certificate(certificate: &CertificateDer<'_>) -> Result<CertificateId
     use x509_parser::extensions::GeneralName;
     use x509_parser::prelude::{FromDer as _, X509Certificate};
     let (_, parsed) =
-        X509Certificate::from_der(certificate).context("it is no X.509 certificate")?;
-    let names = parsed.subject_alternative_name().context("its alternative names are malformed")?;
+        X509Certificate::from_der(certificate).context("invalid X.509 certificate")?;
+    let names = parsed.subject_alternative_name().context("invalid subject alternative names")?;
     let names = names.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
     let mut found = names.iter().filter_map(|name| match name {
         GeneralName::DNSName(name) => parse_certificate_name(name),
@@ -248,19 +248,19 @@ fn check_own_certificate(
     roots: &Arc<RootCertStore>,
 ) -> Result<SystemTime> {
     let file = config.certificate.display();
-    let leaf = chain.first().with_context(|| format!("{file} holds no certificate"))?;
+    let leaf = chain.first().with_context(|| format!("{file} contains no certificate"))?;
     let named = name_in_certificate(leaf)
         .with_context(|| format!("the certificate {file} is not usable for an agent"))?;
     ensure!(
         named.cluster_id == identity.cluster_id,
-        "the certificate {file} belongs to cluster {}, this node to cluster {}; issue one with this cluster's \
-         authority",
+        "the certificate {file} belongs to cluster {}, but this node belongs to cluster {}; issue a certificate with \
+         this cluster's CA",
         named.cluster_id,
         identity.cluster_id
     );
     ensure!(
         named.node == identity.node,
-        "the certificate {file} belongs to node {}, this is node {}; each node needs its own",
+        "the certificate {file} belongs to node {}, but this is node {}; each node needs its own certificate",
         named.node,
         identity.node
     );
@@ -279,8 +279,7 @@ fn check_own_certificate(
                 "the certificate {file} is not valid yet; check this machine's clock, or issue a new one ({error})"
             ),
             Refusal::UnknownCa => bail!(
-                "the certificate {file} was not signed by the authority {}; use the files that were issued \
-                 together ({error})",
+                "the certificate {file} was not signed by the CA {}; use the files that were issued together ({error})",
                 config.ca.display()
             ),
             _ => bail!("the certificate {file} is not usable for an agent: {error}"),
@@ -309,15 +308,18 @@ fn trust(file: &Path, authority: Vec<CertificateDer<'static>>) -> Result<Arc<Roo
     for certificate in authority {
         roots
             .add(certificate)
-            .with_context(|| format!("{} is no certificate of an authority", file.display()))?;
+            .with_context(|| format!("invalid CA certificate in {}", file.display()))?;
     }
-    ensure!(!roots.is_empty(), "{} holds no certificate", file.display());
+    ensure!(!roots.is_empty(), "{} contains no certificate", file.display());
     Ok(Arc::new(roots))
 }
 
 fn read_file(file: &Path) -> Result<Vec<u8>> {
     std::fs::read(file).with_context(|| {
-        format!("cannot read {}; `tls` in the configuration names the files to use", file.display())
+        format!(
+            "could not read {}; section `tls` of the configuration specifies the files to use",
+            file.display()
+        )
     })
 }
 
@@ -330,7 +332,7 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
 
 fn read_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
     PrivateKeyDer::from_pem_slice(&read_file(file)?).map_err(|error| {
-        anyhow::anyhow!("{} holds no private key in PEM form: {error}", file.display())
+        anyhow::anyhow!("{} contains no private key in PEM format: {error}", file.display())
     })
 }
 
@@ -342,4 +344,10 @@ fn read_gossip_key(file: &Path) -> Result<[u8; cipher::KEY_BYTES]> {
 
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Installs the process-wide default crypto provider, which `reqwest` requires even for plain HTTP.
+pub fn install_default_provider() {
+    // Fails only if a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
 }

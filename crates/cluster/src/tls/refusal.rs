@@ -1,4 +1,4 @@
-//! Why a connection was refused, as one word that is counted and logged.
+//! The reasons for refusing a connection, each with a label for metrics and logs.
 
 use std::fmt;
 use std::io;

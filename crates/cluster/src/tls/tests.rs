@@ -1,4 +1,4 @@
-//! Certificates are checked at load, and datagrams of strangers do not open.
+//! Tests of certificate validation at load time and of datagram authentication.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -44,9 +44,9 @@ fn a_certificate_loads_for_its_own_node_only() {
     assert!((29..=30).contains(&(left.as_secs() / 86_400)), "{left:?}");
 
     let other_node = refusal(&out, &identity(cluster_id, 2));
-    assert!(other_node.contains("belongs to node 1, this is node 2"), "{other_node}");
+    assert!(other_node.contains("belongs to node 1, but this is node 2"), "{other_node}");
     let other_cluster = refusal(&out, &identity(Uuid::new_v4(), 1));
-    assert!(other_cluster.contains("this node to cluster"), "{other_cluster}");
+    assert!(other_cluster.contains("this node belongs to cluster"), "{other_cluster}");
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_certificate_of_another_authority_or_time_is_refused() {
     issue(&stranger, &out, cluster_id, 1);
     std::fs::copy(ca.join("ca.crt"), out.join("ca.crt")).unwrap();
     let text = refusal(&out, &identity(cluster_id, 1));
-    assert!(text.contains("was not signed by the authority"), "{text}");
+    assert!(text.contains("was not signed by the CA"), "{text}");
 
     let now = OffsetDateTime::now_utc();
     let past = Validity { not_before: now - Duration::days(2), not_after: now - Duration::days(1) };
@@ -81,9 +81,9 @@ fn unreadable_files_are_named() {
     let cluster_id = Uuid::new_v4();
     authority::create_ca(&ca, "test", cluster_id).unwrap();
     for (file, content, expected) in [
-        ("ca.crt", "", "ca.crt holds no certificate"),
-        ("node.crt", "nonsense", "node.crt holds no certificate"),
-        ("node.key", "nonsense", "node.key holds no private key"),
+        ("ca.crt", "", "ca.crt contains no certificate"),
+        ("node.crt", "nonsense", "node.crt contains no certificate"),
+        ("node.key", "nonsense", "node.key contains no private key"),
         ("gossip.key", "1234", "gossip.key is not a gossip key"),
     ] {
         issue(&ca, &out, cluster_id, 1);
@@ -92,7 +92,7 @@ fn unreadable_files_are_named() {
         assert!(text.contains(expected), "{text}");
         std::fs::remove_file(out.join(file)).unwrap();
         let text = refusal(&out, &identity(cluster_id, 1));
-        assert!(text.contains("cannot read") && text.contains(file), "{text}");
+        assert!(text.contains("could not read") && text.contains(file), "{text}");
     }
     // A key of another certificate.
     issue(&ca, &out, cluster_id, 1);

@@ -1,10 +1,10 @@
-//! All small histories in all groups: a stamp says as much of a row as the commit time of its writer.
+//! Checks every grouping of every small history: a stamp is as informative as the commit timestamp of the row's writer.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 
-use super::{Group, MAX, Nobody};
-use crate::history::{Commit, History, Replaces};
+use super::{FallbackWriter, Group, MAX};
+use crate::history::{Commit, History, WriteScope};
 use crate::ids::NodeId;
 use crate::lsn::Lsn;
 use crate::time::Timestamp;
@@ -113,7 +113,8 @@ fn wrong(
             let mut known = known.clone();
             let own = Commit { lsn: Lsn(1), time: Timestamp(1_000_000), xid: 0, alone: true };
             known.committed(node(2), own, &VersionVector::new());
-            let bound = known.bound(node(2), node(3), &vector, Timestamp(2_000_000), Replaces::Row);
+            let bound =
+                known.bound(node(2), node(3), &vector, Timestamp(2_000_000), WriteScope::Row);
             if stamp <= bound && writer >= seen {
                 return Some(format!("{told}: passes for seen by who has seen {seen}"));
             }
@@ -171,13 +172,17 @@ fn who_wrote_a_row_that_nobody_wrote_is_earlier_or_of_the_stamp() {
     let known = remembered(&history);
     let early = known.stamped(node(1), Timestamp(10)).unwrap();
     assert_eq!((early.span.through, early.is_whole), (lsn(1), false));
-    assert_eq!(early.nobody(Lsn::ZERO), Nobody::OfTheStamp, "all that the origin ever sent");
-    assert_eq!(early.nobody(Lsn(1)), Nobody::Earlier, "what was before is gone");
+    assert_eq!(
+        early.fallback_writer(Lsn::ZERO),
+        FallbackWriter::OfTheStamp,
+        "all that the origin ever sent"
+    );
+    assert_eq!(early.fallback_writer(Lsn(1)), FallbackWriter::Earlier, "what was before is gone");
     let late = known.stamped(node(1), Timestamp(10 * (MAX as i64 + 5))).unwrap();
     assert_eq!((late.span.through, late.is_whole), (lsn(MAX + 5), true));
     assert!(late.span.after < lsn(6) && late.span.after >= lsn(5), "{:?}", late.span);
-    assert_eq!(late.nobody(Lsn(1)), Nobody::OfTheStamp);
-    assert_eq!(late.nobody(lsn(6)), Nobody::Earlier, "a part of the span is gone");
+    assert_eq!(late.fallback_writer(Lsn(1)), FallbackWriter::OfTheStamp);
+    assert_eq!(late.fallback_writer(lsn(6)), FallbackWriter::Earlier, "a part of the span is gone");
     assert_eq!(known.stamped(node(1), Timestamp(15)), None);
     assert_eq!(known.stamped(node(2), Timestamp(10)), None);
 }

@@ -1,4 +1,4 @@
-//! Rows that remote transactions inserted here and that the decoding of the own WAL has not passed yet.
+//! Rows that remote transactions inserted on this node and that decoding of the local WAL has not reached yet.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,10 +8,10 @@ use crate::lsn::Lsn;
 use crate::time::Timestamp;
 use crate::version::{RowVersion, VersionVector};
 
-/// The rows. Every applied insert is noted, and hardly any is ever asked for: only deletes ask, and only then what came
-/// since the last of them is put in order.
+/// The inserted rows. Every applied insert is recorded, but only deletes look rows up, so new entries are sorted only
+/// when a delete needs them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Arrivals {
+pub(super) struct RemoteInserts {
     max: usize,
     count: usize,
     /// By origin, in the order of its commits.
@@ -29,7 +29,7 @@ struct Queue {
     sorted: usize,
 }
 
-impl Arrivals {
+impl RemoteInserts {
     /// Remembers at most `max` rows.
     pub(super) fn new(max: usize) -> Self {
         Self { max, ..Self::default() }
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn what_was_put_in_order_is_forgotten_as_it_is_passed() {
         let (one, two) = (NodeId::new(1).unwrap(), NodeId::new(2).unwrap());
-        let mut arrivals = Arrivals::new(3);
+        let mut arrivals = RemoteInserts::new(3);
         arrivals.push(Digest(7), version(1, 10, 100));
         assert!(!arrivals.may_have_older(Digest(7), version(2, 1, 99)), "it is younger");
         assert!(!arrivals.may_have_older(Digest(8), version(2, 1, 200)));
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn more_rows_than_are_remembered_may_be_any() {
-        let mut arrivals = Arrivals::new(1);
+        let mut arrivals = RemoteInserts::new(1);
         arrivals.push(Digest(1), version(1, 10, 1));
         arrivals.push(Digest(2), version(1, 11, 2));
         assert!(arrivals.may_have_older(Digest(9), version(2, 1, 3)));

@@ -1,4 +1,4 @@
-//! What is forgotten, and when: everything that each member is known to have seen.
+//! Prunes the history of everything that every member is known to have seen.
 
 use std::collections::BTreeSet;
 

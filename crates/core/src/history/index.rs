@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use super::run::{self, Merge, Merged, Record, Run};
+use super::run::{self, Merge, MergedRun, Record, Run};
 use super::storage::Overflow;
 use super::{Digest, Writer};
 use crate::ids::NodeId;
@@ -172,7 +172,7 @@ impl Index {
     }
 
     /// Replaces the inputs of a merge by its output, if they are runs of this index.
-    pub(super) fn finish_merge(&mut self, Merged { inputs, output }: &Merged) {
+    pub(super) fn finish_merge(&mut self, MergedRun { inputs, output }: &MergedRun) {
         let is_input = |run: &Run| inputs.iter().any(|input| input.is(run));
         // The newest input has been pruned least, and by positions that apply to all of them.
         let Some(newest) = self.runs.iter().rposition(is_input) else { return };

@@ -1,9 +1,9 @@
-//! Changes of tables' policies that a write may still come without.
+//! Changes of table policies that an incoming write might not have seen.
 
 use super::write_store::TableEvent;
 use super::{Digest, History};
 use crate::lsn::Lsn;
-use crate::policy::{Change, Epochs, Ruling, TablePolicy, Write};
+use crate::policy::{Change, Epochs, PolicyDecision, TablePolicy, Write};
 use crate::version::VersionVector;
 
 impl History {
@@ -18,7 +18,7 @@ impl History {
     }
 
     /// What all writes on a row make of it, of a table that has the policy `now`: see [`Epochs::settle`].
-    pub fn rule(&self, table: Digest, now: &TablePolicy, writes: &[Write<'_>]) -> Ruling {
+    pub fn rule(&self, table: Digest, now: &TablePolicy, writes: &[Write<'_>]) -> PolicyDecision {
         match self.policies.get(&table) {
             Some(epochs) => epochs.settle(now, writes),
             None => Epochs::default().settle(now, writes),

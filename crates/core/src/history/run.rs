@@ -173,18 +173,18 @@ pub struct Merge {
 
 /// The result of a [`Merge`], for [`History::finish_merge`](super::History::finish_merge).
 #[derive(Debug)]
-pub struct Merged {
+pub struct MergedRun {
     pub(super) inputs: Vec<Run>,
     pub(super) output: Run,
 }
 
 impl Merge {
     /// Reads and writes all records of the runs; `None` if there is no space.
-    pub fn run(self) -> Option<Merged> {
+    pub fn run(self) -> Option<MergedRun> {
         let Self { inputs, storage } = self;
         let len_max = inputs.iter().map(|run| run.len).sum();
         let output = Run::write(merged(&inputs, Vec::new()), len_max, &*storage)?;
         let level = inputs.iter().map(|run| run.level).max()?.saturating_add(1);
-        Some(Merged { inputs, output: Run { level, ..output } })
+        Some(MergedRun { inputs, output: Run { level, ..output } })
     }
 }

@@ -1,9 +1,9 @@
-//! What truncates have taken away, in tables without a policy of their own.
+//! The writes removed by truncates, in tables with the default policy.
 //!
-//! A row is what its latest write left, and nothing if a truncate had seen that one. Once the row is gone, nothing
-//! here tells any more who had written it; an earlier write that the truncate had not seen, and that comes later, must
-//! not bring the row back on this node alone. Who had written it is read from the spools, which is seldom needed: only
-//! between a truncate and the moment at which everybody has seen it.
+//! A row has the value of its latest write, or is absent if a truncate had seen that write. Once the row is gone, the
+//! local server no longer records its writer. An earlier write that the truncate had not seen can still arrive, and
+//! must not restore the row on this node alone. The writer is therefore read from the spools. This is rarely needed:
+//! only between a truncate and the time when every node has seen it.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ use crate::lsn::Lsn;
 use crate::time::Timestamp;
 use crate::version::{RowVersion, VersionVector};
 
-/// The writes that a truncate has taken away and that an earlier one may still meet.
+/// The writes that a truncate removed and that an earlier write can still conflict with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TakenAway {
+pub struct TruncatedWrites {
     /// The truncate.
     pub by: RowVersion,
     /// The transactions of each origin among which they are.
@@ -31,14 +31,14 @@ impl History {
     }
 
     /// What the remembered truncates of a table have taken away, of those that the writer had not seen.
-    pub fn taken_away(&self, table: Digest, writer: &Writer<'_>) -> Vec<TakenAway> {
+    pub fn taken_away(&self, table: Digest, writer: &Writer<'_>) -> Vec<TruncatedWrites> {
         let truncates = self.truncates.get(&table).map(Vec::as_slice).unwrap_or_default();
         let unseen = truncates.iter().filter(|truncate| !writer.has_seen(&truncate.version));
         unseen.map(|truncate| self.lost_to(truncate.version, &truncate.vector)).collect()
     }
 
     /// What this truncate of the table has taken away, if it is remembered.
-    pub fn taken_away_by(&self, table: Digest, truncate: RowVersion) -> Option<TakenAway> {
+    pub fn taken_away_by(&self, table: Digest, truncate: RowVersion) -> Option<TruncatedWrites> {
         let truncates = self.truncates.get(&table)?;
         let known = truncates.iter().find(|known| known.version == truncate)?;
         Some(self.lost_to(known.version, &known.vector))
@@ -46,7 +46,7 @@ impl History {
 
     /// What a truncate with this vector has taken away. What it had not seen of an origin was committed after the last
     /// that it had: only what is later than that can be later than such a write.
-    fn lost_to(&self, by: RowVersion, vector: &VersionVector) -> TakenAway {
+    fn lost_to(&self, by: RowVersion, vector: &VersionVector) -> TruncatedWrites {
         let through = |origin: NodeId| match origin == by.origin {
             true => Lsn(by.lsn.0.saturating_sub(1)),
             false => vector.get(origin),
@@ -65,7 +65,7 @@ impl History {
             let (after, through) = (Lsn(first.lsn.0.saturating_sub(1)), through(*origin));
             (after < through).then_some((*origin, Span { after, through }))
         };
-        TakenAway { by, spans: self.commits.iter().filter_map(span).collect() }
+        TruncatedWrites { by, spans: self.commits.iter().filter_map(span).collect() }
     }
 
     /// The transactions that the writer had not seen, as far as they are known: of each other origin the last.
@@ -111,7 +111,7 @@ mod tests {
         // meets nothing.
         let expected =
             BTreeMap::from([(node(1), span(5, 8)), (node(2), span(6, 7)), (node(3), span(2, 3))]);
-        assert_eq!(taken, TakenAway { by: truncate, spans: expected });
+        assert_eq!(taken, TruncatedWrites { by: truncate, spans: expected });
     }
 
     #[test]

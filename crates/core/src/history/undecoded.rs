@@ -1,18 +1,18 @@
-//! What the local transactions have seen that are still to be decoded from the own WAL.
+//! Tracks what was visible to the local transactions that have not been decoded from the WAL yet.
 
 use crate::lsn::Lsn;
 use crate::version::VersionVector;
 
-/// What every local transaction has seen that is not decoded yet. What is applied here may be known to all others long
-/// before: it must be remembered until then, since such a transaction may have met it unseen.
+/// The version vector that every undecoded local transaction has seen. A remote write must be retained until this
+/// vector covers it, even if all peers saw it long ago, because such a transaction might be concurrent with it.
 #[derive(Clone, Debug, Default)]
-pub struct Undecoded {
+pub struct UndecodedVisibility {
     seen: VersionVector,
     /// What was applied when the WAL ended there; it has not been decoded up to there.
     awaited: Option<(Lsn, VersionVector)>,
 }
 
-impl Undecoded {
+impl UndecodedVisibility {
     /// What they have seen, when `applied` is applied here, the own WAL reaches to `wal` at least, and it has been
     /// decoded up to `decoded`.
     pub fn have_seen(&mut self, applied: &VersionVector, wal: Lsn, decoded: Lsn) -> &VersionVector {
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn what_is_applied_is_seen_by_all_when_the_wal_behind_it_is_decoded() {
         let applied = |lsn: u64| VersionVector::from_iter([(NodeId::new(2).unwrap(), Lsn(lsn))]);
-        let mut undecoded = Undecoded::default();
+        let mut undecoded = UndecodedVisibility::default();
         assert_eq!(*undecoded.have_seen(&applied(1), Lsn(10), Lsn(0)), VersionVector::new());
         assert_eq!(*undecoded.have_seen(&applied(2), Lsn(20), Lsn(9)), VersionVector::new());
         assert_eq!(*undecoded.have_seen(&applied(3), Lsn(30), Lsn(10)), applied(1));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as Slot;
 
 use super::index::Index;
-use super::run::{Merge, Merged, Record};
+use super::run::{Merge, MergedRun, Record};
 use super::storage::Overflow;
 use super::write_log::{Entry, WriteLog};
 use super::{Digest, KnownWrite};
@@ -149,7 +149,7 @@ impl WriteStore {
         self.entries.next_merge(overflow).or_else(|| self.pruned.next_merge(overflow))
     }
 
-    pub(super) fn finish_merge(&mut self, merged: &Merged) {
+    pub(super) fn finish_merge(&mut self, merged: &MergedRun) {
         self.entries.finish_merge(merged);
         self.pruned.finish_merge(merged);
     }

@@ -1,4 +1,4 @@
-//! Writes on rows of tables with a policy of their own, which decides upon all of them together.
+//! Writes to rows of tables with a non-default policy, which resolves all writes to a row together.
 
 use std::collections::BTreeSet;
 

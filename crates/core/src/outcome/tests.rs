@@ -1,5 +1,5 @@
-//! Every order of events around an interrupted COMMIT, up to a stated depth: no answer is ever wrong, and each fact
-//! that an answer stands on is needed.
+//! Checks every order of events around an interrupted COMMIT, up to a stated depth: the reported status is never wrong,
+//! and each fact that it relies on is necessary.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-const SEEN: Seen = Seen { promise: Promise::Local, lsn: Lsn(9) };
+const SEEN: ObservedCommit = ObservedCommit { promise: CommitDurability::Local, lsn: Lsn(9) };
 
 fn id(count: u64) -> Id {
     Id::new(NodeId::new(3).unwrap(), 0x0123_4567_89ab_cdef, count)
@@ -36,7 +36,7 @@ fn what_is_forgotten_is_not_covered() {
     }
     assert!(index.covers(901) && index.len() == 3);
     // Too many: the oldest goes, and whatever was committed up to then may have been it.
-    let other = Seen { promise: Promise::Members, ..SEEN };
+    let other = ObservedCommit { promise: CommitDurability::Members, ..SEEN };
     index.note(id(4), other, 1_040);
     assert_eq!((index.get(id(1)), index.get(id(4))), (None, Some(other)));
     assert!(!index.covers(1_010) && index.covers(1_011));
@@ -212,7 +212,7 @@ impl World {
                 seen: Some(seen),
                 ..
             } => {
-                let answer = at_origin(&AtOrigin {
+                let answer = at_origin(&OriginFacts {
                     session_gone: gone,
                     wal_end: Lsn(end),
                     read: Lsn(read),
@@ -220,9 +220,9 @@ impl World {
                     index_covers: seen.1,
                 });
                 match answer {
-                    Answer::Committed(_) => question.answer = Some(true),
-                    Answer::Aborted => question.answer = Some(false),
-                    Answer::Unknown => *question = NOT_ASKED,
+                    CommitStatus::Committed(_) => question.answer = Some(true),
+                    CommitStatus::Aborted => question.answer = Some(false),
+                    CommitStatus::Unknown => *question = NOT_ASKED,
                 }
             }
         }

@@ -1,10 +1,10 @@
-//! Policies of one table, one after another, while nodes write.
+//! Policy epochs: the successive policies of a table that is being written to.
 //!
-//! A change of a policy is a transaction like any other, so of every write it is known which changes its writer had
-//! seen. The latest of them, in the order of versions, is the write's *epoch*. Of all writes on a row only those of the
-//! latest epoch count, and that epoch's policy settles them: a write that had seen a newer policy goes before one that
-//! had not. That is a function of the set of writes, as the policies themselves are, so nodes that know the same writes
-//! and changes have the same row, whenever the changes came.
+//! A policy change is an ordinary transaction, so it is known which changes the writer of each write had seen. The
+//! latest of these, in version order, is the write's *epoch*. Only the writes of the latest epoch count for a row, and
+//! the policy of that epoch resolves them: a write that had seen a newer policy takes precedence over a write that had
+//! not. Like the policies themselves, this is a function of the set of writes, so nodes that know the same writes and
+//! changes have the same row, regardless of when the changes arrived.
 
 use super::{Outcome, TablePolicy, Write, settle};
 use crate::ids::NodeId;
@@ -40,9 +40,9 @@ pub struct Epochs {
     changes: Vec<Change>,
 }
 
-/// What is made of all writes on a row.
+/// The result of resolving all writes to a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ruling {
+pub enum PolicyDecision {
     /// They are of a time before any change, when the latest write won and nobody noted them: that is told by the row
     /// that is here.
     Plain,
@@ -86,17 +86,17 @@ impl Epochs {
     }
 
     /// Settles as [`settle`] does, where `now` is the policy that the table has if no change is remembered.
-    pub fn settle(&self, now: &TablePolicy, writes: &[Write<'_>]) -> Ruling {
+    pub fn settle(&self, now: &TablePolicy, writes: &[Write<'_>]) -> PolicyDecision {
         let latest = writes.iter().map(|write| self.epoch(write)).max().unwrap_or(0);
         let table = self.policy(latest, now);
         if latest == 0 && *table == TablePolicy::default() {
-            return Ruling::Plain;
+            return PolicyDecision::Plain;
         }
         let counts = writes.iter().filter(|write| self.epoch(write) == latest);
         let counts: Vec<Write<'_>> = counts.copied().collect();
         match settle(&table.policy, table.sums(), &counts) {
-            Some(outcome) => Ruling::By(table.clone(), outcome),
-            None => Ruling::Plain,
+            Some(outcome) => PolicyDecision::By(table.clone(), outcome),
+            None => PolicyDecision::Plain,
         }
     }
 

@@ -431,7 +431,7 @@ fn what_is_no_policy_is_refused() {
         "last_write_winsx",
     ];
     for text in cases {
-        assert_eq!(text.parse::<TablePolicy>(), Err(NotAPolicy(text.to_owned())));
+        assert_eq!(text.parse::<TablePolicy>(), Err(InvalidPolicy(text.to_owned())));
     }
 }
 

@@ -1,9 +1,10 @@
 //! The measurements: how fast a backlog drains, and how long after its commit a row is seen on the other side.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -262,7 +263,7 @@ pub(super) async fn lag(system: &System, rate_per_s: u32, seconds: u32) -> Resul
     while Instant::now() < end {
         let number = mark(&origin).await?;
         let acknowledged = (number, Instant::now());
-        committed.lock().unwrap_or_else(PoisonError::into_inner).push(acknowledged);
+        committed.lock().push(acknowledged);
         tokio::time::sleep(MARKER_PAUSE).await;
     }
     // What is on its way is still seen: the last marker of a settled system has arrived.
@@ -297,7 +298,7 @@ async fn watch_markers(
             newest = number;
         }
     }
-    let committed = committed.lock().unwrap_or_else(PoisonError::into_inner);
+    let committed = committed.lock();
     let mut lags = Vec::with_capacity(committed.len());
     for (number, at) in committed.iter() {
         let Some((_, visible)) = seen.iter().find(|(shown, _)| shown >= number) else { continue };

@@ -2,12 +2,13 @@
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use parking_lot::Mutex;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
@@ -135,7 +136,7 @@ impl Writers {
     pub(super) fn last_error(&self) -> String {
         self.logs
             .iter()
-            .map(|log| std::mem::take(&mut lock(log).error))
+            .map(|log| std::mem::take(&mut log.lock().error))
             .collect::<Vec<_>>()
             .join("; ")
     }
@@ -143,7 +144,7 @@ impl Writers {
     /// When each had its writes acknowledged: the clients of the nodes in order, then the banking clients.
     pub(super) fn times(&self) -> Vec<Vec<Instant>> {
         let times =
-            |log: &Arc<Mutex<Log>>| lock(log).acknowledged.iter().map(|done| done.ended).collect();
+            |log: &Arc<Mutex<Log>>| log.lock().acknowledged.iter().map(|done| done.ended).collect();
         self.logs.iter().map(times).collect()
     }
 
@@ -153,7 +154,7 @@ impl Writers {
         for thread in self.threads {
             let _ = thread.join();
         }
-        self.logs.iter().flat_map(|log| std::mem::take(&mut lock(log).acknowledged)).collect()
+        self.logs.iter().flat_map(|log| std::mem::take(&mut log.lock().acknowledged)).collect()
     }
 }
 
@@ -167,10 +168,6 @@ pub(super) fn gap(acknowledged: &[Instant], from: Instant, until: Instant) -> Du
         last = *time;
     }
     longest
-}
-
-fn lock(log: &Mutex<Log>) -> std::sync::MutexGuard<'_, Log> {
-    log.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn write(writer: Writer, shared: &Shared, log: &Mutex<Log>) {
@@ -192,7 +189,7 @@ async fn write(writer: Writer, shared: &Shared, log: &Mutex<Log>) {
             if !error.is::<Told>() {
                 machine = next;
             }
-            lock(log).error = format!("{error:#}");
+            log.lock().error = format!("{error:#}");
         }
     }
 }
@@ -227,7 +224,7 @@ async fn follow(
                 }
             }
         }
-        lock(log).acknowledged.push(Done { id, begun, ended: Instant::now(), rows });
+        log.lock().acknowledged.push(Done { id, begun, ended: Instant::now(), rows });
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())

@@ -9,7 +9,7 @@ const OWN_LINES: [&str; 13] = [
     " is unlogged: its rows stay on this node",
     " took effect on this node only",
     "HINT:  Keep large values in a column of type bytea.",
-    " cycles or is short: every node gives all of its numbers",
+    " cycles or has too few values: every node uses its full range",
     "the other nodes repeat ",
     "PL/pgSQL function synapsedb.identify_table(",
     "PL/pgSQL function synapsedb.upkeep_ddl(",

@@ -47,11 +47,9 @@ pub fn ask(url: &str) -> Result<()> {
 
 /// How many series an expression has now, or what Prometheus says is wrong with it.
 fn series(url: &str, expression: &str) -> Result<Result<usize, String>> {
-    let agent: ureq::Agent =
-        ureq::Agent::config_builder().http_status_as_error(false).build().into();
-    let request = agent.get(format!("{}/api/v1/query", url.trim_end_matches('/')));
-    let mut answer = request.query("query", expression).call()?;
-    let answer: Value = serde_json::from_str(&answer.body_mut().read_to_string()?)?;
+    let endpoint = format!("{}/api/v1/query", url.trim_end_matches('/'));
+    let url = reqwest::Url::parse_with_params(&endpoint, [("query", expression)])?;
+    let answer: Value = crate::http::client().get(url).send()?.json()?;
     if let Some(error) = answer.get("error").and_then(Value::as_str) {
         return Ok(Err(error.to_owned()));
     }

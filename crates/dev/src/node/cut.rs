@@ -1,7 +1,5 @@
 //! Cuts between a node's agent and its peers.
 
-use std::sync::PoisonError;
-
 use anyhow::anyhow;
 
 use super::Node;
@@ -28,13 +26,13 @@ impl Node {
             Err(reason) => Err(anyhow!("{reason}")),
         };
         match cut {
-            Ok(cut) => *self.cut.lock().unwrap_or_else(PoisonError::into_inner) = Some(cut),
+            Ok(cut) => *self.cut.lock() = Some(cut),
             Err(error) => panic!("node {} could not be cut off: {error:#}", self.number),
         }
     }
 
     /// Repairs the cut.
     pub fn rejoin(&self) {
-        *self.cut.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.cut.lock() = None;
     }
 }

@@ -1,7 +1,5 @@
 //! A node with a clock of its own.
 
-use std::sync::PoisonError;
-
 use anyhow::Result;
 
 use super::Node;
@@ -26,7 +24,7 @@ impl Node {
         match Clock::make(&self.folder) {
             Ok(clock) => {
                 self.configure("postgres.bin_dir", clock.programs().display().to_string());
-                *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = Some(clock);
+                *self.clock.lock() = Some(clock);
             }
             Err(error) => panic!("node {} gets no clock of its own: {error:#}", self.number),
         }
@@ -50,7 +48,7 @@ impl Node {
     }
 
     fn change_clock(&self, change: impl FnOnce(&Clock) -> Result<()>) {
-        let clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let clock = self.clock.lock();
         let Some(clock) = clock.as_ref() else {
             panic!("node {} has no clock of its own", self.number)
         };
@@ -61,7 +59,7 @@ impl Node {
 
     /// How far its clock is ahead, if it has one of its own.
     pub fn clock_ahead_ms(&self) -> Option<i64> {
-        let clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let clock = self.clock.lock();
         clock.as_ref().map(Clock::ahead_ms)
     }
 }

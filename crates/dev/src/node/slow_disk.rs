@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -51,7 +50,7 @@ impl Node {
     /// When there is no C compiler.
     pub fn slow_disk(&self, flush: Duration) {
         match SlowDisk::make(&self.folder, flush) {
-            Ok(disk) => *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = Some(disk),
+            Ok(disk) => *self.disk.lock() = Some(disk),
             Err(error) => panic!("node {} gets no slow disk: {error:#}", self.number),
         }
     }
@@ -68,8 +67,8 @@ impl Node {
 
     /// What makes its agent's clock or disk another than this machine's. One of the two at a time.
     pub(super) fn own_environment(&self) -> Vec<(&'static str, String)> {
-        let clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
-        let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
+        let clock = self.clock.lock();
+        let disk = self.disk.lock();
         let of_clock = clock.iter().flat_map(|clock| clock.environment());
         of_clock.chain(disk.iter().flat_map(SlowDisk::environment)).collect()
     }

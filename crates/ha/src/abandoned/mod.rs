@@ -1,9 +1,9 @@
-//! Ends the sessions that the routers of other nodes have abandoned on this node's server.
+//! Terminates the sessions that the routers of other nodes have abandoned on this node's server.
 //!
-//! A server does not hear that a router's host is lost, nor that a router closes a connection during a cut. Until TCP
-//! finds out, such a session keeps its locks, and writers and lanes wait for them.
+//! A server is not notified when a router's host fails, or when a router closes a connection during a network
+//! partition. Until TCP detects the loss, such a session holds its locks and blocks writers and apply workers.
 //!
-//! **Runs on:** every node. **Invariant:** only sessions that a router has named as its own are ended.
+//! **Runs on:** every node. **Invariant:** only sessions that a router has reported as its own are terminated.
 //!
 //! **Layers:** `report` ← `task`
 
@@ -38,7 +38,7 @@ pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Componen
         Ok(())
     });
     let (peers, backends) = (peers.clone(), router.backends().clone());
-    Component::new(()).runs("abandoned sessions", async move |stop| {
+    Component::new(()).with_task("abandoned sessions", async move |stop| {
         let both = async { tokio::join!(report::run(&peers, &backends), task.run()) };
         stop.run_until_cancelled(both).await;
         Ok(())

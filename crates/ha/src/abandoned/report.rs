@@ -1,4 +1,4 @@
-//! Tells each other agent which sessions this node's router has on its server, and which it has closed.
+//! Reports to every other agent which sessions this node's router has open on its server, and which it has closed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,10 +1,10 @@
-//! Keeps what the routers have reported, and ends the sessions that are abandoned.
+//! Tracks the sessions that the routers have reported, and terminates the abandoned ones.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use parking_lot::Mutex;
 use synapsedb_cluster::gossip::MemberState;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_cluster::{gossip, raft};
@@ -42,7 +42,7 @@ struct Session {
 
 impl Task {
     pub(super) fn hear(&self, node: NodeId, report: Report) {
-        let (mut routers, reported) = (self.routers(), Instant::now());
+        let (mut routers, reported) = (self.routers.lock(), Instant::now());
         let sessions = &mut routers.entry(node).or_default().sessions;
         sessions.retain(|session| session.is_closed);
         for (named, is_closed) in [(report.open, false), (report.closed, true)] {
@@ -60,7 +60,7 @@ impl Task {
         loop {
             for (node, sessions) in self.abandoned() {
                 if let Err(error) = self.end(node, &sessions).await {
-                    tracing::debug!(%node, "cannot look for abandoned sessions: {error:#}");
+                    tracing::debug!(%node, "could not check for abandoned sessions: {error:#}");
                 }
             }
             tick::rest(Duration::from_millis(self.config.round_ms.max(1))).await;
@@ -89,7 +89,7 @@ impl Task {
                 router.sessions.iter().filter(|one| is_lost || one.is_closed).copied().collect();
             (!sessions.is_empty()).then_some((*node, sessions))
         };
-        self.routers().iter_mut().filter_map(of_router).collect()
+        self.routers.lock().iter_mut().filter_map(of_router).collect()
     }
 
     /// Ends those that may be ended now, and forgets those that are gone.
@@ -99,25 +99,22 @@ impl Task {
             |one: &Session| one.age_ms as f64 / 1000.0 + one.reported.elapsed().as_secs_f64();
         let (pids, ages, closed): (Vec<_>, Vec<_>, Vec<_>) =
             sessions.iter().map(|one| (i64::from(one.pid), age_s(one), one.is_closed)).collect();
-        let rows = client.query_again(include_str!("end.sql"), &[&pids, &ages, &closed]).await?;
+        let rows =
+            client.query_again(include_str!("terminate.sql"), &[&pids, &ages, &closed]).await?;
         let mut ended = 0;
         for (session, row) in sessions.iter().zip(rows) {
             let (is_there, is_ended): (bool, bool) = (row.get(0), row.get(1));
             ended += usize::from(is_ended);
             if is_ended || !is_there {
-                self.routers().entry(node).or_default().sessions.remove(session);
+                self.routers.lock().entry(node).or_default().sessions.remove(session);
             }
         }
         if ended > 0 {
             let me = self.me;
             self.failover.note(format!(
-                "sessions that node {node} had abandoned on node {me} were ended: {ended}"
+                "terminated sessions that node {node} had abandoned on node {me}: {ended}"
             ));
         }
         Ok(())
-    }
-
-    fn routers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Router>> {
-        self.routers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,4 +1,4 @@
-//! Gathers, from what gossip sees and the cluster has agreed on, the facts upon which the primary is decided.
+//! Collects the inputs of the failover decision from the gossip view and the cluster state.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,16 @@ use synapsedb_core::state::ClusterState;
 /// Remembers since when things are as they are.
 #[derive(Debug, Default)]
 pub(super) struct Observer {
-    since: BTreeMap<NodeId, (Seen, u64)>,
+    since: BTreeMap<NodeId, (NodeCondition, u64)>,
     epoch: Option<Epoch>,
     changed_ms: Option<u64>,
     /// What has changed since it was taken last, a sentence each.
     news: Vec<String>,
 }
 
-/// The facts of a node whose duration matters.
+/// The properties of a node for which the time since the last change matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct NodeCondition {
     reachable: bool,
     agent: Agent,
     takes_writes: bool,
@@ -46,7 +46,7 @@ impl Observer {
                 continue;
             };
             let reachable = is_reachable(node, state, view, own, reachable_age_ms);
-            let seen = Seen {
+            let seen = NodeCondition {
                 reachable,
                 agent: agent(node, member, own, reachable),
                 takes_writes: member.facts.as_ref().is_some_and(Facts::takes_writes),
@@ -57,7 +57,7 @@ impl Observer {
                 self.news.extend(seen.since(since.0, node));
                 *since = (seen, now_ms);
             }
-            let Seen { reachable, agent, takes_writes, fault } = seen;
+            let NodeCondition { reachable, agent, takes_writes, fault } = seen;
             let short_of_space = member.facts.as_ref().is_some_and(|facts| facts.short_of_space);
             let applied =
                 member.facts.as_ref().map(|facts| facts.applied.clone()).unwrap_or_default();
@@ -87,30 +87,30 @@ impl Observer {
     }
 }
 
-impl Seen {
+impl NodeCondition {
     /// What has changed of a node since `before`.
     fn since(self, before: Self, node: NodeId) -> Vec<String> {
         let mut news = Vec::new();
         if self.agent != before.agent {
             news.push(match self.agent {
-                Agent::Alive => format!("the agent of node {node} answers again"),
-                Agent::Suspect => format!("the agent of node {node} does not answer"),
+                Agent::Alive => format!("the agent of node {node} responds again"),
+                Agent::Suspect => format!("the agent of node {node} does not respond"),
                 Agent::Down => format!("the agent of node {node} is down"),
             });
         }
         if self.reachable != before.reachable {
             news.push(match self.reachable {
-                true => format!("node {node} is in touch with a majority again"),
-                false => format!("node {node} is out of touch with the majority"),
+                true => format!("node {node} is connected to a majority again"),
+                false => format!("node {node} has lost contact with the majority"),
             });
         }
         if let Some(fault) = self.fault.filter(|_| self.fault != before.fault) {
-            news.push(format!("node {node} says: {}", fault.words()));
+            news.push(format!("node {node} reports: {}", fault.description()));
         } else if self.takes_writes != before.takes_writes {
             news.push(match self.takes_writes {
-                true => format!("the server of node {node} takes sessions"),
+                true => format!("the server of node {node} accepts connections"),
                 false => format!(
-                    "the server of node {node} takes no sessions, or its clock was set back"
+                    "the server of node {node} does not accept connections, or its clock was set back"
                 ),
             });
         }

@@ -1,4 +1,4 @@
-//! Finds what has failed on this node while its agent lives, and tells the others.
+//! Detects server and disk failures on this node while its agent is running, and reports them through gossip.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -96,5 +96,8 @@ fn probe(file: &Path) -> std::io::Result<()> {
 pub(super) fn warnings(view: &View, me: NodeId) -> Vec<String> {
     let fault = view.members.get(&me).and_then(|own| own.facts.as_ref()?.fault);
     let fault = fault.filter(|fault| *fault != Fault::Server);
-    fault.iter().map(|fault| format!("{}: other nodes take its clients", fault.words())).collect()
+    fault
+        .iter()
+        .map(|fault| format!("{}: its clients are routed to other nodes", fault.description()))
+        .collect()
 }

@@ -1,12 +1,13 @@
-//! What this node has seen and decided, kept over restarts: who saw what when is read out of all of them together.
+//! The failover history: this node's observations and decisions, retained across restarts. Together, the histories of
+//! all nodes show which node observed what and when.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::http::api::rfc3339;
 use synapsedb_core::ids::NodeId;
@@ -32,11 +33,11 @@ pub struct Entry {
 pub(super) struct History {
     me: NodeId,
     file: Option<PathBuf>,
-    kept: Mutex<Kept>,
+    kept: Mutex<RecentEntries>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct RecentEntries {
     entries: VecDeque<Entry>,
     /// Lines of the file.
     lines: usize,
@@ -50,7 +51,7 @@ impl History {
         let text = text.unwrap_or_default();
         // A line that a crash has cut off is left out.
         let entries = text.lines().filter_map(|line| serde_json::from_str(line).ok());
-        let mut kept = Kept { entries: entries.collect(), lines: text.lines().count() };
+        let mut kept = RecentEntries { entries: entries.collect(), lines: text.lines().count() };
         kept.cut();
         Self { me, file, kept: Mutex::new(kept) }
     }
@@ -58,24 +59,24 @@ impl History {
     /// Adds an entry.
     pub(super) fn note(&self, what: String) {
         let entry = Entry { at: rfc3339(SystemTime::now()), node: self.me.get(), what };
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         kept.entries.push_back(entry);
         kept.cut();
         if let Some(file) = &self.file
             && let Err(error) = kept.write(file)
         {
-            tracing::debug!("{} is not written: {error}", file.display());
+            tracing::debug!("could not write {}: {error}", file.display());
         }
     }
 
     /// What is kept, the oldest first.
     pub(super) fn entries(&self) -> Vec<Entry> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept.lock();
         kept.entries.iter().cloned().collect()
     }
 }
 
-impl Kept {
+impl RecentEntries {
     fn cut(&mut self) {
         let over = self.entries.len().saturating_sub(ENTRIES_MAX);
         self.entries.drain(..over);

@@ -1,7 +1,7 @@
-//! Keeps the cluster told who its members are and which of them is the primary.
+//! Automatic failover: keeps the member registrations and the primary in the cluster state up to date.
 //!
 //! **Runs on:** every node registers itself; the leader appoints the primary. **Invariant:** only a committed command
-//! changes anything, and a decision made upon an epoch that has passed is refused: two leaders cannot appoint two.
+//! changes anything, and a decision based on an outdated epoch is refused, so two leaders cannot appoint two primaries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -104,17 +104,17 @@ pub struct Registration {
 }
 
 /// Proposes a command: its outcome, or why it was not committed.
-type Propose = Arc<dyn Fn(Command) -> BoxFuture<Result<Outcome, String>> + Send + Sync>;
+type ProposeFn = Arc<dyn Fn(Command) -> BoxFuture<Result<Outcome>> + Send + Sync>;
 
-/// What the component needs of the others.
-struct World {
+/// The inputs and actions that failover needs from other components.
+struct Environment {
     state: watch::Receiver<Arc<synapsedb_core::state::ClusterState>>,
     view: watch::Receiver<Arc<gossip::View>>,
     registration: watch::Receiver<Registration>,
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     /// Stands for election if no leader is heard.
     stand: Box<dyn Fn() + Send + Sync>,
-    propose: Propose,
+    propose: ProposeFn,
     history: Arc<History>,
 }
 
@@ -160,7 +160,7 @@ pub fn new(
     let me = identity.node;
     let proposer = raft.clone();
     let history = Arc::new(History::open(Some(dir), identity.node));
-    let world = World {
+    let environment = Environment {
         history: history.clone(),
         state: raft.watch(),
         view: gossip.watch(),
@@ -169,32 +169,32 @@ pub fn new(
         stand: Box::new(move || candidate.stand_for_election()),
         propose: Arc::new(move |command| {
             let raft = proposer.clone();
-            Box::pin(async move { raft.propose(command).await.map_err(|error| error.to_string()) })
+            Box::pin(async move { Ok(raft.propose(command).await?) })
         }),
     };
     let mut metrics = Registry::default();
-    let (handle, task) = from_world(config, identity.clone(), world, &mut metrics);
+    let (handle, task) = from_environment(config, identity.clone(), environment, &mut metrics);
     let told = handle.clone();
     Component::new(handle)
-        .runs("registration", |stop| learning.run(stop))
-        .runs("failover", |stop| task.run(stop))
-        .runs("faults", |stop| faults.run(stop))
-        .warns("failover", move || faults::warnings(&seen.view(), me))
-        .counts(metrics)
-        .serves(Port::Raft, api::routes(history), api::document())
-        .tells("failover", move || told.status())
+        .with_task("registration", |stop| learning.run(stop))
+        .with_task("failover", |stop| task.run(stop))
+        .with_task("faults", |stop| faults.run(stop))
+        .with_warnings("failover", move || faults::warnings(&seen.view(), me))
+        .with_metrics(metrics)
+        .with_routes(Port::Raft, api::routes(history), api::document())
+        .with_status("failover", move || told.status())
 }
 
-fn from_world(
+fn from_environment(
     config: Config,
     identity: Identity,
-    world: World,
+    environment: Environment,
     registry: &mut Registry,
 ) -> (Handle, Task) {
     let (sender, status) = watch::channel(api::Status::default());
     let metrics = metrics::Metrics::register(registry);
     (
-        Handle { status, history: world.history.clone() },
-        Task::new(config, identity, world, metrics, sender),
+        Handle { status, history: environment.history.clone() },
+        Task::new(config, identity, environment, metrics, sender),
     )
 }

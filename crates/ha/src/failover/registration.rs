@@ -1,4 +1,4 @@
-//! This node's entry among the members: what it says, and whether the cluster must be told.
+//! This node's member record: its contents, and whether the cluster state needs an update.
 
 use std::time::Duration;
 
@@ -110,8 +110,8 @@ impl Task {
                 biased;
                 () = stop.cancelled() => return Ok(()),
                 () = tokio::time::sleep(BEHIND_POLL), if known && held => {}
-                changed = self.health.changed() => changed.context("the server's health is gone")?,
-                changed = self.may_publish.changed() => changed.context("replication is gone")?,
+                changed = self.health.changed() => changed.context("the PostgreSQL component has stopped")?,
+                changed = self.may_publish.changed() => changed.context("replication has stopped")?,
             }
         }
     }

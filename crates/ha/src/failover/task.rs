@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::facts::{Observer, is_reachable};
 use super::metrics::Metrics;
-use super::{Config, World, api, registration};
+use super::{Config, Environment, api, registration};
 
 /// A committed registration becomes visible here within this time, or it is looked at again.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 pub struct Task {
     config: Config,
     identity: Identity,
-    world: World,
+    environment: Environment,
     metrics: Metrics,
     status: watch::Sender<api::Status>,
 }
@@ -33,11 +33,11 @@ impl Task {
     pub(super) fn new(
         config: Config,
         identity: Identity,
-        world: World,
+        environment: Environment,
         metrics: Metrics,
         status: watch::Sender<api::Status>,
     ) -> Self {
-        Self { config, identity, world, metrics, status }
+        Self { config, identity, environment, metrics, status }
     }
 
     /// Registers this node and watches over the primary, until `stop`.
@@ -55,8 +55,8 @@ impl Task {
 
     /// Keeps the cluster told of this node; ends only when that is refused.
     async fn register(&self) -> Result<()> {
-        let mut state = self.world.state.clone();
-        let mut registration = self.world.registration.clone();
+        let mut state = self.environment.state.clone();
+        let mut registration = self.environment.registration.clone();
         let mut backoff = Backoff::new(self.config.backoff());
         loop {
             let state_now = state.borrow_and_update().clone();
@@ -84,7 +84,7 @@ impl Task {
                     if backoff.failures().is_power_of_two() {
                         tracing::warn!("failover: this node is not registered yet: {error}");
                     }
-                    self.told(|status| status.registration_error = Some(error));
+                    self.told(|status| status.registration_error = Some(format!("{error:#}")));
                     sleep(Duration::from_millis(wait_ms)).await;
                 }
             }
@@ -110,21 +110,21 @@ impl Task {
     }
 
     async fn round(&self, observer: &mut Observer, now_ms: u64) {
-        let state = self.world.state.borrow().clone();
-        let view = self.world.view.borrow().clone();
+        let state = self.environment.state.borrow().clone();
+        let view = self.environment.view.borrow().clone();
         // Also those who do not lead keep looking: whoever leads next knows since when things are as they are.
         let age = self.config.reachable_age_ms;
         let nodes = observer.look(&state, &view, self.identity.node, age, now_ms);
-        observer.take_news().into_iter().for_each(|news| self.world.history.note(news));
+        observer.take_news().into_iter().for_each(|news| self.environment.history.note(news));
         self.show(state.primary, state.epoch.0);
-        if !(self.world.is_leader)() {
+        if !(self.environment.is_leader)() {
             // Of those who miss the primary, one stands: if it was the leader too, nobody replaces it until then.
             let first = nodes.iter().find(|(_, facts)| facts.reachable).map(|(node, _)| *node);
             let primary = state.primary.and_then(|primary| nodes.get(&primary));
             if first == Some(self.identity.node)
                 && primary.is_some_and(|primary| !primary.reachable)
             {
-                (self.world.stand)();
+                (self.environment.stand)();
             }
             return self.decided(false, false);
         }
@@ -154,7 +154,7 @@ impl Task {
             Decision::Appoint(node) => {
                 self.decided(true, false);
                 let before = state.primary;
-                self.world.history.note(why(
+                self.environment.history.note(why(
                     node,
                     before,
                     before.and_then(|node| nodes.get(&node)),
@@ -182,18 +182,18 @@ impl Task {
             }
             Ok(Outcome::Unchanged) => return,
             Ok(Outcome::Refused(refusal)) => refusal.to_string(),
-            Err(error) => error,
+            Err(error) => format!("{error:#}"),
         };
         self.metrics.appointment_failures.inc();
-        tracing::warn!(primary = node.get(), "failover: the primary was not changed: {failure}");
+        tracing::warn!(primary = node.get(), "failover: could not change the primary: {failure}");
         self.told(|status| status.appointment_error = Some(failure));
     }
 
-    async fn propose(&self, command: Command) -> Result<Outcome, String> {
+    async fn propose(&self, command: Command) -> Result<Outcome> {
         let patience = Duration::from_millis(self.config.propose_timeout_ms);
-        match timeout(patience, (self.world.propose)(command)).await {
+        match timeout(patience, (self.environment.propose)(command)).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(format!("not committed within {patience:?}")),
+            Err(_) => Err(anyhow!("not committed within {patience:?}")),
         }
     }
 
@@ -203,7 +203,7 @@ impl Task {
         if let Some(node) = primary
             && self.status.borrow().epoch != epoch
         {
-            self.world.history.note(format!("node {node} is the primary (epoch {epoch})"));
+            self.environment.history.note(format!("node {node} is the primary (epoch {epoch})"));
         }
         self.told(|status| {
             status.primary = primary.map(NodeId::get);
@@ -213,7 +213,7 @@ impl Task {
 
     fn decided(&self, deciding: bool, nobody_eligible: bool) {
         if nobody_eligible && !self.status.borrow().nobody_eligible {
-            tracing::warn!("failover: a primary is needed and no node is ready to be it");
+            tracing::warn!("failover: a primary is needed, but no node is eligible");
         }
         self.metrics.nobody_eligible.set(i64::from(nobody_eligible));
         self.told(|status| {
@@ -230,19 +230,19 @@ impl Task {
 /// Why another primary is proposed.
 fn why(node: NodeId, before: Option<NodeId>, facts: Option<&NodeFacts>) -> String {
     let Some(before) = before else {
-        return format!("node {node} is proposed as the primary: there is none");
+        return format!("node {node} is proposed as the primary: the cluster has no primary");
     };
     let reason = match facts {
-        None => "nothing is heard of it",
+        None => "its state is unknown",
         Some(facts) if facts.agent == Agent::Down => "its agent is down",
-        Some(facts) if !facts.reachable => "it is out of touch with the majority",
+        Some(facts) if !facts.reachable => "it has lost contact with the majority",
         Some(facts) if facts.has_failed => "it has reported a fault",
         Some(facts) if !facts.takes_writes => {
-            "its server takes no sessions, or its clock was set back"
+            "its server does not accept connections, or its clock was set back"
         }
         Some(_) => "it is drained, or its disk is nearly full",
     };
-    format!("node {node} is proposed as the primary in the place of node {before}: {reason}")
+    format!("node {node} is proposed as the primary to replace node {before}: {reason}")
 }
 
 /// Waits for a change; forever, if its source has gone.

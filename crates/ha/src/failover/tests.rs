@@ -1,11 +1,11 @@
-//! The component against a state that commits every command at once.
+//! Tests of the component against a cluster state that commits every command immediately.
 #![allow(clippy::unwrap_used, clippy::needless_update)]
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use synapsedb_cluster::gossip::{Facts, MemberState, MemberView, View};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::ClusterState;
@@ -77,7 +77,7 @@ fn start(state: ClusterState) -> Cluster {
     let proposed = Arc::new(Mutex::new(Vec::new()));
     let (sees, fails, commits, keeps) =
         (Arc::clone(&leads), Arc::clone(&failing), Arc::clone(&state), Arc::clone(&proposed));
-    let world = World {
+    let environment = Environment {
         history: Arc::new(History::open(None, node(1))),
         state: watch_state,
         view: watch_view,
@@ -88,9 +88,9 @@ fn start(state: ClusterState) -> Cluster {
             let fail = fails
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
                 .is_ok();
-            let mut outcome = Err("no leader".to_owned());
+            let mut outcome = Err(anyhow::anyhow!("no leader"));
             if !fail {
-                keeps.lock().unwrap().push(command.clone());
+                keeps.lock().push(command.clone());
                 commits.send_modify(|state| {
                     let mut next = ClusterState::clone(state);
                     outcome = Ok(next.apply(&command));
@@ -108,7 +108,7 @@ fn start(state: ClusterState) -> Cluster {
         incarnation: Incarnation::FIRST,
         restored: None,
     };
-    let (handle, task) = from_world(config, identity, world, &mut Registry::default());
+    let (handle, task) = from_environment(config, identity, environment, &mut Registry::default());
     let stop = CancellationToken::new();
     let task = tokio::spawn(task.run(stop.clone()));
     Cluster { handle, state, view, registration, leads, failing, proposed, stop, task }
@@ -142,7 +142,7 @@ impl Cluster {
 async fn a_node_registers_at_start_and_when_something_changes() {
     let cluster = start(ClusterState::default());
     cluster.eventually("registered", |cluster| cluster.handle.is_registered()).await;
-    assert_eq!(*cluster.proposed.lock().unwrap(), [register(1)]);
+    assert_eq!(*cluster.proposed.lock(), [register(1)]);
     cluster.failing.store(3, Ordering::Relaxed);
     cluster.registration.send_modify(|registration| registration.postgres_version = 150_004);
     cluster
@@ -154,7 +154,7 @@ async fn a_node_registers_at_start_and_when_something_changes() {
     assert_eq!(cluster.handle.status().registration_error, None);
     cluster.stop.cancel();
     cluster.task.await.unwrap().unwrap();
-    assert_eq!(cluster.proposed.lock().unwrap().len(), 2);
+    assert_eq!(cluster.proposed.lock().len(), 2);
 }
 
 #[tokio::test]

@@ -1,9 +1,10 @@
-//! What every member does: it grants the primary's lease, and closes it when the next primary asks.
+//! The role of every member: granting the primary's lease, and closing it at the request of the next primary.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_cluster::{peers, raft};
@@ -22,7 +23,7 @@ use crate::failover;
 
 /// The service that takes a [`Renewal`].
 pub(super) const RENEW: &str = "lease.renew";
-/// The service that takes the new epoch, and answers [`Closed`].
+/// The service that takes the new epoch, and answers [`CloseResponse`].
 pub(super) const CLOSE: &str = "lease.close";
 /// The service that takes the last primaries, and answers what there is of them.
 pub(super) const SPOOLED: &str = "lease.spooled";
@@ -40,25 +41,35 @@ pub(super) struct Renewal {
     pub(super) until_ms: u64,
 }
 
-/// What a member answers that agrees.
+/// The response of a member that grants a renewal.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Granted {
+pub(super) struct RenewalResponse {
     pub(super) clock_ms: u64,
     /// Its router gets no connection to the primary's server.
     pub(super) cannot_reach: bool,
 }
 
-/// What a member answers whose router passes no write of an earlier epoch any more.
+/// The response of a member whose router no longer forwards writes of earlier epochs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Closed {
+pub(super) struct CloseResponse {
     /// For how long others still may, on its word.
     pub(super) left_ms: BTreeMap<NodeId, u64>,
     /// The last primary that it knows to have taken writes.
     pub(super) last: Option<(Epoch, NodeId)>,
 }
 
+/// Why a member refuses to renew a lease or to close the earlier epochs.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EpochError {
+    #[error("epoch {0} has ended")]
+    Closed(Epoch),
+    #[error("epoch {0} is not known on this node yet")]
+    Unknown(Epoch),
+}
+
+/// What this member has promised, and the epoch and primary of its latest permit.
 #[derive(Default)]
-struct Memory {
+struct LeaseState {
     promises: Promises,
     last: Option<(Epoch, NodeId)>,
 }
@@ -74,7 +85,7 @@ pub(super) struct Member {
     /// Why this node is the primary and takes no writes yet, once that has lasted.
     pub(super) held_up: watch::Sender<Option<String>>,
     /// The router's permit changes only under this lock.
-    memory: Mutex<Memory>,
+    lease_state: Mutex<LeaseState>,
 }
 
 impl Member {
@@ -90,15 +101,19 @@ impl Member {
             replication: replication.clone(),
             router: router.clone(),
             held_up: watch::Sender::default(),
-            memory: Mutex::default(),
+            lease_state: Mutex::default(),
         });
         // The agent before this one may have promised anything.
         let state = raft.state();
         for (node, _) in state.present() {
             member.promise(state.epoch, node, Permit::now_ms() + member.config.lease_ms);
         }
-        peers.serve_json(RENEW, &member, async |member, from, renewal| member.grant(from, renewal));
-        peers.serve_json(CLOSE, &member, async |member, _, epoch| member.close(epoch).await);
+        peers.serve_json(RENEW, &member, async |member, from, renewal| {
+            member.grant(from, renewal).map_err(|error| error.to_string())
+        });
+        peers.serve_json(CLOSE, &member, async |member, _, epoch| {
+            member.close(epoch).await.map_err(|error| error.to_string())
+        });
         peers.serve_json(SPOOLED, &member, async |member, _, of: Vec<NodeId>| {
             Ok(member.spooled(&of).await)
         });
@@ -118,14 +133,24 @@ impl Member {
 
     /// Notes that a node is told to pass writes until then; false if it must not be.
     pub(super) fn promise(&self, epoch: Epoch, node: NodeId, until_ms: u64) -> bool {
-        self.memory().promises.make(epoch, node, until_ms)
+        let promises = &mut self.lease_state().promises;
+        let promised_until_ms =
+            |promises: &Promises| promises.left_ms(0).remove(&node).unwrap_or(0);
+        let before_ms = promised_until_ms(promises);
+        let is_promised = promises.make(epoch, node, until_ms);
+        assert!(promised_until_ms(promises) >= before_ms, "a promise must never be shortened");
+        is_promised
     }
 
     /// Lets this agent's router pass writes to the primary of an epoch, unless that is closed.
     pub(super) fn permit(&self, epoch: Epoch, primary: NodeId, until_ms: u64) {
-        let mut memory = self.memory();
-        if memory.promises.make(epoch, self.me, until_ms) {
-            memory.last = Some((epoch, primary));
+        let mut lease_state = self.lease_state();
+        if lease_state.promises.make(epoch, self.me, until_ms) {
+            assert!(
+                lease_state.last.is_none_or(|(last, _)| last <= epoch),
+                "the epoch of a permit must never move backward"
+            );
+            lease_state.last = Some((epoch, primary));
             // Where no term is open and writes need no majority, no takeover depends on the end of this permit.
             let is_bounded = self.needs_majority() || self.raft.state().terms.open().is_some();
             self.replication
@@ -138,27 +163,27 @@ impl Member {
         }
     }
 
-    fn grant(&self, primary: NodeId, renewal: Renewal) -> Result<Granted, String> {
+    fn grant(&self, primary: NodeId, renewal: Renewal) -> Result<RenewalResponse, EpochError> {
         let Renewal { epoch, length_ms, until_ms } = renewal;
         let clock_ms = Permit::now_ms();
         let end_ms = clock_ms.saturating_add(length_ms);
         if !self.promise(epoch, primary, end_ms) {
-            return Err(format!("epoch {epoch} is over"));
+            return Err(EpochError::Closed(epoch));
         }
         // A later instant is one of the clock before this machine started anew.
         self.permit(epoch, primary, if until_ms <= end_ms { until_ms } else { 0 });
-        Ok(Granted { clock_ms, cannot_reach: self.router.cannot_reach(primary) })
+        Ok(RenewalResponse { clock_ms, cannot_reach: self.router.cannot_reach(primary) })
     }
 
     /// Ends the writes of the epochs before this one.
-    pub(super) async fn close(&self, epoch: Epoch) -> Result<Closed, String> {
+    pub(super) async fn close(&self, epoch: Epoch) -> Result<CloseResponse, EpochError> {
         // With the state it is on the disk: the next agent grants no earlier epoch either.
         let mut state = self.raft.watch();
         let known = async { state.wait_for(|state| state.epoch >= epoch).await.is_ok() };
         if timeout(ENDED_WITHIN, known).await != Ok(true) {
-            return Err(format!("epoch {epoch} is not known here yet"));
+            return Err(EpochError::Unknown(epoch));
         }
-        let earlier = self.memory().last.filter(|(last, _)| *last < epoch);
+        let earlier = self.lease_state().last.filter(|(last, _)| *last < epoch);
         if let Some((_, node)) = earlier {
             let ended = async {
                 while self.router.permit().allows(node) && self.router.writing_at(node).await > 0 {
@@ -168,13 +193,20 @@ impl Member {
             // What has not ended by then gets no answer through any more.
             let _ = timeout(ENDED_WITHIN, ended).await;
         }
-        let mut memory = self.memory();
-        if memory.last.is_none_or(|(last, _)| last < epoch) {
+        let mut lease_state = self.lease_state();
+        if lease_state.last.is_none_or(|(last, _)| last < epoch) {
             self.router.permit().revoke();
             self.replication.set_permit(epoch, 0);
         }
-        memory.promises.close_before(epoch);
-        Ok(Closed { left_ms: memory.promises.left_ms(Permit::now_ms()), last: memory.last })
+        lease_state.promises.close_before(epoch);
+        if let Some((last, _)) = lease_state.last.filter(|(last, _)| *last < epoch) {
+            let is_renewable = lease_state.promises.clone().make(last, self.me, 0);
+            assert!(!is_renewable, "the permit of a closed epoch must not be renewable");
+        }
+        Ok(CloseResponse {
+            left_ms: lease_state.promises.left_ms(Permit::now_ms()),
+            last: lease_state.last,
+        })
     }
 
     /// What this node can hand on of these origins.
@@ -186,9 +218,9 @@ impl Member {
         self.replication.spooled().iter().filter(|(origin, _)| of.contains(origin)).collect()
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
-        memory.promises.close_before(self.raft.state().epoch);
-        memory
+    fn lease_state(&self) -> MutexGuard<'_, LeaseState> {
+        let mut lease_state = self.lease_state.lock();
+        lease_state.promises.close_before(self.raft.state().epoch);
+        lease_state
     }
 }

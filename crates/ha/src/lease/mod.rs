@@ -1,8 +1,9 @@
-//! Lets the routers pass writes to the primary for as long as a majority answers it, and to the next one no sooner than
-//! that has ended. [`synapsedb_core::lease`] has the rules.
+//! The write lease. Routers forward writes to the primary while a majority responds to it, and to the next primary only
+//! after that lease has expired. [`synapsedb_core::lease`] defines the rules.
 //!
-//! **Runs on:** every node grants; the primary takes over and renews. **Invariant:** the routers never pass writes to
-//! two nodes at once, and a primary takes no write before it has applied the previous term to its recorded end.
+//! **Runs on:** every node grants; the primary takes over and renews. **Invariant:** the routers never forward writes
+//! to two nodes concurrently, and a primary accepts no write before it has applied the previous term to its recorded
+//! end.
 //!
 //! **Layers:** `member` ← `term` ← `takeover` ← `task`
 
@@ -23,6 +24,6 @@ pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Componen
     let member = Member::serve(config, dependencies);
     let (told, gossip, failover) = (member.clone(), cluster.gossip.clone(), failover.clone());
     Component::new(())
-        .runs("lease", |stop| task::run(member, gossip, failover, stop))
-        .warns("lease", move || told.held_up.borrow().iter().cloned().collect())
+        .with_task("lease", |stop| task::run(member, gossip, failover, stop))
+        .with_warnings("lease", move || told.held_up.borrow().iter().cloned().collect())
 }

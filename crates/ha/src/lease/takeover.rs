@@ -1,19 +1,20 @@
-//! What a new primary does before it takes a write: it waits for the end of the last one's lease, and catches up.
+//! Takeover: before a new primary accepts writes, it waits for the previous primary's lease to expire and catches up.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, anyhow};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_core::ids::{Epoch, NodeId};
-use synapsedb_core::lease::Closings;
+use synapsedb_core::lease::TakeoverReports;
 use synapsedb_core::version::VersionVector;
 use synapsedb_router::Permit;
 use tokio::time::sleep;
 
-use super::member::{CLOSE, Closed, Member, SPOOLED};
+use super::member::{CLOSE, CloseResponse, Member, SPOOLED};
 use super::term;
 
 /// How long one attempt at anything may take. Then all are asked anew: who had most may be gone.
@@ -52,14 +53,15 @@ async fn take_over(member: &Member, epoch: Epoch, patience: Duration) -> Option<
                 Ok(()) => {
                     let ms = begun.elapsed().as_millis();
                     return Some(format!(
-                        "node {me} has caught up, and takes the writes after {ms} ms"
+                        "node {me} has caught up and accepts writes after {ms} ms"
                     ));
                 }
-                Err(lacking) => {
-                    (lacking, !member.replication.promises_quorum() && !term::is_wanted(member))
-                }
+                Err(error) => (
+                    format!("{error:#}"),
+                    !member.replication.promises_quorum() && !term::is_wanted(member),
+                ),
             },
-            None => ("no majority answers it".to_owned(), !member.needs_majority()),
+            None => ("no majority responds".to_owned(), !member.needs_majority()),
         };
         if begun.elapsed() >= patience && may_begin {
             let received = received.get_or_insert_with(|| member.replication.spooled()).clone();
@@ -67,19 +69,19 @@ async fn take_over(member: &Member, epoch: Epoch, patience: Duration) -> Option<
                 .replication
                 .wait_for_position(me, received, ATTEMPT)
                 .await
-                .map_err(|error| error.to_string());
-            match applied.and(member.replication.check_no_orphans(ATTEMPT).await) {
-                Err(reason) => lacking = reason,
+                .map_err(anyhow::Error::from);
+            match applied.and(check_no_orphans(member).await) {
+                Err(error) => lacking = format!("{error:#}"),
                 Ok(()) => {
                     return Some(format!(
-                        "node {me} takes the writes, though {lacking} (failover.catch_up_ms)"
+                        "node {me} accepts writes although {lacking} (failover.catch_up_ms)"
                     ));
                 }
             }
         }
         if begun.elapsed() >= patience.min(ATTEMPT) {
             member.held_up.send_replace(Some(format!(
-                "it is the primary, and takes no writes yet: {lacking}"
+                "this node is the primary but does not accept writes yet: {lacking}"
             )));
         }
         sleep(PAUSE).await;
@@ -88,11 +90,11 @@ async fn take_over(member: &Member, epoch: Epoch, patience: Duration) -> Option<
 }
 
 /// Closes the earlier epochs and waits until no write of them passes; `None` if no majority answers.
-async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, Closed>> {
+async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, CloseResponse>> {
     let ask = |node: NodeId| async move {
         loop {
             let answer = match node == member.me {
-                true => member.close(epoch).await,
+                true => member.close(epoch).await.map_err(anyhow::Error::from),
                 false => member.peers.call_json(node, CLOSE, &epoch, ATTEMPT).await,
             };
             match answer {
@@ -105,7 +107,7 @@ async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, Closed>
     // One that joins or leaves has a router, and no vote.
     let voters: Vec<_> = state.active_nodes().collect();
     let mut asked: FuturesUnordered<_> = state.present().map(|(node, _)| node).map(ask).collect();
-    let (mut closings, mut answers) = (Closings::default(), BTreeMap::new());
+    let (mut closings, mut answers) = (TakeoverReports::default(), BTreeMap::new());
     loop {
         let free_at_ms = closings.free_at_ms(&voters);
         let left =
@@ -115,7 +117,14 @@ async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, Closed>
                 closings.closed(node, &closed.left_ms, Permit::now_ms());
                 answers.insert(node, closed);
             }
-            () = sleep(left.unwrap_or(ATTEMPT)) => return left.map(|_| answers),
+            () = sleep(left.unwrap_or(ATTEMPT)) => {
+                let closed = voters.iter().filter(|node| answers.contains_key(*node)).count();
+                assert!(
+                    left.is_none() || closed > voters.len() / 2,
+                    "the previous lease must not count as ended before a majority has closed its epoch"
+                );
+                return left.map(|_| answers);
+            }
         }
     }
 }
@@ -125,8 +134,8 @@ async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, Closed>
 async fn catch_up(
     member: &Member,
     epoch: Epoch,
-    closed: &BTreeMap<NodeId, Closed>,
-) -> Result<(), String> {
+    closed: &BTreeMap<NodeId, CloseResponse>,
+) -> Result<()> {
     let state = member.raft.state();
     let last: Vec<_> = closed.values().map(|closed| closed.last.map(|(_, node)| node)).collect();
     // An agent that has started since does not know who it was.
@@ -138,16 +147,16 @@ async fn catch_up(
         true => Ok((*node, member.spooled(&origins).await)),
         false => Ok((*node, member.peers.call_json(*node, SPOOLED, &origins, ATTEMPT).await?)),
     };
-    let answers: Result<BTreeMap<NodeId, VersionVector>, String> =
+    let answers: Result<BTreeMap<NodeId, VersionVector>> =
         join_all(closed.keys().map(ask)).await.into_iter().collect();
     let answers = answers?;
-    member.replication.check_no_orphans(ATTEMPT).await?;
+    check_no_orphans(member).await?;
     if !term::is_wanted(member) {
         term::abandon(member).await?;
     } else if !term::has_begun(&state, epoch) {
         term::begin(member, epoch, &answers).await?;
         // A late transaction of this node's earlier term may have been stamped meanwhile.
-        member.replication.check_no_orphans(ATTEMPT).await?;
+        check_no_orphans(member).await?;
     }
     let mut target = VersionVector::new();
     answers.values().for_each(|spooled| target.merge(spooled));
@@ -163,5 +172,9 @@ async fn catch_up(
         .replication
         .wait_for_position(member.me, target, ATTEMPT)
         .await
-        .map_err(|error| error.to_string())
+        .map_err(anyhow::Error::from)
+}
+
+async fn check_no_orphans(member: &Member) -> Result<()> {
+    member.replication.check_no_orphans(ATTEMPT).await.map_err(|error| anyhow!("{error:#}"))
 }

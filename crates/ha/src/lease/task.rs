@@ -16,7 +16,7 @@ use synapsedb_core::state::ClusterState;
 use synapsedb_router::Permit;
 use tokio::sync::watch;
 
-use super::member::{Granted, Member, RENEW, Renewal};
+use super::member::{Member, RENEW, Renewal, RenewalResponse};
 use super::{takeover, term};
 use crate::failover;
 
@@ -25,8 +25,8 @@ const RENEWALS: u32 = 8;
 /// How long a node that the routers did not reach stays out of the choice: nobody tries it meanwhile.
 const UNREACHED_FOR: Duration = Duration::from_secs(10);
 
-/// What the members have answered the primary.
-struct Answers {
+/// The results of the primary's renewal requests.
+struct RenewalState {
     lease: Lease,
     cannot_reach: BTreeSet<NodeId>,
 }
@@ -93,7 +93,7 @@ async fn follow(member: &Member, gossip: &gossip::Handle) {
 /// Renews the lease with each member by itself, so that a silent one holds up no other. It never returns.
 async fn hold(member: &Member, state: &ClusterState, gossip: &gossip::Handle) {
     let lease = Lease::new(member.me, state.active_nodes().collect(), member.config.lease_ms);
-    let answers = watch::Sender::new(Answers { lease, cannot_reach: BTreeSet::new() });
+    let answers = watch::Sender::new(RenewalState { lease, cannot_reach: BTreeSet::new() });
     let others: Vec<_> =
         state.present().map(|(node, _)| node).filter(|node| *node != member.me).collect();
     let renewing = join_all(others.into_iter().map(|node| renew(member, state, node, &answers)));
@@ -101,8 +101,15 @@ async fn hold(member: &Member, state: &ClusterState, gossip: &gossip::Handle) {
         let mut answered = answers.subscribe();
         loop {
             {
-                let Answers { lease, cannot_reach } = &*answered.borrow_and_update();
-                member.permit(state.epoch, member.me, lease.until_ms(Permit::now_ms()));
+                let RenewalState { lease, cannot_reach } = &*answered.borrow_and_update();
+                let now_ms = Permit::now_ms();
+                let until_ms = lease.until_ms(now_ms);
+                // Both sides use only this node's lease clock and configuration.
+                assert!(
+                    until_ms <= now_ms.saturating_add(member.config.lease_ms),
+                    "the primary's permit must not last longer than the lease duration"
+                );
+                member.permit(state.epoch, member.me, until_ms);
                 gossip.report(
                     Fault::Unreached,
                     cannot_reach.len() > state.active_nodes().count() / 2,
@@ -119,7 +126,7 @@ async fn renew(
     member: &Member,
     state: &ClusterState,
     node: NodeId,
-    answers: &watch::Sender<Answers>,
+    answers: &watch::Sender<RenewalState>,
 ) {
     let (epoch, length_ms) = (state.epoch, member.config.lease_ms);
     let mut is_silent = false;
@@ -137,7 +144,7 @@ async fn renew(
             (Renewal { epoch, length_ms, until_ms }, Duration::from_millis(length_ms));
         let answer = member.peers.call_json(node, RENEW, &renewal, limit).await;
         is_silent = answer.is_err();
-        if let Ok(Granted { clock_ms, cannot_reach }) = answer {
+        if let Ok(RenewalResponse { clock_ms, cannot_reach }) = answer {
             let answered_ms = Permit::now_ms();
             answers.send_modify(|answers| {
                 answers

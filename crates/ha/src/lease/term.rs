@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::lsn::Lsn;
@@ -41,7 +42,7 @@ pub(super) async fn begin(
     member: &Member,
     epoch: Epoch,
     received: &BTreeMap<NodeId, VersionVector>,
-) -> Result<(), String> {
+) -> Result<()> {
     let state = member.raft.state();
     let mut ends = BTreeMap::new();
     let open = state.terms.open().filter(|term| term.node != member.me);
@@ -53,7 +54,7 @@ pub(super) async fn begin(
         positions.insert(member.me, own);
         let voters: Vec<_> = state.active_nodes().collect();
         if own < end || !may_end_at(end, term.node, &voters, &positions) {
-            return Err(format!("a majority has not yet received node {} up to {end}", term.node));
+            bail!("a majority has not yet received node {} up to {end}", term.node);
         }
         ends.insert(term.node, end);
     } else if let Some(term) = open
@@ -61,7 +62,7 @@ pub(super) async fn begin(
             .present()
             .any(|(node, known)| (node, known.incarnation) == (term.node, term.incarnation))
     {
-        return Err(format!("the spool of node {} is not open yet", term.node));
+        bail!("the spool of node {} is not open yet", term.node);
     }
     record(member, epoch, ends).await
 }
@@ -74,35 +75,37 @@ pub(super) async fn maintain(member: &Member, epoch: Epoch) {
             true => record(member, epoch, BTreeMap::new()).await,
             false => abandon(member).await,
         };
-        if let Err(reason) = done {
-            tracing::debug!("could not update the primary's term: {reason}");
+        if let Err(error) = done {
+            tracing::debug!("could not update the primary's term: {error:#}");
         }
         tick::rest(INTERVAL).await;
     }
 }
 
 /// Prunes the open term, if there is one. Its transactions are then applied under the rules for direct writes.
-pub(super) async fn abandon(member: &Member) -> Result<(), String> {
+pub(super) async fn abandon(member: &Member) -> Result<()> {
     let Some(id) = member.raft.state().terms.open().map(|term| term.id) else { return Ok(()) };
     propose(member, Command::PruneTerm { id, end: None }).await
 }
 
-async fn record(member: &Member, epoch: Epoch, ends: BTreeMap<NodeId, Lsn>) -> Result<(), String> {
+async fn record(member: &Member, epoch: Epoch, ends: BTreeMap<NodeId, Lsn>) -> Result<()> {
     propose(member, Command::BeginTerm { node: member.me, epoch, ends }).await?;
     // The publisher stamps transactions according to the local state.
     let mut states = member.raft.watch();
     let applied = async { states.wait_for(|state| has_begun(state, epoch)).await.is_ok() };
     match timeout(STEP_TIMEOUT, applied).await {
         Ok(true) => Ok(()),
-        Ok(false) | Err(_) => Err("its term has not reached this node yet".to_owned()),
+        Ok(false) | Err(_) => {
+            Err(anyhow!("the new primary term has not been applied on this node yet"))
+        }
     }
 }
 
-async fn propose(member: &Member, command: Command) -> Result<(), String> {
+async fn propose(member: &Member, command: Command) -> Result<()> {
     match timeout(STEP_TIMEOUT, member.raft.propose(command)).await {
         Ok(Ok(Outcome::Applied | Outcome::Unchanged)) => Ok(()),
-        Ok(Ok(Outcome::Refused(refusal))) => Err(refusal.to_string()),
-        Ok(Err(error)) => Err(format!("its term could not be recorded: {error}")),
-        Err(_) => Err("its term could not be recorded in time".to_owned()),
+        Ok(Ok(Outcome::Refused(refusal))) => Err(refusal.into()),
+        Ok(Err(error)) => Err(anyhow!("could not record the primary term: {error}")),
+        Err(_) => Err(anyhow!("could not record the primary term in time")),
     }
 }

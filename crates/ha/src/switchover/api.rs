@@ -1,5 +1,6 @@
-//! `POST /switchover`, as Patroni has it.
+//! `POST /switchover`, compatible with Patroni.
 
+use anyhow::{Context as _, Result};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -10,26 +11,28 @@ use synapsedb_cluster::http::api::ErrorBody;
 use synapsedb_core::ids::NodeId;
 use utoipa::{OpenApi, ToSchema};
 
-use super::{Stays, Switchover, Wish};
+use super::{Switchover, SwitchoverError, SwitchoverRequest};
 
 /// A node, by its number or its name (`node-2`).
 #[derive(Clone, Debug, Deserialize, ToSchema)]
 #[serde(untagged)]
-pub enum Named {
+#[schema(as = Named)]
+pub enum NodeReference {
     /// 2
     Number(u16),
     /// `node-2`, or "2"
     Name(String),
 }
 
-impl Named {
-    fn node(&self) -> Result<NodeId, String> {
+impl NodeReference {
+    fn node(&self) -> Result<NodeId> {
         let number = match self {
             Self::Number(number) => Some(*number),
             Self::Name(name) => name.trim().trim_start_matches("node-").parse().ok(),
         };
-        let unknown = || format!("{self:?} is no node: name it by its number, or as node-2");
-        number.and_then(NodeId::new).ok_or_else(unknown)
+        let unknown =
+            || format!("invalid node {self:?}: specify a number, or a name such as node-2");
+        number.and_then(NodeId::new).with_context(unknown)
     }
 }
 
@@ -38,10 +41,10 @@ impl Named {
 pub struct SwitchoverBody {
     /// The present one: if another one is, nothing is done.
     #[serde(default)]
-    pub leader: Option<Named>,
+    pub leader: Option<NodeReference>,
     /// The next one; without it, the one that is least behind.
     #[serde(default)]
-    pub candidate: Option<Named>,
+    pub candidate: Option<NodeReference>,
     /// Also if transactions do not end within 15 seconds: they are rolled back.
     #[serde(default)]
     pub force: bool,
@@ -87,17 +90,17 @@ async fn switchover(
     Json(body): Json<SwitchoverBody>,
 ) -> Response {
     if body.scheduled_at.is_some() {
-        let text = "a switchover at a later time is not built yet; nothing was changed";
+        let text = "scheduled switchover is not supported; nothing was changed";
         return ErrorBody::new("not_implemented", text).with(StatusCode::NOT_IMPLEMENTED);
     }
-    let node = |named: &Option<Named>| named.as_ref().map(Named::node).transpose();
+    let node = |named: &Option<NodeReference>| named.as_ref().map(NodeReference::node).transpose();
     let (from, to) = match (node(&body.leader), node(&body.candidate)) {
         (Ok(from), Ok(to)) => (from, to),
         (Err(error), _) | (_, Err(error)) => {
-            return ErrorBody::new("bad_request", error).with(StatusCode::BAD_REQUEST);
+            return ErrorBody::new("bad_request", error.to_string()).with(StatusCode::BAD_REQUEST);
         }
     };
-    match component.switch(Wish { from, to, force: body.force }).await {
+    match component.switch(SwitchoverRequest { from, to, force: body.force }).await {
         Ok(done) => Json(SwitchedBody {
             message: format!("Successfully switched over to \"node-{}\"", done.to),
             primary: done.to.get(),
@@ -105,11 +108,11 @@ async fn switchover(
             waited_ms: u64::try_from(done.waited.as_millis()).unwrap_or(u64::MAX),
         })
         .into_response(),
-        Err(stays) => stays.into_response(),
+        Err(error) => error.into_response(),
     }
 }
 
-impl IntoResponse for Stays {
+impl IntoResponse for SwitchoverError {
     fn into_response(self) -> Response {
         let (code, status) = match self {
             Self::Refused(_) => ("refused", StatusCode::PRECONDITION_FAILED),

@@ -14,7 +14,7 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{Command, Maintenance, Outcome};
 use utoipa::{OpenApi, ToSchema};
 
-use super::{Switchover, Wish};
+use super::{Switchover, SwitchoverRequest};
 
 /// The service under which an agent tells how many transactions its clients have on a node.
 pub(super) const WORKING: &str = "switchover.working";
@@ -95,9 +95,11 @@ async fn maintenance(
     let drains = maintenance == Some(Maintenance::Drained);
     if drains
         && this.raft.state().primary == Some(node)
-        && let Err(stays) = this.switch(Wish { from: Some(node), ..Wish::default() }).await
+        && let Err(error) = this
+            .switch(SwitchoverRequest { from: Some(node), ..SwitchoverRequest::default() })
+            .await
     {
-        return stays.into_response();
+        return error.into_response();
     }
     let news =
         format!("node {node} is {}", maintenance.map_or("in service again", Maintenance::word));

@@ -1,10 +1,11 @@
-//! Another node becomes the primary because somebody wants it: writes wait for a moment, and no client gets an error.
+//! Switchover: a planned primary change, during which writes pause briefly and no client receives an error.
 //!
-//! **Runs on:** every node; the one that is asked leads the change. **Invariant:** before the new primary takes a
-//! write, it shows everything that was written on the old one through the endpoints, and nobody writes there any more.
+//! **Runs on:** every node; the node that receives the request coordinates. **Invariant:** before the new primary
+//! accepts a write, everything written to the old primary through the endpoints is visible on it, and those writes have
+//! stopped.
 //!
-//! The routers let no write begin ([`Hold`]), those under way end, the new primary catches up, and the cluster agrees
-//! on it. What takes too long is given up, and the writes go on where they were.
+//! The routers hold new writes ([`HoldRequest`]), writes in progress finish, the new primary catches up, and the
+//! cluster commits the change. An attempt that takes too long is canceled, and writes resume on the old primary.
 
 mod api;
 mod maintenance;
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, anyhow, bail};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::component::{Component, Port};
@@ -48,10 +50,10 @@ const PATIENCE_MAX: u32 = 4;
 /// How long it is tried.
 const TRIED_FOR: Duration = Duration::from_secs(15);
 
-/// What an agent is asked: for how long no write may begin there, or that they go on; it answers how many transactions
-/// of its clients are open on the primary.
+/// Asks an agent to hold new writes for some time, or to release them. The agent responds with the number of
+/// transactions that its clients have open on the primary.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Hold {
+struct HoldRequest {
     /// Another number in each attempt: what comes late from an earlier one changes nothing.
     holder: u64,
     primary: NodeId,
@@ -64,9 +66,9 @@ struct Hold {
     epoch: u64,
 }
 
-/// What is wanted.
+/// The parameters of a switchover.
 #[derive(Clone, Copy, Debug, Default)]
-struct Wish {
+struct SwitchoverRequest {
     /// The primary that is to be replaced; without it, whichever there is.
     from: Option<NodeId>,
     /// The next one; without it, the one that is nearest.
@@ -75,23 +77,23 @@ struct Wish {
     force: bool,
 }
 
-/// What was done.
+/// The result of a completed switchover.
 #[derive(Clone, Copy, Debug)]
-struct Switched {
+struct SwitchoverSummary {
     from: Option<NodeId>,
     to: NodeId,
     /// How long writes have waited.
     waited: Duration,
 }
 
-/// Why the primary stays.
+/// Why a switchover did not take place.
 #[derive(Debug, thiserror::Error)]
-enum Stays {
+enum SwitchoverError {
     /// It cannot be as it is asked.
     #[error("{0}. Nothing was changed")]
     Refused(String),
     /// It may be another time.
-    #[error("{0}. The primary is as before")]
+    #[error("{0}. The primary is unchanged")]
     Failed(String),
 }
 
@@ -132,12 +134,12 @@ pub fn new(dependencies: Dependencies<'_>) -> Component<()> {
     let document =
         api::document().merge_from(maintenance::document()).merge_from(patroni::document());
     Component::new(())
-        .serves(Port::Raft, routes, document)
-        .warns("maintenance", move || shared.warnings())
+        .with_routes(Port::Raft, routes, document)
+        .with_warnings("maintenance", move || shared.warnings())
 }
 
 impl Switchover {
-    async fn hold_here(&self, hold: &Hold) -> u64 {
+    async fn hold_here(&self, hold: &HoldRequest) -> u64 {
         match (hold.looks, hold.for_ms) {
             (true, _) => {}
             (false, 0) => {
@@ -158,7 +160,7 @@ impl Switchover {
     }
 
     /// Has all agents that live do so; how many transactions are open, or who does not answer.
-    async fn hold(&self, hold: Hold) -> Result<u64, String> {
+    async fn hold(&self, hold: HoldRequest) -> Result<u64> {
         let lets_go = hold.for_ms == 0 && !hold.looks;
         let patience = Duration::from_millis(hold.for_ms).div_duration_f64(HELD_FOR);
         let within = match lets_go {
@@ -176,7 +178,7 @@ impl Switchover {
         service: &'static str,
         question: &(impl Serialize + Sync),
         within: Duration,
-    ) -> Result<u64, String> {
+    ) -> Result<u64> {
         let view = self.gossip.view();
         let lives = |node: &NodeId| {
             // Who is only suspected may well serve clients.
@@ -189,34 +191,39 @@ impl Switchover {
     }
 
     /// Lets the writes go on, everywhere as soon as that is known there; nobody waits for it.
-    fn let_go(&self, hold: Hold, epoch: u64) {
+    fn let_go(&self, hold: HoldRequest, epoch: u64) {
         let this = self.clone();
         tokio::spawn(async move {
             // Who does not hear it goes on by itself.
-            let _ = this.hold(Hold { for_ms: 0, looks: false, epoch, ..hold }).await;
+            let _ = this.hold(HoldRequest { for_ms: 0, looks: false, epoch, ..hold }).await;
         });
     }
 
     /// Makes another node the primary.
-    async fn switch(&self, wish: Wish) -> Result<Switched, Stays> {
+    async fn switch(
+        &self,
+        request: SwitchoverRequest,
+    ) -> Result<SwitchoverSummary, SwitchoverError> {
         let (begun, mut attempts) = (Instant::now(), 0);
         loop {
             let patience = 2_u32.saturating_pow(attempts / 2).min(PATIENCE_MAX);
             attempts += 1;
             let state = self.raft.state();
-            let (from, to) = self.chosen(&wish)?;
+            let (from, to) = self.chosen(&request)?;
             // Nothing can be waited for on one that has failed, as it stays the primary during a pause.
             let tried = match from.filter(|from| {
                 !state.paused || lag_ms(&self.gossip.view(), *from, self.me).is_some()
             }) {
-                Some(from) => self.try_once(from, to, wish.force, patience).await.map(Some),
+                Some(from) => self.try_once(from, to, request.force, patience).await.map(Some),
                 None => Ok(None),
             };
             let held = match tried {
                 Ok(held) => held,
-                Err(reason) if begun.elapsed() > TRIED_FOR => return Err(Stays::Failed(reason)),
-                Err(reason) => {
-                    tracing::debug!("the primary is not changed yet: {reason}");
+                Err(error) if begun.elapsed() > TRIED_FOR => {
+                    return Err(SwitchoverError::Failed(format!("{error:#}")));
+                }
+                Err(error) => {
+                    tracing::debug!("could not switch over yet: {error:#}");
                     tokio::time::sleep(PAUSE * patience).await;
                     continue;
                 }
@@ -230,12 +237,13 @@ impl Switchover {
             return match done {
                 Ok(Outcome::Applied | Outcome::Unchanged) => {
                     let waited = held.map_or(Duration::ZERO, |(_, since)| since.elapsed());
-                    tracing::info!(primary = %to, ms = waited.as_millis(), "the primary was changed by hand");
-                    self.failover.note(format!("node {to} is made the primary by a switchover"));
-                    Ok(Switched { from, to, waited })
+                    tracing::info!(primary = %to, ms = waited.as_millis(), "switchover completed");
+                    self.failover
+                        .note(format!("node {to} became the primary through a switchover"));
+                    Ok(SwitchoverSummary { from, to, waited })
                 }
-                Ok(Outcome::Refused(refusal)) => Err(Stays::Failed(refusal.to_string())),
-                Err(error) => Err(Stays::Failed(error.to_string())),
+                Ok(Outcome::Refused(refusal)) => Err(SwitchoverError::Failed(refusal.to_string())),
+                Err(error) => Err(SwitchoverError::Failed(error.to_string())),
             };
         }
     }
@@ -247,61 +255,60 @@ impl Switchover {
         to: NodeId,
         force: bool,
         patience: u32,
-    ) -> Result<(Hold, Instant), String> {
+    ) -> Result<(HoldRequest, Instant)> {
         let (begun, held_for) = (Instant::now(), HELD_FOR * patience);
         let for_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (holder, primary) = (rand::random(), from);
-        let hold = Hold { holder, primary, for_ms: for_ms(held_for), looks: false, epoch: 0 };
+        let hold =
+            HoldRequest { holder, primary, for_ms: for_ms(held_for), looks: false, epoch: 0 };
         let settled = async {
             let mut open = self.hold(hold).await?;
             while open > 0 && begun.elapsed() < ENDED_WITHIN * patience {
                 tokio::time::sleep(LOOKED_EVERY).await;
-                open = self.hold(Hold { looks: true, ..hold }).await?;
+                open = self.hold(HoldRequest { looks: true, ..hold }).await?;
             }
             if open > 0 && !force {
-                return Err(format!(
-                    "{open} transactions on node {from} do not end (`show clients` in database synapsedb_admin); \
-                     --force rolls them back"
-                ));
+                bail!(
+                    "{open} transactions on node {from} did not finish (see `show clients` in database \
+                     synapsedb_admin); --force rolls them back"
+                );
             }
             let left = || held_for.saturating_sub(begun.elapsed());
-            let position = self
-                .replication
-                .position_of(from, left())
-                .await
-                .map_err(|error| error.to_string())?;
+            let position = self.replication.position_of(from, left()).await?;
             let mut target = position.applied;
             target.advance(from, position.published);
-            self.replication
-                .wait_for_position(to, target, left())
-                .await
-                .map_err(|error| error.to_string())?;
-            self.hold(Hold { for_ms: for_ms(AGREED_WITHIN), ..hold }).await?;
+            self.replication.wait_for_position(to, target, left()).await?;
+            self.hold(HoldRequest { for_ms: for_ms(AGREED_WITHIN), ..hold }).await?;
             // If the first time was over anywhere before the second one began, something may have been written.
             match left().is_zero() {
-                true => Err(format!("node {to} did not catch up in time")),
+                true => Err(anyhow!("node {to} did not catch up in time")),
                 false => Ok(()),
             }
         };
         match settled.await {
             Ok(()) => Ok((hold, begun)),
-            Err(reason) => {
+            Err(error) => {
                 self.let_go(hold, 0);
-                Err(reason)
+                Err(error)
             }
         }
     }
 
     /// The primary, and the one that is to follow it.
-    fn chosen(&self, wish: &Wish) -> Result<(Option<NodeId>, NodeId), Stays> {
+    fn chosen(
+        &self,
+        request: &SwitchoverRequest,
+    ) -> Result<(Option<NodeId>, NodeId), SwitchoverError> {
         let (state, view) = (self.raft.state(), self.gossip.view());
-        let refused = |text: String| Err(Stays::Refused(text));
-        if let Some(from) = wish.from
+        let refused = |text: String| Err(SwitchoverError::Refused(text));
+        if let Some(from) = request.from
             && state.primary != Some(from)
         {
             return refused(match state.primary {
-                Some(primary) => format!("node {from} is not the primary, node {primary} is"),
-                None => format!("node {from} is not the primary, there is none"),
+                Some(primary) => {
+                    format!("node {from} is not the primary; the primary is node {primary}")
+                }
+                None => format!("node {from} is not the primary; the cluster has no primary"),
             });
         }
         let fit: BTreeMap<u64, NodeId> = state
@@ -311,20 +318,20 @@ impl Switchover {
                 Some((lag_ms(&view, node, self.me)? << 16 | u64::from(node.get()), node))
             })
             .collect();
-        match wish.to {
+        match request.to {
             Some(to) if state.primary == Some(to) => {
-                refused(format!("node {to} is the primary already"))
+                refused(format!("node {to} is already the primary"))
             }
             Some(to) if state.active(to).is_none() => {
                 refused(format!("the cluster has no active node {to}"))
             }
             Some(to) if !fit.values().any(|node| *node == to) => {
-                refused(format!("node {to} is not ready to take writes (synapsedb status)"))
+                refused(format!("node {to} is not ready to accept writes (see synapsedb status)"))
             }
             Some(to) => Ok((state.primary, to)),
             None => match fit.into_values().next() {
                 Some(to) => Ok((state.primary, to)),
-                None => refused("no other node is ready to take writes".to_owned()),
+                None => refused("no other node is ready to accept writes".to_owned()),
             },
         }
     }

@@ -1,4 +1,4 @@
-//! The routes by which load balancers and tools ask Patroni who a node is.
+//! Patroni-compatible routes through which load balancers and tools query the role of a node.
 
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -11,9 +11,9 @@ use utoipa::{IntoParams, OpenApi, ToSchema};
 
 use super::{Switchover, lag_ms};
 
-/// How far a node may be behind.
+/// The maximum replication lag that the caller accepts.
 #[derive(Clone, Debug, Deserialize, IntoParams)]
-pub struct Behind {
+pub struct LagLimit {
     /// In bytes of WAL, such as 16777216, 16MB or 1GB; without it, any.
     lag: Option<String>,
 }
@@ -121,7 +121,7 @@ impl Switchover {
         }
     }
 
-    fn answer(&self, role: Option<Role>, behind: &Behind) -> Response {
+    fn answer(&self, role: Option<Role>, behind: &LagLimit) -> Response {
         let body = self.describe();
         let lag_max = match behind.lag.as_deref().map(bytes) {
             None => u64::MAX,
@@ -160,24 +160,27 @@ fn bytes(text: &str) -> Option<u64> {
     (status = 503, description = "It does not", body = NodeBody)
 ))]
 async fn primary(State(component): State<Switchover>) -> Response {
-    component.answer(Some(Role::Primary), &Behind { lag: None })
+    component.answer(Some(Role::Primary), &LagLimit { lag: None })
 }
 
 /// Whether this node takes reads and is not the primary.
-#[utoipa::path(get, path = "/replica", tag = "failover", params(Behind), responses(
+#[utoipa::path(get, path = "/replica", tag = "failover", params(LagLimit), responses(
     (status = 200, description = "So it is", body = NodeBody),
     (status = 503, description = "It is the primary, too far behind or not ready", body = NodeBody)
 ))]
-async fn replica(State(component): State<Switchover>, Query(behind): Query<Behind>) -> Response {
+async fn replica(State(component): State<Switchover>, Query(behind): Query<LagLimit>) -> Response {
     component.answer(Some(Role::Replica), &behind)
 }
 
 /// Whether this node takes reads.
-#[utoipa::path(get, path = "/read-only", tag = "failover", params(Behind), responses(
+#[utoipa::path(get, path = "/read-only", tag = "failover", params(LagLimit), responses(
     (status = 200, description = "It does", body = NodeBody),
     (status = 503, description = "It is too far behind or not ready", body = NodeBody)
 ))]
-async fn read_only(State(component): State<Switchover>, Query(behind): Query<Behind>) -> Response {
+async fn read_only(
+    State(component): State<Switchover>,
+    Query(behind): Query<LagLimit>,
+) -> Response {
     component.answer(None, &behind)
 }
 

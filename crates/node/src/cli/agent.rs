@@ -1,4 +1,4 @@
-//! `synapsedb agent`: one agent, and the check of its configuration.
+//! `synapsedb agent` and `synapsedb config check`: run one agent, or check its configuration.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -32,7 +32,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let config = match AgentConfig::load(&arguments.config) {
         Ok(config) => config,
         Err(problems) => {
-            super::tell(format_args!("{problems}"));
+            super::eprint_line(format_args!("{problems}"));
             return Ok(ExitCode::from(FAILURE));
         }
     };
@@ -41,14 +41,15 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     super::log_to_stderr("info,openraft=warn");
     let dir = &config.node.data_dir;
-    std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    std::fs::create_dir_all(dir)
+        .with_context(|| format!("could not create directory {}", dir.display()))?;
     let lock = PidFile::acquire(&dir.join("agent.pid"))?;
     let node = config.identity().map(|identity| identity.uuid);
     tracing::info!(
         node = config.node.id,
         cluster = %config.cluster.id,
         version = env!("CARGO_PKG_VERSION"),
-        "the agent starts"
+        "agent starting"
     );
     let runtime = super::runtime()?;
     let done = runtime.block_on(async {
@@ -71,9 +72,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         let Some(clients) = clients else { return Ok(()) };
         ensure!(
             stopped.elapsed() < IDLE_WITHIN,
-            "it may still write its files, so its clients are not handed over"
+            "cannot hand over client connections: the agent's threads might still be writing its files"
         );
-        super::runtime()?.block_on(hand_over(clients, node?, lock)).context("hand its clients over")
+        super::runtime()?.block_on(hand_over(clients, node?, lock)).context("could not hand over client connections")
     });
     match done {
         Ok(()) => {
@@ -81,7 +82,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Err(error) => {
-            tracing::error!("the agent ends: {error:#}");
+            tracing::error!("the agent is terminating: {error:#}");
             Ok(ExitCode::from(FAILURE))
         }
     }
@@ -96,7 +97,7 @@ async fn hand_over(clients: router::Clients, node: uuid::Uuid, lock: PidFile) ->
     let (pid, count) = (std::process::id(), relays.len());
     tracing::info!(
         pid,
-        "the next agent has the clients; this process stays for the {count} that use TLS"
+        "handed over client connections to the new agent; this process keeps relaying {count} TLS connection(s)"
     );
     tokio::select! {
         _ = relays.join_all() => Ok(()),
@@ -108,11 +109,11 @@ async fn hand_over(clients: router::Clients, node: uuid::Uuid, lock: PidFile) ->
 pub(super) fn check_file(file: &Path) -> Result<ExitCode> {
     match AgentConfig::load(file) {
         Ok(_) => {
-            super::say("OK");
+            super::print_line("OK");
             Ok(ExitCode::SUCCESS)
         }
         Err(problems) => {
-            super::say(format_args!("{problems}"));
+            super::print_line(format_args!("{problems}"));
             Ok(ExitCode::from(FAILURE))
         }
     }
@@ -125,7 +126,7 @@ fn check_server(config: &AgentConfig) -> Result<ExitCode> {
             let major =
                 std::fs::read_to_string(version).ok().and_then(|text| text.trim().parse().ok());
             let binaries = Binaries::find(config.postgres.bin_dir.as_deref(), major)?;
-            super::say(format_args!(
+            super::print_line(format_args!(
                 "OK: PostgreSQL {} in {}",
                 binaries.major,
                 binaries.dir.display()
@@ -133,11 +134,14 @@ fn check_server(config: &AgentConfig) -> Result<ExitCode> {
         }
         Mode::Attached => {
             match super::runtime()?.block_on(postgres::check_once(&config.postgres)) {
-                Ok(facts) => {
-                    super::say(format_args!("OK: PostgreSQL {} answers", facts.version / 10_000))
-                }
+                Ok(facts) => super::print_line(format_args!(
+                    "OK: PostgreSQL {} accepts connections",
+                    facts.version / 10_000
+                )),
                 Err(problems) => {
-                    problems.iter().for_each(|problem| super::say(format_args!("{problem}")));
+                    problems
+                        .iter()
+                        .for_each(|problem| super::print_line(format_args!("{problem}")));
                     return Ok(ExitCode::from(FAILURE));
                 }
             }

@@ -1,6 +1,6 @@
-//! `synapsedb backup`: makes, shows, checks and removes backups.
+//! `synapsedb backup`: takes, lists, verifies and expires backups.
 
-mod scratch;
+mod temporary_server;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -15,10 +15,10 @@ use synapsedb_backup::{expire, points, verify};
 use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::Cluster;
 
-use super::ask::{self, Output, field};
 use super::node::load;
+use super::output::{self, Output, field};
 use super::progress::Progress;
-use super::{Data, restore, say};
+use super::{DataDir, api, print_line, restore};
 
 /// How often a backup that is being made is asked for.
 const POLL: Duration = Duration::from_millis(100);
@@ -30,32 +30,32 @@ const OWN_POINTS_SHOWN: usize = 12;
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// Take a backup of the cluster
-    Now(Now),
+    Now(NowArguments),
     /// List backups, newest first
-    Ls(List),
+    Ls(ListArguments),
     /// Show a backup and its parts
-    Show(Which),
+    Show(BackupIdArguments),
     /// Read a backup and verify the checksum of every file
-    Verify(Which),
+    Verify(BackupIdArguments),
     /// Remove old backups, and the WAL that only they need
-    Expire(Expire),
+    Expire(ExpireArguments),
     /// Create a named restore point, for example before a migration
-    Point(Point),
+    Point(PointArguments),
     /// List restore points, newest first
-    Points(List),
+    Points(ListArguments),
     /// Test a restore: restore a backup into a temporary server, check every table and index, and compare the rows with
     /// the source node
-    Drill(Which),
+    Drill(BackupIdArguments),
     /// Dump a backup, or some of its tables, as SQL
-    Dump(Dump),
+    Dump(DumpArguments),
     /// Extract the data directory of a standalone PostgreSQL server, which replays its WAL at startup
-    Extract(Extract),
+    Extract(ExtractArguments),
 }
 
 #[derive(clap::Args)]
-pub(super) struct Now {
+pub(super) struct NowArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Node to back up [default: a node other than the primary]
     #[arg(long)]
     node: Option<u16>,
@@ -65,34 +65,34 @@ pub(super) struct Now {
 }
 
 #[derive(clap::Args)]
-pub(super) struct List {
+pub(super) struct ListArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     output: Output,
 }
 
 #[derive(clap::Args)]
-pub(super) struct Which {
+pub(super) struct BackupIdArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Backup ID [default: the newest]
     id: Option<String>,
 }
 
 #[derive(clap::Args)]
-pub(super) struct Point {
+pub(super) struct PointArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Name of the restore point
     name: String,
 }
 
 #[derive(clap::Args)]
-pub(super) struct Dump {
+pub(super) struct DumpArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Recovery target: a backup, a restore point, a point in time, or `latest`, as for `restore`
     what: String,
     /// Dump only tables that match this pg_dump pattern; can be repeated
@@ -104,9 +104,9 @@ pub(super) struct Dump {
 }
 
 #[derive(clap::Args)]
-pub(super) struct Expire {
+pub(super) struct ExpireArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Number of backups to retain [default: backup.keep]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     keep: Option<u64>,
@@ -116,9 +116,9 @@ pub(super) struct Expire {
 }
 
 #[derive(clap::Args)]
-pub(super) struct Extract {
+pub(super) struct ExtractArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Backup ID
     id: String,
     /// Target directory, which must be empty or not exist
@@ -132,7 +132,7 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
         Command::Ls(arguments) => list(arguments)?,
         Command::Show(arguments) => {
             let (_, record) = find(arguments)?;
-            say(serde_json::to_string_pretty(&record)?);
+            print_line(serde_json::to_string_pretty(&record)?);
         }
         Command::Verify(arguments) => check(arguments)?,
         Command::Expire(arguments) => remove(arguments)?,
@@ -140,18 +140,18 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
         Command::Point(arguments) => {
             let cluster = arguments.data.cluster()?;
             points::check(&arguments.name)?;
-            let (node, _) = ask::get_first(&cluster, "/backup/status")?;
+            let (node, _) = api::get_first(&cluster, "/backup/status")?;
             let path = format!("/backup/points?name={}", arguments.name);
-            let made = ask::post(node, &path, &json!({}))?;
-            say(format_args!(
-                "`synapsedb restore {}` returns to {}, with everything that was committed until then.",
+            let made = api::post(node, &path, &json!({}))?;
+            print_line(format_args!(
+                "Created the restore point. `synapsedb restore {}` recovers all transactions committed up to {}.",
                 arguments.name,
                 field(&made, "at")
             ));
         }
         Command::Points(arguments) => list_points(arguments)?,
-        Command::Drill(arguments) => scratch::drill(arguments)?,
-        Command::Dump(arguments) => scratch::dump(arguments)?,
+        Command::Drill(arguments) => temporary_server::drill(arguments)?,
+        Command::Dump(arguments) => temporary_server::dump(arguments)?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -159,7 +159,7 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
 /// The backup section of a node of this machine.
 pub(super) fn config(cluster: &Cluster) -> Result<AgentConfig> {
     let here = cluster.here();
-    let node = here.first().context("no node of the cluster is on this machine")?;
+    let node = here.first().context("no node of the cluster is on this host")?;
     load(&cluster.node_dir(node.id).join("agent.toml"))
 }
 
@@ -176,36 +176,36 @@ pub(super) async fn pick(store: &Store, id: Option<&str>) -> Result<Record> {
     };
     found.with_context(|| match id {
         Some(id) => format!(
-            "there is no complete backup {id} in {}; `synapsedb backup ls` lists those there are",
+            "there is no complete backup {id} in {}; `synapsedb backup ls` lists the available backups",
             store.name()
         ),
         None => format!(
-            "there is no complete backup in {}; `synapsedb backup now` makes one",
+            "there is no complete backup in {}; `synapsedb backup now` takes one",
             store.name()
         ),
     })
 }
 
-fn find(which: &Which) -> Result<(Store, Record)> {
+fn find(which: &BackupIdArguments) -> Result<(Store, Record)> {
     let store = store(&which.data.cluster()?)?;
     let record = super::runtime()?.block_on(pick(&store, which.id.as_deref()))?;
     Ok((store, record))
 }
 
-fn now(arguments: &Now) -> Result<()> {
+fn now(arguments: &NowArguments) -> Result<()> {
     let cluster = arguments.data.cluster()?;
     let query = arguments.node.map_or(String::new(), |node| format!("?node={node}"));
-    let (asked, _) = ask::get_first(&cluster, "/backup/status")?;
-    let begun = ask::post(asked, &format!("/backup/create{query}"), &json!({}))?;
+    let (asked, _) = api::get_first(&cluster, "/backup/status")?;
+    let begun = api::post(asked, &format!("/backup/create{query}"), &json!({}))?;
     let (id, number) = (field(&begun, "id"), begun.get("node").and_then(Value::as_u64));
     let node = cluster.node(number.and_then(|node| node.try_into().ok()).unwrap_or_default())?;
     if arguments.detach {
-        say(format_args!("Backup {id} has begun on node {}.", node.id));
+        print_line(format_args!("Backup {id} has started on node {}.", node.id));
         return Ok(());
     }
     let mut progress = Progress::start(&format!("Backup {id} of node {}", node.id));
     let status = loop {
-        let status = ask::get(node, "/backup/status", &[])?;
+        let status = api::get(node, "/backup/status", &[])?;
         match status.get("running").filter(|running| field(running, "id") == id) {
             None => break status,
             Some(running) => {
@@ -214,7 +214,7 @@ fn now(arguments: &Now) -> Result<()> {
                 let share = (bytes * 10).checked_div(all).map_or(0, |tenths| tenths * 10);
                 let phase = field(running, "phase");
                 let copying = all > 0 && bytes < all;
-                progress.tell(&if copying {
+                progress.set_message(&if copying {
                     format!("Backup {id}: {phase}, {share} %")
                 } else {
                     format!("Backup {id}: {phase}")
@@ -227,11 +227,11 @@ fn now(arguments: &Now) -> Result<()> {
     let last = status.get("last").cloned().unwrap_or_default();
     let failure = status.get("failure").cloned().unwrap_or_default();
     if field(&last, "id") != id || field(&failure, "id") == id {
-        bail!("backup {id} was not made: {}", field(&failure, "reason"));
+        bail!("backup {id} failed: {}", field(&failure, "reason"));
     }
     let stored = last.get("stored_bytes").and_then(Value::as_u64).unwrap_or(0);
-    say(format_args!(
-        "Backup {id} is complete: {}, with everything that was committed until {}.",
+    print_line(format_args!(
+        "Backup {id} is complete: {}, with all transactions committed up to {}.",
         size(stored),
         field(&last, "point_at")
     ));
@@ -247,17 +247,17 @@ pub(super) fn size(bytes: u64) -> String {
     }
 }
 
-fn list(arguments: &List) -> Result<()> {
+fn list(arguments: &ListArguments) -> Result<()> {
     let store = store(&arguments.data.cluster()?)?;
     let all = super::runtime()?.block_on(record::all(&store))?;
     if arguments.output == Output::Json {
         let all: Vec<BackupBody> = all.iter().map(Into::into).collect();
-        say(serde_json::to_string_pretty(&json!({ "backups": all }))?);
+        print_line(serde_json::to_string_pretty(&json!({ "backups": all }))?);
         return Ok(());
     }
     if all.is_empty() {
-        say(format_args!(
-            "There is no backup in {}; `synapsedb backup now` makes one.",
+        print_line(format_args!(
+            "There is no backup in {}; `synapsedb backup now` takes one.",
             store.name()
         ));
         return Ok(());
@@ -273,16 +273,16 @@ fn list(arguments: &List) -> Result<()> {
         ]
     };
     let header = ["ID", "HOLDS ALL UNTIL", "NODE", "SIZE", "STORED"].map(str::to_owned).to_vec();
-    say(ask::table(header, all.iter().map(row).collect()));
+    print_line(output::table(header, all.iter().map(row).collect()));
     Ok(())
 }
 
-fn list_points(arguments: &List) -> Result<()> {
+fn list_points(arguments: &ListArguments) -> Result<()> {
     let store = store(&arguments.data.cluster()?)?;
     let all = super::runtime()?.block_on(points::all(&store))?;
     if arguments.output == Output::Json {
         let all: Vec<PointBody> = all.iter().map(Into::into).collect();
-        say(serde_json::to_string_pretty(&json!({ "points": all }))?);
+        print_line(serde_json::to_string_pretty(&json!({ "points": all }))?);
         return Ok(());
     }
     let row = |point: &points::Point| vec![point.name.clone(), record::seconds(point.at)];
@@ -294,25 +294,25 @@ fn list_points(arguments: &List) -> Result<()> {
     let shown: Vec<_> =
         all.iter().enumerate().filter(is_shown).map(|(_, point)| row(point)).collect();
     let hidden = all.len() - shown.len();
-    say(ask::table(header, shown));
+    print_line(output::table(header, shown));
     if hidden > 0 {
-        say(format_args!(
-            "{hidden} older ones of every five minutes are not shown; -o json has them."
+        print_line(format_args!(
+            "{hidden} older automatic restore points are not shown; -o json lists all of them."
         ));
     }
     Ok(())
 }
 
-fn check(arguments: &Which) -> Result<()> {
+fn check(arguments: &BackupIdArguments) -> Result<()> {
     let (store, record) = find(arguments)?;
     let mut progress = Progress::start(&format!("Reading backup {}", record.id));
     let verified = super::runtime()?.block_on(verify::verify(&store, &record, |part, parts| {
-        progress.tell(&format!("Reading part {part} of {parts}"));
+        progress.set_message(&format!("Reading part {part} of {parts}"));
     }));
     progress.clear();
     let verified = verified.with_context(|| format!("backup {} cannot be restored", record.id))?;
-    say(format_args!(
-        "Backup {} is whole: {} files, {}, and {} of WAL.",
+    print_line(format_args!(
+        "Backup {} is intact: {} files, {}, and {} of WAL.",
         record.id,
         verified.files,
         size(verified.bytes),
@@ -321,40 +321,40 @@ fn check(arguments: &Which) -> Result<()> {
     Ok(())
 }
 
-fn remove(arguments: &Expire) -> Result<()> {
+fn remove(arguments: &ExpireArguments) -> Result<()> {
     let cluster = arguments.data.cluster()?;
     let (store, runtime) = (store(&cluster)?, super::runtime()?);
     let keep = usize::try_from(arguments.keep.unwrap_or(config(&cluster)?.backup.keep))?.max(1);
     let all = runtime.block_on(record::all(&store))?;
     let old: Vec<_> = all.iter().skip(keep).map(|backup| backup.id.as_str()).collect();
     if !old.is_empty() && !arguments.yes {
-        ask::confirm(&format!("Remove the backups {}?", old.join(", ")))?;
+        output::confirm(&format!("Remove the backups {}?", old.join(", ")))?;
     }
     let removed = runtime.block_on(expire::expire(&store, keep))?;
-    say(format_args!(
-        "{} backups removed, {} are left.",
+    print_line(format_args!(
+        "{} backups removed, {} retained.",
         removed.backups.len(),
         all.len() - removed.backups.len()
     ));
     Ok(())
 }
 
-fn extract(arguments: &Extract) -> Result<()> {
+fn extract(arguments: &ExtractArguments) -> Result<()> {
     let store = store(&arguments.data.cluster()?)?;
     let dir = std::path::absolute(&arguments.into)?;
     let mut progress = Progress::start(&format!("Extracting backup {}", arguments.id));
     let done = super::runtime()?.block_on(async {
         let record = pick(&store, Some(&arguments.id)).await?;
         restore::extract(store, record, &dir, |part, parts| {
-            progress.tell(&format!("Extracted {part} of {parts} parts"));
+            progress.set_message(&format!("Extracted {part} of {parts} parts"));
         })
         .await
     });
     progress.clear();
     done?;
-    say(format_args!(
-        "{} is the data directory of a PostgreSQL server. Its files belong to who ran this command; when the server is \
-         started, it replays its WAL.",
+    print_line(format_args!(
+        "{} is the data directory of a PostgreSQL server. The files are owned by the current user. The server replays \
+         its WAL at startup.",
         dir.display()
     ));
     Ok(())

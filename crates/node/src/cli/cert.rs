@@ -1,4 +1,4 @@
-//! `synapsedb cert`: the authority of a cluster and the certificates of its nodes.
+//! `synapsedb cert`: creates the cluster CA and issues node certificates.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -51,13 +51,17 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
     match command {
         Command::Ca { out, name, cluster_id } => {
             let cluster_id = cluster_id.unwrap_or_else(Uuid::new_v4);
-            authority::create_ca(out, name, cluster_id).context("cannot make the authority")?;
-            super::say(format_args!("{}: the authority of cluster {cluster_id}", out.display()));
+            authority::create_ca(out, name, cluster_id)
+                .context("could not create the certificate authority")?;
+            super::print_line(format_args!(
+                "{}: the certificate authority of cluster {cluster_id}",
+                out.display()
+            ));
         }
         Command::Issue { ca, out, cluster_id, node, hosts, days } => {
             authority::issue(ca, out, *cluster_id, *node, hosts, *days)
-                .with_context(|| format!("cannot make the certificate of node {node}"))?;
-            super::say(format_args!(
+                .with_context(|| format!("could not issue the certificate of node {node}"))?;
+            super::print_line(format_args!(
                 "{}: the certificate of node {node}, for {days} days",
                 out.display()
             ));

@@ -1,4 +1,4 @@
-//! `synapsedb conflicts`: the conflicts that were settled, of all nodes.
+//! `synapsedb conflicts`: lists the resolved conflicts of all nodes.
 
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
@@ -7,23 +7,24 @@ use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use synapsedb_cluster::http::api::rfc3339;
 
-use super::ask::{self, Entry, Output, field};
-use super::{Data, repl};
+use super::entry_id::EntryId;
+use super::output::{self, Output, field};
+use super::{DataDir, api, repl};
 
 /// The verbs of `conflicts`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// List conflicts, newest first
-    Ls(List),
+    Ls(ListArguments),
     /// Show a conflict and both rows
-    Show(Show),
+    Show(ShowArguments),
 }
 
-/// Which conflicts.
+/// The arguments of `conflicts ls`.
 #[derive(clap::Args)]
-pub(super) struct List {
+pub(super) struct ListArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Show only conflicts that this node resolved
     #[arg(long)]
     node: Option<u16>,
@@ -44,13 +45,13 @@ pub(super) struct List {
     output: Output,
 }
 
-/// Which conflict.
+/// The arguments of `conflicts show`.
 #[derive(clap::Args)]
-pub(super) struct Show {
+pub(super) struct ShowArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Conflict identifier: node and number, such as 2/17
-    id: Entry,
+    id: EntryId,
     /// Node ID, if the identifier does not include it
     #[arg(long)]
     node: Option<u16>,
@@ -62,15 +63,15 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
         Command::Show(arguments) => {
             let cluster = arguments.data.cluster()?;
             let (node, number) = arguments.id.of(&cluster, arguments.node)?;
-            let mut conflict = ask::get(node, &format!("/replication/conflicts/{number}"), &[])?;
+            let mut conflict = api::get(node, &format!("/replication/conflicts/{number}"), &[])?;
             conflict["node"] = json!(node.id.get());
-            super::say(serde_json::to_string_pretty(&conflict)?);
+            super::print_line(serde_json::to_string_pretty(&conflict)?);
             Ok(ExitCode::SUCCESS)
         }
     }
 }
 
-fn list(arguments: &List) -> Result<ExitCode> {
+fn list(arguments: &ListArguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let mut query = vec![("limit", arguments.limit.to_string())];
     let filters = [("table", arguments.table.clone()), ("type", arguments.kind.clone())];
@@ -78,19 +79,19 @@ fn list(arguments: &List) -> Result<ExitCode> {
     if let Some(since) = &arguments.since {
         query.push(("since", instant(since, SystemTime::now())?));
     }
-    let answers = ask::get_all(&cluster, arguments.node, "/replication/conflicts", &query)?;
+    let answers = api::get_all(&cluster, arguments.node, "/replication/conflicts", &query)?;
     let (mut conflicts, unreachable) = repl::gather(answers, "conflicts")?;
     conflicts.sort_by_key(|conflict| std::cmp::Reverse(field(conflict, "at")));
     conflicts.truncate(arguments.limit as usize);
     if arguments.output == Output::Json {
         let shown = json!({ "conflicts": conflicts, "unreachable": unreachable });
-        super::say(serde_json::to_string_pretty(&shown)?);
+        super::print_line(serde_json::to_string_pretty(&shown)?);
     } else if conflicts.is_empty() {
-        super::say("There are no conflicts.");
+        super::print_line("There are no conflicts.");
     } else {
-        super::say(render(&conflicts));
+        super::print_line(render(&conflicts));
     }
-    Ok(repl::tell_unreachable(&unreachable))
+    Ok(repl::report_unreachable(&unreachable))
 }
 
 fn render(conflicts: &[Value]) -> String {
@@ -108,7 +109,7 @@ fn render(conflicts: &[Value]) -> String {
         ]
     };
     let header = header.iter().map(ToString::to_string).collect();
-    ask::table(header, conflicts.iter().map(line).collect())
+    output::table(header, conflicts.iter().map(line).collect())
 }
 
 /// An instant as it is sent: `10m` is ten minutes before `now`, everything else is left to the server.
@@ -126,7 +127,7 @@ pub(super) fn instant(text: &str, now: SystemTime) -> Result<String> {
     });
     let Some(seconds) = ago else { return Ok(text.to_owned()) };
     let since = now.checked_sub(Duration::from_secs(seconds));
-    since.map(rfc3339).with_context(|| format!("--since {text} is before all time"))
+    since.map(rfc3339).with_context(|| format!("--since {text} is out of range"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `synapsedb down`: stops the cluster on this machine, and with `--destroy` removes it.
+//! `synapsedb down`: stops the cluster on this host, and with `--destroy` removes it.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
@@ -11,13 +11,13 @@ use synapsedb_ops::layout::{self, CLUSTER_FILE, Cluster};
 use synapsedb_ops::supervisor::{self, AGENT_STOP, SERVER_STOP};
 
 use super::progress::Progress;
-use super::{Data, ask, restore, sample, update};
+use super::{DataDir, api, restore, sample, update};
 
 /// The arguments of `down`.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Permanently delete the cluster's directory and the data in it
     #[arg(long)]
     destroy: bool,
@@ -29,7 +29,7 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let data = arguments.data.path()?;
     let Some(cluster) = layout::find(&data)? else {
-        super::say(format_args!("There is no cluster in {}.", data.display()));
+        super::print_line(format_args!("There is no cluster in {}.", data.display()));
         return Ok(ExitCode::SUCCESS);
     };
     if arguments.destroy && !arguments.yes {
@@ -38,7 +38,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     // Which nodes there are on other machines, these know.
     hand_over(&arguments.data.cluster().unwrap_or_else(|_| cluster.clone()));
     let stopped = stop(&cluster)?;
-    super::say(format_args!(
+    super::print_line(format_args!(
         "{}",
         if stopped { "The cluster is stopped." } else { "The cluster was not running." }
     ));
@@ -48,7 +48,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         // Only an empty one goes.
         let _ = std::fs::remove_dir(&backups);
         let _ = std::fs::remove_dir(&data);
-        super::say(match backups.exists() {
+        super::print_line(match backups.exists() {
             true => format!(
                 "Removed {}, except for its backups in {}.",
                 data.display(),
@@ -65,15 +65,15 @@ fn hand_over(cluster: &Cluster) {
     let here = cluster.here();
     let Some(node) = here.first().filter(|_| here.len() < cluster.nodes.len()) else { return };
     let body = serde_json::json!({ "leader": node.id });
-    if let Ok(done) = ask::post_within(node, "/switchover", &body, ask::LONG) {
-        super::say(format_args!("Node {} is the primary now.", done["primary"]));
+    if let Ok(done) = api::post_within(node, "/switchover", &body, api::LONG) {
+        super::print_line(format_args!("Node {} is the primary now.", done["primary"]));
     }
 }
 
 fn confirm(data: &Path) -> Result<()> {
     if !std::io::stdin().is_terminal() {
         bail!(
-            "--destroy removes all data in {}; say --yes as well, nothing was changed",
+            "--destroy removes all data in {}; nothing was changed. Specify --yes to confirm",
             data.display()
         );
     }
@@ -95,7 +95,7 @@ pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
         stopped = true;
         process.signal(Signal::TERM);
         if !process.wait_gone(AGENT_STOP + SERVER_STOP) {
-            bail!("the supervisor (pid {}) does not stop; nothing else was changed", process.pid());
+            bail!("the supervisor (pid {}) did not stop; nothing else was changed", process.pid());
         }
     }
     let left: Vec<_> = cluster
@@ -108,7 +108,7 @@ pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
     }
     for (id, process) in &left {
         stopped = true;
-        progress.tell(&format!("Stopping node {id}"));
+        progress.set_message(&format!("Stopping node {id}"));
         if !process.wait_gone(AGENT_STOP) {
             process.signal(Signal::KILL);
             process.wait_gone(AGENT_STOP);

@@ -1,4 +1,4 @@
-//! Where a cluster is reached, with a line to try for each.
+//! The endpoints of a cluster, with an example command for each.
 
 use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::Cluster;
@@ -39,8 +39,8 @@ pub(super) fn list(cluster: &Cluster) -> String {
     row("router", format!("curl 'http://{}/stats;csv'", first.at(stats)));
     if default_password && !cluster.is_spread() {
         lines.push(
-            "  The password is the development default; nothing listens beyond this machine. POSTGRES_PASSWORD sets \
-             another for a new cluster."
+            "  The password is the development default; the cluster listens only on localhost. Set POSTGRES_PASSWORD \
+             to choose the password of a new cluster."
                 .to_owned(),
         );
     }

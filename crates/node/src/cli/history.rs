@@ -1,4 +1,4 @@
-//! `synapsedb history`: who saw what when, and what was decided about the primary.
+//! `synapsedb history`: the events that each node observed, and the decisions about the primary.
 
 use std::process::ExitCode;
 use std::time::SystemTime;
@@ -9,14 +9,14 @@ use synapsedb_cluster::http::api::rfc3339;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::ask::{self, Output, field, table};
-use super::{Data, conflicts, say, tell};
+use super::output::{Output, field, table};
+use super::{DataDir, api, conflicts, eprint_line, print_line};
 
 /// The arguments of `history`.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Show only events since a timestamp (2025-05-17T08:00:00Z) or within an interval (30m, 1h, 2d)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
@@ -26,19 +26,22 @@ pub(super) struct Arguments {
 }
 
 /// A moment, as the entries have theirs.
-fn moment(text: &str) -> Result<String> {
+fn parse_since(text: &str) -> Result<String> {
     let instant = conflicts::instant(text.trim(), SystemTime::now())?;
     let at = OffsetDateTime::parse(&instant, &Rfc3339).with_context(|| {
-        format!("--since {text} is neither a time span such as 1h nor a moment such as 2025-05-17T08:00:00Z")
+        format!(
+            "invalid value \"{text}\" for --since: expected an interval such as 1h or a timestamp such as \
+             2025-05-17T08:00:00Z"
+        )
     })?;
     Ok(rfc3339(at.into()))
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
-    let since = arguments.since.as_deref().map(moment).transpose()?;
+    let since = arguments.since.as_deref().map(parse_since).transpose()?;
     let (mut entries, mut answered) = (Vec::new(), false);
-    for (node, answer) in ask::get_all(&cluster, None, "/history", &[])? {
+    for (node, answer) in api::get_all(&cluster, None, "/history", &[])? {
         match answer {
             Ok(Value::Object(mut body)) => {
                 answered = true;
@@ -46,22 +49,24 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
                     entries.extend(own);
                 }
             }
-            Ok(_) => bail!("node {} answers what is not understood", node.id),
-            Err(error) => tell(format_args!("{error:#}; what it has seen is missing here")),
+            Ok(_) => bail!("node {} returned an invalid response", node.id),
+            Err(error) => {
+                eprint_line(format_args!("{error:#}; the events of this node are not shown"))
+            }
         }
     }
     if !answered {
-        bail!("no agent answers; is the cluster running? (synapsedb status)");
+        bail!(api::NO_AGENT_RESPONDS);
     }
     // All are in UTC and of one length.
     entries.retain(|entry| since.as_ref().is_none_or(|since| field(entry, "at") >= *since));
     entries.sort_by_key(|entry| field(entry, "at"));
     if arguments.output == Output::Json {
-        say(serde_json::to_string_pretty(&json!({ "entries": entries }))?);
+        print_line(serde_json::to_string_pretty(&json!({ "entries": entries }))?);
         return Ok(ExitCode::SUCCESS);
     }
     let header = ["TIME", "NODE", "WHAT"].map(str::to_owned).to_vec();
     let row = |entry: &Value| ["at", "node", "what"].map(|name| field(entry, name)).to_vec();
-    say(table(header, entries.iter().map(row).collect()));
+    print_line(table(header, entries.iter().map(row).collect()));
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `synapsedb init`: the directory of a cluster, and nothing started.
+//! `synapsedb init`: creates the directory of a cluster without starting the cluster.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,13 +7,13 @@ use anyhow::{Result, bail};
 use synapsedb_cluster::postgres::DEFAULT_PASSWORD;
 use synapsedb_ops::layout::{self, Cluster, Host, Options};
 
-use super::Data;
+use super::DataDir;
 
-/// The arguments of `init`; `up` has them too.
+/// The layout of a new cluster, shared by `init`, `up` and `restore`.
 #[derive(clap::Args)]
-pub(super) struct Shape {
+pub(super) struct LayoutArguments {
     #[command(flatten)]
-    pub(super) data: Data,
+    pub(super) data: DataDir,
     /// Host at which the other nodes reach a node; specify once per node. HOST=SERVER:PORT attaches the node's agent to
     /// an existing server
     #[arg(long = "host", value_name = "HOST", conflicts_with_all = ["nodes", "port_base"])]
@@ -36,18 +36,18 @@ pub(super) struct Shape {
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    shape: Shape,
+    options: LayoutArguments,
     /// Print the layout as JSON
     #[arg(long)]
     json: bool,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let (cluster, _) = arguments.shape.find_or_make()?;
+    let (cluster, _) = arguments.options.find_or_create()?;
     if arguments.json {
-        super::say(serde_json::to_string_pretty(&cluster.to_json())?);
+        super::print_line(serde_json::to_string_pretty(&cluster.to_json())?);
     } else {
-        super::say(format_args!(
+        super::print_line(format_args!(
             "{}: {} nodes, cluster {}",
             cluster.data.display(),
             cluster.nodes.len(),
@@ -62,9 +62,9 @@ fn is_development() -> bool {
     std::env::var("SYNAPSEDB_NODE__DEVELOPMENT").is_ok_and(|value| value == "true")
 }
 
-impl Shape {
+impl LayoutArguments {
     /// The cluster in the directory, or a new one; tells whether it was made now.
-    pub(super) fn find_or_make(&self) -> Result<(Cluster, bool)> {
+    pub(super) fn find_or_create(&self) -> Result<(Cluster, bool)> {
         let data = self.data.path()?;
         let found = layout::find(&data)?;
         let known = found.as_ref();
@@ -76,8 +76,8 @@ impl Shape {
         let is_default = password.as_deref().is_none_or(|password| password == DEFAULT_PASSWORD);
         if known.is_none() && !hosts.is_empty() && is_default && !is_development() {
             bail!(
-                "others can reach nodes with a host of their own, and there is no password; nothing was made. Set \
-                 POSTGRES_PASSWORD, or POSTGRES_PASSWORD_FILE to a file with it"
+                "cannot create a multi-host cluster: the nodes would be reachable over the network, and there is no \
+                 password; nothing was created. Set POSTGRES_PASSWORD or POSTGRES_PASSWORD_FILE"
             );
         }
         let bin_dir = self.bin_dir.as_deref().map(std::path::absolute).transpose()?;

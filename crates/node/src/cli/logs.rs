@@ -1,4 +1,4 @@
-//! `synapsedb logs`: what the agents or the servers wrote.
+//! `synapsedb logs`: prints the logs of the agents or the PostgreSQL servers.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-use super::Data;
+use super::DataDir;
 
 /// How often the files are looked at with `-f`.
 const POLL: Duration = Duration::from_millis(200);
@@ -19,7 +19,7 @@ const TAIL_BYTES: u64 = 1024 * 1024;
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Node ID, 1 to 16 [default: all nodes]
     node: Option<u16>,
     /// Keep printing new lines as they are written
@@ -54,7 +54,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     for tail in &mut tails {
         tail.position = tail.path.metadata().map_or(0, |metadata| metadata.len());
         for line in last_lines(&tail.path, arguments.lines) {
-            print_line(&tail.prefix, &line);
+            print_prefixed(&tail.prefix, &line);
         }
     }
     if !arguments.follow {
@@ -89,14 +89,14 @@ impl Tail {
         // The last line may still be being written: it is left for the next look.
         while reader.read_until(b'\n', &mut line).is_ok() && line.ends_with(b"\n") {
             self.position += line.len() as u64;
-            print_line(&self.prefix, String::from_utf8_lossy(&line).trim_end());
+            print_prefixed(&self.prefix, String::from_utf8_lossy(&line).trim_end());
             line.clear();
         }
     }
 }
 
 /// A closed pipe ends the program quietly, as it does with `tail`.
-fn print_line(prefix: &str, line: &str) {
+fn print_prefixed(prefix: &str, line: &str) {
     if writeln!(std::io::stdout(), "{prefix}{line}").is_err() {
         std::process::exit(0);
     }

@@ -9,7 +9,7 @@ use synapsedb_core::state::Maintenance;
 use synapsedb_ops::layout::Cluster;
 
 use super::progress::Progress;
-use super::{Data, ask, say};
+use super::{DataDir, api, print_line};
 
 /// The arguments of the verbs for one node.
 #[derive(clap::Args)]
@@ -17,15 +17,13 @@ pub(super) struct Arguments {
     /// Node ID
     node: u16,
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
 }
 
-pub(super) fn pause(data: &Data, paused: bool) -> Result<ExitCode> {
-    ask::post_to_any(&data.cluster()?, "/pause", &json!({ "paused": paused }))?;
-    say(match paused {
-        true => {
-            "Failover is paused: a primary that fails is not replaced until `synapsedb resume`."
-        }
+pub(super) fn pause(data: &DataDir, paused: bool) -> Result<ExitCode> {
+    api::post_to_any(&data.cluster()?, "/pause", &json!({ "paused": paused }))?;
+    print_line(match paused {
+        true => "Failover is paused: a failed primary is not replaced until `synapsedb resume`.",
         false => "Failover is on.",
     });
     Ok(ExitCode::SUCCESS)
@@ -34,19 +32,19 @@ pub(super) fn pause(data: &Data, paused: bool) -> Result<ExitCode> {
 pub(super) fn run(arguments: &Arguments, maintenance: Option<Maintenance>) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let id = cluster.node(arguments.node)?.id;
-    let progress = Progress::start("Telling the cluster");
+    let progress = Progress::start("Updating the cluster state");
     let left = set(&cluster, id, maintenance);
     progress.clear();
     match (maintenance, left?) {
-        (None, _) => say(format_args!("Node {id} is in service.")),
+        (None, _) => print_line(format_args!("Node {id} is in service.")),
         (Some(how), left) => {
-            say(format_args!(
-                "Node {id} is {}, and goes on replicating. `synapsedb node resume {id}` puts it back.",
+            print_line(format_args!(
+                "Node {id} is {}, and continues to replicate. `synapsedb node resume {id}` returns it to service.",
                 how.word()
             ));
             if left > 0 {
-                say(format_args!(
-                    "{left} transactions are still open there; `synapsedb node fence {id}` ends them."
+                print_line(format_args!(
+                    "{left} transactions are still open on the node; `synapsedb node fence {id}` terminates them."
                 ));
             }
         }
@@ -60,7 +58,7 @@ pub(super) fn set(
     node: NodeId,
     maintenance: Option<Maintenance>,
 ) -> Result<u64> {
-    let done = ask::post_to_any(
+    let done = api::post_to_any(
         cluster,
         "/maintenance",
         &json!({ "node": node, "maintenance": maintenance }),

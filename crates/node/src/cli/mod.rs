@@ -1,15 +1,16 @@
-//! The command line: one verb per file.
+//! The command line, with one module per command.
 
 mod agent;
-mod ask;
+mod api;
 mod backup;
-mod causes;
 mod cert;
 mod conflicts;
 mod down;
 mod endpoints;
+mod entry_id;
 mod hints;
 mod history;
+mod http;
 mod init;
 mod logging;
 mod login;
@@ -17,16 +18,18 @@ mod logs;
 mod maintenance;
 mod node;
 mod orphans;
+mod output;
 mod owner;
 mod progress;
 mod psql;
+mod quarantine_summary;
 mod recover;
 mod repl;
 mod restore;
 mod sample;
 mod status;
+mod status_table;
 mod switchover;
-mod table;
 mod up;
 mod update;
 mod verify;
@@ -92,9 +95,9 @@ enum Command {
     /// Make another node the primary without client errors
     Switchover(switchover::Arguments),
     /// Pause automatic failover
-    Pause(Data),
+    Pause(DataDir),
     /// Resume automatic failover
-    Resume(Data),
+    Resume(DataDir),
     /// Restore quorum after the permanent loss of a majority of nodes
     Recover(recover::Arguments),
     /// Perform a rolling upgrade
@@ -117,7 +120,7 @@ enum Command {
     Cert(cert::Command),
     /// Run the supervisor of a cluster, as `up --detach` does
     #[command(hide = true)]
-    Supervise(Data),
+    Supervise(DataDir),
     /// Print the version
     Version,
 }
@@ -131,15 +134,15 @@ enum ConfigCommand {
     },
 }
 
-/// Where the cluster is.
+/// The location of the cluster directory.
 #[derive(Args, Clone, Debug)]
-struct Data {
+struct DataDir {
     /// Cluster directory [default: /var/lib/synapsedb for root, otherwise ~/.local/share/synapsedb]
     #[arg(long = "data", value_name = "DIR", env = "SYNAPSEDB_DATA")]
     dir: Option<PathBuf>,
 }
 
-impl Data {
+impl DataDir {
     /// The directory, absolute. From here on, root acts as its owner.
     fn path(&self) -> Result<PathBuf> {
         let dir = match &self.dir {
@@ -147,12 +150,12 @@ impl Data {
             None if rustix::process::geteuid().is_root() => PathBuf::from(owner::SYSTEM_DATA),
             None => {
                 let home = std::env::var_os("HOME")
-                    .context("HOME is not set; name a directory with --data")?;
+                    .context("HOME is not set; specify a directory with --data")?;
                 PathBuf::from(home).join(".local/share/synapsedb")
             }
         };
         let dir = std::path::absolute(&dir)
-            .with_context(|| format!("--data {} is no path", dir.display()))?;
+            .with_context(|| format!("invalid path \"{}\" for --data", dir.display()))?;
         owner::become_owner(&dir);
         Ok(dir)
     }
@@ -170,7 +173,7 @@ impl Data {
             && cluster.learn(&state)
         {
             // Who may not write it only learns it again the next time.
-            let _ = layout::keep(&cluster);
+            let _ = layout::save(&cluster);
         }
         Ok(cluster)
     }
@@ -208,23 +211,23 @@ pub fn main() -> ExitCode {
         Command::Cert(command) => cert::run(&command),
         Command::Supervise(data) => up::supervise(&data),
         Command::Version => {
-            say(format_args!("synapsedb {}", env!("CARGO_PKG_VERSION")));
+            print_line(format_args!("synapsedb {}", env!("CARGO_PKG_VERSION")));
             Ok(ExitCode::SUCCESS)
         }
     };
     done.unwrap_or_else(|error| {
-        tell(format_args!("synapsedb: {error:#}"));
+        eprint_line(format_args!("synapsedb: {error:#}"));
         ExitCode::from(FAILURE)
     })
 }
 
-/// Prints a line. A reader that has gone (`… | head`) is no error.
-fn say(line: impl std::fmt::Display) {
+/// Prints a line to standard output, ignoring a closed pipe (`… | head`).
+fn print_line(line: impl std::fmt::Display) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// Prints a line for the person who waits. A terminal that has gone is no error.
-fn tell(line: impl std::fmt::Display) {
+/// Prints a line to standard error, ignoring a closed terminal.
+fn eprint_line(line: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
@@ -233,7 +236,7 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .context("cannot start the runtime")
+        .context("could not start the runtime")
 }
 
 /// Cancels `stop` at SIGTERM, SIGINT or SIGHUP.
@@ -258,11 +261,11 @@ fn password_from_environment() -> Result<Option<String>> {
     let password =
         match (std::env::var("POSTGRES_PASSWORD"), std::env::var("POSTGRES_PASSWORD_FILE")) {
             (Ok(_), Ok(_)) => {
-                bail!("POSTGRES_PASSWORD and POSTGRES_PASSWORD_FILE are both set; set one")
+                bail!("POSTGRES_PASSWORD and POSTGRES_PASSWORD_FILE are both set; set only one")
             }
             (Ok(password), Err(_)) => password,
             (Err(_), Ok(file)) => std::fs::read_to_string(&file)
-                .with_context(|| format!("POSTGRES_PASSWORD_FILE {file} cannot be read"))?
+                .with_context(|| format!("could not read POSTGRES_PASSWORD_FILE {file}"))?
                 .trim_end_matches(['\r', '\n'])
                 .to_owned(),
             (Err(_), Err(_)) => return Ok(None),

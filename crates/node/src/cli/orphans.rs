@@ -7,8 +7,8 @@ use anyhow::Result;
 use serde_json::{Value, json};
 use synapsedb_ops::layout::{Cluster, Node};
 
-use super::ask::{self, Output, field};
-use super::{DEGRADED, Data};
+use super::output::{self, Output, field};
+use super::{DEGRADED, DataDir, api};
 
 const PATH: &str = "/replication/orphans";
 
@@ -18,7 +18,7 @@ pub(super) enum Command {
     /// List the replayed and discarded transactions; exit with 3 if an acknowledged one was discarded
     Ls {
         #[command(flatten)]
-        data: Data,
+        data: DataDir,
         /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Table)]
         output: Output,
@@ -29,14 +29,14 @@ pub(super) enum Command {
     /// Print discarded transactions as SQL
     Export {
         #[command(flatten)]
-        data: Data,
+        data: DataDir,
         /// The transaction, as shown by `orphans ls` [default: all discarded transactions]
         id: Option<String>,
     },
     /// Remove discarded transactions from the list and delete their SQL
     Dismiss {
         #[command(flatten)]
-        data: Data,
+        data: DataDir,
         /// The transaction, as shown by `orphans ls`
         #[arg(required_unless_present = "all")]
         id: Option<String>,
@@ -57,8 +57,11 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
             let cluster = data.cluster()?;
             let (node, _) = first_page(&cluster)?;
             let request = json!({ "id": id.as_deref().unwrap_or("all") });
-            let body = ask::post(node, &format!("{PATH}/dismiss"), &request)?;
-            super::say(format_args!("Dismissed {} transaction(s).", field(&body, "dismissed")));
+            let body = api::post(node, &format!("{PATH}/dismiss"), &request)?;
+            super::print_line(format_args!(
+                "Dismissed {} transaction(s).",
+                field(&body, "dismissed")
+            ));
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -66,10 +69,10 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
 
 /// The first page of the list. A former primary may not have it yet, so the current primary is preferred.
 fn first_page(cluster: &Cluster) -> Result<(&Node, Value)> {
-    let primary = cluster.nodes.iter().find(|node| ask::get(node, "/primary", &[]).is_ok());
+    let primary = cluster.nodes.iter().find(|node| api::get(node, "/primary", &[]).is_ok());
     match primary {
-        Some(node) => Ok((node, ask::get(node, PATH, &[])?)),
-        None => ask::get_first(cluster, PATH),
+        Some(node) => Ok((node, api::get(node, PATH, &[])?)),
+        None => api::get_first(cluster, PATH),
     }
 }
 
@@ -80,7 +83,7 @@ fn fetch(cluster: &Cluster) -> Result<(&Node, Vec<Value>)> {
     loop {
         orphans.extend(page["orphans"].as_array().cloned().unwrap_or_default());
         match orphans.last().filter(|_| page["more"] == true) {
-            Some(last) => page = ask::get(node, PATH, &[("after", field(last, "id"))])?,
+            Some(last) => page = api::get(node, PATH, &[("after", field(last, "id"))])?,
             None => return Ok((node, orphans)),
         }
     }
@@ -91,16 +94,16 @@ fn list(orphans: &[Value], as_json: bool) -> Result<ExitCode> {
         |orphan: &&Value| orphan["outcome"] == "discarded" && orphan["acknowledged"] == true;
     let lost = orphans.iter().filter(is_lost).count();
     if as_json {
-        super::say(serde_json::to_string_pretty(&json!({ "orphans": orphans }))?);
+        super::print_line(serde_json::to_string_pretty(&json!({ "orphans": orphans }))?);
     } else if orphans.is_empty() {
-        super::say("There are no orphans.");
+        super::print_line("There are no orphans.");
     } else {
         let columns = ["id", "commit_time", "acknowledged", "changes", "outcome", "reason"];
         let header = columns.map(|name| name.replace('_', " ").to_uppercase());
         let line = |orphan| columns.map(|name| field(orphan, name)).to_vec();
-        super::say(ask::table(header.to_vec(), orphans.iter().map(line).collect()));
+        super::print_line(output::table(header.to_vec(), orphans.iter().map(line).collect()));
         if lost > 0 {
-            super::say(format_args!(
+            super::print_line(format_args!(
                 "\n{lost} discarded transaction(s) may have been acknowledged. Review them with \
                  `synapsedb orphans export`, then delete them with `synapsedb orphans dismiss --all`."
             ));
@@ -120,7 +123,7 @@ fn export(cluster: &Cluster, id: Option<&str>) -> Result<()> {
     for id in ids {
         for part in 1.. {
             let request = json!({ "id": id, "part": part });
-            let body = ask::post(node, &format!("{PATH}/export"), &request)?;
+            let body = api::post(node, &format!("{PATH}/export"), &request)?;
             if part == 1 {
                 writeln!(out, "-- orphan {id}\nbegin;")?;
             }

@@ -1,4 +1,4 @@
-//! Root acts as the owner of a cluster: else it would leave files that the agents cannot read.
+//! Switches from root to the owner of a cluster, because the agents could not read files that root creates.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -31,8 +31,8 @@ pub(super) fn become_owner(data: &Path) {
     // Root's own folder may be closed to that user: programs then look up theirs.
     command.arg0(name).args(arguments).env("SYNAPSEDB_DATA", data).env_remove("HOME");
     let error = command.uid(owner.uid()).gid(owner.gid()).exec();
-    super::tell(format_args!(
-        "Going on as root: the owner of {} (user {}) cannot run {}: {error}",
+    super::eprint_line(format_args!(
+        "Continuing as root: the owner of {} (user {}) cannot run {}: {error}",
         data.display(),
         owner.uid(),
         program.display()

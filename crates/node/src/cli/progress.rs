@@ -1,4 +1,4 @@
-//! Tells how far something is: a moving line on a terminal, plain lines elsewhere.
+//! Progress reporting: a spinner on a terminal, otherwise plain lines.
 
 use std::io::IsTerminal as _;
 use std::time::Duration;
@@ -23,19 +23,19 @@ impl Progress {
             bar
         });
         let mut progress = Self { bar, last: String::new() };
-        progress.tell(text);
+        progress.set_message(text);
         progress
     }
 
-    /// Says something else; the same again is not repeated.
-    pub(super) fn tell(&mut self, text: &str) {
+    /// Replaces the message; an unchanged message is not printed again.
+    pub(super) fn set_message(&mut self, text: &str) {
         if self.last == text {
             return;
         }
         text.clone_into(&mut self.last);
         match &self.bar {
             Some(bar) => bar.set_message(text.to_owned()),
-            None => super::tell(format_args!("{text}")),
+            None => super::eprint_line(format_args!("{text}")),
         }
     }
 

@@ -1,4 +1,4 @@
-//! `synapsedb psql`: PostgreSQL's own shell on an endpoint or a node.
+//! `synapsedb psql`: runs psql on an endpoint or a node.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
@@ -7,13 +7,13 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use synapsedb_cluster::postgres::{Binaries, DEFAULT_PASSWORD, admin};
 use synapsedb_ops::layout::Cluster;
 
-use super::{Data, endpoints, login};
+use super::{DataDir, endpoints, login};
 
 /// The arguments of `psql`.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Connect to the read endpoint
     #[arg(long, conflicts_with = "write")]
     read: bool,
@@ -39,7 +39,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         arguments.words.iter().cloned().partition(|word| word == "--admin");
     let (node, given) = split(&words);
     if node.is_some() && (arguments.read || arguments.write) {
-        bail!("a node and an endpoint cannot both be meant: give one of them");
+        bail!("cannot specify both a node and an endpoint");
     }
     // A local node's endpoints are reachable even while other hosts are down.
     let first = cluster.here().first().copied().or(cluster.nodes.first());
@@ -61,7 +61,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if let Some(password) = password {
         command.env("PGPASSWORD", password);
     }
-    Err(anyhow!("cannot run {}: {}", program.display(), command.exec()))
+    Err(anyhow!("could not run {}: {}", program.display(), command.exec()))
 }
 
 /// The password of the database's owner; `None` leaves it to psql (`PGPASSWORD`, `.pgpass` or a prompt).

@@ -1,4 +1,4 @@
-//! `synapsedb recover`: the nodes that are left go on without those that are lost, though they are no majority.
+//! `synapsedb recover`: restores quorum among the surviving nodes after the permanent loss of a majority.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use synapsedb_ops::supervisor;
 use super::node::agents::Agents;
 use super::node::{load, stop};
 use super::progress::Progress;
-use super::{Data, ask, say, status};
+use super::{DataDir, api, output, print_line, status};
 
 /// How long the nodes that are left may take to apply what they have, and to be ready afterwards.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The arguments of `recover`.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Show what would be done and what might be lost, without changing anything
     #[arg(long)]
     plan: bool,
@@ -36,79 +36,79 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let mut cluster = arguments.data.cluster()?;
     // Without a leader nobody has told this machine who has joined since.
-    if let Ok((_, status)) = ask::get_first(&cluster, "/raft/status") {
+    if let Ok((_, status)) = api::get_first(&cluster, "/raft/status") {
         cluster.learn(&serde_json::from_value(status["state"].clone())?);
     }
     let (founder, lost) = choose(&cluster)?;
     let mut smaller = cluster.clone();
     smaller.nodes.retain(|node| !lost.contains(&node.id));
-    say(describe(&smaller, founder, &lost)?);
+    print_line(describe(&smaller, founder, &lost)?);
     if arguments.plan {
-        say("Nothing was changed.");
+        print_line("Nothing was changed.");
         return Ok(ExitCode::SUCCESS);
     }
     if !arguments.yes {
-        ask::confirm("Are these nodes switched off for good?")?;
+        output::confirm("Are these nodes permanently shut down?")?;
     }
     let (agents, mut progress) = (Agents::new(&smaller), Progress::start("Recovering"));
     // Nothing is applied of a removed node after a start.
-    let equal = agents.wait(&mut progress, "Applying what has arrived", PATIENCE, |agents| {
+    let equal = agents.wait(&mut progress, "Applying received transactions", TIMEOUT, |agents| {
         let left = || smaller.nodes.iter().map(|node| node.id);
         lost.iter().try_for_each(|node| agents.equal_among(left(), *node, Lsn::ZERO).map(drop))
     });
     if let Err(error) = equal {
         // Such as a transaction that had seen one that is lost.
-        say(format_args!(
-            "{error:#}. The rest is lost too; `synapsedb verify` compares the nodes afterwards."
+        print_line(format_args!(
+            "{error:#}. The remaining transactions are also lost; compare the nodes with `synapsedb verify` afterwards."
         ));
     }
     let place = stop(&cluster, founder)?;
     let config = load(&cluster.node_dir(founder.id).join("agent.toml"))?;
-    super::runtime()?.block_on(raft::go_on_without(
+    super::runtime()?.block_on(raft::restore_quorum(
         &config.raft.dir,
         &config.identity()?,
         &lost,
     ))?;
-    layout::put_members(&smaller, founder.id)?;
-    layout::keep(&smaller)?;
+    layout::write_members(&smaller, founder.id)?;
+    layout::save(&smaller)?;
     drop(place);
     let next = if supervisor::running(&cluster).is_some() {
-        agents.wait(&mut progress, "Starting", PATIENCE, |_| {
+        agents.wait(&mut progress, "Starting", TIMEOUT, |_| {
             smaller.nodes.iter().try_for_each(status::ready)
         })?;
-        "The cluster takes writes again.".to_owned()
+        "The cluster accepts writes again.".to_owned()
     } else {
         format!("Start the agent of node {} again.", founder.id)
     };
     progress.clear();
-    say(format_args!(
-        "The lost nodes are removed. {next} Add nodes with `synapsedb node join`, and make a backup."
+    print_line(format_args!(
+        "The lost nodes are removed. {next} Add nodes with `synapsedb node join`, and take a backup."
     ));
     Ok(ExitCode::SUCCESS)
 }
 
 /// The node that knows most of what was agreed, and the members that do not answer.
 fn choose(cluster: &Cluster) -> Result<(&Node, Vec<NodeId>)> {
-    let answers = ask::get_all(cluster, None, "/raft/status", &[])?;
+    let answers = api::get_all(cluster, None, "/raft/status", &[])?;
     let left: Vec<_> =
         answers.into_iter().filter_map(|(node, status)| Some((node, status.ok()?))).collect();
     let is_here = |node: &Node| cluster.here().contains(&node);
     let newest =
         left.iter().max_by_key(|(node, status)| (status["applied_index"].as_u64(), is_here(node)));
     let (founder, status) = newest.context(
-        "no agent answers. Start those that are left (synapsedb up); nothing was changed",
+        "no agent responds. Start the surviving nodes with `synapsedb up`; nothing was changed",
     )?;
     let state: ClusterState = serde_json::from_value(status["state"].clone())?;
     let voters: Vec<NodeId> = serde_json::from_value(status["voters"].clone())?;
     let answers = |id: &NodeId| left.iter().any(|(node, _)| node.id == *id);
     if voters.iter().filter(|id| answers(id)).count() > voters.len() / 2 {
         bail!(
-            "a majority of the nodes answers; nothing was changed. Take a lost one out with `synapsedb node part`"
+            "a majority of the nodes is reachable; nothing was changed. Remove a lost node with `synapsedb node part`"
         );
     }
     ensure!(
         is_here(founder),
-        "node {} knows more of what was agreed: run this on {}. Nothing was changed",
+        "node {} has a more recent cluster state: run this command on {}. Nothing was changed",
         founder.id,
         founder.host_name()
     );
@@ -116,20 +116,21 @@ fn choose(cluster: &Cluster) -> Result<(&Node, Vec<NodeId>)> {
 }
 
 fn describe(left: &Cluster, founder: &Node, lost: &[NodeId]) -> Result<String> {
-    let status = ask::get(founder, "/replication/status", &[])?;
+    let status = api::get(founder, "/replication/status", &[])?;
     let lanes = status["lanes"].as_array().map_or(&[][..], Vec::as_slice);
     let mut lines: Vec<_> =
-        left.nodes.iter().map(|node| format!("Node {} goes on.", node.id)).collect();
+        left.nodes.iter().map(|node| format!("Node {} remains a member.", node.id)).collect();
     for node in lost {
         let lane = lanes.iter().find(|lane| lane["origin"] == node.get()).unwrap_or(&Value::Null);
         let last = lane["probe_age_ms"].as_u64().map_or(String::new(), |ms| {
-            format!(" What it had committed until {} s ago has arrived.", ms.div_ceil(1_000))
+            format!(" Its transactions up to {} s ago have been received.", ms.div_ceil(1_000))
         });
-        lines.push(format!("Node {node} does not answer, and is removed for good.{last}"));
+        lines.push(format!("Node {node} does not respond and will be removed permanently.{last}"));
     }
     lines.push(
-        "Transactions that only the removed nodes have are lost, also acknowledged ones of class quorum.\n\
-         If these nodes still run or start again, they are another cluster, whose writes never reach this one."
+        "Transactions that only the removed nodes have are lost, including acknowledged transactions of durability \
+         class quorum.\nIf those nodes are still running or are restarted, they form a separate cluster (split-brain) \
+         whose writes never reach this one."
             .to_owned(),
     );
     Ok(lines.join("\n"))

@@ -1,4 +1,4 @@
-//! `synapsedb repl`: how far every node is behind every other, and the changes that wait for a person.
+//! `synapsedb repl`: shows the replication lag between all nodes, and manages quarantined changes.
 
 use std::process::ExitCode;
 
@@ -6,28 +6,29 @@ use anyhow::Result;
 use serde_json::{Value, json};
 use synapsedb_ops::layout::Cluster;
 
-use super::ask::{self, Entry, Output, field};
+use super::entry_id::EntryId;
+use super::output::{self, Output, field};
 use super::progress::Progress;
-use super::{DEGRADED, Data, causes};
+use super::{DEGRADED, DataDir, api, quarantine_summary};
 
 /// How many changes are asked for to be tried again.
-const RETRIED_AT_ONCE: u32 = 1000;
+const RETRY_BATCH_SIZE: u32 = 1000;
 /// After how many tries it is told how far that is.
-const TOLD_EVERY: usize = 100;
+const PROGRESS_INTERVAL: usize = 100;
 
 /// The arguments of `repl`.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    shown: Shown,
+    display: DisplayArguments,
     #[command(subcommand)]
     command: Option<Command>,
 }
 
 #[derive(clap::Args)]
-struct Shown {
+struct DisplayArguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     output: Output,
@@ -38,7 +39,7 @@ enum Command {
     /// List quarantined changes, which could not be applied
     Quarantine {
         #[command(flatten)]
-        shown: Shown,
+        display: DisplayArguments,
         /// Show only this node
         #[arg(long)]
         node: Option<u16>,
@@ -49,10 +50,10 @@ enum Command {
     /// Retry one quarantined change, or all of them in order
     Retry {
         #[command(flatten)]
-        data: Data,
+        data: DataDir,
         /// Change identifier: node and number, such as 2/17
         #[arg(required_unless_present = "all")]
-        id: Option<Entry>,
+        id: Option<EntryId>,
         /// Retry all changes, oldest first, for as long as any succeeds
         #[arg(long, conflicts_with = "id")]
         all: bool,
@@ -63,9 +64,9 @@ enum Command {
     /// Discard a quarantined change
     Skip {
         #[command(flatten)]
-        data: Data,
+        data: DataDir,
         /// Change identifier: node and number, such as 2/17
-        id: Entry,
+        id: EntryId,
         /// Node ID, if the identifier does not include it
         #[arg(long)]
         node: Option<u16>,
@@ -76,20 +77,20 @@ enum Command {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let before = &arguments.shown.data;
+    let before = &arguments.display.data;
     match &arguments.command {
-        None => matrix(&arguments.shown),
-        Some(Command::Quarantine { shown, node, limit }) => {
-            let cluster = shown.data.or(before).cluster()?;
-            quarantine(&cluster, shown.output, *node, *limit)
+        None => matrix(&arguments.display),
+        Some(Command::Quarantine { display, node, limit }) => {
+            let cluster = display.data.or(before).cluster()?;
+            quarantine(&cluster, display.output, *node, *limit)
         }
         Some(Command::Retry { data, id, all: _, node }) => {
             let cluster = data.or(before).cluster()?;
             let Some(id) = id else { return retry_all(&cluster, *node) };
             let (node, number) = id.of(&cluster, *node)?;
             let path = format!("/replication/quarantine/{number}/retry");
-            ask::post(node, &path, &json!({}))?;
-            super::say(format_args!("Change {}/{number} is applied.", node.id));
+            api::post(node, &path, &json!({}))?;
+            super::print_line(format_args!("Change {}/{number} is applied.", node.id));
             Ok(ExitCode::SUCCESS)
         }
         Some(Command::Skip { data, id, node, yes }) => {
@@ -108,20 +109,26 @@ fn retry_all(cluster: &Cluster, node: Option<u16>) -> Result<ExitCode> {
     };
     let (mut applied, mut left) = (0, 0);
     for node in nodes {
-        let mut progress = Progress::start(&format!("node {}: what waits is tried again", node.id));
+        let mut progress =
+            Progress::start(&format!("node {}: retrying quarantined changes", node.id));
         loop {
-            let query = [("limit", RETRIED_AT_ONCE.to_string())];
-            let body = ask::get(node, "/replication/quarantine", &query)?;
+            let query = [("limit", RETRY_BATCH_SIZE.to_string())];
+            let body = api::get(node, "/replication/quarantine", &query)?;
             let waiting =
                 body.get("quarantined").and_then(Value::as_array).cloned().unwrap_or_default();
             let mut any = false;
             for (done, entry) in waiting.iter().enumerate() {
                 let path = format!("/replication/quarantine/{}/retry", field(entry, "id"));
-                if ask::post(node, &path, &json!({})).is_ok() {
+                if api::post(node, &path, &json!({})).is_ok() {
                     (any, applied) = (true, applied + 1);
                 }
-                if done % TOLD_EVERY == TOLD_EVERY - 1 {
-                    progress.tell(&format!("node {}: {} of {}", node.id, done + 1, waiting.len()));
+                if done % PROGRESS_INTERVAL == PROGRESS_INTERVAL - 1 {
+                    progress.set_message(&format!(
+                        "node {}: {} of {}",
+                        node.id,
+                        done + 1,
+                        waiting.len()
+                    ));
                 }
             }
             if !any {
@@ -131,25 +138,25 @@ fn retry_all(cluster: &Cluster, node: Option<u16>) -> Result<ExitCode> {
         }
         progress.clear();
     }
-    super::say(format_args!("{applied} changes are applied, {left} still wait."));
+    super::print_line(format_args!("{applied} changes applied, {left} still quarantined."));
     if left > 0 {
-        super::tell("`synapsedb repl quarantine` shows why");
+        super::eprint_line("`synapsedb repl quarantine` shows why");
     }
     Ok(if left == 0 { ExitCode::SUCCESS } else { ExitCode::from(DEGRADED) })
 }
 
-fn skip(cluster: &Cluster, id: Entry, node: Option<u16>, yes: bool) -> Result<()> {
+fn skip(cluster: &Cluster, id: EntryId, node: Option<u16>, yes: bool) -> Result<()> {
     let (node, number) = id.of(cluster, node)?;
     if !yes {
-        ask::confirm(&format!(
-            "Give change {number} of the quarantine of node {} up, so that its row stays different there?",
+        output::confirm(&format!(
+            "Discard quarantined change {number} of node {}, leaving its row different on that node?",
             node.id
         ))?;
     }
     let path = format!("/replication/quarantine/{number}/skip");
-    let given_up = ask::post(node, &path, &json!({}))?;
-    super::say(format_args!(
-        "Given up: {} on {}.{} of node {}; the log of the agent keeps what it was.",
+    let given_up = api::post(node, &path, &json!({}))?;
+    super::print_line(format_args!(
+        "Discarded: {} on {}.{} from node {}; the change is recorded in the agent log.",
         field(&given_up, "kind"),
         field(&given_up, "schema_name"),
         field(&given_up, "table_name"),
@@ -158,23 +165,23 @@ fn skip(cluster: &Cluster, id: Entry, node: Option<u16>, yes: bool) -> Result<()
     Ok(())
 }
 
-fn matrix(shown: &Shown) -> Result<ExitCode> {
-    let cluster = shown.data.cluster()?;
-    let (_, body) = ask::get_first(&cluster, "/replication/status")?;
+fn matrix(display: &DisplayArguments) -> Result<ExitCode> {
+    let cluster = display.data.cluster()?;
+    let (_, body) = api::get_first(&cluster, "/replication/status")?;
     let rows = body.get("matrix").and_then(Value::as_array).cloned().unwrap_or_default();
     let problems: Vec<String> = rows.iter().flat_map(problems).collect();
-    match shown.output {
+    match display.output {
         Output::Json => {
-            let shown = json!({ "node": body.get("node"), "matrix": rows, "problems": problems });
-            super::say(serde_json::to_string_pretty(&shown)?);
+            let display = json!({ "node": body.get("node"), "matrix": rows, "problems": problems });
+            super::print_line(serde_json::to_string_pretty(&display)?);
         }
         Output::Table => {
-            super::say(format_args!(
-                "How far each node is behind every other, and bytes of its log not applied yet, seen by node {}:",
+            super::print_line(format_args!(
+                "Replication lag of each node (time, and bytes of WAL not yet applied), as seen by node {}:",
                 field(&body, "node")
             ));
-            super::say(render(&rows));
-            problems.iter().for_each(|problem| super::say(format_args!("- {problem}")));
+            super::print_line(render(&rows));
+            problems.iter().for_each(|problem| super::print_line(format_args!("- {problem}")));
         }
     }
     Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(DEGRADED) })
@@ -189,7 +196,7 @@ fn render(rows: &[Value]) -> String {
         let cells = nodes.iter().map(|origin| cell(row, &own, origin));
         [own.clone()].into_iter().chain(cells).collect()
     });
-    ask::table(header.collect(), lines.collect())
+    output::table(header.collect(), lines.collect())
 }
 
 fn cell(row: &Value, own: &str, origin: &str) -> String {
@@ -242,14 +249,14 @@ fn quarantine(
     limit: u32,
 ) -> Result<ExitCode> {
     let query = [("limit", limit.to_string())];
-    let answers = ask::get_all(cluster, node, "/replication/quarantine", &query)?;
+    let answers = api::get_all(cluster, node, "/replication/quarantine", &query)?;
     let more = answers.iter().any(|(_, body)| body.as_ref().is_ok_and(|body| body["more"] == true));
     let (entries, unreachable) = gather(answers, "quarantined")?;
     if output == Output::Json {
-        let shown = json!({ "quarantined": entries, "unreachable": unreachable });
-        super::say(serde_json::to_string_pretty(&shown)?);
+        let display = json!({ "quarantined": entries, "unreachable": unreachable });
+        super::print_line(serde_json::to_string_pretty(&display)?);
     } else if entries.is_empty() {
-        super::say("Nothing is in quarantine.");
+        super::print_line("Nothing is in quarantine.");
     } else {
         let header = ["ID", "AT", "ORIGIN", "TABLE", "KIND", "ATTEMPTS", "REASON"];
         let line = |entry: &Value| {
@@ -264,17 +271,17 @@ fn quarantine(
             ]
         };
         let header = header.iter().map(ToString::to_string).collect();
-        super::say(ask::table(header, entries.iter().map(line).collect()));
-        super::say("");
+        super::print_line(output::table(header, entries.iter().map(line).collect()));
+        super::print_line("");
         if more {
-            super::say(
+            super::print_line(
                 "More changes are quarantined than are listed and counted here; raise --limit to see them.",
             );
         }
-        super::say(causes::render(&entries));
-        super::say("All of them are tried again, in their order, by `synapsedb repl retry --all`.");
+        super::print_line(quarantine_summary::render(&entries));
+        super::print_line("Run `synapsedb repl retry --all` to retry all changes in order.");
     }
-    Ok(tell_unreachable(&unreachable))
+    Ok(report_unreachable(&unreachable))
 }
 
 /// The entries of all nodes, each with its node, and the nodes that did not answer.
@@ -305,10 +312,10 @@ pub(super) fn gather(
 }
 
 /// Says which nodes did not answer; the exit code for it.
-pub(super) fn tell_unreachable(unreachable: &[Value]) -> ExitCode {
+pub(super) fn report_unreachable(unreachable: &[Value]) -> ExitCode {
     for node in unreachable {
-        super::tell(format_args!(
-            "node {} is not in it: {}",
+        super::eprint_line(format_args!(
+            "node {} is not included: {}",
             field(node, "node"),
             field(node, "reason")
         ));

@@ -1,4 +1,4 @@
-//! `synapsedb restore`: the cluster of this machine as it was.
+//! `synapsedb restore`: restores the nodes on this host to a backup or a point in time.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -15,16 +15,16 @@ use synapsedb_cluster::postgres::Mode;
 use synapsedb_cluster::raft;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_ops::layout::{self, Cluster};
-use synapsedb_ops::restore::machines::Restore;
-use synapsedb_ops::restore::{NewData, Plan, Target, next_life};
-use synapsedb_replication::seed::Copied;
+use synapsedb_ops::restore::multi_host::Restore;
+use synapsedb_ops::restore::{Plan, RestoredNode, Target, next_incarnation};
+use synapsedb_replication::seed::SourceNode;
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use time::format_description::well_known::{Iso8601, Rfc3339};
 
 use super::backup::{pick, size, store};
 use super::node::load;
 use super::progress::Progress;
-use super::{ask, conflicts, down, init, sample, say, status, up};
+use super::{api, conflicts, down, init, output, print_line, sample, status, up};
 
 /// Is there while the nodes get their new data: then no agent may be started on what there is.
 pub(super) const MARKER: &str = "restore.unfinished";
@@ -36,7 +36,7 @@ pub(super) struct Arguments {
     /// or `latest` for the end of the archive
     what: String,
     #[command(flatten)]
-    shape: init::Shape,
+    options: init::LayoutArguments,
     /// Restore into a new cluster from this store: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "STORE")]
     from: Option<String>,
@@ -55,7 +55,7 @@ pub(super) struct Arguments {
 pub(super) fn refuse_unfinished(cluster: &Cluster) -> Result<()> {
     let Ok(id) = std::fs::read_to_string(cluster.data.join(MARKER)) else { return Ok(()) };
     bail!(
-        "a restore of the cluster in {} was interrupted while its nodes got their new data; run it again: synapsedb \
+        "a restore of the cluster in {} was interrupted while replacing the data of its nodes; run it again: synapsedb \
          restore {id}",
         cluster.data.display()
     )
@@ -66,10 +66,10 @@ pub(super) async fn extract(
     store: Store,
     record: Record,
     dir: &Path,
-    tell: impl FnMut(usize, usize),
+    on_progress: impl FnMut(usize, usize),
 ) -> Result<()> {
     let plan = Plan::new(store, record, Target::Backup).await?;
-    plan.fetch(None, dir, tell).await?;
+    plan.fetch(None, dir, on_progress).await?;
     std::fs::write(dir.join("recovery.signal"), "")?;
     let text: String =
         plan.settings().iter().map(|(name, value)| format!("{name} = '{value}'\n")).collect();
@@ -79,7 +79,7 @@ pub(super) async fn extract(
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let data = arguments.shape.data.path()?;
+    let data = arguments.options.data.path()?;
     let mut known = layout::find(&data)?;
     let runtime = super::runtime()?;
     if let Some(known) = &mut known {
@@ -88,17 +88,19 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         learn_members(known);
     }
     let (plan, begun) = runtime.block_on(find(arguments, known.as_ref()))?;
-    say(describe(&plan, known.as_ref()));
+    print_line(describe(&plan, known.as_ref()));
     if begun.is_some() {
-        say("Another machine has begun this restore; this one follows.");
+        print_line(
+            "Another host has started this restore; this host uses the same recovery target.",
+        );
     }
     if arguments.plan {
-        say("Everything for it is there. Nothing was changed.");
+        print_line("The backup and the required WAL are available. Nothing was changed.");
         return Ok(ExitCode::SUCCESS);
     }
     let was_running = match &known {
         None => {
-            refuse_new_hosts(&arguments.shape)?;
+            refuse_new_hosts(&arguments.options)?;
             true
         }
         Some(known) => {
@@ -108,18 +110,18 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
             }
             if !arguments.yes {
                 let data = data.display();
-                ask::confirm(&format!("Throw away the present data of all nodes in {data}?"))?;
+                output::confirm(&format!("Discard the current data of all nodes in {data}?"))?;
             }
             down::stop(known)?
         }
     };
-    let (mut cluster, made) = arguments.shape.find_or_make()?;
+    let (mut cluster, made) = arguments.options.find_or_create()?;
     if made {
         sample::leave_out(&cluster)?;
     }
     if learn_members(&mut cluster) {
         // The log goes with the old data; a restore that is interrupted needs this again.
-        let _ = layout::keep(&cluster);
+        let _ = layout::save(&cluster);
     }
     let order = begun.unwrap_or_else(|| Restore::new(&plan, &arguments.what));
     cluster.restored = Some(order.id);
@@ -127,20 +129,20 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let restored = runtime.block_on(restore(&cluster, &plan, &order, &mut progress));
     progress.clear();
     for sequence in restored? {
-        say(format_args!(
-            "The sequence {sequence} is too short for a share of every node: its values may come again"
+        print_line(format_args!(
+            "Sequence {sequence} has too few values to assign a range to each node; nextval() might return duplicates."
         ));
     }
     if one_of_several(&cluster).is_some() {
         let left = runtime.block_on(missing(&cluster, &plan.store, &order))?;
-        say(on_other_machines(&plan, &arguments.what, &left));
+        print_line(on_other_machines(&plan, &arguments.what, &left));
         return Ok(ExitCode::SUCCESS);
     }
-    say(format_args!("All nodes have the rows of {}.", moment(&plan)));
+    print_line(format_args!("All nodes have been restored to {}.", target_time(&plan)));
     if was_running {
         return start_again(&cluster);
     }
-    say("`synapsedb up` starts the cluster.");
+    print_line("`synapsedb up` starts the cluster.");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -153,8 +155,8 @@ async fn find(arguments: &Arguments, known: Option<&Cluster>) -> Result<(Plan, O
         }
         (None, Some(known)) => store(known)?,
         (None, None) => bail!(
-            "there is no cluster in {}; to make one of a backup, say with --from where its store is",
-            arguments.shape.data.path()?.display()
+            "there is no cluster in {}; to create one from a backup, specify the backup store with --from",
+            arguments.options.data.path()?.display()
         ),
     };
     if let Some(here) = known.and_then(one_of_several)
@@ -168,9 +170,12 @@ async fn find(arguments: &Arguments, known: Option<&Cluster>) -> Result<(Plan, O
 fn start_again(cluster: &Cluster) -> Result<ExitCode> {
     let code = up::again(cluster)?;
     let node = cluster.nodes.first().context("the cluster has no nodes")?;
-    say(match ask::post(node, "/backup/create", &serde_json::json!({})) {
-        Ok(_) => "Another backup is being made: the cluster can be returned to any moment from its end on.".to_owned(),
-        Err(error) => format!("No backup of the restored cluster was made: {error:#}"),
+    print_line(match api::post(node, "/backup/create", &serde_json::json!({})) {
+        Ok(_) => {
+            "A new backup is in progress. Point-in-time recovery is possible from the end of that backup."
+                .to_owned()
+        }
+        Err(error) => format!("Could not start a backup of the restored cluster: {error:#}"),
     });
     Ok(code)
 }
@@ -205,14 +210,14 @@ async fn missing(cluster: &Cluster, store: &Store, order: &Restore) -> Result<Ve
 
 fn on_other_machines(plan: &Plan, what: &str, left: &[String]) -> String {
     let next = match left {
-        [] => "All nodes have them. Start each with `synapsedb up`.".to_owned(),
+        [] => "All nodes have been restored. Start each with `synapsedb up`.".to_owned(),
         left => format!(
-            "Run `synapsedb restore {}` for {} too, on its machine. Then start each node with `synapsedb up`.",
+            "Run `synapsedb restore {}` for {} too, on the node's host. Then start each node with `synapsedb up`.",
             what.trim(),
             left.join(" and ")
         ),
     };
-    format!("The node of this machine has the rows of {}.\n{next}", moment(plan))
+    format!("The node on this host has been restored to {}.\n{next}", target_time(plan))
 }
 
 /// What nodes commit that still run would be lost, and nobody would be told.
@@ -225,18 +230,19 @@ fn refuse_running_elsewhere(cluster: &Cluster) -> Result<()> {
         .collect();
     if !running.is_empty() {
         bail!(
-            "all nodes must be stopped first, and these run: {}. Nothing was changed. Run `synapsedb down` there",
+            "all nodes must be stopped first, but these are running: {}. Nothing was changed. Run `synapsedb down` on \
+             their hosts",
             running.join(", ")
         );
     }
     Ok(())
 }
 
-fn refuse_new_hosts(shape: &init::Shape) -> Result<()> {
-    if shape.hosts.len() > 1 {
+fn refuse_new_hosts(options: &init::LayoutArguments) -> Result<()> {
+    if options.hosts.len() > 1 {
         bail!(
-            "a new cluster is made of a backup on one machine. Nothing was made. Name one --host, and let the others \
-             join it (synapsedb node token)"
+            "cannot restore into a new cluster on several hosts. Nothing was created. Specify one --host, then join \
+             the other hosts (synapsedb node token)"
         );
     }
     Ok(())
@@ -246,7 +252,7 @@ fn refuse_attached(cluster: &Cluster) -> Result<()> {
     for node in cluster.here() {
         if load(&cluster.node_dir(node.id).join("agent.toml"))?.postgres.mode == Mode::Attached {
             bail!(
-                "node {} has a server that somebody else runs, and its restore is not built yet. Nothing was changed. \
+                "cannot restore node {}: restoring an externally managed server is not supported. Nothing was changed. \
                  Restore the backup into a new cluster: synapsedb restore ID --from STORE --data DIR",
                 node.id
             );
@@ -268,7 +274,7 @@ async fn of_any_cluster(store: &Store, id: &str) -> Result<Store> {
         [only] => Ok(store.below(only)),
         [] => bail!("there is no backup in {}", store.name()),
         _ => bail!(
-            "{} has the backups of {} clusters, and none is called {id}",
+            "{} contains backups of {} clusters, but no backup named {id}",
             store.name(),
             clusters.len()
         ),
@@ -284,7 +290,7 @@ pub(super) async fn plan_in(cluster: &Cluster, what: &str) -> Result<Plan> {
 /// The last seconds wait for the archive. Whether somebody answers is of no matter here.
 fn archive_now(cluster: &Cluster) {
     for node in &cluster.nodes {
-        let _ = ask::post(node, "/backup/archive", &serde_json::json!({}));
+        let _ = api::post(node, "/backup/archive", &serde_json::json!({}));
     }
 }
 
@@ -305,39 +311,45 @@ async fn plan(store: Store, what: &str) -> Result<Plan> {
         let record = record::all(&store).await?.into_iter().find(of_its_life);
         let record = record.with_context(|| {
             format!(
-                "the backups from before the restore point {what} are gone; restore another one"
+                "no backup from before restore point {what} remains; choose another recovery target"
             )
         })?;
         return Plan::new(store, record, Target::Point(point)).await;
     }
-    let at = moment_of(what).with_context(|| {
+    let at = parse_time(what).with_context(|| {
         format!(
-            "there is no backup and no restore point {what} in {}, and it is no moment such as 2025-05-17T08:00:00Z; \
-             `synapsedb backup ls` lists the backups",
+            "invalid recovery target \"{what}\": not a backup or restore point in {}, and not a timestamp such as \
+             2025-05-17T08:00:00Z; `synapsedb backup ls` lists the backups",
             store.name()
         )
     })?;
     let all = record::all(&store).await?;
     let before = all.into_iter().find(|backup| backup.point_at <= at);
-    let record = before
-        .with_context(|| format!("no backup in {} is from before {}", store.name(), seconds(at)))?;
+    let record = before.with_context(|| {
+        format!("no backup in {} was completed before {}", store.name(), seconds(at))
+    })?;
     Plan::new(store, record, Target::Time(at)).await
 }
 
-/// A moment as people write it; without a zone it is in UTC.
-fn moment_of(text: &str) -> Option<OffsetDateTime> {
+/// Parses an interval or an ISO 8601 timestamp, with optional spaces. The default time zone is UTC.
+fn parse_time(text: &str) -> Option<OffsetDateTime> {
     let text = conflicts::instant(text.trim(), std::time::SystemTime::now()).ok()?;
     let (date, time) = text.split_once(['T', 't', ' '])?;
-    let time = time.trim().to_uppercase();
-    let zone = time.find(['Z', '+', '-']).unwrap_or(time.len());
-    let (time, zone) = time.split_at(zone);
-    let seconds = if time.trim().matches(':').count() == 1 { ":00" } else { "" };
-    let zone = if zone.is_empty() { "Z" } else { zone };
-    OffsetDateTime::parse(&format!("{date}T{}{seconds}{zone}", time.trim()), &Rfc3339).ok()
+    let time = time.split_whitespace().collect::<String>().to_uppercase().replace("UTC", "Z");
+    // ISO 8601 would read `10.30` as 10.3 hours, so only seconds may have a fraction.
+    if time.find('.').is_some_and(|position| position != "00:00:00".len()) {
+        return None;
+    }
+    // RFC 3339 comes first because its fractions are parsed without rounding.
+    let parse = |text: String| {
+        OffsetDateTime::parse(&text, &Rfc3339)
+            .or_else(|_| OffsetDateTime::parse(&text, &Iso8601::PARSING))
+    };
+    parse(format!("{date}T{time}")).or_else(|_| parse(format!("{date}T{time}Z"))).ok()
 }
 
-/// To which moment it leads.
-fn moment(plan: &Plan) -> String {
+/// Formats the point in time that a plan recovers to.
+fn target_time(plan: &Plan) -> String {
     match &plan.target {
         Target::Backup => seconds(plan.record.point_at),
         Target::Point(point) => seconds(point.at),
@@ -352,16 +364,16 @@ fn describe(plan: &Plan, known: Option<&Cluster>) -> String {
     // Those of one machine share its disk.
     let nodes = known.map_or(1, |known| known.here().len().max(1)) as u64;
     let lost = match known {
-        Some(_) => format!("What was committed after {} is lost.\n", moment(plan)),
+        Some(_) => format!("Transactions committed after {} will be lost.\n", target_time(plan)),
         None => String::new(),
     };
     format!(
-        "Backup {} of node {} and {} pieces of WAL lead to {}.\n{lost}Each node reads {} and needs {} of disk beside \
-         what it has.\nIt takes roughly {}, going by how long the backup took.",
+        "Backup {} of node {} and {} archived WAL files recover to {}.\n{lost}Each node reads {} and needs {} of \
+         additional disk space.\nThe restore takes roughly {}, based on the duration of the backup.",
         plan.record.id,
         plan.record.node,
         plan.pieces.len(),
-        moment(plan),
+        target_time(plan),
         size(plan.stored_bytes()),
         size(plan.bytes()),
         indicatif::HumanDuration(std::time::Duration::from_secs(plan.seconds() * nodes))
@@ -391,39 +403,40 @@ async fn restore(
             incarnation: Incarnation(0),
             ..node.first_identity(cluster)
         });
-        nodes.push((config, next_life(&plan.record, &known, order.id)?));
+        nodes.push((config, next_incarnation(&plan.record, &known, order.id)?));
     }
     let (done, all) = (std::cell::Cell::new(0), nodes.len() * plan.parts());
     let progress = std::cell::RefCell::new(progress);
     let fetched = nodes.into_iter().map(|(config, identity)| {
-        NewData::fetch(plan, config, identity, |_, _| {
+        RestoredNode::fetch(plan, config, identity, |_, _| {
             done.set(done.get() + 1);
             let share = done.get() * 10 / all.max(1) * 10;
-            progress.borrow_mut().tell(&match share {
+            progress.borrow_mut().set_message(&match share {
                 100 => "Replaying the WAL".to_owned(),
                 share => format!("Fetching the backup: {share} %"),
             });
         })
     });
     let nodes = try_join_all(fetched).await?;
-    progress.borrow_mut().tell("Beginning the new lives of the nodes");
+    progress.borrow_mut().set_message("Initializing the restored nodes");
     let used = nodes.iter().map(|node| node.used).max().unwrap_or_default();
-    let copied = Copied { node: plan.record.node, incarnation: plan.record.incarnation };
+    let copied = SourceNode { node: plan.record.node, incarnation: plan.record.incarnation };
     let mut short: Vec<_> =
         try_join_all(nodes.iter().map(|node| node.begin(copied, used))).await?.concat();
     let marker = cluster.data.join(MARKER);
     synapsedb_cluster::os::files::write_atomic(&marker, order.asked().as_bytes(), 0o644)?;
     for node in &nodes {
-        node.take_place()?;
+        node.install()?;
         // Nodes may have joined or left since the file was written, and nobody else tells the new Raft of them.
-        layout::put_members(cluster, node.identity().node)?;
-        layout::put_identity(cluster, node.identity())?;
+        layout::write_members(cluster, node.identity().node)?;
+        layout::write_identity(cluster, node.identity())?;
         if is_spread {
             order.note(&plan.store, node.identity().node).await?;
         }
     }
-    layout::keep(cluster)?;
-    std::fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))?;
+    layout::save(cluster)?;
+    std::fs::remove_file(&marker)
+        .with_context(|| format!("could not remove {}", marker.display()))?;
     short.sort();
     short.dedup();
     Ok(short)
@@ -435,7 +448,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_understood_as_people_write_it() {
+    fn recovery_target_accepts_common_timestamp_formats() {
         let expected = OffsetDateTime::parse("2026-01-02T08:05:00Z", &Rfc3339).unwrap();
         for text in [
             "2026-01-02T08:05:00Z",
@@ -444,13 +457,17 @@ mod tests {
             "2026-01-02 08:05:00.000",
             "2026-01-02 09:05+01:00",
             "2026-01-02 03:05:00-05:00",
+            "2026-01-02 09:05:00+01",
+            "2026-01-02 08:05:00 +0000",
+            "2026-01-02 08:05:00.000 UTC",
         ] {
-            assert_eq!(moment_of(text), Some(expected), "{text}");
+            assert_eq!(parse_time(text), Some(expected), "{text}");
         }
-        for text in ["", "yesterday", "2026-01-02", "2026-13-02 08:05", "08:05"] {
-            assert_eq!(moment_of(text), None, "{text}");
+        for text in ["", "yesterday", "2026-01-02", "2026-13-02 08:05", "2026-01-02 08.05", "08:05"]
+        {
+            assert_eq!(parse_time(text), None, "{text}");
         }
-        let ago = OffsetDateTime::now_utc() - moment_of("10m").unwrap();
+        let ago = OffsetDateTime::now_utc() - parse_time("10m").unwrap();
         assert_eq!(ago.whole_minutes(), 10);
     }
 }

@@ -1,5 +1,5 @@
-//! The sample tables `users` and `orders` of a new cluster: made once, on node 1, and waited for on all nodes, unless
-//! nobody wants them.
+//! The sample tables `users` and `orders` of a new cluster. Unless they are disabled, `up` creates them once on node 1
+//! and waits until they exist on all nodes.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use synapsedb_cluster::postgres::as_owner::OwnerStatement;
 use synapsedb_ops::layout::{Cluster, Node};
 use synapsedb_pg::{Config, Host, client};
 
-use super::Data;
+use super::DataDir;
 
 /// How long the tables may take to reach every node.
 const ARRIVAL: Duration = Duration::from_secs(60);
@@ -28,7 +28,7 @@ const GONE: &[u8] = b"There are no sample tables.\n";
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Drop the tables even if they contain rows
     #[arg(long)]
     yes: bool,
@@ -38,12 +38,12 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     if !is_there(&cluster) {
-        super::say("There are no sample tables; nothing was changed.");
+        super::print_line("There are no sample tables; nothing was changed.");
         return Ok(ExitCode::SUCCESS);
     }
     super::runtime()?.block_on(remove(&cluster, arguments.yes))?;
     write_atomic(&cluster.data.join(MARKER), GONE, 0o644)?;
-    super::say("The sample tables users and orders are dropped, on all nodes.");
+    super::print_line("The sample tables users and orders are dropped, on all nodes.");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -52,8 +52,8 @@ async fn remove(cluster: &Cluster, with_rows: bool) -> Result<()> {
     let sample = client.query_one(include_str!("is_sample.sql"), &[]).await?;
     if !sample.get::<_, bool>(0) {
         bail!(
-            "public.users and public.orders are not the sample tables any more: nothing was dropped. \
-             Drop them by SQL if you want to"
+            "public.users and public.orders are no longer the sample tables: nothing was dropped. Use DROP TABLE to \
+             drop them"
         );
     }
     let mut rows = 0;
@@ -69,7 +69,7 @@ async fn remove(cluster: &Cluster, with_rows: bool) -> Result<()> {
     client
         .batch_execute("drop table public.orders, public.users")
         .await
-        .context("drop the sample tables")
+        .context("could not drop the sample tables")
 }
 
 /// Whether they are still to be made.
@@ -91,23 +91,26 @@ pub(super) fn leave_out(cluster: &Cluster) -> Result<()> {
 ///
 /// # Errors
 /// Node 1 refuses, or the tables do not reach every node in time.
-pub(super) async fn make(cluster: &Cluster) -> Result<()> {
+pub(super) async fn create(cluster: &Cluster) -> Result<()> {
     let first = cluster.node(1)?;
     let client = client::connect(&agent(cluster, first)?).await?;
-    client.batch_execute(include_str!("sample.sql")).await.context("make the sample tables")?;
+    client
+        .batch_execute(include_str!("sample.sql"))
+        .await
+        .context("could not create the sample tables")?;
     for node in &cluster.nodes {
-        arrive(cluster, node).await?;
+        await_tables(cluster, node).await?;
     }
     write_atomic(&cluster.data.join(MARKER), MADE, 0o644)
 }
 
-async fn arrive(cluster: &Cluster, node: &Node) -> Result<()> {
+async fn await_tables(cluster: &Cluster, node: &Node) -> Result<()> {
     let client = client::connect(&agent(cluster, node)?).await?;
     let deadline = Instant::now() + ARRIVAL;
     let there = "select to_regclass('public.users') is not null and to_regclass('public.orders') is not null";
     while !client.query_one(there, &[]).await?.get::<_, bool>(0) {
         if Instant::now() > deadline {
-            bail!("the sample tables have not reached node {} within {ARRIVAL:?}", node.id);
+            bail!("the sample tables were not replicated to node {} within {ARRIVAL:?}", node.id);
         }
         tokio::time::sleep(POLL).await;
     }
@@ -118,7 +121,7 @@ async fn arrive(cluster: &Cluster, node: &Node) -> Result<()> {
 fn agent(cluster: &Cluster, node: &Node) -> Result<Config> {
     let file = cluster.node_dir(node.id).join("secrets/agent.password");
     let password = std::fs::read_to_string(&file)
-        .with_context(|| format!("{} cannot be read", file.display()))?;
+        .with_context(|| format!("could not read {}", file.display()))?;
     let (host, port) = node.server();
     Ok(synapsedb_cluster::postgres::settings::pinned(&Config {
         host: Host::Tcp(host.to_owned()),

@@ -1,4 +1,4 @@
--- What the guide's session works with, made once on node 1; it reaches the other nodes as any DDL does.
+-- The tables that the deployment guide uses. They are created once on node 1 and replicated like any other DDL.
 set role synapsedb;
 set search_path = public;
 create table if not exists users (

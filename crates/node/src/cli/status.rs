@@ -1,16 +1,19 @@
-//! `synapsedb status`: how every node is, asked over HTTP; a node that does not answer is part of the answer.
+//! `synapsedb status`: queries the health of every node over HTTP. An unreachable node is reported and is not an error.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
+use reqwest::Method;
 use serde::Serialize;
 use serde_json::Value;
 use synapsedb_cluster::component::LAG_WARNING;
 use synapsedb_ops::layout::{Cluster, Node};
 use synapsedb_ops::supervisor;
 
-use super::{DEGRADED, Data, FAILURE, ask, hints, table};
+use super::http::{Request, RequestError};
+use super::output::field;
+use super::{DEGRADED, DataDir, FAILURE, hints, status_table};
 
 /// How long a node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,7 +25,7 @@ const POST_TIMEOUT: Duration = Duration::from_secs(12);
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     output: Output,
@@ -103,10 +106,10 @@ pub(super) struct NodeReport {
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
-    let report = ask(&cluster);
+    let report = collect(&cluster);
     match arguments.output {
-        Output::Json => super::say(serde_json::to_string_pretty(&report)?),
-        Output::Table => super::say(table::render(&report)),
+        Output::Json => super::print_line(serde_json::to_string_pretty(&report)?),
+        Output::Table => super::print_line(status_table::render(&report)),
     }
     Ok(match report.verdict {
         Verdict::Healthy => ExitCode::SUCCESS,
@@ -115,17 +118,17 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     })
 }
 
-/// Asks all nodes at once.
-fn ask(cluster: &Cluster) -> Report {
+/// Queries all nodes concurrently.
+fn collect(cluster: &Cluster) -> Report {
     let nodes: Vec<NodeReport> = std::thread::scope(|scope| {
         let asked: Vec<_> =
-            cluster.nodes.iter().map(|node| scope.spawn(|| ask_node(cluster, node))).collect();
+            cluster.nodes.iter().map(|node| scope.spawn(|| query_node(cluster, node))).collect();
         asked.into_iter().filter_map(|thread| thread.join().ok()).collect()
     });
-    judge(cluster, nodes)
+    summarize(cluster, nodes)
 }
 
-fn ask_node(cluster: &Cluster, node: &Node) -> NodeReport {
+fn query_node(cluster: &Cluster, node: &Node) -> NodeReport {
     let json = |port, path| {
         get(node, port, path).ok().and_then(|(_, body)| serde_json::from_str(&body).ok())
     };
@@ -207,7 +210,7 @@ fn stuck(lane: &Value) -> Option<String> {
         .then(|| format!("rows of node {origin} do not arrive ({state}){detail}"))
 }
 
-fn judge(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
+fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
     let first = |key: &[&str]| {
         nodes.iter().filter_map(|node| node.raft.as_ref()).find_map(|raft| number(raft, key))
     };
@@ -325,11 +328,11 @@ pub(super) fn serves(node: &Node) -> bool {
 }
 
 /// Checks that a node is ready and has caught up with every running member; the error is what it waits for.
-pub(super) fn ready(node: &Node) -> Result<(), String> {
+pub(super) fn ready(node: &Node) -> Result<()> {
     match get(node, node.ports.raft, "/ready") {
-        Ok((200, body)) => lag_warning(&body).map_or(Ok(()), Err),
-        Ok((_, body)) => Err(reason(&body)),
-        Err(_) => Err("its agent does not answer yet".to_owned()),
+        Ok((200, body)) => lag_warning(&body).map_or(Ok(()), |warning| bail!(warning)),
+        Ok((_, body)) => bail!(reason(&body)),
+        Err(_) => bail!("its agent is not responding yet"),
     }
 }
 
@@ -354,25 +357,20 @@ fn lag_warning(body: &str) -> Option<String> {
 fn warnings(body: &str) -> Vec<(String, String)> {
     let json: Value = serde_json::from_str(body).unwrap_or_default();
     let warnings = json.get("warnings").and_then(Value::as_array).into_iter().flatten();
-    warnings.map(|warning| (ask::field(warning, "name"), ask::field(warning, "text"))).collect()
+    warnings.map(|warning| (field(warning, "name"), field(warning, "text"))).collect()
 }
 
-/// Sends a JSON document to a port of a node: status and body.
+/// Posts JSON to a port of a node, and returns the status code and the body.
 pub(super) fn post(
     node: &Node,
     port: u16,
     path: &str,
-    body: &str,
-) -> Result<(u16, String), ureq::Error> {
-    let request = ask::agent(POST_TIMEOUT).post(format!("http://{}{path}", node.at(port)));
-    let request = request.header("authorization", ask::authorization(node));
-    let mut response = request.header("content-type", "application/json").send(body)?;
-    Ok((response.status().as_u16(), response.body_mut().read_to_string()?))
+    body: &Value,
+) -> Result<(u16, String), RequestError> {
+    Request::new(Method::POST, node, port, path).json(body).send(POST_TIMEOUT)
 }
 
-/// Asks a port of a node: status and body.
-pub(super) fn get(node: &Node, port: u16, path: &str) -> Result<(u16, String), ureq::Error> {
-    let request = ask::agent(TIMEOUT).get(format!("http://{}{path}", node.at(port)));
-    let mut response = request.header("authorization", ask::authorization(node)).call()?;
-    Ok((response.status().as_u16(), response.body_mut().read_to_string()?))
+/// Gets a route from a port of a node, and returns the status code and the body.
+pub(super) fn get(node: &Node, port: u16, path: &str) -> Result<(u16, String), RequestError> {
+    Request::new(Method::GET, node, port, path).send(TIMEOUT)
 }

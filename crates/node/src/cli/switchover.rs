@@ -1,18 +1,18 @@
-//! `synapsedb switchover`: another node becomes the primary.
+//! `synapsedb switchover`: makes another node the primary.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use serde_json::json;
 
-use super::ask::{self, Output};
-use super::{Data, say};
+use super::output::Output;
+use super::{DataDir, api, print_line};
 
 /// The arguments of `switchover`.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Node to make the primary [default: the node with the least lag]
     #[arg(long, value_name = "N")]
     to: Option<u16>,
@@ -27,11 +27,11 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let body = json!({ "candidate": arguments.to, "force": arguments.force });
-    let done = ask::post_to_any(&cluster, "/switchover", &body)?;
+    let done = api::post_to_any(&cluster, "/switchover", &body)?;
     match arguments.output {
-        Output::Json => say(serde_json::to_string_pretty(&done)?),
-        Output::Table => say(format_args!(
-            "Node {} is the primary now. Writes have waited for {} ms.",
+        Output::Json => print_line(serde_json::to_string_pretty(&done)?),
+        Output::Table => print_line(format_args!(
+            "Node {} is the primary now. Writes were paused for {} ms.",
             done["primary"], done["waited_ms"]
         )),
     }

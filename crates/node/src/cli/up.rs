@@ -1,4 +1,4 @@
-//! `synapsedb up`: a running cluster, made first if there is none.
+//! `synapsedb up`: starts a cluster, creating it first if necessary.
 
 use std::fs::OpenOptions;
 use std::process::{ExitCode, Stdio};
@@ -13,7 +13,7 @@ use synapsedb_ops::layout::{self, Cluster, Node, ports};
 use synapsedb_ops::supervisor;
 
 use super::progress::Progress;
-use super::{Data, FAILURE, endpoints, init, logs, restore, sample, status};
+use super::{DataDir, FAILURE, endpoints, init, logs, restore, sample, status};
 
 /// How often the nodes are asked.
 const POLL: Duration = Duration::from_millis(250);
@@ -30,7 +30,7 @@ const LOG_LINES: usize = 15;
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    shape: init::Shape,
+    options: init::LayoutArguments,
     /// Return when the cluster is ready, and leave it running in the background
     #[arg(long, short)]
     detach: bool,
@@ -44,23 +44,23 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     // Before anything is made: without a server there is nothing to run.
-    let known = layout::find(&arguments.shape.data.path()?)?;
+    let known = layout::find(&arguments.options.data.path()?)?;
     if known.is_none_or(|known| !known.here().is_empty()) {
-        Binaries::find(arguments.shape.bin_dir.as_deref(), None)?;
+        Binaries::find(arguments.options.bin_dir.as_deref(), None)?;
     }
-    let (cluster, made) = arguments.shape.find_or_make()?;
+    let (cluster, made) = arguments.options.find_or_create()?;
     if arguments.no_sample {
         sample::leave_out(&cluster)?;
     }
     let timeout = Duration::from_secs(arguments.timeout);
     if cluster.here().is_empty() {
-        super::tell(format_args!(
-            "All nodes are on other machines: they are started there, and waited for here."
+        super::eprint_line(format_args!(
+            "All nodes are on other hosts and must be started there; waiting for them."
         ));
         return Ok(report(&cluster, wait_ready(&cluster, timeout, &Shutdown::new()), SUCCESS));
     }
     if let Some(process) = supervisor::running(&cluster) {
-        super::say(format_args!(
+        super::print_line(format_args!(
             "The cluster in {} is already running (supervisor {}).",
             cluster.data.display(),
             process.pid()
@@ -73,9 +73,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     restore::refuse_unfinished(&cluster)?;
     refuse_taken_ports(&cluster)?;
-    super::tell(format_args!(
+    super::eprint_line(format_args!(
         "{} the cluster in {}",
-        if made { "Made" } else { "Starting" },
+        if made { "Created" } else { "Starting" },
         cluster.data.display()
     ));
     if arguments.detach {
@@ -91,11 +91,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
 pub(super) fn again(cluster: &Cluster) -> Result<ExitCode> {
     let process = detach(cluster)?;
     let ended = wait_with(cluster, AGAIN_WITHIN, &Shutdown::new(), Some(process));
-    Ok(report(cluster, ended, "The cluster runs again."))
+    Ok(report(cluster, ended, "The cluster is running again."))
 }
 
 /// Runs the agents of a cluster in this process: what `up --detach` starts.
-pub(super) fn supervise(data: &Data) -> Result<ExitCode> {
+pub(super) fn supervise(data: &DataDir) -> Result<ExitCode> {
     // A session of its own: the terminal's end does not reach it. It fails when it has one already.
     let _ = rustix::process::setsid();
     super::log_to_stderr("info");
@@ -103,18 +103,18 @@ pub(super) fn supervise(data: &Data) -> Result<ExitCode> {
     super::runtime()?.block_on(async {
         let stop = Shutdown::new();
         let signals = tokio::spawn(super::stop_on_signal(stop.clone()));
-        let telling = tokio::spawn(tell_systemd(cluster.clone(), stop.clone()));
+        let notifier = tokio::spawn(notify_systemd(cluster.clone(), stop.clone()));
         let done = supervisor::run(&cluster, &own_program()?, stop.clone()).await;
         stop.cancel();
         signals.await.context("the signal handler panicked")??;
-        telling.await.context("telling systemd panicked")?;
+        notifier.await.context("the systemd notification task panicked")?;
         done.map(|()| ExitCode::SUCCESS)
     })
 }
 
 /// Tells systemd, if that has started this, when the agents of this machine run, and when they are to end. Whether the
 /// cluster is ready may depend on other machines, for which no start waits.
-async fn tell_systemd(cluster: Cluster, stop: Shutdown) {
+async fn notify_systemd(cluster: Cluster, stop: Shutdown) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
@@ -154,14 +154,14 @@ fn foreground(cluster: &Cluster, timeout: Duration) -> Result<ExitCode> {
             code = report(cluster, ended, SUCCESS);
         }
         if ready && !stop.is_cancelled() {
-            super::say(format_args!("Ctrl-C stops the cluster."));
+            super::print_line(format_args!("Ctrl-C stops the cluster."));
             stop.cancelled().await;
         }
         stop.cancel();
-        super::tell(format_args!("Stopping the cluster"));
+        super::eprint_line(format_args!("Stopping the cluster"));
         agents.await.context("the supervisor panicked")??;
         signals.await.context("the signal handler panicked")??;
-        super::tell(format_args!("Stopped; `synapsedb up` starts it again with its data."));
+        super::eprint_line(format_args!("Stopped; `synapsedb up` starts it again with its data."));
         Ok(code)
     })
 }
@@ -173,7 +173,7 @@ pub(super) fn detach(cluster: &Cluster) -> Result<Process> {
         .create(true)
         .append(true)
         .open(&log_file)
-        .with_context(|| format!("cannot open {}", log_file.display()))?;
+        .with_context(|| format!("could not open {}", log_file.display()))?;
     let child = std::process::Command::new(own_program()?)
         .arg("supervise")
         .arg("--data")
@@ -185,9 +185,9 @@ pub(super) fn detach(cluster: &Cluster) -> Result<Process> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .context("cannot start the supervisor")?;
+        .context("could not start the supervisor")?;
     Process::find(child.id())
-        .with_context(|| format!("the supervisor ended at once; see {}", log_file.display()))
+        .with_context(|| format!("the supervisor exited immediately; see {}", log_file.display()))
 }
 
 fn refuse_taken_ports(cluster: &Cluster) -> Result<()> {
@@ -213,20 +213,20 @@ fn refuse_taken_ports(cluster: &Cluster) -> Result<()> {
     }
     let list: Vec<String> = taken.iter().map(|taken| format!("  {taken}")).collect();
     bail!(
-        "ports are taken, nothing was started:\n{}\nstop these processes and try again",
+        "ports are already in use, nothing was started:\n{}\nstop these processes and try again",
         list.join("\n")
     )
 }
 
-/// Why a cluster did not become ready.
-struct NotReady {
+/// The reason why a cluster did not become ready.
+struct StartupFailure {
     /// What is wrong, in a sentence.
     reason: String,
     /// The node of which this is known, if of one.
     node: Option<u16>,
 }
 
-fn wait_ready(cluster: &Cluster, timeout: Duration, stop: &Shutdown) -> Result<(), NotReady> {
+fn wait_ready(cluster: &Cluster, timeout: Duration, stop: &Shutdown) -> Result<(), StartupFailure> {
     wait_with(cluster, timeout, stop, None)
 }
 
@@ -236,7 +236,7 @@ fn wait_with(
     timeout: Duration,
     stop: &Shutdown,
     supervisor: Option<Process>,
-) -> Result<(), NotReady> {
+) -> Result<(), StartupFailure> {
     let deadline = Instant::now() + timeout;
     let mut progress = Progress::start("Waiting for the agents");
     // Those of other machines may be down: a machine that starts does not wait for them.
@@ -261,16 +261,18 @@ fn wait_with(
                 progress.clear();
                 return Ok(());
             }
-            progress.tell("Making the sample tables");
-            let made = super::runtime().and_then(|runtime| runtime.block_on(sample::make(cluster)));
+            progress.set_message("Creating the sample tables");
+            let made =
+                super::runtime().and_then(|runtime| runtime.block_on(sample::create(cluster)));
             progress.clear();
-            return made.map_err(|error| NotReady { reason: format!("{error:#}"), node: None });
+            return made
+                .map_err(|error| StartupFailure { reason: format!("{error:#}"), node: None });
         };
-        progress.tell(&format!("Waiting for node {node}: {why}"));
-        let failed = |reason: String| NotReady { reason, node: Some(node) };
+        progress.set_message(&format!("Waiting for node {node}: {why}"));
+        let failed = |reason: String| StartupFailure { reason, node: Some(node) };
         if stop.is_cancelled() {
             progress.clear();
-            return Err(NotReady { reason: "interrupted".to_owned(), node: None });
+            return Err(StartupFailure { reason: "interrupted".to_owned(), node: None });
         }
         if Instant::now() > deadline {
             progress.clear();
@@ -279,15 +281,19 @@ fn wait_with(
         if supervisor.is_some_and(|process| !process.is_alive()) {
             progress.clear();
             let log = cluster.data.join("supervisor.log");
-            let reason = format!("the supervisor ended; see {}", log.display());
-            return Err(NotReady { reason, node: None });
+            let reason = format!("the supervisor exited; see {}", log.display());
+            return Err(StartupFailure { reason, node: None });
         }
         std::thread::sleep(POLL);
     }
 }
 
 /// An agent that cannot run is started over and over: seen by its changing pid.
-fn ended_too_often(cluster: &Cluster, node: &Node, seen: &mut Vec<u32>) -> Result<(), NotReady> {
+fn ended_too_often(
+    cluster: &Cluster,
+    node: &Node,
+    seen: &mut Vec<u32>,
+) -> Result<(), StartupFailure> {
     if let Some(process) = supervisor::running_agent(cluster, node)
         && !seen.contains(&process.pid())
     {
@@ -296,29 +302,29 @@ fn ended_too_often(cluster: &Cluster, node: &Node, seen: &mut Vec<u32>) -> Resul
     if seen.len() <= ENDS_MAX {
         return Ok(());
     }
-    let reason = format!("the agent of node {} keeps ending", node.id);
-    Err(NotReady { reason, node: Some(node.id.get()) })
+    let reason = format!("the agent of node {} keeps exiting", node.id);
+    Err(StartupFailure { reason, node: Some(node.id.get()) })
 }
 
 /// Prints the end of `up`.
-fn report(cluster: &Cluster, ended: Result<(), NotReady>, headline: &str) -> ExitCode {
+fn report(cluster: &Cluster, ended: Result<(), StartupFailure>, headline: &str) -> ExitCode {
     let Err(failed) = ended else {
-        super::say(format_args!("{headline}\n{}", endpoints::list(cluster)));
+        super::print_line(format_args!("{headline}\n{}", endpoints::list(cluster)));
         if sample::is_there(cluster) {
-            super::say(
+            super::print_line(
                 "  There are two sample tables, users and orders: `synapsedb drop-sample` removes them.",
             );
         }
         return ExitCode::SUCCESS;
     };
-    super::tell(format_args!("synapsedb: the cluster is not ready: {}", failed.reason));
+    super::eprint_line(format_args!("synapsedb: the cluster is not ready: {}", failed.reason));
     if let Some(node) = failed.node.and_then(|number| cluster.node(number).ok()) {
         for file in ["agent.log", "postgres.log"] {
             let path = cluster.node_dir(node.id).join(file);
             let lines = logs::last_lines(&path, LOG_LINES);
             if !lines.is_empty() {
-                super::tell(format_args!(
-                    "The end of {}:\n  {}",
+                super::eprint_line(format_args!(
+                    "Last lines of {}:\n  {}",
                     path.display(),
                     lines.join("\n  ")
                 ));
@@ -326,8 +332,8 @@ fn report(cluster: &Cluster, ended: Result<(), NotReady>, headline: &str) -> Exi
         }
     }
     if supervisor::running(cluster).is_some() {
-        super::tell(format_args!(
-            "What runs is left as it is: `synapsedb status` shows it, `synapsedb down` stops it."
+        super::eprint_line(format_args!(
+            "The started processes are still running: `synapsedb status` shows them, `synapsedb down` stops them."
         ));
     }
     ExitCode::from(FAILURE)

@@ -1,5 +1,5 @@
-//! `synapsedb update run`: the nodes of this machine are drained, get the programs that are installed now, catch up and
-//! return, one after the other.
+//! `synapsedb update run`: a rolling upgrade of the nodes on this host. Each node in turn is drained, restarted with
+//! the installed binaries, and returned to service once it has caught up.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -22,7 +22,7 @@ use synapsedb_ops::upgrade;
 use super::node::agents::Agents;
 use super::node::{load, stop};
 use super::progress::Progress;
-use super::{Data, ask, maintenance, say, status};
+use super::{DataDir, api, maintenance, print_line, status};
 
 /// Held in the cluster's directory while an update runs.
 pub(super) const LOCK: &str = "update.pid";
@@ -48,7 +48,7 @@ pub(super) enum Command {
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Restart only the PostgreSQL servers
     #[arg(long)]
     only_postgres: bool,
@@ -63,17 +63,17 @@ pub(super) struct Arguments {
     timeout: u32,
 }
 
-/// What a node gets.
-enum Change {
+/// What a rolling upgrade restarts or replaces on each node.
+enum UpdateKind {
     Agent,
     Server,
-    Programs(Binaries),
+    Binaries(Binaries),
 }
 
-struct Update<'c> {
+struct RollingUpdate<'c> {
     cluster: &'c Cluster,
     agents: Agents<'c>,
-    patience: Duration,
+    timeout: Duration,
     progress: Progress,
 }
 
@@ -81,15 +81,15 @@ pub(super) fn run(Command::Run(arguments): &Command) -> Result<ExitCode> {
     let cluster = &arguments.data.cluster()?;
     let _lock = PidFile::acquire(&cluster.data.join(LOCK))?;
     let change = match &arguments.bin_dir {
-        Some(dir) => Change::Programs(Binaries::find(Some(&std::path::absolute(dir)?), None)?),
-        None if arguments.only_postgres => Change::Server,
-        None => Change::Agent,
+        Some(dir) => UpdateKind::Binaries(Binaries::find(Some(&std::path::absolute(dir)?), None)?),
+        None if arguments.only_postgres => UpdateKind::Server,
+        None => UpdateKind::Agent,
     };
     let mut nodes = cluster.here();
     nodes.retain(|node| arguments.node.is_none_or(|only| only == node.id.get()));
     ensure!(
         !nodes.is_empty(),
-        "no such node runs on this machine (synapsedb node ls); nothing was changed"
+        "no such node runs on this host (synapsedb node ls); nothing was changed"
     );
     nodes
         .iter()
@@ -101,28 +101,29 @@ pub(super) fn run(Command::Run(arguments): &Command) -> Result<ExitCode> {
     for (done, node) in nodes.iter().enumerate() {
         let progress =
             Progress::start(&format!("Node {} ({} of {})", node.id, done + 1, nodes.len()));
-        let patience = Duration::from_secs(arguments.timeout.into());
-        let mut update = Update { cluster, agents: Agents::new(cluster), patience, progress };
+        let timeout = Duration::from_secs(arguments.timeout.into());
+        let mut update = RollingUpdate { cluster, agents: Agents::new(cluster), timeout, progress };
         let updated = update.one(node, &change);
         update.progress.clear();
         updated.with_context(|| {
-            format!("the update stops at node {}, after {done} of {} nodes", node.id, nodes.len())
+            format!("the update stopped at node {}, after {done} of {} nodes", node.id, nodes.len())
         })?;
-        say(format_args!("Node {} was started anew, and is ready.", node.id));
+        print_line(format_args!("Node {} was restarted and is ready.", node.id));
     }
-    if let (Change::Programs(programs), None) = (&change, arguments.node) {
+    if let (UpdateKind::Binaries(programs), None) = (&change, arguments.node) {
         // For nodes that join later.
         let mut cluster = cluster.clone();
         cluster.bin_dir = Some(programs.dir.clone());
-        layout::keep(&cluster)?;
-        say(
-            "Backups are restored by the major version that made them. Make a new one: synapsedb backup now",
+        layout::save(&cluster)?;
+        print_line(
+            "A backup can be restored only with the major version that took it. Take a new backup: \
+             synapsedb backup now",
         );
     }
     let elsewhere = cluster.nodes.len() - cluster.here().len();
     if elsewhere > 0 {
-        say(format_args!(
-            "Go on with `synapsedb update run` on the other machines ({elsewhere} nodes), one by one."
+        print_line(format_args!(
+            "Continue with `synapsedb update run` on the other hosts ({elsewhere} nodes), one host at a time."
         ));
     }
     Ok(ExitCode::SUCCESS)
@@ -133,39 +134,41 @@ fn configuration(cluster: &Cluster, node: &Node) -> Result<AgentConfig> {
 }
 
 /// When the server of a node has started.
-fn started(node: &Node) -> Result<serde_json::Value, String> {
-    let status = ask::get(node, "/status", &[]).map_err(|error| error.to_string())?;
+fn started(node: &Node) -> Result<serde_json::Value> {
+    let status = api::get(node, "/status", &[])?;
     Ok(status["components"]["postgres"]["status"]["postmaster_started"].clone())
 }
 
 /// Refuses what is known to fail before anything is stopped.
-fn check(cluster: &Cluster, node: &Node, change: &Change) -> Result<()> {
+fn check(cluster: &Cluster, node: &Node, change: &UpdateKind) -> Result<()> {
     let (id, server) = (node.id, configuration(cluster, node)?.postgres);
-    let by_hand = format!("between `synapsedb node drain {id}` and `synapsedb node resume {id}`");
-    ensure!(
-        matches!(change, Change::Server) || supervisor::running(cluster).is_some(),
-        "node {id} is not run by `synapsedb up`: restart it by what runs it, {by_hand}"
+    let manual_steps = format!(
+        "Run `synapsedb node drain {id}`, restart it manually, then run `synapsedb node resume {id}`"
     );
     ensure!(
-        matches!(change, Change::Agent) || server.mode == Mode::Managed,
-        "somebody else runs the server of node {id}: restart it there, {by_hand}"
+        matches!(change, UpdateKind::Server) || supervisor::running(cluster).is_some(),
+        "cannot restart the agent of node {id}: it was not started by `synapsedb up`. {manual_steps}"
     );
-    if let Change::Programs(programs) = change {
+    ensure!(
+        matches!(change, UpdateKind::Agent) || server.mode == Mode::Managed,
+        "cannot restart PostgreSQL on node {id}: the server is externally managed. {manual_steps}"
+    );
+    if let UpdateKind::Binaries(programs) = change {
         let major = postgres::major_of(&server.data_dir)?;
         ensure!(
             major <= programs.major,
-            "node {id} has PostgreSQL {major}, and there is no way back to {}",
+            "cannot downgrade node {id} from PostgreSQL {major} to {}",
             programs.major
         );
     }
     Ok(())
 }
 
-impl Update<'_> {
-    fn one(&mut self, node: &Node, change: &Change) -> Result<()> {
+impl RollingUpdate<'_> {
+    fn one(&mut self, node: &Node, change: &UpdateKind) -> Result<()> {
         for other in self.cluster.nodes.iter().filter(|other| other.id != node.id) {
-            self.wait_well(other, SETTLED_WITHIN.min(self.patience))
-                .context("no other node must stop now")?;
+            self.wait_healthy(other, SETTLED_WITHIN.min(self.timeout))
+                .context("cannot stop a node while another node is unhealthy")?;
         }
         // A node that lags still has clients, and a primary keeps them even while it is briefly not ready.
         let is_primary =
@@ -174,9 +177,9 @@ impl Update<'_> {
         let is_drained = has_clients && self.drain(node, change)?;
         let config = configuration(self.cluster, node)?;
         let changed = match change {
-            Change::Agent => self.exchange_agent(node, &config.postgres),
-            Change::Server => self.restart_server(node, &config.postgres.data_dir),
-            Change::Programs(programs) => self.exchange_programs(node, &config, programs),
+            UpdateKind::Agent => self.upgrade_agent(node, &config.postgres),
+            UpdateKind::Server => self.restart_server(node, &config.postgres.data_dir),
+            UpdateKind::Binaries(programs) => self.upgrade_binaries(node, &config, programs),
         };
         if is_drained && (changed.is_ok() || status::serves(node)) {
             maintenance::set(self.cluster, node.id, None)?;
@@ -185,75 +188,67 @@ impl Update<'_> {
     }
 
     /// Leads the clients away from a node; whether it has to be put back afterwards.
-    fn drain(&mut self, node: &Node, change: &Change) -> Result<bool> {
-        self.progress.tell(&format!("Draining node {}", node.id));
+    fn drain(&mut self, node: &Node, change: &UpdateKind) -> Result<bool> {
+        self.progress.set_message(&format!("Draining node {}", node.id));
         let state = self.agents.state()?;
         if state.level < Level::LEASES
             && let Err(older) = self.agents.change(&ChangeBody::Require { level: Level::LEASES })
         {
-            if matches!(change, Change::Programs(_)) {
+            if matches!(change, UpdateKind::Binaries(_)) {
                 return Err(older.context("update the agents first (synapsedb update run)"));
             }
             // The oldest agents know no switchover either: then the primary is replaced when it has stopped.
-            let _ = ask::post_within(node, "/switchover", &json!({ "leader": node.id }), ask::LONG);
+            let _ = api::post_within(node, "/switchover", &json!({ "leader": node.id }), api::LONG);
             return Ok(false);
         }
         if self.cluster.nodes.len() == 1 || state.maintenance.contains_key(&node.id) {
             return Ok(false);
         }
         let (cluster, what) = (self.cluster, format!("Draining node {}", node.id));
-        let drained =
-            self.agents.wait(&mut self.progress, &what, self.patience, |_| match maintenance::set(
-                cluster,
-                node.id,
-                Some(Maintenance::Drained),
-            ) {
+        let drained = self.agents.wait(&mut self.progress, &what, self.timeout, |_| {
+            match maintenance::set(cluster, node.id, Some(Maintenance::Drained)) {
                 Ok(0) => Ok(()),
-                Ok(open) => Err(format!("{open} transactions are open there")),
-                Err(error) => Err(format!("{error:#}")),
-            });
+                Ok(open) => bail!("{open} transactions are still open"),
+                Err(error) => Err(error),
+            }
+        });
         if drained.is_err() {
             maintenance::set(cluster, node.id, None)?;
         }
         drained.map(|()| true)
     }
 
-    fn exchange_agent(&mut self, node: &Node, server: &postgres::Config) -> Result<()> {
-        self.agents.wait(
-            &mut self.progress,
-            &format!("Node {}", node.id),
-            self.patience,
-            |_| {
-                let status = ask::get(node, "/status", &[]).unwrap_or_default();
-                match status["components"]["router"]["status"]["oldest_transaction_ms"].as_u64() {
-                    Some(LONG_TRANSACTION_MS..) => {
-                        Err("a client of its agent has a long transaction open".to_owned())
-                    }
-                    _ => Ok(()),
+    fn upgrade_agent(&mut self, node: &Node, server: &postgres::Config) -> Result<()> {
+        self.agents.wait(&mut self.progress, &format!("Node {}", node.id), self.timeout, |_| {
+            let status = api::get(node, "/status", &[]).unwrap_or_default();
+            match status["components"]["router"]["status"]["oldest_transaction_ms"].as_u64() {
+                Some(LONG_TRANSACTION_MS..) => {
+                    bail!("a client of its agent has a long transaction open")
                 }
-            },
-        )?;
+                _ => Ok(()),
+            }
+        })?;
         let dir = self.cluster.node_dir(node.id);
         let (previous, fallback) = (dir.join(PREVIOUS), dir.join(FALLBACK));
         let is_kept = supervisor::running_agent(self.cluster, node)
             .is_some_and(|agent| std::fs::copy(agent.program(), &previous).is_ok());
         remove(&fallback)?;
-        let before = started(node);
+        let before = started(node).ok();
         self.replace_agent(node)?;
-        let mut well = self.wait_well(node, self.patience);
-        if well.is_ok() && server.mode == Mode::Managed && started(node) == before {
+        let mut healthy = self.wait_healthy(node, self.timeout);
+        if healthy.is_ok() && server.mode == Mode::Managed && started(node).ok() == before {
             // It has outlived the agent, so that no client waited for it. Its settings may be others now.
-            well = self.restart_server(node, &server.data_dir);
+            healthy = self.restart_server(node, &server.data_dir);
         }
-        match well {
+        match healthy {
             Err(error) if is_kept => {
                 std::fs::rename(&previous, &fallback)?;
                 self.replace_agent(node)?;
-                self.wait_well(node, SETTLED_WITHIN)
-                    .context("its former agent does not get well either")?;
-                bail!("{error:#}. It runs its former agent again, until the next update")
+                self.wait_healthy(node, SETTLED_WITHIN)
+                    .context("the previous agent did not become healthy either")?;
+                bail!("{error:#}. The node runs its previous agent again until the next update")
             }
-            well => well.and(remove(&previous)),
+            healthy => healthy.and(remove(&previous)),
         }
     }
 
@@ -263,12 +258,12 @@ impl Update<'_> {
         let Some(agent) = supervisor::running_agent(cluster, node) else { return Ok(()) };
         let marker = cluster.node_dir(node.id).join(EXCHANGED);
         std::fs::write(&marker, agent.pid().to_string())
-            .with_context(|| format!("cannot write {}", marker.display()))?;
+            .with_context(|| format!("could not write {}", marker.display()))?;
         agent.signal(Signal::TERM);
         let gone =
             self.agents.wait(&mut self.progress, &format!("Node {}", node.id), AGENT_STOP, |_| {
                 match supervisor::running_agent(cluster, node) == Some(agent) {
-                    true => Err("its agent waits for the transactions of its clients".to_owned()),
+                    true => bail!("the agent is waiting for client transactions to finish"),
                     false => Ok(()),
                 }
             });
@@ -276,23 +271,16 @@ impl Update<'_> {
     }
 
     fn restart_server(&mut self, node: &Node, data_dir: &Path) -> Result<()> {
-        let before = started(node).map_err(anyhow::Error::msg)?;
+        let before = started(node)?;
         // The agent starts it.
         postgres::stop_leftover(data_dir, SERVER_STOP)?;
-        self.agents.wait(
-            &mut self.progress,
-            &format!("Node {}", node.id),
-            self.patience,
-            |_| {
-                (started(node)? != before)
-                    .then_some(())
-                    .ok_or_else(|| "its server has not started".to_owned())
-            },
-        )?;
-        self.wait_well(node, self.patience)
+        self.agents.wait(&mut self.progress, &format!("Node {}", node.id), self.timeout, |_| {
+            (started(node)? != before).then_some(()).context("its server has not started")
+        })?;
+        self.wait_healthy(node, self.timeout)
     }
 
-    fn exchange_programs(
+    fn upgrade_binaries(
         &mut self,
         node: &Node,
         config: &AgentConfig,
@@ -301,32 +289,32 @@ impl Update<'_> {
         let place = stop(self.cluster, node)?;
         let major = postgres::major_of(&config.postgres.data_dir)?;
         if major < programs.major {
-            self.progress.tell(&format!(
+            self.progress.set_message(&format!(
                 "Upgrading the data of node {} from PostgreSQL {major} to {}",
                 node.id, programs.major
             ));
             if let Err(error) = super::runtime()?.block_on(upgrade::run(config, programs)) {
                 drop(place);
-                self.wait_well(node, SETTLED_WITHIN)
+                self.wait_healthy(node, SETTLED_WITHIN)
                     .with_context(|| format!("{error:#}. Run the update again"))?;
-                return Err(error.context(format!("it runs PostgreSQL {major} as before")));
+                return Err(error.context(format!("the node still runs PostgreSQL {major}")));
             }
         }
-        layout::put_bin_dir(self.cluster, node.id, &programs.dir)?;
+        layout::write_bin_dir(self.cluster, node.id, &programs.dir)?;
         drop(place);
-        self.wait_well(node, self.patience)?;
+        self.wait_healthy(node, self.timeout)?;
         postgres::copy::clear(&config.postgres);
         Ok(())
     }
 
     /// Waits until a node is ready and has caught up.
-    fn wait_well(&mut self, node: &Node, patience: Duration) -> Result<()> {
-        let well = self.agents.wait(
+    fn wait_healthy(&mut self, node: &Node, timeout: Duration) -> Result<()> {
+        let healthy = self.agents.wait(
             &mut self.progress,
             &format!("Waiting for node {}", node.id),
-            patience,
+            timeout,
             |_| status::ready(node),
         );
-        well.map_err(|error| anyhow!("{error:#} (synapsedb logs {})", node.id))
+        healthy.map_err(|error| anyhow!("{error:#} (synapsedb logs {})", node.id))
     }
 }

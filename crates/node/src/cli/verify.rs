@@ -1,4 +1,4 @@
-//! `synapsedb verify`: compares the rows of all nodes, and sets those that differ as they are on one of them.
+//! `synapsedb verify`: compares the rows of all nodes, and repairs differences from a chosen node.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use synapsedb_ops::layout::{Cluster, Node};
 
-use super::ask::{self, Output, field};
+use super::output::{self, Output, field};
 use super::progress::Progress;
-use super::{DIFFERENT, Data, FAILURE};
+use super::{DIFFERENT, DataDir, FAILURE, api};
 
 /// How often is asked how far it is.
 const POLL: Duration = Duration::from_millis(200);
@@ -20,7 +20,7 @@ const SHOWN_MAX: usize = 20;
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Table to compare, optionally schema-qualified [default: all tables]
     table: Option<String>,
     /// Overwrite differing rows with those of the node that --from specifies
@@ -44,7 +44,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let node = match arguments.node {
         Some(number) => cluster.node(number)?,
-        None => ask::get_first(&cluster, "/health")?.0,
+        None => api::get_first(&cluster, "/health")?.0,
     };
     if let Some(from) = arguments.from {
         cluster.node(from)?;
@@ -52,13 +52,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if !arguments.repair || arguments.yes {
         return compare(&cluster, node, arguments, arguments.from);
     }
-    let from = arguments.from.context("--repair needs --from")?;
+    let from = arguments.from.context("--repair requires --from")?;
     let found = compare(&cluster, node, arguments, None)?;
     if found != ExitCode::from(DIFFERENT) {
         return Ok(found);
     }
-    ask::confirm(&format!(
-        "Set the rows that differ as they are on node {from}, on all other nodes?"
+    output::confirm(&format!(
+        "Overwrite the differing rows on all other nodes with those of node {from}?"
     ))?;
     compare(&cluster, node, arguments, Some(from))
 }
@@ -70,12 +70,12 @@ fn compare(
     from: Option<u16>,
 ) -> Result<ExitCode> {
     let asked = json!({ "table": arguments.table, "repair_from": from });
-    let job = ask::post(node, "/replication/verify", &asked)?;
+    let job = api::post(node, "/replication/verify", &asked)?;
     let path = format!("/replication/verify/{}", field(&job, "id"));
     let job = super::runtime()?.block_on(follow(node, &path, cluster.nodes.len()))?;
     match arguments.output {
-        Output::Json => super::say(serde_json::to_string_pretty(&job)?),
-        Output::Table => super::say(render(&job)),
+        Output::Json => super::print_line(serde_json::to_string_pretty(&job)?),
+        Output::Table => super::print_line(render(&job)),
     }
     Ok(match field(&job, "verdict").as_str() {
         "equal" | "repaired" => ExitCode::SUCCESS,
@@ -89,7 +89,7 @@ async fn follow(node: &Node, path: &str, nodes: usize) -> Result<Value> {
     let mut progress = Progress::start(&format!("Comparing {nodes} nodes"));
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
-        let job = ask::get(node, path, &[])?;
+        let job = api::get(node, path, &[])?;
         if !matches!(field(&job, "state").as_str(), "waiting" | "running") {
             progress.clear();
             return Ok(job);
@@ -97,7 +97,7 @@ async fn follow(node: &Node, path: &str, nodes: usize) -> Result<Value> {
         if let Some(at) =
             job.get("progress").filter(|at| at.get("table").is_some_and(Value::is_string))
         {
-            progress.tell(&format!(
+            progress.set_message(&format!(
                 "{} ({} of {} tables): {} rows compared, {} differ",
                 field(at, "table"),
                 field(at, "tables_done"),
@@ -109,7 +109,7 @@ async fn follow(node: &Node, path: &str, nodes: usize) -> Result<Value> {
         tokio::select! {
             () = tokio::time::sleep(POLL) => {}
             _ = &mut interrupt => {
-                ask::delete(node, path)?;
+                api::delete(node, path)?;
                 interrupt.set(tokio::signal::ctrl_c());
             }
         }
@@ -126,7 +126,7 @@ fn render(job: &Value) -> String {
     if !tables.is_empty() {
         let header = ["TABLE", "ROWS", "DIFFERENT", "LEFT", "IN FLIGHT", "NOTE"];
         let header = header.iter().map(ToString::to_string).collect();
-        lines.push(ask::table(header, tables.iter().map(row).collect()));
+        lines.push(output::table(header, tables.iter().map(row).collect()));
     }
     for table in tables {
         lines.extend(differences(table));
@@ -189,7 +189,7 @@ fn differences(table: &Value) -> Vec<String> {
     let all = table.get("different").and_then(Value::as_u64).unwrap_or(0);
     let more = all.saturating_sub(lines.len() as u64);
     if more > 0 {
-        lines.push(format!("{name}: and {more} rows more (-o json)"));
+        lines.push(format!("{name}: and {more} more rows (-o json)"));
     }
     lines
 }

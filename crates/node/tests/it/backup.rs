@@ -57,7 +57,7 @@ async fn a_cluster_returns_to_a_backup_and_to_a_moment() {
     cluster.all_show("select count(*) from kept", &["100"]).await;
     assert!(done(&cluster, &["backup", "now"], &["--node", "2"]).contains("is complete"));
     let backup = names(&cluster).remove(0);
-    assert!(done(&cluster, &["backup", "verify"], &[]).contains("is whole"));
+    assert!(done(&cluster, &["backup", "verify"], &[]).contains("is intact"));
 
     // What each node writes after the backup is there up to the moment, and nothing of later.
     for node in cluster.nodes() {
@@ -213,7 +213,7 @@ async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
     assert_eq!(names(&cluster).len(), 1);
     assert!(!folder.exists() || is_empty(&folder), "{} is left", folder.display());
     let error = refused(&cluster, &["restore"], &[&backup, "--yes"]);
-    assert!(error.contains("there is no backup"), "{error}");
+    assert!(error.contains("not a backup or restore point"), "{error}");
 
     // A node gets new data from there.
     done(&cluster, &["backup", "now"], &["--node", "1"]);
@@ -221,7 +221,7 @@ async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
     let store = cluster.data().join("backups");
     let store = ["--from", store.to_str().unwrap(), "--yes"];
     let error = refused(&cluster, &["node", "reseed"], &[&["1"], &store[..]].concat());
-    assert!(error.contains("is of node 1 itself"), "{error}");
+    assert!(error.contains("was taken of the same node"), "{error}");
     cluster.node(2).stop();
     done(&cluster, &["node", "reseed"], &[&["2"], &store[..]].concat());
     cluster.node(2).start();
@@ -251,7 +251,7 @@ async fn a_drill_compares_rows_while_they_are_written_and_keeps_its_backup() {
     let said = done(&cluster, &["backup", "drill"], &[]);
     writing.abort();
     assert!(
-        said.contains("index whole")
+        said.contains("index is intact")
             && said.contains("same rows as node 1")
             && said.contains("in 3 tables"),
         "{said}"
@@ -263,7 +263,7 @@ async fn a_drill_compares_rows_while_they_are_written_and_keeps_its_backup() {
     let file = node.pgdata().join(admin.value("select pg_relation_filepath('public.quiet')").await);
     node.stop();
     std::fs::write(file, "").unwrap();
-    assert!(done(&cluster, &["backup", "drill"], &[]).contains("Its rows were not compared"));
+    assert!(done(&cluster, &["backup", "drill"], &[]).contains("The rows were not compared"));
     cluster.start().await;
     crate::failover::says(&cluster, &["backup", "drill"], "public.quiet has 1 rows instead of 0")
         .await;
@@ -357,17 +357,17 @@ async fn a_backup_without_a_store_is_none() {
         }
     })
     .await;
-    assert!(done(&cluster, &["restore"], &["later", "--plan"]).contains("It takes roughly"));
+    assert!(done(&cluster, &["restore"], &["later", "--plan"]).contains("takes roughly"));
 
     let (base, aside) = (store.join("base"), store.join("aside"));
     std::fs::rename(&base, &aside).unwrap();
     // Where a directory is needed, there is a file.
     std::fs::write(&base, "").unwrap();
     let error = refused(&cluster, &["backup", "now"], &["--node", "1"]);
-    assert!(error.contains("was not made"), "{error}");
+    assert!(error.contains(" failed: "), "{error}");
     eventually("the node warns of it", NOTICED, async || {
         let (status, text) = cluster.node(1).try_http(HttpPort::Raft, "/ready").await.unwrap();
-        if status == 200 && text.contains("was not made") { Ok(()) } else { Err(text) }
+        if status == 200 && text.contains(" failed: ") { Ok(()) } else { Err(text) }
     })
     .await;
     std::fs::remove_file(&base).unwrap();
@@ -391,7 +391,7 @@ async fn a_backup_that_is_interrupted_leaves_nothing() {
     cluster.start().await;
     done(&cluster, &["backup", "now"], &["--node", "1", "--detach"]);
     let error = refused(&cluster, &["backup", "now"], &["--node", "1"]);
-    assert!(error.contains("is under way on this node"), "{error}");
+    assert!(error.contains("is already in progress on this node"), "{error}");
     let base = cluster.data().join("backups").join(cluster_id(&cluster)).join("base");
     eventually("something of it is in the store", NOTICED, async || {
         if base.exists() { Ok(()) } else { Err("nothing is".to_owned()) }
@@ -479,9 +479,18 @@ async fn only_what_has_changed_is_copied() {
 
 async fn post(node: &Node, path: &str) -> Value {
     let url = node.url(HttpPort::Backup, path);
-    let ask = move || ureq::post(url).send_json(serde_json::json!({})).unwrap();
-    let mut answer = tokio::task::spawn_blocking(ask).await.unwrap();
-    answer.body_mut().read_json().unwrap()
+    let ask = move || {
+        synapsedb_dev::http::client()
+            .post(url)
+            .json(&serde_json::json!({}))
+            .send()
+            .unwrap()
+            .error_for_status()
+            .unwrap()
+            .json()
+            .unwrap()
+    };
+    tokio::task::spawn_blocking(ask).await.unwrap()
 }
 
 async fn not_running(node: &Node) {

@@ -325,7 +325,7 @@ async fn a_truncated_spool_segment_is_fetched_again_or_refused() {
     .await;
     // Its server may have finished what the killed agent had sent, before the new one reads its spool.
     eventually("node 2 tells of the broken file", NOTICED, async || {
-        if two.log().contains("is corrupt: it is kept as") { Ok(()) } else { Err(two.log_tail()) }
+        if two.log().contains("is corrupt; renaming it to") { Ok(()) } else { Err(two.log_tail()) }
     })
     .await;
 

@@ -103,7 +103,7 @@ async fn up_makes_a_cluster_and_finds_it_again() {
     })
     .await;
     let other = text(&place.run(&["up", "--detach", "--split-port", "5003"]));
-    assert!(other.contains(&format!("made with --split-port {split}. Nothing was")), "{other}");
+    assert!(other.contains(&format!("created with --split-port {split}. Nothing was")), "{other}");
 
     let secrets = place.folder.path().join("node-1/secrets/agent.password");
     let password = std::fs::read_to_string(secrets).unwrap().trim().to_owned();
@@ -147,7 +147,11 @@ fn a_split_port_is_no_others() {
     let (base, taken) = (place.ports.get().to_string(), place.ports.postgres(2).to_string());
     let output = place.run(&["init", "--port-base", &base, "--split-port", &taken]);
     assert!(!output.status.success());
-    assert!(text(&output).contains("PostgreSQL, of node 2; nothing was made"), "{}", text(&output));
+    assert!(
+        text(&output).contains("PostgreSQL, of node 2; nothing was created"),
+        "{}",
+        text(&output)
+    );
     let output = place.run(&["init", "--port-base", &base, "--split-port", "80"]);
     assert!(!output.status.success() && text(&output).contains("1024"), "{}", text(&output));
     assert!(!place.folder.path().join("cluster.json").exists());
@@ -190,17 +194,17 @@ async fn nodes_join_are_reseeded_and_part_beside_a_supervisor() {
         binary().run(&[&["node"], arguments, &common].concat())
     };
     let joined = succeeded(&node(&["join"]));
-    assert!(joined.contains("Node 4 takes part"), "{joined}");
+    assert!(joined.contains("Node 4 is active"), "{joined}");
     let refused = node(&["reseed", "2"]);
-    assert!(text(&refused).contains("say --yes, nothing was changed"), "{}", text(&refused));
+    assert!(text(&refused).contains("nothing was changed. Specify --yes"), "{}", text(&refused));
     let refused = node(&["join", "--token", "/nowhere/token"]);
-    assert!(text(&refused).contains("--token names a file"), "{}", text(&refused));
+    assert!(text(&refused).contains("--token expects a file name"), "{}", text(&refused));
     let refused = binary().run(&["node", "token", "--host", "10.0.0.2", "--data", place.data()]);
-    assert!(text(&refused).contains("listen on this machine only"), "{}", text(&refused));
+    assert!(text(&refused).contains("listen only on localhost"), "{}", text(&refused));
     let reseeded = succeeded(&node(&["reseed", "2", "--yes"]));
-    assert!(reseeded.contains("Node 2 takes part"), "{reseeded}");
+    assert!(reseeded.contains("Node 2 is active"), "{reseeded}");
     let parted = succeeded(&node(&["part", "1"]));
-    assert!(parted.contains("Node 1 is no member any more"), "{parted}");
+    assert!(parted.contains("Node 1 has been removed"), "{parted}");
     let server = |node| Server::new(format!("node {node}"), place.ports.postgres(node));
     assert_eq!(
         server(2).value("select count(*) from pg_tables where schemaname = 'public'").await,
@@ -240,7 +244,16 @@ async fn is_restored_by_http(place: &Place, server: &Server) {
     server.sql("delete from people").await;
     let port = place.ports.http(2) + 3;
     let url = format!("http://127.0.0.1:{port}/backup/restore/{id}");
-    let ask = move || ureq::post(url).send_json(serde_json::json!({})).unwrap().status();
+    let ask = move || {
+        synapsedb_dev::http::client()
+            .post(url)
+            .json(&serde_json::json!({}))
+            .send()
+            .unwrap()
+            .error_for_status()
+            .unwrap()
+            .status()
+    };
     assert_eq!(tokio::task::spawn_blocking(ask).await.unwrap(), 202);
     synapsedb_dev::eventually("the rows are back", crate::NOTICED, async || {
         let seen = server.try_rows("select count(*) from people").await;

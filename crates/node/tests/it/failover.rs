@@ -128,21 +128,22 @@ async fn a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers(
     cluster.node(1).kill_agent();
     cluster.node(1).kill_postgres();
     let (counted, ()) = tokio::join!(endpoint.rows(COUNT), async {
-        says(&cluster, &["status"], "takes no writes yet: it has applied node 1 up to").await;
+        says(&cluster, &["status"], "does not accept writes yet: it has applied node 1 up to")
+            .await;
         for holder in &holders {
             holder.rows("rollback").await.unwrap();
         }
     });
     assert_eq!(counted.unwrap(), ["2"]);
 
-    says(&cluster, &["recover", "--yes"], "a majority of the nodes answers").await;
+    says(&cluster, &["recover", "--yes"], "a majority of the nodes is reachable").await;
     cluster.forget(1);
     cluster.all_show("select v from counted", &["2"]).await;
     cluster.node(3).kill_agent();
     cluster.forget(3);
-    says(&cluster, &["recover"], "Say --yes").await;
+    says(&cluster, &["recover"], "Specify --yes").await;
     let said = cluster.command(&["recover", "--yes"]);
-    assert!(said.contains("Node 3 does not answer") && said.contains("are lost"), "{said}");
+    assert!(said.contains("Node 3 does not respond") && said.contains("are lost"), "{said}");
     // The command has stopped it, which the fixture does not know.
     cluster.node(2).kill_agent();
     cluster.start().await;
@@ -163,7 +164,7 @@ async fn a_hung_disk_moves_the_primary_unless_paused_and_nodes_are_drained_and_f
     cluster.command(&["pause"]);
     says(&cluster, &["status"], "failover is paused").await;
     cluster.node(1).hang_disk(true);
-    says(&cluster, &["history"], "node 1 says: its disk does not finish a write").await;
+    says(&cluster, &["history"], "node 1 reports: its disk is stalled").await;
     assert_eq!(endpoint.value(WHERE).await, "1");
     resume(&cluster).await;
     replaced(cluster.node(2), 1).await;
@@ -187,7 +188,7 @@ async fn a_hung_disk_moves_the_primary_unless_paused_and_nodes_are_drained_and_f
     for _ in 0..10 {
         assert_eq!(cluster.read_endpoint().session().await.rows(WHERE).await.unwrap(), [last]);
     }
-    says(&cluster, &["node", "fence", last], "the last one in service").await;
+    says(&cluster, &["node", "fence", last], "the last node in service").await;
     says(&cluster, &["status"], "it is fenced").await;
     assert_eq!(endpoint.value(COUNT).await, "1");
     cluster.all_show("select v from counted", &["1"]).await;
@@ -253,7 +254,10 @@ async fn what_a_former_primary_commits_late_replaces_nothing_that_a_quorum_has_a
     // From then on the later write wins again.
     let new = cluster.node(primary(cluster.node(2)).await as u16);
     eventually("no straggler is expected", NOTICED, async || {
-        new.log().contains("all that node 1 had begun").then_some(()).ok_or_else(|| new.log_tail())
+        new.log()
+            .contains("applied all transactions that node 1 started")
+            .then_some(())
+            .ok_or_else(|| new.log_tail())
     })
     .await;
     let set = |v: &str| format!("set synchronous_commit = local; update owned set v = '{v}'");
@@ -321,7 +325,7 @@ async fn the_locks_of_a_lost_nodes_clients_are_given_up_and_nobody_elses() {
     assert!(holder.rows("commit").await.is_err());
     harmless.rows("commit").await.unwrap();
     cluster.all_show("select v from counted order by n", &["1", "20"]).await;
-    says(&cluster, &["history"], "sessions that node 3 had abandoned on node 1 were ended").await;
+    says(&cluster, &["history"], "terminated sessions that node 3 had abandoned on node 1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -82,9 +82,9 @@ async fn a_web_page_of_somebody_else_cannot_begin_a_repair() {
         let url = cluster.node(1).url(HttpPort::Raft, path);
         let answer = tokio::task::spawn_blocking(move || {
             // What a form can send without being asked: no JSON by its type.
-            let agent: ureq::Agent =
-                ureq::Agent::config_builder().http_status_as_error(false).build().into();
-            agent.post(url).content_type("text/plain").send("{}").unwrap().status().as_u16()
+            let client = synapsedb_dev::http::client();
+            let request = client.post(url).header("content-type", "text/plain").body("{}");
+            request.send().unwrap().status().as_u16()
         });
         assert_eq!(answer.await.unwrap(), 415, "{path}");
     }

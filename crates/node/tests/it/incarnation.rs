@@ -80,7 +80,11 @@ async fn waits_for_peers(node: &Node) {
             .try_http(HttpPort::Raft, "/replication/status")
             .await
             .map_err(|error| error.to_string())?;
-        if text.contains("must say what they have of this node") { Ok(()) } else { Err(text) }
+        if text.contains("to report what they have received from this node") {
+            Ok(())
+        } else {
+            Err(text)
+        }
     })
     .await;
 }
@@ -150,7 +154,7 @@ async fn a_directory_rolled_back_to_an_older_copy_is_refused() {
         node.ended().map(drop).ok_or_else(|| node.log_tail())
     })
     .await;
-    assert!(node.log().contains("which has gone its own way since"), "{}", node.log_tail());
+    assert!(node.log().contains("which has diverged since"), "{}", node.log_tail());
     node.kill_agent();
 
     // The others are as they were, and the real one goes on where it was.

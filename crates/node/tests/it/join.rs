@@ -159,7 +159,7 @@ async fn writer(node: &Node, id: u32) -> String {
     let without_origin = "(select coalesce((select i.node from synapsedb.inherited i
         where age(t.xmin) > age((i.before_xid::text::numeric % 4294967296)::text::xid)
         order by before_xid limit 1), 3))";
-    let place = include_str!("../../../replication/src/repair/sql/place.sql")
+    let place = include_str!("../../../replication/src/repair/sql/competing_rows.sql")
         .replace("{table}", "versioned")
         .replace("{found}", &format!("t.id = {id}"))
         .replace("{without_origin}", without_origin)
@@ -189,7 +189,7 @@ async fn a_node_whose_spool_is_lost_is_reseeded() {
     std::fs::remove_dir_all(node.folder().join("spool")).unwrap();
     node.start();
     eventually("it says that its spool was lost", NOTICED, async || match node.ready().await {
-        Err(why) if why.contains("it was lost. Re-seed this node") => Ok(()),
+        Err(why) if why.contains("the spool was lost. Re-seed this node") => Ok(()),
         other => Err(format!("{other:?}")),
     })
     .await;
@@ -310,7 +310,7 @@ async fn one_of_two_nodes_is_reseeded_and_no_sequence_repeats() {
     let data = cluster.data().to_string_lossy();
     let refused = cluster.binary().output(&[&reseed, &["--data", &*data][..]].concat());
     let refused = format!("{:#}", refused.unwrap_err());
-    assert!(refused.contains("its vote cannot be cast for it"), "{refused}");
+    assert!(refused.contains("could not vote on behalf of node"), "{refused}");
     let _ = std::fs::remove_dir_all(&raft);
     std::fs::rename(&away, &raft).unwrap();
     cluster.command(&reseed);

@@ -69,6 +69,6 @@ async fn a_lane_goes_on_behind_what_workers_have_applied() {
         cluster.assert_equal_rows().await;
         let log = two.log().split_off(before);
         assert_eq!(log.matches("replication.apply_workers").count(), 1, "{log}");
-        assert_eq!(log.matches("the lane takes over").count(), 1, "{log}");
+        assert_eq!(log.matches("adopting the progress").count(), 1, "{log}");
     }
 }

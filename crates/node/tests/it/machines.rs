@@ -52,7 +52,7 @@ impl Site {
         let output = joining.wait_with_output().unwrap();
         assert!(output.status.success(), "machine {machine} has not joined");
         let said = String::from_utf8(output.stdout).unwrap();
-        assert!(said.contains(&format!("Node {machine} takes part")), "{said}");
+        assert!(said.contains(&format!("Node {machine} is active")), "{said}");
     }
 
     /// The status of a request of one machine to the agent of another.
@@ -154,7 +154,7 @@ async fn a_cluster_over_several_machines_is_made_and_restored() {
 /// The nodes of a machine start anew one after the other, and the primary hands over before.
 async fn update(site: &Site, everywhere: &impl AsyncFn(&str)) {
     let updated = site.said(1, &["update", "run"]);
-    assert!(updated.contains("Node 1 was started anew"), "{updated}");
+    assert!(updated.contains("Node 1 was restarted"), "{updated}");
     site.sql(1, "insert into shared (machine) values (1)");
     everywhere("104|104|3").await;
     site.sql(1, "delete from shared where id = (select max(id) from shared where machine = 1)");
@@ -178,7 +178,10 @@ async fn restore(site: &Site, everywhere: &impl AsyncFn(&str)) {
     let said = site.said(1, &["restore", "good", "--yes"]);
     assert!(said.contains("restore good") && said.contains(&address(3)), "{said}");
     let said = site.said(2, &["restore", "good", "--yes"]);
-    assert!(said.contains("this one follows") && !said.contains(&address(1)), "{said}");
+    assert!(
+        said.contains("uses the same recovery target") && !said.contains(&address(1)),
+        "{said}"
+    );
     // Two are enough to go on. The third one, which has been forgotten, is let in by neither.
     let short = ["up", "--detach", "--timeout", "1"];
     for machine in 1..=3 {
@@ -200,7 +203,7 @@ async fn restore(site: &Site, everywhere: &impl AsyncFn(&str)) {
     assert_eq!(site.sql(3, all), "108|9");
     site.said(3, &["down"]);
     let said = site.said(3, &["restore", "good", "--yes"]);
-    assert!(said.contains("All nodes have them"), "{said}");
+    assert!(said.contains("All nodes have been restored"), "{said}");
     site.said(3, &["up", "--detach"]);
     everywhere("104|104|4").await;
 }

@@ -72,7 +72,7 @@ async fn unlogged_and_temporary_tables_stay_and_commands_say_what_they_do() {
     assert!(text.contains("the other nodes repeat CREATE INDEX without CONCURRENTLY"), "{text}");
     cluster.all_show("select count(*) from pg_class where relname = 'marked_v'", &["1"]).await;
     let text = psql(one.server(), "create sequence round_and_round cycle maxvalue 3");
-    assert!(text.contains("every node gives all of its numbers"), "{text}");
+    assert!(text.contains("every node uses its full range"), "{text}");
     two.shows("select count(*) from loose", &["0"]).await.unwrap();
     eventually("the status counts it", NOTICED, async || {
         let status = one.http(HttpPort::Raft, "/replication/status").await;

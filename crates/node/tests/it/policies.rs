@@ -145,7 +145,7 @@ async fn a_policy_that_is_none_is_refused() {
     cluster.node(1).sql("create table unruled (id int primary key, n int)").await;
     let session = cluster.node(1).session().await;
     for (sql, reason) in [
-        ("select synapsedb.set_policy('unruled', 'best_write_wins')", "is not a policy"),
+        ("select synapsedb.set_policy('unruled', 'best_write_wins')", "invalid conflict policy"),
         ("select synapsedb.set_delta('unruled', 'nothing')", "has no column"),
         ("select synapsedb.set_policy('pg_catalog.pg_class', 'merge_columns')", "must be owner"),
     ] {

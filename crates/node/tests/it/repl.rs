@@ -152,7 +152,7 @@ async fn conflicts_of_all_nodes_are_listed_and_filtered() {
     assert_eq!((code, &shown["remote_row"], &shown["node"]), (0, &json!({"v": 2}), &json!(3)));
     assert_eq!(shown["remote_lsn"], "0/ABC");
     let (code, _, error) = run(&cluster, &["conflicts", "show"], &["3/99"]);
-    assert!(code == 1 && error.contains("no conflict 99"), "{error}");
+    assert!(code == 1 && error.contains("conflict 99 does not exist"), "{error}");
     let (code, _, error) = run(&cluster, &["conflicts", "ls"], &["--since", "the other day"]);
     assert!(code == 1 && error.contains("the other day"), "{error}");
 
@@ -161,7 +161,7 @@ async fn conflicts_of_all_nodes_are_listed_and_filtered() {
     let (code, text, error) = run(&cluster, &["conflicts", "ls"], &["-o", "json"]);
     let shown: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(shown["conflicts"].as_array().unwrap().len(), 10);
-    assert!(code == 3 && error.contains("node 3 is not in it"), "{code} {error}");
+    assert!(code == 3 && error.contains("node 3 is not included"), "{code} {error}");
     assert_eq!(agent(cluster.node(1)).value("select count(*) from synapsedb.conflict").await, "5");
 }
 
@@ -199,7 +199,7 @@ async fn a_quarantined_change_is_listed_and_given_up_on_request() {
     let (code, text, _) = run(&cluster, &["repl", "quarantine"], &[]);
     assert!(code == 0 && text.contains("Nothing is in quarantine"), "{text}");
     let (code, _, error) = run(&cluster, &["repl", "skip"], &[&id, "--yes"]);
-    assert!(code == 1 && error.contains("no change"), "{error}");
+    assert!(code == 1 && error.contains("does not exist in the quarantine"), "{error}");
 }
 
 /// A login costs the server some fifty times as much as a statement, and the stream stands still while a table is asked

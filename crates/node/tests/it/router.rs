@@ -183,17 +183,14 @@ async fn the_agents_file_is_read_again_on_request() {
     let node = cluster.node(1);
     let file = node.folder().join("agent.toml");
     let before = std::fs::read_to_string(&file).unwrap();
-    assert_eq!(
-        reload(&cluster),
-        "RELOAD\nNOTICE:  node 1: nothing that RELOAD can change is otherwise than before\n"
-    );
+    assert_eq!(reload(&cluster), "RELOAD\nNOTICE:  node 1: no reloadable setting has changed\n");
     node.configure("router.resolve_wait_ms", 5_001);
     node.configure("router.workers", 5);
     node.configure("raft.heartbeat_ms", 51);
     assert_eq!(
         reload(&cluster),
         "RELOAD\nNOTICE:  node 1: changed: resolve_wait_ms\n\
-         DETAIL:  Changed only when the agent is started anew: router.workers, raft.\n"
+         DETAIL:  These changes require a restart of the agent: router.workers, raft.\n"
     );
     node.configure("router.pool_sizes", 5);
     let said = reload(&cluster);

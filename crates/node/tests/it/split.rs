@@ -57,11 +57,11 @@ async fn reads_are_spread_and_writes_are_at_the_primary() {
     let session = cluster.split_endpoint().session().await;
     session.rows("set search_path = split_spread").await.unwrap();
     for (sql, why) in [
-        ("insert into item values (1, 1) returning {}", "its words write"),
+        ("insert into item values (1, 1) returning {}", "the statement writes"),
         ("select nextval('written_id_seq'), {}", "calls nextval()"),
-        ("select v, {} from item for update", "its words write, lock rows"),
+        ("select v, {} from item for update", "the statement writes, locks rows"),
         ("select hidden(1, 1), {}", "calls hidden()"),
-        ("/* synapsedb.route=write */ select {}", "synapsedb.route says so"),
+        ("/* synapsedb.route=write */ select {}", "requested by synapsedb.route"),
     ] {
         let row = one(&session, &sql.replace("{}", NODE)).await;
         assert_eq!(row.rsplit('|').next(), Some(primary.as_str()), "{sql}");

@@ -85,5 +85,5 @@ async fn one_that_fails_is_replaced(cluster: &Cluster) {
     let told: Value = serde_json::from_str(&cluster.command(&["history", "-o", "json"])).unwrap();
     let told: Vec<_> =
         told["entries"].as_array().unwrap().iter().filter_map(|one| one["what"].as_str()).collect();
-    assert!(told.iter().any(|what| what.contains("in the place of node 1")), "{told:#?}");
+    assert!(told.iter().any(|what| what.contains("to replace node 1")), "{told:#?}");
 }

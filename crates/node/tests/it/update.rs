@@ -107,7 +107,7 @@ async fn servers_restart_unnoticed_a_bad_agent_goes_back_and_a_frozen_one_is_end
     says(
         cluster,
         &["update", "run", "--node", "3", "--timeout", "1"],
-        "runs its former agent again",
+        "runs its previous agent again",
     )
     .await;
     says(cluster, &["status"], "HEALTHY").await;

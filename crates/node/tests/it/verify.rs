@@ -350,7 +350,7 @@ async fn keyless_and_different_tables_are_told_apart() {
     let data = cluster.data().to_str().unwrap();
     let output = binary().run(&["verify", "--data", data, "no_such_table"]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stdout).contains("there is no table no_such_table"));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("table no_such_table does not exist"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

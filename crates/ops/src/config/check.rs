@@ -1,4 +1,4 @@
-//! What serde cannot check: required keys, ranges, the member list, and addresses that must not be public.
+//! Validation that serde cannot do: required keys, ranges, the member list, and addresses that must not be public.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -10,26 +10,26 @@ use synapsedb_replication::{self as replication, DurabilityConfig};
 
 use super::AgentConfig;
 use super::document::Document;
-use super::problem::{Place, Problems};
+use super::problem::{Location, Problems};
 
 /// Adds a problem for every required key that is not there.
 pub(super) fn required(document: &Document<'_>, problems: &mut Problems) {
     let keys = [
         ("cluster.id", "the cluster's UUID, the same on all nodes"),
-        ("node.id", "this node's number, 1 to 16"),
+        ("node.id", "this node's ID, 1 to 16"),
         ("node.data_dir", "the node's directory, an absolute path"),
         ("member", "one [[member]] table for every node of the cluster, this one included"),
     ];
     for (key, what) in keys {
-        if document.place_of(key).is_none() {
-            problems.add(Place::File, key, format!("is missing; set it to {what}"));
+        if document.location_of(key).is_none() {
+            problems.add(Location::File, key, format!("is missing; set it to {what}"));
         }
     }
 }
 
 /// Adds a problem for every value out of its range and for everything wrong with the member list.
 pub(super) fn ranges(config: &AgentConfig, document: &Document<'_>, problems: &mut Problems) {
-    let mut check = Check { document, problems };
+    let mut check = Validator { document, problems };
     check.within("node.id", u64::from(config.node.id), 1, u64::from(NodeId::MAX));
     check.within("failover.lease_ms", config.failover.lease_ms, 200, 60_000);
     check.within("failover.disk_timeout_ms", config.failover.disk_timeout_ms, 100, 3_600_000);
@@ -38,7 +38,7 @@ pub(super) fn ranges(config: &AgentConfig, document: &Document<'_>, problems: &m
         check.refuse("node.data_dir", "is not an absolute path; write it with a leading /");
     }
     if config.cluster.id.is_nil() {
-        check.refuse("cluster.id", "is the nil UUID; every cluster has its own");
+        check.refuse("cluster.id", "is the nil UUID; every cluster needs a unique ID");
     }
     check.members(config);
     check.postgres(&config.postgres);
@@ -50,22 +50,22 @@ pub(super) fn ranges(config: &AgentConfig, document: &Document<'_>, problems: &m
     check.router(config);
 }
 
-struct Check<'a, 'i> {
+struct Validator<'a, 'i> {
     document: &'a Document<'i>,
     problems: &'a mut Problems,
 }
 
-impl Check<'_, '_> {
+impl Validator<'_, '_> {
     /// A value that is not in the file is a default or was refused before, and not refused again.
     fn refuse(&mut self, path: &str, text: impl Into<String>) {
-        if let Some(place) = self.document.place_of(path) {
+        if let Some(place) = self.document.location_of(path) {
             self.problems.add(place, path, text);
         }
     }
 
     fn within(&mut self, path: &str, value: u64, min: u64, max: u64) {
         if !(min..=max).contains(&value) {
-            self.refuse(path, format!("is {value}; allowed: a whole number from {min} to {max}"));
+            self.refuse(path, format!("is {value}; allowed: an integer from {min} to {max}"));
         }
     }
 
@@ -105,7 +105,7 @@ impl Check<'_, '_> {
         if lock_ms >= row_ms {
             let text = format!(
                 "replication.lock_timeout_ms ({lock_ms}) must be less than replication.row_timeout_ms ({row_ms}): \
-                 a row whose lock is waited for would be quarantined"
+                 otherwise a change that waits for a row lock would be quarantined"
             );
             self.refuse("replication.row_timeout_ms", text.clone());
             self.refuse("replication.lock_timeout_ms", text);
@@ -160,11 +160,12 @@ impl Check<'_, '_> {
         let nobody = |file: &Path| file.as_os_str().is_empty();
         if config.client_authority().is_some_and(nobody) {
             let text =
-                "needs router.tls_client_ca_file, the authority of the clients' certificates (PEM)";
+                "needs router.tls_client_ca_file, the CA that signs client certificates (PEM)";
             self.refuse("router.client_certificates", text);
         }
         if config.client_authority().is_none() && config.client_revocations().is_some() {
-            let text = "needs router.client_certificates = \"allow\" or \"require\": nobody is asked for one";
+            let text = "needs router.client_certificates = \"allow\" or \"require\": otherwise no client \
+                        certificate is requested";
             self.refuse("router.tls_client_crl_file", text);
         }
         self.within("router.keepalive_ms", config.keepalive_ms, 1_000, 3_600_000);
@@ -177,7 +178,7 @@ impl Check<'_, '_> {
         }
         for (index, pair) in config.certificate_roles.iter().enumerate() {
             if pair.certificate.is_empty() || pair.role.is_empty() {
-                let text = "needs `certificate`, a common name, and `role`, whom its holder may be";
+                let text = "needs `certificate`, a common name, and `role`, the role that it can log in as";
                 self.refuse(&format!("router.certificate_roles.{index}"), text);
             }
         }
@@ -206,7 +207,7 @@ impl Check<'_, '_> {
         for (key, address) in others.iter().filter(|(key, _)| key != KEY) {
             if clashes(split, address) {
                 let text =
-                    format!("listens on {split}, which {key} has; set it to a port of its own");
+                    format!("listens on {split}, which {key} already uses; choose another port");
                 self.refuse(KEY, text);
             }
         }
@@ -219,8 +220,8 @@ impl Check<'_, '_> {
             (config.router.read_lag_max_ms, config.replication.probe_interval_ms);
         if lag_ms > 0 && lag_ms < probe_ms.saturating_mul(2) {
             let text = format!(
-                "is {lag_ms}, less than twice replication.probe_interval_ms ({probe_ms}), in which the lag is \
-                 measured; set it to {} at least, or to 0 for no bound",
+                "is {lag_ms}, less than twice replication.probe_interval_ms ({probe_ms}), the interval at which lag is \
+                 measured; set it to at least {}, or to 0 for no limit",
                 probe_ms.saturating_mul(2)
             );
             self.refuse("router.read_lag_max_ms", text);
@@ -249,7 +250,7 @@ impl Check<'_, '_> {
             }
             (Mode::Attached, Some(url)) => {
                 if let Err(why) = postgres::attached_target(url) {
-                    self.refuse("postgres.url", why);
+                    self.refuse("postgres.url", why.to_string());
                 }
             }
             (Mode::Managed, None) => {}
@@ -272,11 +273,11 @@ pub(super) fn public_addresses(config: &AgentConfig, problems: &mut Problems) {
             }
             if !is_loopback(address) {
                 let text = format!(
-                    "listens on {address}, which others can reach, but the role `{}` still has the default \
-                     password; make the cluster with POSTGRES_PASSWORD set, or listen on 127.0.0.1",
+                    "listens on {address}, which is reachable over the network, but the role `{}` still has the \
+                     default password; create the cluster with POSTGRES_PASSWORD set, or listen on 127.0.0.1",
                     config.postgres.role
                 );
-                problems.add(Place::File, format!("{section}.{key}"), text);
+                problems.add(Location::File, format!("{section}.{key}"), text);
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Reads the TOML text: finds every unknown key and wrong type, not only the first, and lays the environment over it.
+//! Parses the TOML file, applies environment overrides, and reports every unknown key and wrong type, not only the
+//! first.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -8,7 +9,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
 use super::AgentConfig;
-use super::problem::{Place, Problems, explain};
+use super::problem::{Location, Problems, explain};
 
 /// What the names of all overriding variables begin with.
 pub(super) const PREFIX: &str = "SYNAPSEDB_";
@@ -80,7 +81,8 @@ pub(super) fn read<'i>(
 ) -> Option<(AgentConfig, Document<'i>)> {
     let (root, errors) = DeTable::parse_recoverable(text);
     for error in &errors {
-        let place = error.span().map_or(Place::File, |span| Place::Line(line(text, span.start)));
+        let place =
+            error.span().map_or(Location::File, |span| Location::Line(line(text, span.start)));
         problems.add(place, "", format!("is not TOML: {}", error.message().replace('\n', "; ")));
     }
     if !errors.is_empty() {
@@ -98,7 +100,7 @@ pub(super) fn read<'i>(
             Err(error) => error,
         };
         let Some(span) = error.span() else {
-            problems.add(Place::File, "", explain(error.message()));
+            problems.add(Location::File, "", explain(error.message()));
             return None;
         };
         let Some(path) = find(&document.root, &span) else {
@@ -115,7 +117,7 @@ pub(super) fn read<'i>(
 
 impl<'i> Document<'i> {
     /// Where the value of a key like `node.id` or `member.0.peers` stood, if it is there.
-    pub(super) fn place_of(&self, path: &str) -> Option<Place> {
+    pub(super) fn location_of(&self, path: &str) -> Option<Location> {
         let mut steps = path.split('.');
         let mut value = entry(&self.root, steps.next()?)?;
         for step in steps {
@@ -132,10 +134,10 @@ impl<'i> Document<'i> {
         self.variables.iter().find(|variable| variable.span.contains(&span.start))
     }
 
-    fn place(&self, span: &Range<usize>) -> Place {
+    fn place(&self, span: &Range<usize>) -> Location {
         match self.variable(span) {
-            Some(variable) => Place::Variable(variable.name.clone()),
-            None => Place::Line(line(self.text, span.start)),
+            Some(variable) => Location::Variable(variable.name.clone()),
+            None => Location::Line(line(self.text, span.start)),
         }
     }
 
@@ -148,8 +150,8 @@ impl<'i> Document<'i> {
             match table.entry(spanned(section)).or_insert_with(empty).get_mut() {
                 DeValue::Table(inner) => table = inner,
                 _ => {
-                    let text = "is no section, so that no key of it can be set; edit the file";
-                    problems.add(Place::Variable(variable.name.clone()), section.clone(), text);
+                    let text = "is not a section, so its keys cannot be overridden; edit the file";
+                    problems.add(Location::Variable(variable.name.clone()), section.clone(), text);
                     return;
                 }
             }

@@ -1,8 +1,8 @@
-//! The agent's configuration: one TOML file, nested by component, with overrides from the environment and errors that
-//! name file, line, key and what is allowed.
+//! The agent's configuration: one TOML file with a section per component, and overrides from the environment. Errors
+//! name the file, line, key and allowed values.
 //!
-//! Every key has a default except those that say who the agent is. An environment variable
-//! `SYNAPSEDB_<SECTION>__<KEY>` (for example `SYNAPSEDB_POSTGRES__PORT=5433`) replaces the key of the file.
+//! Every key has a default, except the keys that identify the agent. An environment variable
+//! `SYNAPSEDB_<SECTION>__<KEY>` (for example `SYNAPSEDB_POSTGRES__PORT=5433`) overrides the key in the file.
 
 mod check;
 mod document;
@@ -114,7 +114,7 @@ impl AgentConfig {
     pub fn load(file: &Path) -> Result<Self, Problems> {
         let name = file.display().to_string();
         let text = std::fs::read_to_string(file).map_err(|error| {
-            Problems::one(&name, format!("cannot be read: {error}; name an existing file"))
+            Problems::one(&name, format!("could not be read: {error}; specify an existing file"))
         })?;
         let environment: Vec<_> = std::env::vars()
             .filter(|(key, _)| key.starts_with(document::PREFIX) && key.contains("__"))
@@ -127,7 +127,7 @@ impl AgentConfig {
 
     /// How the router reads `file` again: what it says of the router, and the sections that say something else than
     /// this configuration, which needs another start.
-    pub fn read_again(&self, file: PathBuf) -> router::ReadAgain {
+    pub fn read_again(&self, file: PathBuf) -> router::ConfigLoader {
         let now = keys(self);
         Box::new(move || {
             let read = Self::load(&file)?;

@@ -1,13 +1,13 @@
-//! What is wrong with a configuration: every problem with its file, line, key and what is allowed.
+//! Configuration errors, each with its file, line, key and allowed values.
 
 use std::fmt;
 
 /// How wide the lines of a list of allowed names get, in columns.
 const LIST_WIDTH: usize = 80;
 
-/// Where a value came from.
+/// The location at which a value was set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Place {
+pub(super) enum Location {
     /// The file as a whole.
     File,
     /// A line of the file, the first is 1.
@@ -19,7 +19,7 @@ pub(super) enum Place {
 /// One thing that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    pub(super) place: Place,
+    pub(super) place: Location,
     /// The key with its sections, for example `postgres.port`; empty when no key is meant.
     pub path: String,
     /// What is wrong and what is allowed.
@@ -40,11 +40,16 @@ impl Problems {
     }
 
     pub(super) fn one(file: &str, text: String) -> Self {
-        let problem = Problem { place: Place::File, path: String::new(), text };
+        let problem = Problem { place: Location::File, path: String::new(), text };
         Self { file: file.to_owned(), list: vec![problem] }
     }
 
-    pub(super) fn add(&mut self, place: Place, path: impl Into<String>, text: impl Into<String>) {
+    pub(super) fn add(
+        &mut self,
+        place: Location,
+        path: impl Into<String>,
+        text: impl Into<String>,
+    ) {
         let problem = Problem { place, path: path.into(), text: text.into() };
         // A removed key is missing afterwards: one problem per key is enough.
         if problem.path.is_empty() || !self.list.iter().any(|known| known.path == problem.path) {
@@ -68,9 +73,9 @@ impl fmt::Display for Problems {
                 writeln!(f)?;
             }
             match &problem.place {
-                Place::File => write!(f, "{}: ", self.file)?,
-                Place::Line(line) => write!(f, "{}:{line}: ", self.file)?,
-                Place::Variable(name) => write!(f, "environment {name}: ")?,
+                Location::File => write!(f, "{}: ", self.file)?,
+                Location::Line(line) => write!(f, "{}:{line}: ", self.file)?,
+                Location::Variable(name) => write!(f, "environment {name}: ")?,
             }
             if !problem.path.is_empty() {
                 write!(f, "{}: ", problem.path)?;
@@ -124,17 +129,17 @@ fn wrapped(names: &[&str]) -> String {
 }
 
 fn in_words(expected: &str) -> String {
-    let whole = |max: &str| format!("a whole number from 0 to {max}");
+    let whole = |max: &str| format!("an integer from 0 to {max}");
     match expected {
         "u8" => whole("255"),
         "u16" => whole("65535"),
         "u32" => whole("4294967295"),
-        "u64" | "usize" => "a whole number, 0 or more".to_owned(),
-        "i32" | "i64" => "a whole number".to_owned(),
+        "u64" | "usize" => "an integer, 0 or more".to_owned(),
+        "i32" | "i64" => "an integer".to_owned(),
         "f32" | "f64" => "a number".to_owned(),
         "a boolean" => "true or false".to_owned(),
-        "a string" | "path string" => "a text in quotes".to_owned(),
-        "a sequence" => "a list in brackets".to_owned(),
+        "a string" | "path string" => "a quoted string".to_owned(),
+        "a sequence" => "an array".to_owned(),
         "a map" => "a section".to_owned(),
         other => match other.strip_prefix("struct ") {
             Some(_) => "a section".to_owned(),
@@ -146,22 +151,6 @@ fn in_words(expected: &str) -> String {
 /// The allowed name that is most like the given one, if any is like it.
 fn nearest<'a>(given: &str, allowed: &[&'a str]) -> Option<&'a str> {
     let limit = (given.chars().count() / 3).max(2);
-    let near = allowed.iter().map(|name| (distance(given, name), *name)).min()?;
+    let near = allowed.iter().map(|name| (strsim::levenshtein(given, name), *name)).min()?;
     (near.0 <= limit).then_some(near.1)
-}
-
-/// The number of letters to insert, delete or replace to make one word of the other.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let replace = diagonal + usize::from(x != *y);
-            diagonal = row[j + 1];
-            row[j + 1] = replace.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[b.len()]
 }

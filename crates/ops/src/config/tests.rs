@@ -1,4 +1,4 @@
-//! The texts of configuration errors, word for word: they are what people see first.
+//! Tests of the exact text of configuration errors, which are the first messages that users see.
 
 #![allow(clippy::unwrap_used)]
 
@@ -53,10 +53,10 @@ fn every_problem_is_told_with_its_line() {
                 max_connections, shared_buffers_mb, settings, hba, replication_slots_min,
                 wal_senders_min, probe_interval_ms, probe_timeout_ms, probe_failures_max,
                 start_timeout_ms, stop_timeout_ms, retry_min_ms, retry_max_ms
-            agent.toml:14: postgres.port: is string "abc"; expected a whole number from 0 to 65535
+            agent.toml:14: postgres.port: is string "abc"; expected an integer from 0 to 65535
             agent.toml:15: postgres.mode: unknown value `attachd`; did you mean `attached`? allowed: managed, attached
-            agent.toml:16: postgres.max_connections: is 3; allowed: a whole number from 20 to 262143
-            agent.toml:17: postgres.probe_interval_ms: is integer -1; expected a whole number, 0 or more
+            agent.toml:16: postgres.max_connections: is 3; allowed: an integer from 20 to 262143
+            agent.toml:17: postgres.probe_interval_ms: is integer -1; expected an integer, 0 or more
             agent.toml:18: postgrez: unknown key `postgrez`; did you mean `postgres`? allowed:
                 cluster, node, member, postgres, peers, tls, gossip, raft, replication,
                 router, failover, backup, http"#]],
@@ -69,8 +69,8 @@ fn numbers_that_do_not_fit() {
         "[postgres]\nport = 70000\nhba = [1, 2]\nsettings = \"x\"\n",
         &[],
         expect![[r#"
-        agent.toml:13: postgres.port: is integer 70000; expected a whole number from 0 to 65535
-        agent.toml:14: postgres.hba.0: is integer 1; expected a text in quotes
+        agent.toml:13: postgres.port: is integer 70000; expected an integer from 0 to 65535
+        agent.toml:14: postgres.hba.0: is integer 1; expected a quoted string
         agent.toml:15: postgres.settings: is string "x"; expected a section"#]],
     );
 }
@@ -82,7 +82,7 @@ fn durability_classes() {
         &[],
         expect![[r#"
             agent.toml:13: replication.durability.class: unknown value `global`; did you mean `local`? allowed: local, quorum, applied
-            agent.toml:14: replication.durability.members: is 17; allowed: a whole number from 0 to 16"#]],
+            agent.toml:14: replication.durability.members: is 17; allowed: an integer from 0 to 16"#]],
     );
 }
 
@@ -123,9 +123,9 @@ fn limits_that_the_kernel_refuses() {
         "[router]\nkeepalive_ms = 999\n[peers]\nkeepalive_ms = 3600001\nunacknowledged_max_ms = 99\n",
         &[],
         expect![[r#"
-            agent.toml:13: router.keepalive_ms: is 999; allowed: a whole number from 1000 to 3600000
-            agent.toml:15: peers.keepalive_ms: is 3600001; allowed: a whole number from 1000 to 3600000
-            agent.toml:16: peers.unacknowledged_max_ms: is 99; allowed: a whole number from 100 to 3600000"#]],
+            agent.toml:13: router.keepalive_ms: is 999; allowed: an integer from 1000 to 3600000
+            agent.toml:15: peers.keepalive_ms: is 3600001; allowed: an integer from 1000 to 3600000
+            agent.toml:16: peers.unacknowledged_max_ms: is 99; allowed: an integer from 100 to 3600000"#]],
     );
 }
 
@@ -136,7 +136,7 @@ fn missing_keys() {
         agent.toml: cluster.id: is missing; set it to the cluster's UUID, the same on all nodes
         agent.toml: node.data_dir: is missing; set it to the node's directory, an absolute path
         agent.toml: member: is missing; set it to one [[member]] table for every node of the cluster, this one included
-        agent.toml:2: node.id: is 17; allowed: a whole number from 1 to 16"#]].assert_eq(&problems.to_string());
+        agent.toml:2: node.id: is 17; allowed: an integer from 1 to 16"#]].assert_eq(&problems.to_string());
 }
 
 #[test]
@@ -227,14 +227,14 @@ fn the_environment_overrides_and_is_named_in_errors() {
             ("SYNAPSEDB_MEMBER__ID", "2"),
         ],
         expect![[r#"
-            environment SYNAPSEDB_MEMBER__ID: member: is no section, so that no key of it can be set; edit the file
+            environment SYNAPSEDB_MEMBER__ID: member: is not a section, so its keys cannot be overridden; edit the file
             environment SYNAPSEDB_POSTGRES__LISTENS: postgres.listens: unknown key `listens`; did you mean `listen`? allowed:
                 mode, url, password_file, agent_role, role, role_verifier_file, database,
                 bin_dir, data_dir, socket_dir, listen, port, log_file, os_user, cluster_name,
                 max_connections, shared_buffers_mb, settings, hba, replication_slots_min,
                 wal_senders_min, probe_interval_ms, probe_timeout_ms, probe_failures_max,
                 start_timeout_ms, stop_timeout_ms, retry_min_ms, retry_max_ms
-            environment SYNAPSEDB_POSTGRES__PORT: postgres.port: is string "many"; expected a whole number from 0 to 65535"#]],
+            environment SYNAPSEDB_POSTGRES__PORT: postgres.port: is string "many"; expected an integer from 0 to 65535"#]],
     );
 }
 
@@ -258,7 +258,9 @@ fn the_default_password_stays_at_home() {
     assert!(check("db.example.org", "synapsedb").is_err());
     let refusal = check("0.0.0.0", "synapsedb").unwrap_err();
     assert!(
-        refusal.contains("agent.toml: postgres.listen: listens on 0.0.0.0, which others can reach")
+        refusal.contains("agent.toml: postgres.listen: listens on 0.0.0.0, which is reachable")
     );
-    assert!(refusal.contains("the default password; make the cluster with POSTGRES_PASSWORD set"));
+    assert!(
+        refusal.contains("the default password; create the cluster with POSTGRES_PASSWORD set")
+    );
 }

@@ -1,4 +1,4 @@
-//! The text of a node's `agent.toml`.
+//! Generates a node's `agent.toml`.
 
 use std::fmt::Write as _;
 use std::path::Path;

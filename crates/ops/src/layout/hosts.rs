@@ -1,4 +1,4 @@
-//! Where a node is reached: on this machine, or on a host that it has for itself.
+//! The addresses of a node, which runs either on the local host or on a dedicated host.
 
 use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::str::FromStr;
@@ -18,11 +18,16 @@ pub struct Host {
     pub server: Option<String>,
 }
 
+/// A string that is neither a host name nor an IPv4 address.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid host name or IPv4 address \"{0}\"; expected HOST or HOST=SERVER:PORT")]
+pub struct InvalidHost(String);
+
 impl FromStr for Host {
-    type Err = String;
+    type Err = InvalidHost;
 
     /// `HOST`, or `HOST=SERVER[:PORT]` for an agent that is attached to a server.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidHost> {
         let (agent, server) = match text.split_once('=') {
             Some((agent, server)) => (agent.trim(), Some(server.trim())),
             None => (text.trim(), None),
@@ -39,9 +44,7 @@ impl FromStr for Host {
             server.as_deref().and_then(|server| server.rsplit_once(':')).map(|(name, _)| name),
         ];
         if let Some(wrong) = names.into_iter().flatten().find(|name| !is_name(name)) {
-            return Err(format!(
-                "\"{wrong}\" is no host name and no IPv4 address; expected HOST or HOST=SERVER:PORT"
-            ));
+            return Err(InvalidHost(wrong.to_owned()));
         }
         Ok(Self { agent: agent.to_owned(), server })
     }

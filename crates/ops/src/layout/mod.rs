@@ -1,14 +1,14 @@
-//! The directory of a cluster: who the nodes are, which ports they have and where their files lie. All are on one
-//! machine, or each on a host of its own, which then has `cluster.json` and the directory of its node.
+//! The cluster directory: the nodes, their ports and the locations of their files. Either all nodes run on one host, or
+//! each node runs on a dedicated host, which has `cluster.json` and that node's directory.
 //!
-//! `DATA/cluster.json` is written first, as the intent, and once more when everything it names is there. Every node's
-//! directory is made under another name and renamed into place, so that it is complete or not there; an interrupted
-//! [`init`] is finished by the next one.
+//! `DATA/cluster.json` is written first, to record the intended layout, and again when all the files that it describes
+//! exist. Each node directory is created under a temporary name and renamed, so it is either complete or absent. An
+//! interrupted [`init`] is completed by the next call.
 
 mod agent_toml;
-mod grow;
+mod create;
 mod hosts;
-mod make;
+mod node_files;
 pub mod ports;
 mod token;
 
@@ -21,11 +21,11 @@ use synapsedb_cluster::os::files::write_json;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, MemberStatus};
 
-pub use grow::{identity, keep, prepare_node, put_bin_dir, put_identity, put_members};
-pub use hosts::Host;
-pub use make::init;
+pub use create::init;
+pub use hosts::{Host, InvalidHost};
+pub use node_files::{identity, prepare_node, save, write_bin_dir, write_identity, write_members};
 pub use ports::Ports;
-pub use token::{Joining, accept_token, make_token};
+pub use token::{AcceptedToken, accept_token, create_token};
 
 /// The name of the file that makes a directory a cluster's.
 pub const CLUSTER_FILE: &str = "cluster.json";
@@ -218,7 +218,10 @@ pub fn find(data: &Path) -> Result<Option<Cluster>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => {
             return Err(error).with_context(|| {
-                format!("{} cannot be read; run as the user who made the cluster", path.display())
+                format!(
+                    "could not read {}; run the command as the user who created the cluster",
+                    path.display()
+                )
             });
         }
     };
@@ -226,7 +229,8 @@ pub fn find(data: &Path) -> Result<Option<Cluster>> {
         .with_context(|| format!("{} is not a SynapseDB cluster file", path.display()))?;
     if cluster.format != FORMAT {
         bail!(
-            "{} has the form {}, this version knows {FORMAT}; nothing was changed, use the version that made it",
+            "{} has format {}, but this version supports format {FORMAT}; nothing was changed. Use the version that \
+             created the cluster",
             path.display(),
             cluster.format
         );
@@ -244,11 +248,11 @@ pub fn find(data: &Path) -> Result<Option<Cluster>> {
 /// When there is none, or its making was interrupted, or a node's directory is gone.
 pub fn load(data: &Path) -> Result<Cluster> {
     let cluster = find(data)?.with_context(|| {
-        format!("there is no cluster in {}; `synapsedb up --data DIR` makes one", data.display())
+        format!("there is no cluster in {}; `synapsedb up --data DIR` creates one", data.display())
     })?;
     if !cluster.complete {
         bail!(
-            "the making of the cluster in {} was interrupted; `synapsedb up` or `synapsedb init` finishes it",
+            "the creation of the cluster in {} was interrupted; `synapsedb up` or `synapsedb init` finishes it",
             data.display()
         );
     }
@@ -257,8 +261,8 @@ pub fn load(data: &Path) -> Result<Cluster> {
         let dir = cluster.node_dir(node.id);
         if !dir.join("identity.json").is_file() {
             bail!(
-                "{} is gone or damaged (no identity.json), but the cluster in {} counts on node {}; nothing was \
-                 changed. Put the directory back, or start afresh with `synapsedb down --destroy`",
+                "{} is missing or incomplete (no identity.json), but the cluster in {} includes node {}; nothing was \
+                 changed. Restore the directory, or start over with `synapsedb down --destroy`",
                 dir.display(),
                 data.display(),
                 node.id
@@ -281,29 +285,29 @@ pub fn identity_of(dir: &Path, fresh: &Identity) -> Result<Identity> {
             for state in ["raft", "spool", "pgdata"] {
                 if dir.join(state).exists() {
                     bail!(
-                        "{} is missing, but {} is there: this node lost its identity; nothing was changed. Put the \
-                         file back, or empty the directory to begin a new node",
+                        "{} is missing, but {} exists: this node lost its identity; nothing was changed. Restore the \
+                         file, or empty the directory to create a new node",
                         path.display(),
                         dir.join(state).display()
                     );
                 }
             }
             std::fs::create_dir_all(dir)
-                .with_context(|| format!("cannot make {}", dir.display()))?;
+                .with_context(|| format!("could not create directory {}", dir.display()))?;
             write_json(&path, fresh, 0o644)?;
             return Ok(fresh.clone());
         }
         Err(error) => {
-            return Err(error).with_context(|| format!("{} cannot be read", path.display()));
+            return Err(error).with_context(|| format!("could not read {}", path.display()));
         }
     };
     let known: Identity = serde_json::from_str(&text).with_context(|| {
-        format!("{} is damaged; nothing was changed, put back a copy", path.display())
+        format!("{} is corrupt; nothing was changed. Restore the file from a copy", path.display())
     })?;
     if known.cluster_id != fresh.cluster_id || known.node != fresh.node {
         bail!(
-            "{} says node {} of cluster {}, the configuration says node {} of cluster {}; nothing was changed, \
-             correct node.id, cluster.id or node.data_dir",
+            "{} belongs to node {} of cluster {}, but the configuration specifies node {} of cluster {}; nothing was \
+             changed. Correct node.id, cluster.id or node.data_dir",
             path.display(),
             known.node,
             known.cluster_id,

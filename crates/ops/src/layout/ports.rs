@@ -1,4 +1,4 @@
-//! Which ports a cluster on one machine uses, and who holds one that is taken.
+//! Assigns the ports of a single-host cluster, and finds the process that is using a port.
 
 use std::fmt;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -85,9 +85,9 @@ pub fn stats(base: Option<u16>) -> u16 {
     base.map_or(8404, |base| base + 3)
 }
 
-/// A port that another process holds.
+/// A required port that another process is using.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taken {
+pub struct PortConflict {
     /// The port.
     pub port: u16,
     /// What it is needed for.
@@ -96,9 +96,9 @@ pub struct Taken {
     pub holder: Option<(u32, String)>,
 }
 
-impl fmt::Display for Taken {
+impl fmt::Display for PortConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "port {} ({}) is taken by ", self.port, self.purpose)?;
+        write!(f, "port {} ({}) is in use by ", self.port, self.purpose)?;
         match &self.holder {
             Some((pid, name)) => write!(f, "process {pid} ({name})"),
             None => f.write_str("a process that this user cannot see; try as root: ss -lntup"),
@@ -122,7 +122,7 @@ impl Plan {
                 (ports.gossip, "HTTP, gossip"),
                 (ports.deadlock, "HTTP, deadlock"),
                 (ports.backup, "HTTP, backup"),
-                (ports.peers, "the agents among each other"),
+                (ports.peers, "peer connections"),
             ] {
                 all.push((port, format!("{what}, of node {id}")));
             }
@@ -137,7 +137,7 @@ impl Plan {
     }
 
     /// The ports that are taken, apart from those of the nodes in `running`.
-    pub fn taken(&self, running: &[NodeId]) -> Vec<Taken> {
+    pub fn taken(&self, running: &[NodeId]) -> Vec<PortConflict> {
         let ours = |port: u16| {
             let of_node = |ports: &Ports| {
                 let Ports { postgres, raft, gossip, deadlock, backup, peers } = *ports;
@@ -149,7 +149,7 @@ impl Plan {
                 || self.nodes.iter().any(|(id, ports)| running.contains(id) && of_node(ports))
         };
         let wanted = self.all().into_iter().filter(|(port, _)| !ours(*port) && !is_free(*port));
-        wanted.map(|(port, purpose)| Taken { port, purpose, holder: holder(port) }).collect()
+        wanted.map(|(port, purpose)| PortConflict { port, purpose, holder: holder(port) }).collect()
     }
 }
 

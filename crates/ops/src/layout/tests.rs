@@ -1,4 +1,4 @@
-//! Ports, interruption, and what is refused.
+//! Tests of port assignment, interrupted creation and rejected options.
 
 #![allow(clippy::unwrap_used)]
 
@@ -81,7 +81,7 @@ fn a_taken_port_names_the_process() {
     assert_eq!(taken[0].holder.as_ref().unwrap().0, std::process::id());
     let text = taken[0].to_string();
     let start = format!(
-        "port {} (PostgreSQL, of node 2) is taken by process {} (",
+        "port {} (PostgreSQL, of node 2) is in use by process {} (",
         base + 33,
         std::process::id()
     );
@@ -89,7 +89,7 @@ fn a_taken_port_names_the_process() {
     assert!(plan.taken(&[NodeId::new(2).unwrap()]).is_empty(), "its own node may hold it");
     let dir = directory();
     let error = init(&options(&dir.path().join("data"), base)).unwrap_err().to_string();
-    assert!(error.contains(&text) && error.contains("nothing was made"), "{error}");
+    assert!(error.contains(&text) && error.contains("nothing was created"), "{error}");
     assert!(!dir.path().join("data").exists());
 }
 
@@ -134,7 +134,7 @@ fn init_twice_changes_nothing_and_contradictions_are_refused() {
     assert!(error.contains("already holds a cluster of 3 nodes"), "{error}");
     std::fs::remove_dir_all(data.join("node-2")).unwrap();
     let error = init(&options).unwrap_err().to_string();
-    assert!(error.contains("node-2 is gone or damaged"), "{error}");
+    assert!(error.contains("node-2 is missing or incomplete"), "{error}");
 }
 
 #[test]

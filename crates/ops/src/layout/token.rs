@@ -1,4 +1,5 @@
-//! What a machine needs to join a cluster whose nodes have a host each: one file, made where the authority is.
+//! The join token: a file with everything that a host needs to join a multi-host cluster, created on the host of the
+//! cluster CA.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,7 +11,7 @@ use synapsedb_cluster::tls::authority;
 use synapsedb_core::ids::NodeId;
 use uuid::Uuid;
 
-use super::make::{CERTIFICATE_DAYS, make_node_with, refuse_foreign, socket_dir};
+use super::create::{CERTIFICATE_DAYS, create_node_with, refuse_foreign, socket_dir};
 use super::{CLUSTER_FILE, Cluster, Host, Node};
 
 /// The form of the file that this version writes.
@@ -34,8 +35,8 @@ pub struct JoinToken {
     tls: BTreeMap<String, String>,
 }
 
-/// A node that a token has brought here.
-pub struct Joining {
+/// The result of accepting a join token on this host.
+pub struct AcceptedToken {
     /// The cluster as this machine knows it.
     pub cluster: Cluster,
     /// Who joins.
@@ -50,31 +51,32 @@ pub struct Joining {
 /// # Errors
 /// The nodes do not have a host each, the authority or the password of `source` is not on this machine, or all numbers
 /// are used.
-pub fn make_token(
+pub fn create_token(
     cluster: &Cluster,
     host: Host,
     source: NodeId,
     used: &[NodeId],
 ) -> Result<String> {
-    let spread = "make one whose nodes can be reached with `synapsedb up --host` and this machine's name or address";
+    let spread =
+        "create a multi-host cluster with `synapsedb up --host` and this host's name or address";
     ensure!(
         cluster.is_spread(),
-        "the nodes of the cluster in {} listen on this machine only, so none can join from another: {spread}",
+        "the nodes of the cluster in {} listen only on localhost, so other hosts cannot join: {spread}",
         cluster.data.display()
     );
     ensure!(
         host.server.is_none(),
-        "a node that joins runs a server of its own: name its host only"
+        "a joining node cannot attach to an existing server: specify only its host"
     );
     let ca = cluster.data.join("ca");
     ensure!(
         ca.join(authority::CA_KEY).is_file(),
-        "the cluster's authority is not in {}; make the token on the machine where the cluster was made",
+        "could not find the cluster CA in {}; create the token on the host where the cluster was created",
         ca.display()
     );
     let password = cluster.node_dir(source).join("secrets/agent.password");
     let source_password = std::fs::read_to_string(&password).with_context(|| {
-        format!("cannot read {}; name a node of this machine", password.display())
+        format!("could not read {}; specify a node of this host", password.display())
     })?;
     let node = number(&ca, &host.agent, used)?;
     let first = cluster.nodes.first().context("the cluster has no nodes")?;
@@ -121,7 +123,7 @@ fn number(ca: &Path, host: &str, used: &[NodeId]) -> Result<NodeId> {
     let last = given.keys().chain(used).map(|node| node.get()).max().unwrap_or(0);
     let number = NodeId::new(last + 1).with_context(|| {
         format!(
-            "a cluster has at most {} nodes in its life, and all numbers were given",
+            "cannot add a node: node IDs are never reused, and all {} have been assigned",
             NodeId::MAX
         )
     })?;
@@ -133,20 +135,21 @@ fn number(ca: &Path, host: &str, used: &[NodeId]) -> Result<NodeId> {
 ///
 /// # Errors
 /// The text is no token, `data` holds something else, or the disk refuses.
-pub fn accept_token(text: &str, data: &Path) -> Result<Joining> {
+pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
     let text = text.trim_start_matches('\u{feff}').trim();
     let token: JoinToken = serde_json::from_str(text)
-        .context("this is no token; make one with `synapsedb node token` and copy all of it")?;
+        .context("invalid join token; create one with `synapsedb node token` and copy all of it")?;
     let JoinToken { format, mut cluster, node, source, source_password, tls } = token;
     if format != FORMAT {
         bail!(
-            "the token has the form {format}, this version knows {FORMAT}: use the same version on all machines"
+            "the token has format {format}, but this version supports format {FORMAT}: use the same version on all \
+             hosts"
         );
     }
     match super::find(data)? {
         Some(found) if found.cluster_id == cluster.cluster_id && found.node_dir(node).is_dir() => {}
         Some(found) => bail!(
-            "{} holds the cluster {} already; nothing was changed, choose another --data directory",
+            "{} already holds cluster {}; nothing was changed, choose another --data directory",
             data.display(),
             found.cluster_id
         ),
@@ -159,9 +162,9 @@ pub fn accept_token(text: &str, data: &Path) -> Result<Joining> {
         node.http_token.clone_from(&cluster.http_token);
     }
     let joining = cluster.node(node.get())?.clone();
-    make_node_with(&cluster, &joining, |dir| {
+    create_node_with(&cluster, &joining, |dir| {
         for (name, text) in &tls {
-            ensure!(!name.contains('/') && !name.starts_with('.'), "the token is damaged");
+            ensure!(!name.contains('/') && !name.starts_with('.'), "the token is corrupt");
             write_atomic(&dir.join(name), text.as_bytes(), 0o600)?;
         }
         Ok(())
@@ -170,5 +173,5 @@ pub fn accept_token(text: &str, data: &Path) -> Result<Joining> {
     let password = cluster.node_dir(node).join("secrets/agent.password");
     write_atomic(&password, source_password.trim().as_bytes(), 0o600)?;
     write_json(&data.join(CLUSTER_FILE), &cluster, 0o600)?;
-    Ok(Joining { cluster, node, source })
+    Ok(AcceptedToken { cluster, node, source })
 }

@@ -1,20 +1,20 @@
-//! Makes the nodes of a cluster of a backup: each gets the same server, replayed to the same moment, and begins another
-//! life on it. No node's own data is touched until all are complete.
+//! Restores the nodes of a cluster from a backup. Every node gets a copy of the same server, recovered to the same
+//! point in time, and starts a new incarnation. No node's existing data is modified until all copies are complete.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
-use synapsedb_backup::hold::Hold;
 use synapsedb_backup::points::Point;
 use synapsedb_backup::record::{self, BASE, Content, Record, label};
+use synapsedb_backup::retention_lock::RetentionLock;
 use synapsedb_backup::store::Store;
 use synapsedb_backup::wal::{self, Piece};
 use synapsedb_backup::{orphan_periods, parts};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files::{publish_dir, remove};
-use synapsedb_cluster::postgres::copy::{self, Private};
+use synapsedb_cluster::postgres::copy::{self, PrivateServer};
 use synapsedb_cluster::postgres::{self, OsUser};
 use synapsedb_core::ids::Incarnation;
 use synapsedb_core::lsn::Lsn;
@@ -22,7 +22,7 @@ use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::replication as walsender;
 use synapsedb_pg::{client, quote};
-use synapsedb_replication::seed::{self, Copied};
+use synapsedb_replication::seed::{self, SourceNode};
 use synapsedb_replication::sql_time;
 use time::OffsetDateTime;
 
@@ -36,8 +36,8 @@ const STARTS_S: u64 = 3;
 /// How many parts are unpacked at once.
 const UNPACKED: usize = 2;
 
-pub mod machines;
-mod received;
+pub mod multi_host;
+mod unapplied;
 
 /// The moment to which the cluster returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,14 +86,14 @@ impl Plan {
             Target::Before(lsn) => {
                 ensure!(
                     through > *lsn,
-                    "the archived WAL ends at {through}, and its node is at {lsn}"
+                    "the archived WAL ends at {through}, but the source node is at {lsn}"
                 );
             }
             Target::Backup => pieces.retain(|piece| piece.start < record.point_lsn),
             Target::Point(point) => {
                 ensure!(
                     through >= point.lsn,
-                    "the archived WAL ends at {through}, and the restore point {} is at {}",
+                    "the archived WAL ends at {through}, but restore point {} is at {}",
                     point.name,
                     point.lsn
                 );
@@ -104,7 +104,7 @@ impl Plan {
                 let last = pieces.last().map_or(record.point_at, |piece| piece.archived_at);
                 ensure!(
                     at <= last,
-                    "the WAL is archived until {}, and not until {}",
+                    "the WAL is archived only up to {}, which is before the recovery target {}",
                     synapsedb_backup::record::seconds(last),
                     synapsedb_backup::record::seconds(at)
                 );
@@ -173,10 +173,10 @@ impl Plan {
         &self,
         bin_dir: Option<&Path>,
         dir: &Path,
-        tell: impl FnMut(usize, usize),
+        on_progress: impl FnMut(usize, usize),
     ) -> Result<()> {
-        let hold = Hold::on(&self.store, &self.record.id).await;
-        let fetched = self.lay_out(bin_dir, dir, tell).await;
+        let hold = RetentionLock::acquire(&self.store, &self.record.id).await;
+        let fetched = self.lay_out(bin_dir, dir, on_progress).await;
         hold.release().await;
         fetched
     }
@@ -185,14 +185,14 @@ impl Plan {
         &self,
         bin_dir: Option<&Path>,
         dir: &Path,
-        mut tell: impl FnMut(usize, usize),
+        mut on_progress: impl FnMut(usize, usize),
     ) -> Result<()> {
         synapsedb_cluster::os::files::make_dir(dir, 0o700)?;
         ensure!(dir.read_dir()?.next().is_none(), "{} is not empty", dir.display());
         let (mut done, all) = (0, self.parts());
         let mut next = || {
             done += 1;
-            tell(done, all);
+            on_progress(done, all);
         };
         if self.needed.is_empty() {
             self.unpack(&self.record, dir, &mut next).await?;
@@ -209,7 +209,7 @@ impl Plan {
             let together = layers.clone();
             tokio::task::spawn_blocking(move || copy::combine(bin_dir.as_deref(), &together, &dir))
                 .await
-                .context("the backups were not put together")??;
+                .context("could not combine the backups")??;
             for layer in &layers {
                 remove(layer)?;
             }
@@ -286,7 +286,7 @@ async fn check_parts(store: &Store, record: &Record) -> Result<()> {
         let found = folder.length(&part.name).await?;
         ensure!(
             found == Some(part.stored_bytes),
-            "{} of backup {} has {} bytes, and was written with {}: restore another backup",
+            "{} of backup {} has {} bytes, but was written with {}: restore another backup",
             part.name,
             record.id,
             found.map_or("no".to_owned(), |bytes| bytes.to_string()),
@@ -296,15 +296,15 @@ async fn check_parts(store: &Store, record: &Record) -> Result<()> {
     Ok(())
 }
 
-/// A server by itself on a backup, which nobody else reaches: to look into it.
-pub struct Scratch {
+/// A standalone server, unreachable by clients, for inspecting a restored backup.
+pub struct TemporaryServer {
     /// The running server.
-    pub server: Private,
+    pub server: PrivateServer,
     /// Its configuration.
     pub config: postgres::Config,
 }
 
-impl Scratch {
+impl TemporaryServer {
     /// Fetches the backup into a directory beside the data of a node, and replays it.
     ///
     /// # Errors
@@ -312,7 +312,7 @@ impl Scratch {
     pub async fn start(
         plan: &Plan,
         node: &postgres::Config,
-        tell: impl FnMut(usize, usize),
+        on_progress: impl FnMut(usize, usize),
     ) -> Result<Self> {
         let mut config = copy::partial(node);
         // The node's own server may run: neither its socket nor its log is this one's.
@@ -320,7 +320,7 @@ impl Scratch {
         (config.socket_dir, config.log_file) = (name, config.data_dir.with_extension("log"));
         // A subscription in it would take the rows away that are meant for the running cluster.
         config.settings.insert("max_logical_replication_workers".to_owned(), "0".to_owned());
-        match replay(plan, &config, tell).await {
+        match replay(plan, &config, on_progress).await {
             Ok(server) => Ok(Self { server, config }),
             Err(error) => Self::clear(&config).and(Err(error)),
         }
@@ -347,10 +347,10 @@ impl Scratch {
 pub(crate) async fn replay(
     plan: &Plan,
     server: &postgres::Config,
-    tell: impl FnMut(usize, usize),
-) -> Result<Private> {
+    on_progress: impl FnMut(usize, usize),
+) -> Result<PrivateServer> {
     let dir = server.data_dir.clone();
-    plan.fetch(server.bin_dir.as_deref(), &dir, tell).await?;
+    plan.fetch(server.bin_dir.as_deref(), &dir, on_progress).await?;
     // What the agents have set for their own node is not for this one, and would let the first commit wait for others.
     std::fs::write(dir.join("postgresql.auto.conf"), "")?;
     std::fs::write(dir.join("recovery.signal"), "")?;
@@ -365,8 +365,9 @@ pub(crate) async fn replay(
     let recovery = plan.settings().into_iter().map(|(name, value)| (name.to_owned(), value));
     replaying.settings.extend(recovery);
     replaying.start_timeout_ms = REPLAYED_WITHIN_MS;
-    let replayed = Private::start_trusting(replaying).await.context(
-        "the server cannot replay the backup; if it says that the target was not reached, the WAL ends before it",
+    let replayed = PrivateServer::start_trusting(replaying).await.context(
+        "could not recover the backup; if the server reports that the recovery target was not reached, the archived \
+         WAL ends before the target",
     )?;
     match take_over(&replayed, &server.agent_role).await {
         Ok(()) => Ok(replayed),
@@ -377,16 +378,16 @@ pub(crate) async fn replay(
     }
 }
 
-async fn take_over(server: &Private, role: &str) -> Result<()> {
+async fn take_over(server: &PrivateServer, role: &str) -> Result<()> {
     let target = server.target();
     let client = client::connect(&target.named("synapsedb restore")).await?;
     let password = target.password.as_deref().context("the agent's role has no password")?;
     let sql = format!("alter role {} password {}", quote::ident(role), quote::literal(password));
-    client.batch_execute(&sql).await.context("give the agent's role its password")
+    client.batch_execute(&sql).await.context("could not set the password of the agent's role")
 }
 
-/// A node whose new data is being made beside what it has.
-pub struct NewData {
+/// A node's restored data, staged next to its current data.
+pub struct RestoredNode {
     config: AgentConfig,
     identity: Identity,
     server: postgres::Config,
@@ -399,7 +400,7 @@ pub struct NewData {
     pub used: Lsn,
 }
 
-impl NewData {
+impl RestoredNode {
     /// Fetches the backup and replays it.
     ///
     /// # Errors
@@ -408,13 +409,13 @@ impl NewData {
         plan: &Plan,
         config: AgentConfig,
         identity: Identity,
-        tell: impl FnMut(usize, usize),
+        on_progress: impl FnMut(usize, usize),
     ) -> Result<Self> {
         copy::clear(&config.postgres);
         let spools = config.replication.spool_dir.with_extension("restored");
         remove(&spools)?;
         let server = copy::partial(&config.postgres);
-        let replayed = replay(plan, &server, tell).await?;
+        let replayed = replay(plan, &server, on_progress).await?;
         let adopted = async {
             let applied = seed::positions(replayed.target()).await?;
             anyhow::Ok((applied, adopt(&replayed, plan, &identity).await?))
@@ -423,7 +424,7 @@ impl NewData {
         replayed.stop().await;
         let (applied, (holds, used, timeline)) = adopted?;
         let limits = config.replication.spool;
-        let received = received::lay_out(plan, &applied, &identity, &spools, limits).await?;
+        let received = unapplied::lay_out(plan, &applied, &identity, &spools, limits).await?;
         let used = used.max(received.unwrap_or_default());
         let has_received = received.is_some();
         Ok(Self { config, identity, server, spools, holds, has_received, timeline, used })
@@ -433,9 +434,9 @@ impl NewData {
     ///
     /// # Errors
     /// PostgreSQL refuses; the node's own data is untouched.
-    pub async fn begin(&self, copied: Copied, used: Lsn) -> Result<Vec<String>> {
+    pub async fn begin(&self, copied: SourceNode, used: Lsn) -> Result<Vec<String>> {
         copy::begin_wal_after(&self.server, used, self.timeline)?;
-        let server = Private::start(self.server.clone()).await?;
+        let server = PrivateServer::start(self.server.clone()).await?;
         let begun = async {
             // The copied node goes on with its own numbers.
             let short = match copied.node == self.identity.node {
@@ -453,14 +454,14 @@ impl NewData {
         };
         let begun = begun.await;
         server.stop().await;
-        begun.context("cannot begin the WAL of the restored server")
+        begun.context("could not initialize replication on the restored server")
     }
 
     /// Puts it in the place of what the node has. What is interrupted here is done again from the beginning.
     ///
     /// # Errors
     /// The disk refuses.
-    pub fn take_place(&self) -> Result<()> {
+    pub fn install(&self) -> Result<()> {
         let raft = &self.config.raft.dir;
         remove(raft)?;
         remove(&raft.with_file_name("raft.started"))?;
@@ -483,7 +484,7 @@ impl NewData {
 /// Makes the replayed server this node's. Answers what it holds, up to where its WAL and that of all others is used,
 /// and its timeline.
 async fn adopt(
-    server: &Private,
+    server: &PrivateServer,
     plan: &Plan,
     identity: &Identity,
 ) -> Result<(VersionVector, Lsn, u32)> {
@@ -493,8 +494,8 @@ async fn adopt(
     client
         .execute("update synapsedb.node set cluster_id = $1::text::uuid", &[&cluster])
         .await
-        .context("write down which cluster this is")?;
-    let copied = Copied { node: plan.record.node, incarnation: plan.record.incarnation };
+        .context("could not record the cluster ID")?;
+    let copied = SourceNode { node: plan.record.node, incarnation: plan.record.incarnation };
     let holds = seed::adopt(target, identity, copied).await?;
     let end = seed::wal_end(target).await?;
     let used = holds.iter().map(|(_, lsn)| lsn).max().unwrap_or_default().max(end);
@@ -502,13 +503,17 @@ async fn adopt(
     Ok((holds, used, timeline))
 }
 
-/// The life that a node begins by this restore: after all that the backup and the cluster know of.
-pub fn next_life(record: &Record, identity: &Identity, restore: uuid::Uuid) -> Result<Identity> {
+/// Returns a node's identity after this restore, with an incarnation later than any in the backup or the cluster.
+pub fn next_incarnation(
+    record: &Record,
+    identity: &Identity,
+    restore: uuid::Uuid,
+) -> Result<Identity> {
     let known = record.incarnations.get(&identity.node).copied().unwrap_or(Incarnation(0));
     let last = known.0.max(identity.incarnation.0);
-    let next = last
-        .checked_add(1)
-        .ok_or_else(|| anyhow!("node {} has had too many lives", identity.node))?;
+    let next = last.checked_add(1).ok_or_else(|| {
+        anyhow!("the incarnation number of node {} is out of range", identity.node)
+    })?;
     Ok(Identity { incarnation: Incarnation(next), restored: Some(restore), ..identity.clone() })
 }
 

@@ -1,9 +1,9 @@
-//! A session by our own framing: messages in and out without copies, pipelining left to the caller.
+//! A low-level connection that sends and receives messages without copying and leaves pipelining to the caller.
 //!
-//! A [`Reader`] hands out bodies as slices of its read buffer, so it makes about one system call per 64 KiB of small
-//! messages; a [`Writer`] collects messages in one buffer and sends them with one call. Split, they serve two tasks:
-//! one that sends a pipeline and one that reads the answers, which is needed as soon as both directions carry more
-//! than the sockets hold. A body that is kept keeps its read chunk (64 KiB) alive: copy what must live long.
+//! A [`Reader`] returns message bodies as slices of its read buffer, so it needs about one system call per 64 KiB of
+//! small messages. A [`Writer`] collects messages in one buffer and sends them with one call. The halves can be split
+//! between a task that sends a pipeline and a task that reads the responses, which is necessary once both directions
+//! carry more than the socket buffers hold. A retained body keeps its 64 KiB chunk allocated, so copy long-lived data.
 
 pub(crate) mod session;
 
@@ -134,7 +134,7 @@ impl Connection {
                 | backend::COPY_OUT_RESPONSE
                 | backend::COPY_BOTH_RESPONSE => {
                     return Err(Error::protocol(
-                        "the statement began a COPY, which this call does not serve",
+                        "the statement started a COPY, which this call does not support",
                     ));
                 }
                 _ => {}
@@ -202,7 +202,9 @@ impl Reader {
     ///
     /// Errors when the system does not let go of the socket; the session is then over.
     pub fn rest(&mut self) -> Result<()> {
-        self.half.rest().map_err(|error| Error::io("resting from PostgreSQL", error))
+        self.half
+            .rest()
+            .map_err(|error| Error::io("could not suspend reading from PostgreSQL", error))
     }
 
     /// The bytes of the next message with its header, once the header is here.
@@ -213,7 +215,7 @@ impl Reader {
         if length < 4 || length - 4 > self.message_bytes_max {
             let (tag, max) = (header[0].escape_ascii(), self.message_bytes_max);
             return Err(Error::protocol(format!(
-                "the server announces a message '{tag}' of {length} bytes (the limit is {max})"
+                "the server announced a message '{tag}' of {length} bytes (the limit is {max})"
             )));
         }
         Ok(Some(1 + length))
@@ -229,7 +231,7 @@ impl Reader {
         match self.half.read(&mut self.buffer).await {
             Ok(0) => Err(Error::closed()),
             Ok(_) => Ok(()),
-            Err(error) => Err(Error::io("reading from PostgreSQL", error)),
+            Err(error) => Err(Error::io("could not read from PostgreSQL", error)),
         }
     }
 }
@@ -257,7 +259,7 @@ impl Writer {
     /// Sends what the buffer holds, by one system call if the socket takes it. Cancel safe: what was not sent stays
     /// in the buffer.
     pub async fn flush(&mut self) -> Result<()> {
-        let failed = |error| Error::io("writing to PostgreSQL", error);
+        let failed = |error| Error::io("could not write to PostgreSQL", error);
         let large = self.buffer.len() > BUFFER_KEEP_BYTES;
         while let Some(bytes) = self.shared.front_mut() {
             if bytes.is_empty() {
@@ -294,7 +296,7 @@ impl CancelToken {
             let mut socket = transport::open(&self.config).await?;
             let mut request = BytesMut::new();
             frontend::cancel_request(&mut request, self.pid, &self.key);
-            let failed = |error| Error::io("sending a cancel request to PostgreSQL", error);
+            let failed = |error| Error::io("could not send a cancel request to PostgreSQL", error);
             socket.write_all(&request).await.map_err(failed)?;
             socket.flush().await.map_err(failed)?;
             // The server closes the connection when it has signalled the session.

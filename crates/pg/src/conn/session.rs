@@ -1,4 +1,4 @@
-//! The beginning of a session: start-up message, authentication, the server's settings.
+//! Session startup: the startup message, authentication and the server's parameters.
 
 use std::collections::BTreeMap;
 
@@ -54,13 +54,14 @@ pub(super) async fn start(
 async fn authenticate(config: &Config, reader: &mut Reader, writer: &mut Writer) -> Result<()> {
     let failed = |what: String| {
         let (user, database, address) = (&config.user, &config.database, config.address());
-        let text =
-            format!("login of role \"{user}\" to \"{database}\" at PostgreSQL {address}: {what}");
+        let text = format!(
+            "could not log in as role \"{user}\" to database \"{database}\" at PostgreSQL {address}: {what}"
+        );
         Error::new(ErrorKind::Authentication, text)
     };
     let password = || {
         let password = config.password.as_deref();
-        password.ok_or_else(|| failed("the server asks for a password and none is set".into()))
+        password.ok_or_else(|| failed("the server requested a password, but none is set".into()))
     };
     let scram = |error: &dyn std::fmt::Display| failed(format!("SCRAM failed: {error}"));
     let mut exchange = Exchange::None;
@@ -72,9 +73,10 @@ async fn authenticate(config: &Config, reader: &mut Reader, writer: &mut Writer)
                 return Err(Error::startup(config, ServerError::parse(&body)));
             }
             backend::NOTICE_RESPONSE | backend::NEGOTIATE_PROTOCOL_VERSION => continue,
-            _ => return Err(unserved(config, Error::protocol("it speaks another protocol"))),
+            _ => return Err(unserved(config, Error::protocol("unexpected message type"))),
         }
-        let request = body.try_get_u32().map_err(|_| Error::protocol("empty authentication"))?;
+        let request =
+            body.try_get_u32().map_err(|_| Error::protocol("empty authentication request"))?;
         match (request, &mut exchange) {
             (0, Exchange::None | Exchange::ScramProved) => return Ok(()),
             (3, Exchange::None) => put(writer, password()?.as_bytes())?,
@@ -87,8 +89,8 @@ async fn authenticate(config: &Config, reader: &mut Reader, writer: &mut Writer)
                 let offered: Vec<&[u8]> = body.split(|byte| *byte == 0).collect();
                 // Nothing is bound to the channel: where it is TLS, certificates have proved who the server is.
                 let channel = Channel::choose(None, &offered);
-                let channel =
-                    channel.ok_or_else(|| failed("the server offers no SCRAM-SHA-256".into()))?;
+                let channel = channel
+                    .ok_or_else(|| failed("the server does not offer SCRAM-SHA-256".into()))?;
                 let mut nonce = [0; 18];
                 SystemRandom::new().fill(&mut nonce).map_err(|error| scram(&error))?;
                 let begun = ClientExchange::of_password(password()?, &config.keys, channel, nonce);
@@ -109,9 +111,7 @@ async fn authenticate(config: &Config, reader: &mut Reader, writer: &mut Writer)
                 return Err(failed("the server did not prove that it knows the password".into()));
             }
             (method, _) => {
-                return Err(failed(format!(
-                    "the server asks for method {method}, not served here"
-                )));
+                return Err(failed(format!("unsupported authentication method {method}")));
             }
         }
         writer.flush().await?;
@@ -176,7 +176,7 @@ fn unserved(config: &Config, error: Error) -> Error {
     let (user, database) = (&config.user, &config.database);
     let address = config.address();
     error.while_doing(&format!(
-        "PostgreSQL at {address} began no session of role \"{user}\" in \"{database}\""
+        "could not start a session for role \"{user}\" in database \"{database}\" at PostgreSQL {address}"
     ))
 }
 

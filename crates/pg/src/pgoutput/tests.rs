@@ -1,4 +1,4 @@
-//! Bytes that a PostgreSQL 15 server sent, and bytes that none would send.
+//! Tests with messages captured from PostgreSQL 15 and with invalid messages.
 
 #![allow(clippy::unwrap_used)]
 
@@ -6,12 +6,11 @@ use super::*;
 use expect_test::{Expect, expect};
 use proptest::prelude::*;
 
-use crate::texts::put_tuple;
+use crate::text_conversion::put_tuple;
 
-fn bytes(hex: &str) -> Vec<u8> {
-    let digits: Vec<u8> = hex.bytes().filter(u8::is_ascii_hexdigit).collect();
-    let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
-    digits.chunks(2).map(byte).collect()
+fn bytes(text: &str) -> Vec<u8> {
+    let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
+    hex::decode(digits).unwrap()
 }
 
 fn golden(hex: &str, expected: Expect) {

@@ -1,4 +1,4 @@
-//! The client's side of an exchange: logs in with the keys that another login has revealed, or with a password.
+//! The client side of a SCRAM exchange, using either a password or the keys recovered from another login.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ring::hmac;
 
 use super::message::{Attributes, is_nonce};
-use super::{BOUND_HEADER, KeptKeys, Keys, PLAIN, PLUS, ScramError, base64};
+use super::{BOUND_HEADER, KeyCache, Keys, PLAIN, PLUS, ScramError, base64};
 
 /// What a client binds its proof to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub struct ClientExchange {
 /// What a client knows.
 enum Secret {
     Keys(Arc<Keys>),
-    Password(String, KeptKeys),
+    Password(String, KeyCache),
 }
 
 impl Secret {
@@ -85,7 +85,7 @@ impl ClientExchange {
     }
 
     /// A login with a password, whose keys are kept for the next one; `nonce` as for [`new`](Self::new).
-    pub fn of_password(password: &str, kept: &KeptKeys, channel: Channel, nonce: [u8; 18]) -> Self {
+    pub fn of_password(password: &str, kept: &KeyCache, channel: Channel, nonce: [u8; 18]) -> Self {
         Self::with(Secret::Password(password.to_owned(), kept.clone()), channel, nonce)
     }
 
@@ -116,19 +116,19 @@ impl ClientExchange {
     pub fn reply(&mut self, server_first: &[u8]) -> Result<Vec<u8>, ScramError> {
         let mut attributes = Attributes::of(server_first)?;
         if attributes.rest.starts_with(b"m") {
-            return Err(ScramError::Unsupported("a mandatory extension of SCRAM"));
+            return Err(ScramError::Unsupported("mandatory extension"));
         }
         let nonce = attributes.value(b'r')?;
         if !nonce.starts_with(self.nonce.as_bytes()) || !is_nonce(nonce) {
-            return Err(ScramError::Malformed("the nonce is another"));
+            return Err(ScramError::Malformed("the nonce does not match"));
         }
         let salt = base64::decode(attributes.value(b's')?);
         let iterations = super::read_iterations(attributes.value(b'i')?);
         let (Some(salt), Some(rounds)) = (salt, iterations.and_then(NonZeroU32::new)) else {
-            return Err(ScramError::Malformed("the salt or the iterations are none"));
+            return Err(ScramError::Malformed("invalid salt or iteration count"));
         };
         if !attributes.rest.is_empty() {
-            return Err(ScramError::Malformed("bytes after the iterations"));
+            return Err(ScramError::Malformed("trailing bytes after the iteration count"));
         }
         let binding = self.channel.binding();
         let mut message = [b"c=", binding.as_bytes(), b",r=", nonce].concat();
@@ -144,7 +144,7 @@ impl ClientExchange {
     ///
     /// Errors when it does not, when it refuses the proof, and when the message is malformed or comes too early.
     pub fn verify(&self, server_final: &[u8]) -> Result<(), ScramError> {
-        let too_early = ScramError::Malformed("it comes too early");
+        let too_early = ScramError::Malformed("the message is out of sequence");
         let (signed, keys) = self.signed.as_ref().ok_or(too_early)?;
         let mut attributes = Attributes::of(server_final)?;
         let signature = match attributes.any()? {
@@ -152,9 +152,10 @@ impl ClientExchange {
             (b'e', value) => {
                 return Err(ScramError::Refused(String::from_utf8_lossy(value).into_owned()));
             }
-            _ => return Err(ScramError::Malformed("neither a signature nor an error")),
+            _ => return Err(ScramError::Malformed("expected a signature or an error")),
         };
-        let signature = signature.ok_or(ScramError::Malformed("the signature is no base64"))?;
+        let signature =
+            signature.ok_or(ScramError::Malformed("the signature is not valid base64"))?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, &keys.server_key);
         hmac::verify(&key, signed, &signature).map_err(|_| ScramError::ServerSignature)
     }

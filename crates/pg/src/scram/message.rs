@@ -18,7 +18,9 @@ impl<'a> Attributes<'a> {
             _ if message.len() > MESSAGE_BYTES_MAX => {
                 Err(ScramError::Malformed("the message is too long"))
             }
-            _ if message.contains(&0) => Err(ScramError::Malformed("a NUL byte in the message")),
+            _ if message.contains(&0) => {
+                Err(ScramError::Malformed("the message contains a NUL byte"))
+            }
             rest => Ok(Self { rest }),
         }
     }
@@ -37,7 +39,7 @@ impl<'a> Attributes<'a> {
             return Err(ScramError::Malformed("an attribute was expected"));
         };
         if !name.is_ascii_alphabetic() {
-            return Err(ScramError::Malformed("an attribute's name is a letter"));
+            return Err(ScramError::Malformed("an attribute name must be a letter"));
         }
         let end = after.iter().position(|byte| *byte == b',');
         let value = &after[..end.unwrap_or(after.len())];

@@ -1,13 +1,13 @@
-//! Passwords by SCRAM-SHA-256 (RFC 5802, RFC 7677), both sides, without IO.
+//! SCRAM-SHA-256 authentication (RFC 5802, RFC 7677), client and server side, without I/O.
 //!
-//! PostgreSQL stores a [`Verifier`] instead of a password (`pg_authid.rolpassword`). A login checked against it
-//! ([`ServerExchange`]) reveals [`Keys`], with which one can log in ([`ClientExchange`]) wherever the same verifier is
-//! stored: who stands between a client and its servers needs no password of the client's.
+//! PostgreSQL stores a [`Verifier`] instead of a password (`pg_authid.rolpassword`). Checking a login against the
+//! verifier ([`ServerExchange`]) recovers [`Keys`], which can authenticate ([`ClientExchange`]) to any server that
+//! stores the same verifier. A proxy therefore does not need the client's password.
 
 mod base64;
+mod channel_binding;
 mod client;
-mod end_point;
-mod kept;
+mod key_cache;
 mod message;
 mod server;
 
@@ -16,9 +16,9 @@ use std::num::NonZeroU32;
 
 use ring::{digest, hmac, pbkdf2};
 
+pub use channel_binding::tls_server_end_point;
 pub use client::{Channel, ClientExchange};
-pub use end_point::tls_server_end_point;
-pub use kept::KeptKeys;
+pub use key_cache::KeyCache;
 pub use message::MESSAGE_BYTES_MAX;
 pub use server::ServerExchange;
 
@@ -185,7 +185,7 @@ pub enum ScramError {
     #[error("client selected an invalid SASL authentication mechanism")]
     Mechanism,
     /// The other side needs what neither PostgreSQL nor we support.
-    #[error("SCRAM without support: {0}")]
+    #[error("unsupported SCRAM feature: {0}")]
     Unsupported(&'static str),
     /// The client could bind the channel but has been told that we cannot: somebody stands in between.
     #[error(
@@ -199,10 +199,10 @@ pub enum ScramError {
     #[error("password authentication failed")]
     Password,
     /// A server has answered our proof with this error.
-    #[error("the server refuses the SCRAM proof: {0}")]
+    #[error("the server rejected the SCRAM proof: {0}")]
     Refused(String),
     /// A server does not hold the verifier that the keys are of.
-    #[error("the server's SCRAM signature is wrong: it does not hold this password's verifier")]
+    #[error("invalid SCRAM server signature: the server does not have this password's verifier")]
     ServerSignature,
 }
 

@@ -1,4 +1,4 @@
-//! The server's side of an exchange: checks a client's proof against a verifier.
+//! The server side of a SCRAM exchange: checks a client's proof against a verifier.
 
 use ring::{digest, hmac};
 
@@ -12,12 +12,12 @@ pub struct ServerExchange {
     /// Our part of the nonce.
     nonce: String,
     /// What of the first two messages the second half needs; `None` before and after.
-    begun: Option<Begun>,
+    begun: Option<ExchangeState>,
     /// Whether the first half has been tried: a nonce serves once.
     is_used: bool,
 }
 
-struct Begun {
+struct ExchangeState {
     /// What the client must bind, in base64.
     binding: String,
     /// Whether the channel is bound.
@@ -46,7 +46,7 @@ impl ServerExchange {
     /// client has been made to believe that we do not bind channels.
     pub fn first(&mut self, mechanism: &str, client_first: &[u8]) -> Result<Vec<u8>, ScramError> {
         if std::mem::replace(&mut self.is_used, true) {
-            return Err(ScramError::Malformed("it comes twice"));
+            return Err(ScramError::Malformed("duplicate client-first-message"));
         }
         if !self.mechanisms().contains(&mechanism) {
             return Err(ScramError::Mechanism);
@@ -60,7 +60,7 @@ impl ServerExchange {
         let challenge = format!(",s={salt},i={}", self.verifier.iterations);
         let server_first = [b"r=", &nonce[..], challenge.as_bytes()].concat();
         let bound_to = if is_bound { self.end_point.as_deref().unwrap_or_default() } else { &[] };
-        self.begun = Some(Begun {
+        self.begun = Some(ExchangeState {
             binding: base64::encode(&[header, bound_to].concat()),
             is_bound,
             nonce,
@@ -77,12 +77,12 @@ impl ServerExchange {
                 return Ok(bare);
             }
             return Err(match rest {
-                [b'n' | b'y', ..] => ScramError::Malformed("it does not bind the channel"),
+                [b'n' | b'y', ..] => ScramError::Malformed("channel binding data is missing"),
                 [b'p', b'=', ..] if !rest.starts_with(b"p=tls-server-end-point,") => {
-                    ScramError::Malformed("another channel binding than tls-server-end-point")
+                    ScramError::Malformed("the channel binding type is not tls-server-end-point")
                 }
                 [b'p', b'=', ..] => identity(&rest[BOUND_HEADER.len() - 1..]),
-                _ => ScramError::Malformed("an unknown channel binding flag"),
+                _ => ScramError::Malformed("unknown channel binding flag"),
             });
         }
         match rest {
@@ -90,8 +90,8 @@ impl ServerExchange {
             [b'n' | b'y', b',', b',', bare @ ..] => Ok(bare),
             [b'n' | b'y', b',', after @ ..] => Err(identity(after)),
             [b'n' | b'y', ..] => Err(ScramError::Malformed("a comma was expected")),
-            [b'p', ..] => Err(ScramError::Malformed("it binds the channel unasked")),
-            _ => Err(ScramError::Malformed("an unknown channel binding flag")),
+            [b'p', ..] => Err(ScramError::Malformed("unexpected channel binding data")),
+            _ => Err(ScramError::Malformed("unknown channel binding flag")),
         }
     }
 
@@ -100,12 +100,15 @@ impl ServerExchange {
     /// Errors with [`ScramError::Password`] when the proof is not of this password, with others when the message is
     /// malformed, does not belong to this exchange, or binds another channel.
     pub fn finish(&mut self, client_final: &[u8]) -> Result<(Vec<u8>, Keys), ScramError> {
-        let begun = self.begun.take().ok_or(ScramError::Malformed("it comes too early"))?;
+        let begun =
+            self.begun.take().ok_or(ScramError::Malformed("the message is out of sequence"))?;
         let mut attributes = Attributes::of(client_final)?;
         if attributes.value(b'c')? != begun.binding.as_bytes() {
             return Err(match begun.is_bound {
                 true => ScramError::Binding,
-                false => ScramError::Malformed("it binds another channel than it began with"),
+                false => ScramError::Malformed(
+                    "the channel binding differs from that of the first message",
+                ),
             });
         }
         let nonce = attributes.value(b'r')?;
@@ -117,12 +120,12 @@ impl ServerExchange {
             }
         };
         let proof = base64::decode(proof).and_then(|proof| <[u8; KEY_BYTES]>::try_from(proof).ok());
-        let proof = proof.ok_or(ScramError::Malformed("the proof is no base64 of 32 bytes"))?;
+        let proof = proof.ok_or(ScramError::Malformed("the proof is not 32 bytes in base64"))?;
         if !attributes.rest.is_empty() {
-            return Err(ScramError::Malformed("bytes after the proof"));
+            return Err(ScramError::Malformed("trailing bytes after the proof"));
         }
         if nonce != begun.nonce {
-            return Err(ScramError::Malformed("the nonce is another"));
+            return Err(ScramError::Malformed("the nonce does not match"));
         }
         self.check([&begun.signed[..], before_proof].concat(), proof)
     }
@@ -158,21 +161,21 @@ impl ServerExchange {
 /// Why what stands where an authorization identity may stand is refused.
 fn identity(rest: &[u8]) -> ScramError {
     match rest {
-        [b'a', ..] => ScramError::Unsupported("an authorization identity"),
-        _ => ScramError::Malformed("an unknown attribute in front of the user"),
+        [b'a', ..] => ScramError::Unsupported("authorization identity"),
+        _ => ScramError::Malformed("unexpected attribute before the user name"),
     }
 }
 
 /// The client's nonce. The user is not read: it is the one of the start-up packet, as with PostgreSQL.
 fn read_bare(bare: &[u8]) -> Result<&[u8], ScramError> {
     if bare.starts_with(b"m") {
-        return Err(ScramError::Unsupported("a mandatory extension of SCRAM"));
+        return Err(ScramError::Unsupported("mandatory extension"));
     }
     let mut attributes = Attributes { rest: bare };
     attributes.value(b'n')?;
     let nonce = attributes.value(b'r')?;
     if !is_nonce(nonce) {
-        return Err(ScramError::Malformed("the nonce has characters that are not printable"));
+        return Err(ScramError::Malformed("the nonce contains non-printable characters"));
     }
     while !attributes.rest.is_empty() {
         attributes.any()?;

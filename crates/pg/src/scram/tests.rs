@@ -1,4 +1,4 @@
-//! Logins against PostgreSQL's own way, against the client of `postgres-protocol`, and against garbage.
+//! Tests SCRAM against PostgreSQL's behavior, the client of `postgres-protocol` and invalid input.
 
 #![allow(clippy::unwrap_used)]
 
@@ -297,7 +297,7 @@ fn final_messages() {
 
 #[test]
 fn a_password_logs_in_and_its_keys_are_kept_for_its_server() {
-    let kept = KeptKeys::default();
+    let kept = KeyCache::default();
     let log_in = |password: &str, server: &mut ServerExchange| {
         let mut client = ClientExchange::of_password(password, &kept, Channel::Unbound, [9; 18]);
         let first = server.first(client.mechanism(), &client.first())?;

@@ -1,4 +1,4 @@
-//! Determines from the words of a query string where its transactions commit.
+//! Determines from the tokens of a query string where its transactions commit.
 
 use super::lexer::{Kind, Lexer};
 

@@ -1,4 +1,4 @@
-//! The keywords and names by which statements are told, and how they are found quickly.
+//! Fast lookup of the keywords and function names that classify statements.
 
 use super::traits::Flags;
 

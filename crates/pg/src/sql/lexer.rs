@@ -1,7 +1,7 @@
-//! Cuts SQL text into tokens as PostgreSQL's scanner does, without allocating and without judging.
+//! Splits SQL into tokens as PostgreSQL's scanner does, without allocating or validating.
 //!
-//! Text that PostgreSQL refuses is cut somehow. The characters are taken as ASCII or UTF-8: in the encodings whose
-//! second bytes may be a backslash (SJIS, BIG5, GBK, …), an `E'…'` string may end elsewhere than on the server.
+//! The tokens of invalid SQL are unspecified. The input is treated as ASCII or UTF-8: in encodings whose second byte
+//! can be a backslash (SJIS, BIG5, GBK, …), an `E'…'` string might end at a different position than on the server.
 
 /// What a token is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

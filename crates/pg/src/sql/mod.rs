@@ -1,33 +1,33 @@
-//! Understands SQL text by PostgreSQL's own parser: splits it, names what each statement does, and rewrites the few
-//! that cannot be run a second time as they are.
+//! Analyzes SQL with PostgreSQL's parser: splits a query string, classifies each statement, and rewrites the few
+//! statements that cannot be replayed unchanged.
 //!
-//! The parser is that of PostgreSQL 18, which reads what 15 to 17 read. Statements whose expressions nest too deep
-//! for the parse tree's transport (about 50 levels, such as a long chain of `||`) are told by their words instead
-//! ([`words`]).
+//! The parser is that of PostgreSQL 18, which also accepts the syntax of versions 15 to 17. Statements whose
+//! expressions nest too deeply for the serialized parse tree (about 50 levels, such as a long chain of `||`) are
+//! analyzed by their tokens instead ([`fallback`]).
 
 pub mod commits;
-mod computed;
-mod fired;
+mod computed_values;
+mod event_trigger;
+mod fallback;
 mod keyword;
 mod lexer;
-pub mod meaning;
+pub mod parse_settings;
 pub mod reads;
 pub mod statement;
 mod tag;
 mod temporary;
-pub mod texts;
 pub mod traits;
-mod words;
+pub mod traits_cache;
 
 use std::panic::catch_unwind;
 
-pub use computed::{with_bound, with_defaults};
-pub use fired::{Place, fired};
+pub use computed_values::{with_bound, with_defaults};
+pub use event_trigger::{StatementPosition, fired};
+pub use fallback::mentions;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{
     AlterTableStmt, CreateTableAsStmt, IntoClause, Node, ObjectType, ParseResult, SelectStmt,
 };
-pub use words::mentions;
 
 /// Asks a server what changes settings of its session when a statement names it.
 pub const SETTERS_SQL: &str = include_str!("setters.sql");
@@ -55,10 +55,10 @@ pub struct Statement {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SqlError {
     /// PostgreSQL's parser refuses it.
-    #[error("SQL cannot be parsed: {0}")]
+    #[error("could not parse SQL: {0}")]
     Syntax(String),
     /// It is longer than what is read.
-    #[error("SQL of {bytes} bytes is longer than what is read ({max})")]
+    #[error("SQL of {bytes} bytes exceeds the limit ({max})")]
     TooLong {
         /// Its length.
         bytes: usize,
@@ -66,7 +66,7 @@ pub enum SqlError {
         max: usize,
     },
     /// Its expressions nest too deep to be rewritten.
-    #[error("SQL nests too deep to be rewritten: {0}")]
+    #[error("SQL is nested too deeply to be rewritten: {0}")]
     TooDeep(String),
     /// It is not of the kind that the rewriting is for.
     #[error("not a statement that {0}")]
@@ -108,7 +108,7 @@ fn within<T>(max: usize, sql: &str, work: fn(&str) -> Result<T, SqlError>) -> Re
         return Err(SqlError::TooLong { bytes: sql.len(), max });
     }
     catch_unwind(|| work(sql))
-        .unwrap_or_else(|_| Err(SqlError::Syntax("the parser has failed on it".to_owned())))
+        .unwrap_or_else(|_| Err(SqlError::Syntax("the parser failed".to_owned())))
 }
 
 /// A parse tree, or `None` for one that is too deep or too large to be handed over.
@@ -151,7 +151,7 @@ fn split_here(sql: &str) -> Result<Vec<Statement>, SqlError> {
 fn statement_of(text: String, node: Option<&NodeEnum>) -> Statement {
     let tag = node.map_or(tag::UNKNOWN, tag::of);
     let temporary = node.is_some_and(temporary::is);
-    Statement { text, tag, temporary, shared: node.is_some_and(fired::is_shared) }
+    Statement { text, tag, temporary, shared: node.is_some_and(event_trigger::is_shared) }
 }
 
 /// One statement of a text whose parse tree is too deep: its neighbours may have trees, it may have none.
@@ -163,16 +163,16 @@ fn split_deep(text: &str) -> Result<Statement, SqlError> {
             Ok(statement_of(text.to_owned(), node))
         }
         None => {
-            let (tag, temporary) = words::tag_and_temporary(text).map_err(syntax)?;
+            let (tag, temporary) = fallback::tag_and_temporary(text).map_err(syntax)?;
             Ok(Statement { text: text.to_owned(), tag, temporary, shared: false })
         }
     }
 }
 
 fn without_data_here(sql: &str) -> Result<String, SqlError> {
-    const WANTED: &str = "makes a table from a query";
+    const WANTED: &str = "creates a table from a query";
     let Some(mut parsed) = parse(sql)? else {
-        return words::without_data(sql)
+        return fallback::without_data(sql)
             .map_err(syntax)?
             .ok_or_else(|| SqlError::TooDeep(sql.chars().take(80).collect()));
     };
@@ -183,7 +183,7 @@ fn without_data_here(sql: &str) -> Result<String, SqlError> {
             let query = create.query.as_ref().and_then(|query| query.node.as_ref());
             if matches!(query, Some(NodeEnum::ExecuteStmt(_))) {
                 return Err(SqlError::OtherKind(
-                    "can be run elsewhere: it executes a prepared one",
+                    "can be run elsewhere: it executes a prepared statement",
                 ));
             }
             let into = create.into.as_mut().ok_or(SqlError::OtherKind(WANTED))?;
@@ -229,11 +229,11 @@ fn has_into(select: &SelectStmt) -> bool {
 }
 
 fn without_concurrently_here(sql: &str) -> Result<Option<String>, SqlError> {
-    if !words::mentions(sql, "concurrently") {
+    if !fallback::mentions(sql, "concurrently") {
         return Ok(None);
     }
     let Some(mut parsed) = parse(sql)? else {
-        return words::without_concurrently(sql).map_err(syntax);
+        return fallback::without_concurrently(sql).map_err(syntax);
     };
     let mut changed = false;
     for raw in &mut parsed.stmts {

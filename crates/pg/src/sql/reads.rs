@@ -1,9 +1,9 @@
-//! Decides whether a text only reads, so that any node can answer it: by its words, and by PostgreSQL's parser when it
-//! calls functions.
+//! Determines whether a query string is read-only, so that any node can run it. The decision uses its tokens, and
+//! PostgreSQL's parser if it calls functions.
 //!
-//! What operators, casts, policies and rules of users call is not seen: who sends a read to a node that must not take
-//! writes has that node refuse them (`default_transaction_read_only`), and a write that this has taken for a read ends
-//! there in 25006.
+//! Functions called by user-defined operators, casts, policies and rules are not detected. A caller that sends a read
+//! to a node that must not accept writes therefore sets `default_transaction_read_only`, so that a misclassified write
+//! fails with SQLSTATE 25006.
 
 use std::collections::HashSet;
 use std::panic::catch_unwind;

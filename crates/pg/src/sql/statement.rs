@@ -1,4 +1,4 @@
-//! Reads the few statements that whoever stands between a client and its server answers or must know, by their words.
+//! Token-based parsing of the few statements that a proxy must handle itself or track.
 
 use std::ops::Range;
 
@@ -46,9 +46,9 @@ impl OwnSetting {
     }
 }
 
-/// A statement about such a setting.
+/// A statement that sets, resets or shows an [`OwnSetting`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Own {
+pub enum OwnStatement {
     /// `SHOW synapsedb.x`
     Show(OwnSetting),
     /// `SET [SESSION] synapsedb.x = value`
@@ -116,15 +116,15 @@ pub fn begin(text: &[u8]) -> Option<Access> {
 }
 
 /// Reads a text that is one statement about a setting of our own. Other settings of the class are the server's.
-pub fn own(text: &[u8]) -> Option<Own> {
+pub fn own(text: &[u8]) -> Option<OwnStatement> {
     let mut reader = Reader::new(text);
     if reader.word("show") {
         let setting = reader.own_setting()?;
-        return reader.is_over().then_some(Own::Show(setting));
+        return reader.is_over().then_some(OwnStatement::Show(setting));
     }
     if reader.word("reset") {
         let setting = reader.own_setting()?;
-        return reader.is_over().then_some(Own::Reset(setting));
+        return reader.is_over().then_some(OwnStatement::Reset(setting));
     }
     if !reader.word("set") {
         return None;
@@ -137,15 +137,19 @@ pub fn own(text: &[u8]) -> Option<Own> {
     }
     let read = reader.own_value();
     if is_local {
-        return Some(Own::Refused(setting, "it cannot be set for one transaction (SET LOCAL)"));
+        return Some(OwnStatement::Refused(
+            setting,
+            "it cannot be set for one transaction (SET LOCAL)",
+        ));
     }
     Some(match read {
-        Value::Default if reader.is_over() => Own::Reset(setting),
-        Value::Text(value) if reader.is_over() => Own::Set(setting, value),
+        Value::Default if reader.is_over() => OwnStatement::Reset(setting),
+        Value::Text(value) if reader.is_over() => OwnStatement::Set(setting, value),
         Value::Default | Value::Text(_) if reader.is_statement_over() => return None,
-        Value::Default | Value::Text(_) | Value::Other => {
-            Own::Refused(setting, "it takes one plain value: a word, a number or a '…' string")
-        }
+        Value::Default | Value::Text(_) | Value::Other => OwnStatement::Refused(
+            setting,
+            "it takes one plain value: a word, a number or a '…' string",
+        ),
     })
 }
 
@@ -394,11 +398,11 @@ mod tests {
     #[test]
     fn own_statements() {
         use OwnSetting::{Consistency, LastRoute, Route, Token};
-        let set = |setting, value: &str| Some(Own::Set(setting, value.to_owned()));
+        let set = |setting, value: &str| Some(OwnStatement::Set(setting, value.to_owned()));
         for (text, expected) in [
-            ("SHOW synapsedb.token", Some(Own::Show(Token))),
-            ("/* a */ show SynapseDB.\"last_route\" ; ;-- b", Some(Own::Show(LastRoute))),
-            ("SHOW synapsedb . route", Some(Own::Show(Route))),
+            ("SHOW synapsedb.token", Some(OwnStatement::Show(Token))),
+            ("/* a */ show SynapseDB.\"last_route\" ; ;-- b", Some(OwnStatement::Show(LastRoute))),
+            ("SHOW synapsedb . route", Some(OwnStatement::Show(Route))),
             ("SET synapsedb.consistency = 'session'", set(Consistency, "session")),
             ("set session synapsedb.Consistency to Eventual;", set(Consistency, "eventual")),
             ("SET synapsedb.token = $$a'b$$", set(Token, "a'b")),
@@ -407,8 +411,8 @@ mod tests {
             ("SET synapsedb.token=''", set(Token, "")),
             ("SET synapsedb.route TO 3", set(Route, "3")),
             ("SET synapsedb.route TO \"Node\"", set(Route, "Node")),
-            ("SET synapsedb.route TO DEFAULT", Some(Own::Reset(Route))),
-            ("RESET synapsedb.consistency", Some(Own::Reset(Consistency))),
+            ("SET synapsedb.route TO DEFAULT", Some(OwnStatement::Reset(Route))),
+            ("RESET synapsedb.consistency", Some(OwnStatement::Reset(Consistency))),
             // The server's, somebody else's, or several.
             ("SET synapsedb.durability = 'quorum'", None),
             ("SHOW synapsedb.applied", None),
@@ -435,7 +439,7 @@ mod tests {
             "SET synapsedb.token = -1",
         ] {
             let found = own(text.as_bytes());
-            assert!(matches!(found, Some(Own::Refused(Token, _))), "{text} {found:?}");
+            assert!(matches!(found, Some(OwnStatement::Refused(Token, _))), "{text} {found:?}");
         }
         for (name, setting) in OwnSetting::ALL {
             assert_eq!(setting.name(), format!("{CLASS}.{name}"));

@@ -1,4 +1,4 @@
-//! Whether a statement is about an object that only its session sees.
+//! Determines whether a statement refers to a temporary object.
 
 use pg_query::NodeEnum;
 use pg_query::protobuf::{Node, RangeVar, SelectStmt};

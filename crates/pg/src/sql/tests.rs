@@ -1,4 +1,4 @@
-//! Statements of every kind, split, named and rewritten.
+//! Tests splitting, tagging and rewriting for every kind of statement.
 
 #![allow(clippy::unwrap_used)]
 
@@ -242,7 +242,7 @@ proptest! {
         let _ = split(&sql);
         let _ = without_data(&sql);
         without_concurrently(&sql);
-        let _ = (words::tag_and_temporary(&sql), words::without_data(&sql));
+        let _ = (fallback::tag_and_temporary(&sql), fallback::without_data(&sql));
     }
 
     #[test]
@@ -256,8 +256,8 @@ proptest! {
         ),
     ) {
         let sql = parts.join(" ");
-        let _ = (words::tag_and_temporary(&sql), words::without_data(&sql));
-        let _ = (words::without_concurrently(&sql), without_data(&sql), split(&sql));
+        let _ = (fallback::tag_and_temporary(&sql), fallback::without_data(&sql));
+        let _ = (fallback::without_concurrently(&sql), without_data(&sql), split(&sql));
         without_concurrently(&sql);
     }
 }

@@ -1,9 +1,9 @@
-//! What a text may do to its session, told by its words alone: fast enough for every text that passes.
+//! Determines from tokens alone how a query string can affect its session, fast enough to run on every query.
 //!
-//! A guess errs to the side of caution. A text without [`Flags::MAY_SET`] changes no setting, one without
-//! [`Flags::MAY_HOLD`] leaves nothing in the session, one without [`Flags::WRITES`] is no statement that writes —
-//! but for what the functions that it calls do, of which only PostgreSQL's own are known here. Text that PostgreSQL
-//! refuses may get any flags.
+//! The classification is conservative. A string without [`Flags::MAY_SET`] changes no setting, a string without
+//! [`Flags::MAY_HOLD`] leaves no session state, and a string without [`Flags::WRITES`] contains no writing statement.
+//! The exception is the effects of called functions, since only PostgreSQL's built-in functions are known here. Invalid
+//! SQL can get any flags.
 
 use std::fmt;
 use std::ops::{BitOr, BitOrAssign};

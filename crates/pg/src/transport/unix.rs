@@ -1,8 +1,8 @@
-//! The two halves of a unix socket, each a descriptor of its own that the runtime watches for one direction only.
+//! The halves of a Unix socket. Each has its own descriptor, which the runtime polls in one direction only.
 //!
-//! A server sends a logical replication stream message by message, and each of them would wake the runtime, which
-//! costs both sides more than the message itself. A reader that is going to wait for a while anyway
-//! [rests](UnixReader::rest): then nobody is woken.
+//! A server sends a logical replication stream one message at a time. Waking the runtime for each message costs both
+//! sides more than the message itself, so a reader that is about to wait anyway can [suspend](UnixReader::rest) the
+//! wakeups.
 
 use std::io::{self, Write as _};
 use std::net::Shutdown;
@@ -66,7 +66,7 @@ impl UnixReader {
         match &mut self.0 {
             Registration::Watched(stream) => Ok(stream),
             Registration::Resting(_) | Registration::Lost => {
-                Err(io::Error::new(io::ErrorKind::NotConnected, "the socket was let go of"))
+                Err(io::Error::new(io::ErrorKind::NotConnected, "the socket was released"))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What servers answer: tags, errors and notices, command tags, rows.
+//! Backend messages: type bytes, errors and notices, command tags and rows.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What clients send, appended to a buffer; a message that cannot be built leaves the buffer as it was.
+//! Appends frontend messages to a buffer. The buffer is unchanged if a message cannot be encoded.
 
 use bytes::{BufMut, BytesMut};
 
@@ -214,7 +214,7 @@ fn named(buffer: &mut BytesMut, tag: u8, kind: u8, name: &str) -> Result<()> {
 
 fn parameter_count(count: usize) -> Result<u16> {
     u16::try_from(count).map_err(|_| {
-        let text = format!("{count} parameters are more than a statement can have (65535)");
+        let text = format!("too many parameters in a statement: {count} (the limit is 65535)");
         Error::new(ErrorKind::Encode, text)
     })
 }

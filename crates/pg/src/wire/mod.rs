@@ -1,4 +1,4 @@
-//! The messages of PostgreSQL's protocol, version 3: what clients send, what servers answer, how a session begins.
+//! The messages of PostgreSQL's protocol, version 3: frontend, backend and startup messages.
 
 pub mod backend;
 pub mod frontend;
@@ -40,7 +40,7 @@ pub(crate) fn finish(buffer: &mut BytesMut, start: usize) -> Result<()> {
 /// Errors ([`ErrorKind::Encode`]) when it holds a NUL byte, which PostgreSQL cannot represent.
 pub(crate) fn put_string(buffer: &mut BytesMut, text: &str) -> Result<()> {
     if text.as_bytes().contains(&0) {
-        let text = "a text with a NUL byte cannot be sent to PostgreSQL";
+        let text = "a string with a NUL byte cannot be sent to PostgreSQL";
         return Err(Error::new(ErrorKind::Encode, text));
     }
     buffer.put_slice(text.as_bytes());

@@ -1,4 +1,4 @@
-//! The server's side of a session's beginning: the first packet of a client, and the answers to it.
+//! The server side of session startup: a client's first packet and the responses to it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -49,13 +49,13 @@ pub enum FirstPacket {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartupError {
     /// The length is outside what the server allows: most likely another protocol.
-    #[error("a first packet of {length} bytes is not PostgreSQL's (8 to {max})", max = PACKET_BYTES_MAX)]
+    #[error("invalid length of startup packet: {length} bytes (expected 8 to {max})", max = PACKET_BYTES_MAX)]
     Length {
         /// What the first four bytes say.
         length: u32,
     },
     /// The protocol's major version is not 3.
-    #[error("protocol version {major}.{minor} is not served, only 3.x")]
+    #[error("protocol version {major}.{minor} is not supported, only 3.x")]
     Version {
         /// Asked for.
         major: u16,
@@ -63,7 +63,7 @@ pub enum StartupError {
         minor: u16,
     },
     /// The parameters are cut off or not UTF-8.
-    #[error("the start-up packet is malformed: {0}")]
+    #[error("invalid startup packet: {0}")]
     Malformed(&'static str),
 }
 
@@ -97,13 +97,15 @@ impl FirstPacket {
         let malformed = |what| Err(StartupError::Malformed(what));
         let code = body.get_u32();
         match code {
-            SSL_CODE | GSS_CODE if !body.is_empty() => malformed("bytes after a request"),
+            SSL_CODE | GSS_CODE if !body.is_empty() => {
+                malformed("trailing bytes after the request")
+            }
             SSL_CODE => Ok(Self::Ssl),
             GSS_CODE => Ok(Self::Gss),
             CANCEL_CODE if (8..=4 + CANCEL_KEY_BYTES_MAX).contains(&body.len()) => {
                 Ok(Self::Cancel { pid: body.get_u32(), key: Bytes::copy_from_slice(body) })
             }
-            CANCEL_CODE => malformed("the key of a cancel request has a wrong length"),
+            CANCEL_CODE => malformed("invalid length of cancel key"),
             version => {
                 let (major, minor) = ((version >> 16) as u16, version as u16);
                 if major != 3 {
@@ -131,11 +133,11 @@ fn read_parameters(body: &[u8]) -> Result<Vec<(String, String)>, StartupError> {
     let mut rest = text;
     let mut parameters = Vec::new();
     loop {
-        let cut = StartupError::Malformed("it ends within a parameter");
+        let cut = StartupError::Malformed("unterminated parameter");
         let (name, after) = rest.split_once('\0').ok_or(cut.clone())?;
         if name.is_empty() {
             let clean = after.is_empty().then_some(parameters);
-            return clean.ok_or(StartupError::Malformed("bytes after the parameters"));
+            return clean.ok_or(StartupError::Malformed("trailing bytes after the parameters"));
         }
         let (value, after) = after.split_once('\0').ok_or(cut)?;
         parameters.push((name.to_owned(), value.to_owned()));

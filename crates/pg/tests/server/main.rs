@@ -1,4 +1,4 @@
-//! Tests against a real PostgreSQL server, which they make, start and stop themselves.
+//! Tests against a real PostgreSQL server, which the tests initialize, start and stop.
 
 #![allow(clippy::unwrap_used)]
 

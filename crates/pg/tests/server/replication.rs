@@ -1,4 +1,4 @@
-//! Slots and streams: every kind of change, and a restart from what was confirmed.
+//! Tests slots and streams: every kind of change, and resuming from the confirmed position.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use synapsedb_core::change::{Change, OldTuple, ReplicaIdentity, Value};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::pgoutput::{self, Message, Peek};
-use synapsedb_pg::replication::{self, Event, Stream, Told};
-use synapsedb_pg::texts::Texts;
+use synapsedb_pg::replication::{self, Event, Stream, StreamOptions};
+use synapsedb_pg::text_conversion::TextConverter;
 use synapsedb_pg::{Config, ErrorKind, client::Client};
 
 use crate::support::server;
 
-const MESSAGES: Told = Told { messages: true, binary: false, streaming: false };
+const MESSAGES: StreamOptions = StreamOptions { messages: true, binary: false, streaming: false };
 
 /// One transaction as text lines, and where it ends.
 struct Transaction {
@@ -290,7 +290,8 @@ async fn identity_and_the_end_of_a_stream() {
     let slot = publish(&config, &client).await;
     let error = replication::create_slot(&config, &slot).await.unwrap_err();
     assert_eq!(error.sqlstate(), Some("42710"), "{error}");
-    let mut stream = Stream::start(&config, &slot, Lsn::ZERO, "p", Told::default()).await.unwrap();
+    let mut stream =
+        Stream::start(&config, &slot, Lsn::ZERO, "p", StreamOptions::default()).await.unwrap();
     assert_eq!(stream.identity().system_identifier, identity.system_identifier);
     let kill = format!(
         "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{slot}'"
@@ -333,9 +334,9 @@ async fn rows_in_binary_form_are_told_as_the_server_would_in_text_form() {
     client.batch_execute(changes).await.unwrap();
 
     let mut as_text = Stream::start(&config, &slot, Lsn::ZERO, "p", MESSAGES).await.unwrap();
-    let binary = Told { binary: true, ..MESSAGES };
+    let binary = StreamOptions { binary: true, ..MESSAGES };
     let mut as_binary = Stream::start(&config, &other, Lsn::ZERO, "p", binary).await.unwrap();
-    let mut texts = Texts::connect(&config).await.unwrap();
+    let mut texts = TextConverter::connect(&config).await.unwrap();
     let mut rows = 0;
     loop {
         let expected = next_data(&mut as_text).await;

@@ -1,4 +1,4 @@
-//! A login that stands between PostgreSQL's client and PostgreSQL's server, and knows no password.
+//! Tests SCRAM pass-through between PostgreSQL's client and server, without knowledge of the password.
 
 use std::process::Output;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Logins of every kind, errors that explain themselves, and pipelines.
+//! Tests authentication methods, error messages and pipelining.
 
 use std::sync::Arc;
 use std::time::Duration;

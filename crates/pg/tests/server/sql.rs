@@ -1,4 +1,4 @@
-//! Statements as the server itself splits, names and runs them.
+//! Compares statement splitting, tagging and rewriting with the server's behavior.
 
 use synapsedb_pg::conn::Connection;
 use synapsedb_pg::wire::backend::{self, ServerError};

@@ -1,12 +1,13 @@
-//! One throw-away PostgreSQL server, shared by the tests that run at the same time.
+//! A temporary PostgreSQL server, shared by the tests that run concurrently.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use synapsedb_pg::client::{self, Client};
 use synapsedb_pg::{Config, Host};
 use tempfile::TempDir;
@@ -30,7 +31,7 @@ pub struct Server {
 
 /// The server of the tests that run now; the last one to let go of it stops it.
 pub fn server() -> Arc<Server> {
-    let mut shared = SHARED.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut shared = SHARED.lock();
     shared.upgrade().unwrap_or_else(|| {
         let server = Arc::new(Server::start());
         *shared = Arc::downgrade(&server);

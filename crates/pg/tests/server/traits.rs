@@ -1,4 +1,4 @@
-//! What words tell of a statement, against what the server then does.
+//! Compares the token-based traits of statements with their actual effects on the server.
 
 use synapsedb_pg::client::{self, Client};
 use synapsedb_pg::sql::reads::{self, Names, Verdict};

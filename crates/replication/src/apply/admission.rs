@@ -6,23 +6,23 @@ use anyhow::Context as _;
 use synapsedb_core::ids::Epoch;
 use synapsedb_core::lsn::Lsn;
 
-use super::lane::{Lane, Step};
 use super::session::Purpose;
+use super::worker::{ApplyResult, ApplyWorker};
 use crate::spool::{Frame, SpoolError};
 use crate::terms::{TermTracker, Verdict};
 
 /// How long a transaction that was started while it was still arriving keeps its locks to wait for its verdict.
 const EARLY_WAIT_MAX: Duration = Duration::from_secs(2);
 
-impl Lane<'_> {
+impl ApplyWorker<'_> {
     /// Waits until the transaction that begins with `first` may be applied. Returns false for an orphan, which has
-    /// then been skipped. A transaction that is still arriving is checked later, by [`Lane::admit_early`].
-    pub(super) async fn admit(&mut self, first: &Frame) -> Step<bool> {
+    /// then been skipped. A transaction that is still arriving is checked later, by [`ApplyWorker::admit_early`].
+    pub(super) async fn admit(&mut self, first: &Frame) -> ApplyResult<bool> {
         let Some(lsn) = first.commit_lsn() else { return Ok(true) };
         if self.source.is_restored {
-            self.admitted = lsn;
+            self.cursor.admit(lsn);
         }
-        if lsn <= self.admitted || self.feed.is_open()? {
+        if self.cursor.is_admitted(lsn) || self.feed.is_open()? {
             return Ok(true);
         }
         let last = first.is_last().then_some(first);
@@ -34,20 +34,20 @@ impl Lane<'_> {
         if verdict == Verdict::Skip {
             Box::pin(self.skip(first)).await?;
         }
-        self.admitted = lsn;
+        self.cursor.admit(lsn);
         Ok(verdict == Verdict::Apply)
     }
 
     /// Checks a transaction that was started while it was still arriving and is now complete. Unless it may be
     /// applied, it is rolled back and read again.
-    pub(super) async fn admit_early(&mut self, lsn: Lsn) -> Step<()> {
+    pub(super) async fn admit_early(&mut self, lsn: Lsn) -> ApplyResult<()> {
         let (terms, spool) = (&self.recent.terms, &self.source.spool);
         let stamp = TermTracker::stamp(spool, lsn, None).await?;
         let started = Instant::now();
-        while lsn > self.admitted {
+        while !self.cursor.is_admitted(lsn) {
             let changed = terms.changed();
             match terms.verdict(spool, lsn, stamp).await? {
-                Verdict::Apply => self.admitted = lsn,
+                Verdict::Apply => self.cursor.admit(lsn),
                 Verdict::Wait if started.elapsed() < EARLY_WAIT_MAX => changed.await,
                 Verdict::Wait | Verdict::Skip => return Err(SpoolError::Unfinished.into()),
             }
@@ -55,7 +55,7 @@ impl Lane<'_> {
         Ok(())
     }
 
-    async fn await_verdict(&mut self, lsn: Lsn, stamp: Option<Epoch>) -> Step<Verdict> {
+    async fn await_verdict(&mut self, lsn: Lsn, stamp: Option<Epoch>) -> ApplyResult<Verdict> {
         self.send_run().await?;
         loop {
             let changed = self.recent.terms.changed();
@@ -72,12 +72,12 @@ impl Lane<'_> {
     }
 
     /// Commits an empty transaction in place of an orphan, so that the position advances.
-    async fn skip(&mut self, first: &Frame) -> Step<()> {
-        let header = first.header().context("an orphan does not begin with a header")?;
+    async fn skip(&mut self, first: &Frame) -> ApplyResult<()> {
+        let header = first.header().context("the first frame of an orphan has no header")?;
         self.send_run().await?;
-        self.settle_all().await?;
+        self.drain_pipeline().await?;
         self.begin(&header).await?;
-        self.early = None;
+        self.streamed = None;
         self.note_begin(&header);
         let mut is_last = first.is_last();
         while !is_last {
@@ -86,6 +86,6 @@ impl Lane<'_> {
         // The message makes the transaction visible to the publisher, which then counts the orphan as seen.
         self.session.execute("ddl_done", &[], Purpose::Other)?;
         self.end().await?;
-        self.settle_all().await
+        self.drain_pipeline().await
     }
 }

@@ -1,4 +1,4 @@
-//! Arrays in PostgreSQL's binary form (`array_send`), built element by element from values in text form.
+//! Builds arrays in PostgreSQL's binary format (`array_send`), element by element, from values in text format.
 
 use anyhow::{Result, bail};
 use synapsedb_core::change::Value;
@@ -49,7 +49,7 @@ impl Array {
             }
             // A large one, which goes alone.
             Value::Binary(_) => return Ok(false),
-            Value::Unchanged => bail!("a value of a row was not sent"),
+            Value::Unchanged => bail!("a row in the replication stream is missing a value"),
         }
         (self.last, self.elements) = (start, self.elements + 1);
         Ok(true)

@@ -1,4 +1,5 @@
-//! A column of an origin's relation and the local one of its name, which may have come later or be gone.
+//! Matches the columns of an origin's relation with the local columns of the same names, which may have been added or
+//! dropped since.
 
 use crate::recent::keys;
 
@@ -17,9 +18,9 @@ pub(crate) struct LocalColumn {
     pub(crate) missing: Option<String>,
 }
 
-/// The local table.
+/// The definition of the local table.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Local {
+pub(crate) struct LocalTable {
     pub(crate) columns: Vec<LocalColumn>,
     /// How many columns it has ever had.
     pub(crate) ever: i16,
@@ -49,7 +50,7 @@ pub(crate) enum Access {
     Owner,
 }
 
-impl Local {
+impl LocalTable {
     /// The same table as if it had no primary key, but for the index.
     pub(super) fn without_key(&self) -> Self {
         let key = self.columns.iter().filter(|column| column.in_primary_key);

@@ -1,5 +1,5 @@
-//! The types of array elements: built-in types whose text form is read cheaply here go in their binary form, which
-//! spares the server the parsing; all others go as text, and the server casts them.
+//! The types of array elements. Built-in types that the agent can parse cheaply are sent in binary format, which saves
+//! the server the parsing. All other types are sent as text, and the server casts them.
 
 /// A type of array elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,12 +1,12 @@
-//! How a lane stops: which transaction could not be applied, and whether that passes by itself.
+//! The errors of an apply worker: which transaction could not be applied, and whether the error is transient.
 
 use anyhow::anyhow;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::wire::backend::ServerError;
 
-use super::lane::Lane;
+use super::worker::ApplyWorker;
 
-/// Why a lane stopped: the transaction that could not be applied. Nothing of it, and nothing after it, was.
+/// Why an apply worker stopped: the transaction that could not be applied. Nothing of it, and nothing after it, was.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) commit_lsn: Lsn,
@@ -16,7 +16,7 @@ pub(crate) struct Failure {
     pub(crate) reason: String,
     /// Tag and place in its transaction, if a DDL statement failed.
     pub(crate) ddl: Option<(String, usize)>,
-    /// It was one of a run: which one, the next lane finds out by applying them one by one.
+    /// It was one of a run: which one, the next apply worker finds out by applying them one by one.
     pub(crate) run: bool,
     /// What it holds is not understood, so that nothing may be done without it.
     pub(crate) unreadable: bool,
@@ -51,17 +51,17 @@ impl Failure {
     }
 }
 
-impl Lane<'_> {
+impl ApplyWorker<'_> {
     pub(super) fn failed(
         &self,
         commit_lsn: Lsn,
         error: ServerError,
         failed_ddl: Option<usize>,
         run: bool,
-    ) -> Stop {
+    ) -> ApplyError {
         // Only the open transaction's tags are known; an earlier one's DDL was waited for before it ended.
         let ddl = failed_ddl.and_then(|index| Some((self.ddl.tag(index)?, index)));
-        Stop::Failed(Box::new(Failure {
+        ApplyError::Failed(Box::new(Failure {
             commit_lsn,
             error: Some(error),
             reason: String::new(),
@@ -71,40 +71,42 @@ impl Lane<'_> {
         }))
     }
 
-    pub(super) fn refuse(&self, reason: String) -> Stop {
-        Stop::Failed(Box::new(self.refused(reason)))
+    pub(super) fn refuse(&self, reason: String) -> ApplyError {
+        ApplyError::Failed(Box::new(self.refused(reason)))
     }
 
     fn refused(&self, reason: String) -> Failure {
-        let commit_lsn = self.open.unwrap_or(self.sent);
+        let commit_lsn = self.cursor.current();
         Failure { commit_lsn, error: None, reason, ddl: None, run: false, unreadable: false }
     }
 
-    /// A message that no version of the stream known here has. The lane stands still before its transaction: what
+    /// A message that no version of the stream known here has. The worker stands still before its transaction: what
     /// it means is not known, so nothing can be done without it.
-    pub(super) fn unreadable(&self, error: &anyhow::Error) -> Stop {
+    pub(super) fn unreadable(&self, error: &anyhow::Error) -> ApplyError {
         let spool = self.recent.spools.path(self.source.origin, self.source.incarnation);
         let reason = format!(
-            "it holds a message that cannot be read here: {error:#}. Nothing of it and of what follows is applied. \
-             Update this agent if it is the older one; else stop it, move {} away and start it again: what is there is \
-             fetched anew",
+            "the transaction contains a message that cannot be read here: {error:#}. Neither this transaction nor \
+             later ones are applied. If this agent is older than the origin's, upgrade it. Otherwise, stop the \
+             agent, move {} elsewhere and start the agent, which then fetches the spool again",
             spool.display()
         );
-        Stop::Failed(Box::new(Failure { unreadable: true, ..self.refused(reason) }))
+        ApplyError::Failed(Box::new(Failure { unreadable: true, ..self.refused(reason) }))
     }
 
     /// Which transaction failed: the first whose outcome says so, else the open one.
-    pub(super) async fn failure(&mut self) -> Stop {
+    pub(super) async fn failure(&mut self) -> ApplyError {
         while let Some(outcome) = self.session.known_outcome() {
-            if let Err(stop) = self.settle(outcome) {
+            if let Err(stop) = self.handle_outcome(outcome) {
                 return stop;
             }
         }
         match self.session.take_open_failure() {
             Some((error, failed_ddl)) => {
-                self.failed(self.open.unwrap_or(self.sent), error, failed_ddl, false)
+                self.failed(self.cursor.current(), error, failed_ddl, false)
             }
-            None => Stop::Broken(anyhow!("a transaction failed without saying why")),
+            None => ApplyError::Broken(anyhow!(
+                "a transaction failed, but the server reported no error"
+            )),
         }
     }
 }
@@ -117,16 +119,17 @@ pub(crate) fn is_passing(sqlstate: &str) -> bool {
         || sqlstate.starts_with("58")
 }
 
-/// How a step of a lane ends: it goes on, a transaction failed, or the connection or the spool did.
-pub(super) enum Stop {
+/// Why a step of an apply worker failed: either a transaction failed, or the connection or the spool did.
+pub(super) enum ApplyError {
     Failed(Box<Failure>),
     Broken(anyhow::Error),
 }
 
-impl<E: Into<anyhow::Error>> From<E> for Stop {
+impl<E: Into<anyhow::Error>> From<E> for ApplyError {
     fn from(error: E) -> Self {
         Self::Broken(error.into())
     }
 }
 
-pub(super) type Step<T> = Result<T, Stop>;
+/// The result of a step of an apply worker.
+pub(super) type ApplyResult<T> = Result<T, ApplyError>;

@@ -1,4 +1,4 @@
-//! Where a lane takes its frames from: the spool, one of whose frames may have been looked at already.
+//! Reads the frames of an apply worker from the spool, with one frame of lookahead.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use anyhow::Result;
 use crate::spool::{Frame, Reader};
 
 /// The frames of one origin, in order.
-pub(super) struct Feed {
+pub(super) struct FrameFeed {
     /// It was read to see whether there is one.
     seen: Option<Frame>,
     reader: Reader,
 }
 
-impl Feed {
+impl FrameFeed {
     /// Follows a spool.
     pub(super) fn new(reader: Reader) -> Self {
         Self { seen: None, reader }

@@ -1,37 +1,42 @@
-//! Applies the transactions of one origin: in its commit order, each as exactly one local transaction.
+//! Applies the transactions of one origin in commit order, each within exactly one local transaction.
 //!
-//! A *lane* is the applier of one origin. All lanes of a *generation* share what the server said it has applied; when
-//! the server goes away, the generation ends and the next one asks it again.
+//! Each origin has one *apply worker*. All apply workers of a *generation* share the progress that the server has
+//! reported. When the connection to the server is lost, the generation ends, and the next generation queries the
+//! progress again.
 
 mod admission;
 mod array;
+mod batch;
 mod bind;
-mod calls;
 mod catalog;
-mod check;
 mod column;
-mod early;
+mod connect;
+mod cursor;
+mod ddl_state;
+mod delivery;
 mod element;
 mod failure;
 mod feed;
-mod gate;
 mod keyless;
-mod lane;
+mod mode;
 mod plan;
-mod plans;
+mod plan_cache;
 mod procedure;
+mod procedure_cache;
+mod procedure_calls;
+mod progress;
 pub(crate) mod restored;
-pub(crate) mod row_of;
+mod row_by_row;
+pub(crate) mod row_transfer;
 mod run;
 mod session;
-mod settled;
 mod shape;
-mod slow;
-mod start;
+mod streaming;
 #[cfg(test)]
 mod tests;
 mod truncate;
-mod way;
+mod version_check;
+mod worker;
 mod write;
 
 use std::convert::Infallible;
@@ -40,14 +45,14 @@ use std::sync::Arc;
 use anyhow::{Result, anyhow, ensure};
 use synapsedb_core::ids::{Incarnation, NodeId};
 
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 use crate::spool::{Spool, SpoolError};
-use crate::this_node::pace;
+use crate::this_node::timing;
 pub(crate) use failure::is_passing;
-use lane::{Failure, Lane};
-pub(crate) use settled::settle_progress;
+pub(crate) use progress::settle_progress;
+use worker::{ApplyWorker, Failure};
 
-/// Which origin a lane applies, and where its transactions lie.
+/// Which origin an apply worker applies, and where its transactions lie.
 #[derive(Clone)]
 pub(crate) struct Source {
     pub(crate) origin: NodeId,
@@ -64,7 +69,7 @@ pub(crate) struct Source {
 ///
 /// # Errors
 /// The connection is lost, or the spool cannot be read.
-pub(crate) async fn run(recent: Arc<Recent>, source: Source) -> Result<Infallible> {
+pub(crate) async fn run(recent: Arc<RecentWrites>, source: Source) -> Result<Infallible> {
     let Err(error) = apply(&recent, &source).await;
     let (node, applied) = (&recent.node, recent.node.applied.visible().get(source.origin));
     let received = *source.spool.tail_watch().borrow();
@@ -72,36 +77,36 @@ pub(crate) async fn run(recent: Arc<Recent>, source: Source) -> Result<Infallibl
         node.metrics.apply_failures.inc();
         let next = source.spool.reader_after(applied).and_then(|mut reader| reader.try_next());
         let next = next.ok().flatten().and_then(|frame| frame.commit_lsn());
-        node.board.apply_failed(source.origin, next.unwrap_or(applied), &format!("{error:#}"));
+        node.activity.apply_failed(source.origin, next.unwrap_or(applied), &format!("{error:#}"));
     }
     Err(error)
 }
 
-async fn apply(recent: &Arc<Recent>, source: &Source) -> Result<Infallible> {
-    let mut backoff = pace::backoff(&recent.node.config);
+async fn apply(recent: &Arc<RecentWrites>, source: &Source) -> Result<Infallible> {
+    let mut backoff = timing::backoff(&recent.node.config);
     loop {
-        let mut lane = Lane::start(recent, source).await?;
-        let failure = match lane.follow().await {
+        let mut worker = ApplyWorker::start(recent, source).await?;
+        let failure = match worker.follow().await {
             Ok(failure) => failure,
             Err(error) => return Err(note_damage(recent, source, error)),
         };
-        let progressed = lane.applied_any();
-        drop(lane);
+        let progressed = worker.applied_any();
+        drop(worker);
         if progressed {
             backoff.succeeded();
         }
         report(recent, source, &failure);
-        pace::wait(&mut backoff).await;
+        timing::wait(&mut backoff).await;
         ensure!(
             !settle_progress(recent, source).await?,
-            "progress of origin {} was taken back, which the other lanes must know",
+            "the apply progress of origin {} was rewound, so all apply workers must restart",
             source.origin
         );
     }
 }
 
 /// A damaged spool is set aside by its fetcher; this tells it.
-fn note_damage(recent: &Recent, source: &Source, error: anyhow::Error) -> anyhow::Error {
+fn note_damage(recent: &RecentWrites, source: &Source, error: anyhow::Error) -> anyhow::Error {
     match error.downcast::<SpoolError>() {
         Ok(damage @ SpoolError::Corrupt { .. }) => {
             let error = anyhow!("{damage}");
@@ -113,14 +118,16 @@ fn note_damage(recent: &Recent, source: &Source, error: anyhow::Error) -> anyhow
     }
 }
 
-fn report(recent: &Recent, source: &Source, failure: &Failure) {
+fn report(recent: &RecentWrites, source: &Source, failure: &Failure) {
     recent.node.metrics.apply_failures.inc();
     let transient = failure.error.as_ref().is_some_and(|error| {
         // Serialization failures, deadlocks and lock time-outs pass by themselves.
         matches!(error.sqlstate.as_str(), "40001" | "40P01" | "55P03")
     });
     match transient {
-        true => recent.node.board.apply_failed(source.origin, failure.commit_lsn, &failure.text()),
-        false => recent.node.board.blocked(source.origin, failure.commit_lsn, &failure.text()),
+        true => {
+            recent.node.activity.apply_failed(source.origin, failure.commit_lsn, &failure.text())
+        }
+        false => recent.node.activity.blocked(source.origin, failure.commit_lsn, &failure.text()),
     }
 }

@@ -1,4 +1,4 @@
-//! How the changes of one relation are written to the local table of that name: the statements and their parameters.
+//! Generates the statements and parameters that write the changes of one relation to the local table of the same name.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -11,13 +11,13 @@ use synapsedb_pg::quote;
 
 use super::array::Array;
 use super::bind::SHARED_BYTES_MIN;
-use super::check::VersionCheck;
-use super::column::{Access, Local, LocalColumn, PlanColumn};
+use super::column::{Access, LocalColumn, LocalTable, PlanColumn};
 use super::element::Element;
 use super::keyless;
 use super::session::Parameter;
 use super::shape::ValueSource;
 pub(crate) use super::shape::{RowChange, Shape};
+use super::version_check::VersionCheck;
 use crate::recent::foreign_keys::ForeignKeys;
 use crate::recent::keys::{LocalKeys, RowKeys, UniqueIndex, table_digest};
 use crate::recent::old_values;
@@ -39,7 +39,7 @@ pub(crate) struct Plan {
     pub(super) holds_more: bool,
     /// Whether anything of the user's runs with a change that is applied.
     pub(super) fires: bool,
-    /// See [`Local::search_indexes`].
+    /// See [`LocalTable::search_indexes`].
     pub(super) search_indexes: Vec<Vec<String>>,
     /// Where two rows may have the same primary key for a while: the statements that find a row by all of its values.
     pub(super) exact: Option<Box<Self>>,
@@ -70,7 +70,7 @@ impl Plan {
     pub(crate) fn new(
         number: usize,
         relation: &Relation,
-        described: &Local,
+        described: &LocalTable,
         local_keys: LocalKeys,
         check: VersionCheck,
     ) -> Result<Self> {
@@ -81,7 +81,7 @@ impl Plan {
             }
             false => None,
         };
-        let Local { columns: local, ever, gone, .. } = described;
+        let LocalTable { columns: local, ever, gone, .. } = described;
         let name = format!("{}.{}", relation.schema, relation.name);
         let primary_key = local.iter().any(|column| column.in_primary_key);
         let columns = matched(relation, local, gone)?;

@@ -1,4 +1,4 @@
-//! The procedures that repeat transactions of a shape: what they do, as SQL.
+//! Generates the SQL of the procedures that apply transactions of one shape.
 
 use std::fmt::Write as _;
 
@@ -17,9 +17,9 @@ const EACH_MAX: usize = 8;
 /// How many arrays a procedure can take: PostgreSQL allows 100 arguments, and three are not arrays.
 const ARRAYS_MAX: usize = 97;
 
-/// How a procedure repeats the transactions of a group.
+/// How a procedure applies the transactions of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Form {
+pub(super) enum ProcedureForm {
     /// Each by its own statements, in their order.
     Each,
     /// All of them together, by one statement for the rows of each kind: of a table, an operation and present columns.
@@ -30,7 +30,7 @@ pub(super) enum Form {
 /// What transactions have in common that one procedure repeats.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct TransactionShape {
-    pub(super) form: Form,
+    pub(super) form: ProcedureForm,
     /// By plan: the kinds of rows, or the statements one by one.
     kinds: Vec<(usize, Shape)>,
 }
@@ -53,21 +53,21 @@ impl TransactionShape {
                 && kinds[..at].iter().all(|(before, _)| plans[*before].digest != table)
         };
         if kinds.iter().enumerate().all(apart) {
-            return Some(Self { form: Form::Together, kinds });
+            return Some(Self { form: ProcedureForm::Together, kinds });
         }
         let all = statements.iter().filter_map(shape).collect();
-        (statements.len() <= EACH_MAX).then_some(Self { form: Form::Each, kinds: all })
+        (statements.len() <= EACH_MAX).then_some(Self { form: ProcedureForm::Each, kinds: all })
     }
 
     /// Whether a transaction of these statements has this shape.
     pub(super) fn has(&self, statements: &[Statement<'_>]) -> bool {
         match self.form {
-            Form::Each => {
+            ProcedureForm::Each => {
                 let mut both = self.kinds.iter().zip(statements);
                 self.kinds.len() == statements.len()
                     && both.all(|(kind, statement)| statement.is_of(kind))
             }
-            Form::Together => {
+            ProcedureForm::Together => {
                 let met = statements.iter().try_fold(0u64, |met, statement| {
                     let kind = self.kinds.iter().position(|kind| statement.is_of(kind))?;
                     Some(met | 1 << kind)
@@ -80,8 +80,8 @@ impl TransactionShape {
     /// Which of the kinds a statement at this place in a transaction of the shape is.
     pub(super) fn kind_of(&self, place: usize, statement: &Statement<'_>) -> Option<usize> {
         match self.form {
-            Form::Each => Some(place),
-            Form::Together => self.kinds.iter().position(|kind| statement.is_of(kind)),
+            ProcedureForm::Each => Some(place),
+            ProcedureForm::Together => self.kinds.iter().position(|kind| statement.is_of(kind)),
         }
     }
 }
@@ -92,11 +92,11 @@ pub(super) struct Procedure {
     /// The prepared CALL.
     pub(super) call: String,
     /// By kind; by statement where they are repeated one by one.
-    pub(super) statements: Vec<Repeated>,
+    pub(super) statements: Vec<ProcedureStatement>,
 }
 
 /// A statement of a procedure.
-pub(super) struct Repeated {
+pub(super) struct ProcedureStatement {
     /// How its values are sent.
     pub(super) elements: Vec<Element>,
     /// Whether it is for many rows, each of which it has to meet.
@@ -105,9 +105,9 @@ pub(super) struct Repeated {
 
 impl Procedure {
     pub(super) fn new(name: &str, shape: TransactionShape, plans: &[Plan]) -> Self {
-        let repeated = |(plan, kind): &(usize, Shape)| Repeated {
+        let repeated = |(plan, kind): &(usize, Shape)| ProcedureStatement {
             elements: plans[*plan].elements(kind),
-            is_met: shape.form == Form::Together && *kind != Shape::Insert,
+            is_met: shape.form == ProcedureForm::Together && *kind != Shape::Insert,
         };
         let statements = shape.kinds.iter().map(repeated).collect();
         Self { call: name.to_owned(), statements, shape }
@@ -116,12 +116,12 @@ impl Procedure {
     /// The arrays that it takes: their names and the types of their elements.
     fn arrays(&self) -> Vec<(String, &'static str)> {
         let mut arrays = vec![("lsns".to_owned(), "pg_lsn"), ("times".to_owned(), "timestamptz")];
-        if self.shape.form == Form::Each {
+        if self.shape.form == ProcedureForm::Each {
             arrays.push(("bounds".to_owned(), "timestamptz"));
         }
         let mut number = 0;
         for (kind, statement) in (1..).zip(&self.statements) {
-            if self.shape.form == Form::Together {
+            if self.shape.form == ProcedureForm::Together {
                 arrays.push((format!("e{kind}"), "integer"));
             }
             if statement.is_met {
@@ -153,8 +153,8 @@ impl Procedure {
     /// The statement that creates it.
     pub(super) fn create_sql(&self, plans: &[Plan]) -> String {
         let body = match self.shape.form {
-            Form::Each => self.each(plans),
-            Form::Together => self.together(plans),
+            ProcedureForm::Each => self.each(plans),
+            ProcedureForm::Together => self.together(plans),
         };
         let arrays = self.arrays();
         let arrays = arrays.iter().map(|(name, element)| format!(", {name} {element}[]"));

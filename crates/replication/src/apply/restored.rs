@@ -1,4 +1,5 @@
-//! What a restore has left to apply: transactions that the copied node had received, and not applied, by its moment.
+//! Applies the transactions that a restore leaves pending: those that the backed-up node had received, but not
+//! applied, at the recovery target.
 
 use std::sync::Arc;
 
@@ -7,23 +8,23 @@ use anyhow::{Context as _, Result};
 use super::{Source, run, settle_progress};
 use crate::lifecycle::bootstrap;
 use crate::lifecycle::seed::RESTORED;
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 use crate::spool::{self, SpoolId};
 
 /// Applies it, before anything of the new lives of the nodes.
 ///
 /// # Errors
 /// As [`run`]; it is done to its end the next time then.
-pub(crate) async fn apply(recent: &Arc<Recent>) -> Result<()> {
+pub(crate) async fn apply(recent: &Arc<RecentWrites>) -> Result<()> {
     let dir = recent.node.config.spool_dir.join(RESTORED);
     if !dir.exists() {
         return Ok(());
     }
-    for (origin, incarnation, path) in spool::lives(&dir)? {
+    for (origin, incarnation, path) in spool::list_incarnations(&dir)? {
         let id = SpoolId { cluster: recent.node.identity.cluster_id, origin, incarnation };
         let (_writer, spool) = spool::open(&path, id, recent.node.config.spool)?;
         let last = *spool.tail_watch().borrow();
-        tracing::info!(%origin, "applying what the backup's node had received and not yet applied");
+        tracing::info!(%origin, "applying transactions that the backed-up node had received but not applied");
         bootstrap::ensure_origins(&recent.node, [(origin, incarnation)]).await?;
         let source = Source { origin, incarnation, spool, is_restored: true };
         settle_progress(recent, &source).await?;
@@ -31,12 +32,13 @@ pub(crate) async fn apply(recent: &Arc<Recent>) -> Result<()> {
         tokio::select! {
             ended = run(recent.clone(), source) => match ended? {},
             applied = visible.wait_for(|visible| visible.get(origin) >= last) => {
-                applied.context("progress is gone")?;
+                applied.context("could not wait for the apply progress")?;
             }
         }
     }
     // On disk, before nothing of it is left here.
     let client = recent.node.sql("restored").await?;
     client.query(synapsedb_cluster::postgres::FLUSH_WAL, &[]).await?;
-    std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))
+    std::fs::remove_dir_all(&dir)
+        .with_context(|| format!("could not remove directory \"{}\"", dir.display()))
 }

@@ -1,4 +1,4 @@
-//! A run that is being gathered: consecutive transactions of one shape, as arrays for the procedure that applies them.
+//! Collects a run: consecutive transactions of one shape, encoded as the array arguments of their apply procedure.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use synapsedb_core::time::Timestamp;
 use super::array::Array;
 use super::element::Element;
 use super::plan::{Plan, RowChange, Shape};
-use super::procedure::{Form, Procedure};
+use super::procedure::{Procedure, ProcedureForm};
 use crate::spool::Header;
 
 /// Transactions of a run: about two milliseconds of work.
@@ -47,8 +47,8 @@ impl Statement<'_> {
     }
 }
 
-/// The rows of one kind: for the procedure's statement of that number.
-struct Rows {
+/// The array arguments for the rows of one of a procedure's statements.
+struct RowArrays {
     /// One for each value of the statement.
     values: Vec<Array>,
     /// How many there are, and how many at the end of the last transaction.
@@ -57,11 +57,11 @@ struct Rows {
     /// How many there are at the end of each transaction.
     ends: Array,
     /// For updates and deletes of many rows at once.
-    met: Option<Met>,
+    met: Option<ExpectedRows>,
 }
 
-/// Which rows a statement for the rows of a group has to meet.
-struct Met {
+/// The rows that the statement for a group must affect.
+struct ExpectedRows {
     /// Of each row, up to which commit time its writer had certainly seen others.
     bounds: Array,
     /// How many rows the group meets up to the end of each transaction.
@@ -72,9 +72,9 @@ struct Met {
     rows: Vec<Digest>,
 }
 
-impl Rows {
+impl RowArrays {
     fn new(elements: &[Element], is_met: bool) -> Self {
-        let met = || Met {
+        let met = || ExpectedRows {
             bounds: Array::new(Element::Timestamptz),
             counts: Array::new(Element::Int4),
             last: HashMap::new(),
@@ -145,7 +145,7 @@ pub(super) struct Run {
     /// For transactions that are repeated one by one.
     bounds: Array,
     /// By kind; by statement where they are repeated one by one.
-    rows: Vec<Rows>,
+    rows: Vec<RowArrays>,
     pub(super) last: Lsn,
     pub(super) last_time: Timestamp,
     pub(super) transactions: u64,
@@ -156,7 +156,8 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn new(procedure: Arc<Procedure>) -> Self {
         let statements = procedure.statements.iter();
-        let rows = statements.map(|statement| Rows::new(&statement.elements, statement.is_met));
+        let rows =
+            statements.map(|statement| RowArrays::new(&statement.elements, statement.is_met));
         Self {
             lsns: Array::new(Element::Lsn),
             times: Array::new(Element::Timestamptz),
@@ -179,8 +180,9 @@ impl Run {
         (statements, plans): (&[Statement<'_>], &[Plan]),
         group_max: usize,
     ) -> Result<bool> {
+        assert!(header.commit_lsn > self.last, "a run must be in the commit order of its origin");
         let Some(alone) = self.push_rows(statements, plans)? else {
-            self.rows.iter_mut().for_each(Rows::take_back);
+            self.rows.iter_mut().for_each(RowArrays::take_back);
             return Ok(false);
         };
         let joins = !alone && self.group.takes(header.commit_time, group_max);
@@ -231,11 +233,11 @@ impl Run {
     /// The arrays, in the order of the procedure's parameters.
     pub(super) fn finish(self) -> Vec<Vec<u8>> {
         let mut arrays = vec![self.lsns, self.times];
-        if self.procedure.shape.form == Form::Each {
+        if self.procedure.shape.form == ProcedureForm::Each {
             arrays.push(self.bounds);
         }
         for rows in self.rows {
-            if self.procedure.shape.form == Form::Together {
+            if self.procedure.shape.form == ProcedureForm::Together {
                 arrays.push(rows.ends);
             }
             arrays.extend(rows.met.into_iter().flat_map(|met| [met.bounds, met.counts]));

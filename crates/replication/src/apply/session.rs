@@ -1,4 +1,5 @@
-//! One pipelined session of the applier: many transactions in flight, answers read while more is sent.
+//! The pipelined session of an apply worker. Many transactions are in flight, and responses are read while further
+//! statements are sent.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
@@ -79,14 +80,16 @@ pub(crate) struct Outcome {
     pub(crate) ineffective: u64,
 }
 
-enum Expected {
+/// A response that the server has yet to send.
+enum ExpectedResponse {
     /// A statement that is prepared, by its name.
     Prepared(String),
     Statement(Purpose),
-    Sync(Option<Sent>),
+    Sync(Option<SentTransactions>),
 }
 
-struct Sent {
+/// The transaction or run that a Sync message ends.
+struct SentTransactions {
     commit_lsn: Lsn,
     transactions: u64,
     run: bool,
@@ -96,7 +99,7 @@ struct Sent {
 pub(crate) struct ApplySession {
     reader: Reader,
     writer: Writer,
-    expected: VecDeque<Expected>,
+    expected: VecDeque<ExpectedResponse>,
     outcomes: VecDeque<Outcome>,
     error: Option<ServerError>,
     failed_ddl: Option<usize>,
@@ -135,8 +138,8 @@ struct OwnerCode {
     immediate: bool,
 }
 
-/// What a statement answered.
-pub(crate) struct StatementAnswer {
+/// The result of a statement.
+pub(crate) struct StatementResult {
     /// Its rows, in text form unless [`ApplySession::request_binary_results`] was called.
     pub(crate) rows: Vec<Vec<Option<Bytes>>>,
     /// The rows that it affected.
@@ -240,7 +243,7 @@ impl ApplySession {
         frontend::parse(name, sql, [], self.writer.buffer())?;
         match self.skips {
             true => self.unprepared.push(name.to_owned()),
-            false => self.expected.push_back(Expected::Prepared(name.to_owned())),
+            false => self.expected.push_back(ExpectedResponse::Prepared(name.to_owned())),
         }
         Ok(())
     }
@@ -259,25 +262,31 @@ impl ApplySession {
         bind::write(&mut self.writer, name, parameters, &self.shared, binary_results)?;
         frontend::execute("", 0, self.writer.buffer())?;
         if !self.skips {
-            self.expected.push_back(Expected::Statement(purpose));
+            self.expected.push_back(ExpectedResponse::Statement(purpose));
         }
         Ok(())
     }
 
+    /// Sets the statement timeout for the rest of the open transaction. Zero disables the timeout.
+    pub(crate) fn limit_statements(&mut self, limit_ms: u64) -> Result<()> {
+        let limit = limit_ms.to_string();
+        self.execute("limit", &[Parameter::Text(limit.as_bytes())], Purpose::Other)
+    }
+
     /// Ends a transaction: the server commits it unless one of its statements failed.
     pub(crate) fn sync(&mut self, commit_lsn: Lsn) {
-        self.sent(Sent { commit_lsn, transactions: 1, run: false });
+        self.sent(SentTransactions { commit_lsn, transactions: 1, run: false });
     }
 
     /// Ends a call that applies a run of transactions.
     pub(crate) fn sync_run(&mut self, last: Lsn, transactions: u64) {
-        self.sent(Sent { commit_lsn: last, transactions, run: true });
+        self.sent(SentTransactions { commit_lsn: last, transactions, run: true });
     }
 
-    fn sent(&mut self, sent: Sent) {
+    fn sent(&mut self, sent: SentTransactions) {
         frontend::sync(self.writer.buffer());
         self.skips = false;
-        self.expected.push_back(Expected::Sync(Some(sent)));
+        self.expected.push_back(ExpectedResponse::Sync(Some(sent)));
         self.in_flight += 1;
     }
 
@@ -289,13 +298,13 @@ impl ApplySession {
         &mut self,
         sql: &str,
         parameters: &[Parameter<'_>],
-    ) -> Result<Result<StatementAnswer, ServerError>> {
+    ) -> Result<Result<StatementResult, ServerError>> {
         self.prepare("", sql)?;
         self.execute("", parameters, Purpose::Lookup)?;
         self.end_batch().await?;
         Ok(match self.error.take() {
             Some(error) => Err(error),
-            None => Ok(StatementAnswer {
+            None => Ok(StatementResult {
                 rows: std::mem::take(&mut self.rows),
                 affected: self.affected,
             }),
@@ -314,7 +323,7 @@ impl ApplySession {
         self.affected = 0;
         frontend::sync(self.writer.buffer());
         self.skips = false;
-        self.expected.push_back(Expected::Sync(None));
+        self.expected.push_back(ExpectedResponse::Sync(None));
         while !self.expected.is_empty() {
             // While the server answers it may wait for us to read: both directions at once.
             self.exchange().await?;
@@ -342,7 +351,7 @@ impl ApplySession {
     /// Runs statements outside of any applied transaction and waits for them.
     pub(crate) async fn query(&mut self, sql: &str) -> Result<Vec<Vec<Option<Bytes>>>> {
         frontend::query(sql, self.writer.buffer())?;
-        self.expected.push_back(Expected::Sync(None));
+        self.expected.push_back(ExpectedResponse::Sync(None));
         self.rows.clear();
         self.writer.flush().await?;
         while !self.expected.is_empty() {
@@ -429,12 +438,12 @@ impl ApplySession {
     fn answer(&mut self, tag: u8, body: Bytes) -> Result<()> {
         match tag {
             b'1' => {
-                if matches!(self.expected.front(), Some(Expected::Prepared(_))) {
+                if matches!(self.expected.front(), Some(ExpectedResponse::Prepared(_))) {
                     self.expected.pop_front();
                 }
             }
             b'C' | b'I' => {
-                if let Some(Expected::Statement(purpose)) = self.expected.front() {
+                if let Some(ExpectedResponse::Statement(purpose)) = self.expected.front() {
                     match purpose {
                         Purpose::Row if affected_none(&body) => self.ineffective += 1,
                         Purpose::Lookup => {
@@ -448,41 +457,22 @@ impl ApplySession {
                 }
             }
             b'D' => match self.expected.front() {
-                Some(Expected::Statement(Purpose::Lookup) | Expected::Sync(None)) => {
+                Some(
+                    ExpectedResponse::Statement(Purpose::Lookup) | ExpectedResponse::Sync(None),
+                ) => {
                     self.rows.push(data_row(body)?);
                 }
-                Some(Expected::Statement(Purpose::Call)) => {
+                Some(ExpectedResponse::Statement(Purpose::Call)) => {
                     self.ineffective += text(&data_row(body)?, 0)?.parse::<u64>()?;
                 }
-                Some(Expected::Statement(_) | Expected::Prepared(_) | Expected::Sync(Some(_)))
+                Some(
+                    ExpectedResponse::Statement(_)
+                    | ExpectedResponse::Prepared(_)
+                    | ExpectedResponse::Sync(Some(_)),
+                )
                 | None => {}
             },
-            b'E' => {
-                let error = ServerError::parse(&body);
-                if let Some(Expected::Statement(Purpose::Ddl(index))) = self.expected.front() {
-                    self.failed_ddl = Some(*index);
-                }
-                if self.owner_code.in_flight {
-                    self.named.values_mut().for_each(|named| named.is_intact = false);
-                }
-                // The server skips everything up to the next Sync.
-                loop {
-                    match self.expected.front() {
-                        Some(Expected::Statement(_)) => {}
-                        Some(Expected::Prepared(name)) => {
-                            self.named
-                                .entry(name.clone())
-                                .and_modify(|named| named.is_intact = false);
-                            self.unprepared.push(name.clone());
-                        }
-                        Some(Expected::Sync(_)) | None => break,
-                    }
-                    self.expected.pop_front();
-                }
-                // What is sent from now on is skipped too, if that Sync was not sent yet.
-                self.skips = self.expected.is_empty();
-                self.error.get_or_insert(error);
-            }
+            b'E' => self.record_error(ServerError::parse(&body)),
             b'Z' => {
                 self.ready()?;
                 self.owner_code.in_flight &= !self.expected.is_empty();
@@ -492,9 +482,38 @@ impl ApplySession {
         Ok(())
     }
 
+    /// Handles an ErrorResponse message.
+    fn record_error(&mut self, error: ServerError) {
+        if let Some(ExpectedResponse::Statement(Purpose::Ddl(index))) = self.expected.front() {
+            self.failed_ddl = Some(*index);
+        }
+        if self.owner_code.in_flight {
+            self.named.values_mut().for_each(|named| named.is_intact = false);
+        }
+        // The server skips everything up to the next Sync.
+        loop {
+            match self.expected.front() {
+                Some(ExpectedResponse::Statement(_)) => {}
+                Some(ExpectedResponse::Prepared(name)) => {
+                    self.named.entry(name.clone()).and_modify(|named| named.is_intact = false);
+                    self.unprepared.push(name.clone());
+                }
+                Some(ExpectedResponse::Sync(_)) | None => break,
+            }
+            self.expected.pop_front();
+        }
+        // What is sent from now on is skipped too, if that Sync was not sent yet.
+        self.skips = self.expected.is_empty();
+        self.error.get_or_insert(error);
+    }
+
     fn ready(&mut self) -> Result<()> {
         match self.expected.pop_front() {
-            Some(Expected::Sync(Some(Sent { commit_lsn, transactions, run }))) => {
+            Some(ExpectedResponse::Sync(Some(SentTransactions {
+                commit_lsn,
+                transactions,
+                run,
+            }))) => {
                 let error = self.error.take();
                 let (failed_ddl, ineffective) =
                     (self.failed_ddl.take(), std::mem::take(&mut self.ineffective));
@@ -509,9 +528,9 @@ impl ApplySession {
                 self.in_flight -= 1;
                 Ok(())
             }
-            Some(Expected::Sync(None)) => Ok(()),
-            Some(Expected::Statement(_) | Expected::Prepared(_)) | None => {
-                Err(anyhow!("the server is ready where an answer was expected"))
+            Some(ExpectedResponse::Sync(None)) => Ok(()),
+            Some(ExpectedResponse::Statement(_) | ExpectedResponse::Prepared(_)) | None => {
+                Err(anyhow!("unexpected ReadyForQuery message from the server"))
             }
         }
     }
@@ -527,7 +546,7 @@ fn affected_none(command_tag: &[u8]) -> bool {
 }
 
 fn data_row(mut body: Bytes) -> Result<Vec<Option<Bytes>>> {
-    let short = || anyhow!("a row of the server is cut short");
+    let short = || anyhow!("truncated DataRow message from the server");
     if body.remaining() < 2 {
         return Err(short());
     }
@@ -548,7 +567,9 @@ fn data_row(mut body: Bytes) -> Result<Vec<Option<Bytes>>> {
 
 /// A column of a row as text.
 pub(crate) fn text(row: &[Option<Bytes>], column: usize) -> Result<&str> {
-    let bytes =
-        row.get(column).and_then(Option::as_ref).context("a column of the server is missing")?;
+    let bytes = row
+        .get(column)
+        .and_then(Option::as_ref)
+        .context("a column in a query result is missing or null")?;
     Ok(std::str::from_utf8(bytes)?)
 }

@@ -1,4 +1,4 @@
-//! What a statement of a plan does, for one row or for many, and where it finds its values.
+//! The kinds of statements that a plan generates, for one row or many, and where each kind reads its values.
 
 use synapsedb_core::change::{Change, OldTuple, Value};
 

@@ -1,14 +1,14 @@
-//! The statements that the plans write, as text.
+//! Tests of the SQL that plans generate.
 #![allow(clippy::unwrap_used)]
 
 use expect_test::{Expect, expect};
 use synapsedb_core::change::{Column, Relation, ReplicaIdentity, Value};
 use synapsedb_core::ids::NodeId;
 
-use super::check::VersionCheck;
-use super::column::{Local, LocalColumn};
+use super::column::{LocalColumn, LocalTable};
 use super::plan::{Plan, RowChange, Shape};
-use crate::recent::inherited::Inherited;
+use super::version_check::VersionCheck;
+use crate::recent::inherited::InheritedRows;
 use crate::recent::keys::{LocalKeys, UniqueIndex};
 
 fn node(number: u16) -> NodeId {
@@ -37,7 +37,7 @@ fn relation(columns: Vec<Column>, identity: ReplicaIdentity) -> Relation {
 fn check() -> VersionCheck {
     VersionCheck {
         origins: vec![(1, node(2)), (2, node(3))],
-        ..VersionCheck::new(node(2), node(1), Inherited::default())
+        ..VersionCheck::new(node(2), node(1), InheritedRows::default())
     }
 }
 
@@ -68,7 +68,7 @@ fn keyed() -> Plan {
     Plan::new(
         0,
         &relation(columns, ReplicaIdentity::Default),
-        &Local { columns: here.to_vec(), ever: 3, ..Local::default() },
+        &LocalTable { columns: here.to_vec(), ever: 3, ..LocalTable::default() },
         LocalKeys::default(),
         check(),
     )
@@ -180,7 +180,7 @@ fn a_table_without_a_key_is_found_by_its_whole_row() {
     let mut plan = Plan::new(
         3,
         &relation(columns, ReplicaIdentity::Full),
-        &Local { columns: here.to_vec(), ever: 3, ..Local::default() },
+        &LocalTable { columns: here.to_vec(), ever: 3, ..LocalTable::default() },
         LocalKeys::default(),
         check(),
     )
@@ -215,7 +215,7 @@ fn a_missing_column_is_named() {
     let error = Plan::new(
         0,
         &relation(columns, ReplicaIdentity::Default),
-        &Local { columns: here.to_vec(), ever: 3, ..Local::default() },
+        &LocalTable { columns: here.to_vec(), ever: 3, ..LocalTable::default() },
         LocalKeys::default(),
         check(),
     )
@@ -229,7 +229,7 @@ fn a_missing_column_is_named() {
 fn on_a_copy_old_rows_without_an_origin_are_of_the_copied_node() {
     let local = [local("id", "bigint", true)];
     let relation = relation(vec![column("id", true)], ReplicaIdentity::Default);
-    let inherited = Inherited::new(vec![(777, node(2))]);
+    let inherited = InheritedRows::new(vec![(777, node(2))]);
     let check = VersionCheck {
         // Two lives of node 2, which was copied, and node 3.
         origins: vec![(1, node(2)), (4, node(2)), (2, node(3))],
@@ -238,7 +238,7 @@ fn on_a_copy_old_rows_without_an_origin_are_of_the_copied_node() {
     let mut plan = Plan::new(
         0,
         &relation,
-        &Local { columns: local.to_vec(), ever: 3, ..Local::default() },
+        &LocalTable { columns: local.to_vec(), ever: 3, ..LocalTable::default() },
         LocalKeys::default(),
         check,
     )
@@ -271,7 +271,12 @@ fn a_column_that_was_made_anew_here_is_as_in_all_rows_from_before() {
     let mut remade = Plan::new(
         0,
         &relation(columns, ReplicaIdentity::Default),
-        &Local { columns: here_too.to_vec(), ever: 3, gone: gone.to_vec(), ..Local::default() },
+        &LocalTable {
+            columns: here_too.to_vec(),
+            ever: 3,
+            gone: gone.to_vec(),
+            ..LocalTable::default()
+        },
         LocalKeys::default(),
         check(),
     )
@@ -296,7 +301,12 @@ fn what_the_origin_does_not_have_yet_is_filled_in_and_what_is_gone_here_is_left_
     let mut plan = Plan::new(
         0,
         &relation(columns.clone(), ReplicaIdentity::Default),
-        &Local { columns: here.to_vec(), ever: 3, gone: gone.to_vec(), ..Local::default() },
+        &LocalTable {
+            columns: here.to_vec(),
+            ever: 3,
+            gone: gone.to_vec(),
+            ..LocalTable::default()
+        },
         LocalKeys::default(),
         check(),
     )
@@ -339,7 +349,7 @@ fn what_the_origin_does_not_have_yet_is_filled_in_and_what_is_gone_here_is_left_
     let never = Plan::new(
         0,
         &relation(columns, ReplicaIdentity::Default),
-        &Local { columns: here.to_vec(), ever: 3, ..Local::default() },
+        &LocalTable { columns: here.to_vec(), ever: 3, ..LocalTable::default() },
         LocalKeys::default(),
         check(),
     );
@@ -356,7 +366,12 @@ fn indexed(indexes: Vec<UniqueIndex>) -> Plan {
     let columns = vec![column("id", true), column("v", false)];
     let here = vec![local("id", "integer", true), local("v", "text", false)];
     let relation = relation(columns, ReplicaIdentity::Default);
-    let local = Local { columns: here, ever: 2, holds_more: indexes.len() > 1, ..Local::default() };
+    let local = LocalTable {
+        columns: here,
+        ever: 2,
+        holds_more: indexes.len() > 1,
+        ..LocalTable::default()
+    };
     Plan::new(0, &relation, &local, LocalKeys::new(indexes, None), check()).unwrap()
 }
 

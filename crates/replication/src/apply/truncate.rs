@@ -1,27 +1,30 @@
-//! A truncate that meets no row of others removes all rows at once, and its transaction goes on as any other: so does
-//! nearly every load that empties its table first.
+//! Applies a `TRUNCATE` on the fast path. If the tables have no concurrently written rows, all rows are removed with
+//! one statement and the transaction continues normally. This covers nearly every bulk load that empties its table
+//! first.
 
 use synapsedb_cluster::postgres::as_owner::OwnerStatement;
 use synapsedb_core::change::Change;
-use synapsedb_core::history::{Replaces, Writer};
+use synapsedb_core::history::{WriteScope, Writer};
 use synapsedb_pg::quote;
 
-use super::gate::sql_bound;
-use super::lane::{Lane, Step};
-use super::session::Purpose;
+use super::delivery::sql_bound;
+use super::plan::Plan;
+use super::session::{ApplySession, Purpose};
+use super::worker::{ApplyResult, ApplyWorker};
 use crate::recent;
 
-impl Lane<'_> {
+impl ApplyWorker<'_> {
     /// Empties tables that have only rows here which the truncate had seen. Where others have written meanwhile, its
     /// transaction is applied row by row.
-    pub(super) async fn truncate(&mut self, relations: &[u32]) -> Step<()> {
+    pub(super) async fn truncate(&mut self, relations: &[u32]) -> ApplyResult<()> {
         let plans = self.truncated(relations).await?;
-        let Some(tables) = self.tables(&plans) else { return Ok(()) };
+        let Some(tables) = table_list(&self.plans, &plans) else { return Ok(()) };
         let has_policy = |plan: &usize| {
             self.plans[*plan].keys.as_ref().is_some_and(|keys| keys.policy().is_some())
         };
         if plans.iter().any(has_policy) {
-            return Err(self.refuse("a truncate of a table with a policy of its own".to_owned()));
+            return Err(self
+                .refuse("TRUNCATE affects a table with a non-default conflict policy".to_owned()));
         }
         // The server takes the command itself only behind a BEGIN, and here the protocol alone holds the transaction.
         let lock = format!("begin lock table {tables} in access exclusive mode; end");
@@ -33,24 +36,26 @@ impl Lane<'_> {
             self.note(*plan, &[Change::Truncate { relations, cascade, restart_identity }])?;
         }
         // Many rows may be looked at.
-        self.limit_statements(0)?;
+        self.session.limit_statements(0)?;
         // Without its slot nobody says what was written here.
-        let told = !self.recent.node.board.has_lost_slot();
+        let told = !self.recent.node.activity.has_lost_slot();
         if told {
-            self.await_told().await?;
+            self.await_local_decoding().await?;
         }
         // A partition that the truncate does not name was made elsewhere meanwhile.
         let has_partitions = plans.iter().any(|plan| self.plans[*plan].is_partitioned);
         if !(told && self.has_seen_all()) && (has_partitions || self.holds_unseen(&plans).await?) {
-            return Err(self.refuse("a truncate meets rows that it had not seen".to_owned()));
+            return Err(
+                self.refuse("TRUNCATE affects rows that were written concurrently".to_owned())
+            );
         }
-        let truncate = self.truncate_statement(&plans, &tables);
+        let truncate = truncate_statement(&mut self.session, &self.plans, &plans, &tables);
         self.session.queue(&truncate, &[])?;
-        self.limit_statements(self.recent.node.config.row_timeout_ms)
+        Ok(self.session.limit_statements(self.recent.node.config.row_timeout_ms)?)
     }
 
     /// The plans of the tables that a truncate names.
-    pub(super) async fn truncated(&mut self, relations: &[u32]) -> Step<Vec<usize>> {
+    pub(super) async fn truncated(&mut self, relations: &[u32]) -> ApplyResult<Vec<usize>> {
         let mut plans = Vec::with_capacity(relations.len());
         for relation in relations {
             // A table of the internal schema was left out by the publisher.
@@ -61,22 +66,11 @@ impl Lane<'_> {
         Ok(plans)
     }
 
-    /// The tables of plans as a list for a statement that is about nothing but them; `None` without any. One with
-    /// partitions is never meant alone.
-    pub(super) fn tables(&self, plans: &[usize]) -> Option<String> {
-        let named = |plan: &usize| {
-            let plan = &self.plans[*plan];
-            format!("{}{}", if plan.is_partitioned { "" } else { "only " }, plan.table())
-        };
-        let tables: Vec<_> = plans.iter().map(named).collect();
-        (!tables.is_empty()).then(|| tables.join(", "))
-    }
-
     /// Whether there is a row whose writer the open transaction may not have seen.
-    async fn holds_unseen(&mut self, plans: &[usize]) -> Step<bool> {
+    async fn holds_unseen(&mut self, plans: &[usize]) -> ApplyResult<bool> {
         // Not that from the beginning of the transaction: until the table was locked, others may have written to it.
-        let Some(header) = &self.header else { return Ok(true) };
-        let bound = sql_bound(self.seen_until(&self.recent.history(), header, Replaces::Row));
+        let Some(header) = self.cursor.header() else { return Ok(true) };
+        let bound = sql_bound(self.seen_until(&self.recent.history(), header, WriteScope::Row));
         for plan in plans {
             let (table, seen) =
                 (self.plans[*plan].table(), self.plans[*plan].seen("$1::timestamptz"));
@@ -95,19 +89,34 @@ impl Lane<'_> {
         Ok(false)
     }
 
-    /// The statement that removes all rows of the plans' tables, which are listed as by [`Lane::tables`]. RESTART
-    /// IDENTITY is for the node that ran it: the others give other numbers.
-    pub(super) fn truncate_statement(&mut self, plans: &[usize], tables: &str) -> String {
-        let first =
-            OwnerStatement::new(self.plans[plans[0]].table(), &format!("truncate {tables}"), &[]);
-        let all = plans[1..].iter().fold(first, |all, plan| all.also(self.plans[*plan].table()));
-        self.session.owner_statement(all).count()
-    }
-
     /// Whether the open transaction had seen everything that is known to be written here.
     pub(super) fn has_seen_all(&self) -> bool {
-        let Some(header) = &self.header else { return false };
+        let Some(header) = self.cursor.header() else { return false };
         let version = recent::version(self.source.origin, header);
         self.recent.history().has_seen_all(&Writer { version, vector: &header.vector })
     }
+}
+
+/// The tables of plans as a list for a statement that is about nothing but them; `None` without any. One with
+/// partitions is never meant alone.
+pub(super) fn table_list(cache: &[Plan], plans: &[usize]) -> Option<String> {
+    let named = |plan: &usize| {
+        let plan = &cache[*plan];
+        format!("{}{}", if plan.is_partitioned { "" } else { "only " }, plan.table())
+    };
+    let tables: Vec<_> = plans.iter().map(named).collect();
+    (!tables.is_empty()).then(|| tables.join(", "))
+}
+
+/// The statement that removes all rows of the plans' tables, which are listed as by [`table_list`]. RESTART
+/// IDENTITY is for the node that ran it: the others give other numbers.
+pub(super) fn truncate_statement(
+    session: &mut ApplySession,
+    cache: &[Plan],
+    plans: &[usize],
+    tables: &str,
+) -> String {
+    let first = OwnerStatement::new(cache[plans[0]].table(), &format!("truncate {tables}"), &[]);
+    let all = plans[1..].iter().fold(first, |all, plan| all.also(cache[*plan].table()));
+    session.owner_statement(all).count()
 }

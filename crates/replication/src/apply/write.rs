@@ -1,71 +1,33 @@
-//! From the messages of a transaction to the statements that repeat them.
-
-use std::collections::HashSet;
+//! Translates the messages of a transaction into the statements that apply them.
 
 use anyhow::anyhow;
 use bytes::Bytes;
 use synapsedb_core::change::Change;
-use synapsedb_core::history::{Digest, Replaces, Writer};
+use synapsedb_core::history::{Digest, WriteScope, Writer};
 use synapsedb_pg::pgoutput::Message;
 
-use super::gate::sql_bound;
-use super::lane::{Lane, Step, Stop};
+use super::delivery::sql_bound;
 use super::plan::{Plan, RowChange, Shape};
 use super::session::{Parameter, Purpose};
+use super::worker::{ApplyError, ApplyResult, ApplyWorker};
 use crate::ddl::{Ddl, PREFIX as DDL_PREFIX};
-use crate::recent::{self, Side, relation_id};
+use crate::recent::{self, WriteSource, relation_id};
 use crate::spool::LARGE_BYTES;
 
 /// Rows from which on a run of changes goes as arrays: below, the single statements cost less.
 const BATCH_ROWS_MIN: usize = 4;
 
-/// Bytes of rows that one batch holds at most.
-const BATCH_BYTES: usize = 1 << 20;
-
-/// Up to which commit time the open transaction has seen the writers of rows, or wins, as SQL.
-#[derive(Default)]
-pub(super) struct Bounds {
-    of_rows: Bytes,
-    /// For writes that replace a part of the row, once one came.
-    of_parts: Option<Bytes>,
-}
-
-impl Bounds {
-    pub(super) fn new(of_rows: String) -> Self {
-        Self { of_rows: of_rows.into(), of_parts: None }
-    }
-}
-
-/// A run of changes of one shape of different rows of one table.
-pub(super) struct Batch {
-    plan: usize,
-    /// For many rows.
-    shape: Shape,
-    changes: Vec<Bytes>,
-    bytes: usize,
-    /// The rows that are updated or deleted.
-    rows: HashSet<Digest>,
-}
-
-impl Batch {
-    /// Nothing yet.
-    pub(super) fn new() -> Self {
-        let (changes, rows) = (Vec::new(), HashSet::new());
-        Self { plan: 0, shape: Shape::InsertMany, changes, bytes: 0, rows }
-    }
-}
-
-impl Lane<'_> {
-    pub(super) async fn message(&mut self, raw: Bytes) -> Step<()> {
+impl ApplyWorker<'_> {
+    pub(super) async fn message(&mut self, raw: Bytes) -> ApplyResult<()> {
         // Only rows are inserted before the transaction is whole.
-        if self.early.is_some() && !matches!(raw.first(), Some(b'I' | b'R')) {
-            Box::pin(self.await_whole()).await?;
+        if self.streamed.is_some() && !matches!(raw.first(), Some(b'I' | b'R')) {
+            Box::pin(self.await_complete()).await?;
         }
         match raw.first() {
             Some(b'I') => {
                 let plan = self.plan(relation_id(&raw)).await?;
-                if self.early.as_ref().is_some_and(|early| !early.takes(&self.plans[plan])) {
-                    Box::pin(self.await_whole()).await?;
+                if self.streamed.as_ref().is_some_and(|early| !early.takes(&self.plans[plan])) {
+                    Box::pin(self.await_complete()).await?;
                 }
                 self.flush_keyless_before(plan)?;
                 match raw.len() < LARGE_BYTES {
@@ -102,15 +64,18 @@ impl Lane<'_> {
     }
 
     /// Decodes a message that changes a row.
-    pub(super) fn decode_change<'m>(&self, raw: &'m [u8]) -> Step<Change<'m>> {
+    pub(super) fn decode_change<'m>(&self, raw: &'m [u8]) -> ApplyResult<Change<'m>> {
         match self.decode(raw)? {
             Message::Change(change) => Ok(change),
-            _ => Err(anyhow!("a spooled message is not the change that its tag announces").into()),
+            _ => {
+                Err(anyhow!("invalid spooled message: the content does not match the message type")
+                    .into())
+            }
         }
     }
 
     /// Sends a change as a statement of its own, without copying its large values.
-    fn alone(&mut self, plan: usize, raw: &Bytes, change: &Change<'_>) -> Step<()> {
+    fn alone(&mut self, plan: usize, raw: &Bytes, change: &Change<'_>) -> ApplyResult<()> {
         self.flush_batch()?;
         self.fits(plan, change)?;
         self.note(plan, std::slice::from_ref(change))?;
@@ -121,22 +86,21 @@ impl Lane<'_> {
     }
 
     /// Adds a change to the batch; what is in it is sent first if both cannot be in one statement.
-    fn gather(&mut self, plan: usize, shape: Shape, row: Option<Digest>, raw: Bytes) -> Step<()> {
-        let Batch { changes, bytes, rows, .. } = &self.batch;
-        let full =
-            changes.len() >= self.recent.node.config.apply_batch_rows || *bytes >= BATCH_BYTES;
-        let again = row.is_some_and(|row| rows.contains(&row));
-        if full || again || self.batch.plan != plan || self.batch.shape != shape {
+    fn gather(
+        &mut self,
+        plan: usize,
+        shape: Shape,
+        row: Option<Digest>,
+        raw: Bytes,
+    ) -> ApplyResult<()> {
+        if !self.batch.accepts(plan, &shape, row, self.recent.node.config.apply_batch_rows) {
             self.flush_batch()?;
-            (self.batch.plan, self.batch.shape) = (plan, shape);
         }
-        self.batch.bytes += raw.len();
-        self.batch.rows.extend(row);
-        self.batch.changes.push(raw);
+        self.batch.push(plan, shape, row, raw);
         Ok(())
     }
 
-    async fn other_message(&mut self, raw: &Bytes) -> Step<()> {
+    async fn other_message(&mut self, raw: &Bytes) -> ApplyResult<()> {
         match self.decode(raw)? {
             Message::Change(Change::Truncate { relations, .. }) => self.truncate(&relations).await,
             Message::LogicalMessage { prefix, content, .. } if prefix == DDL_PREFIX => {
@@ -157,24 +121,22 @@ impl Lane<'_> {
     }
 
     /// Notes what changes delete and claim. A transaction that must be looked at closely ends here.
-    pub(super) fn note(&mut self, plan: usize, changes: &[Change<'_>]) -> Step<()> {
+    pub(super) fn note(&mut self, plan: usize, changes: &[Change<'_>]) -> ApplyResult<()> {
         let Plan { keys, foreign, is_policy, .. } = &self.plans[plan];
         if *is_policy {
-            return Err(
-                self.refuse("a change of a policy is noted before others see it".to_owned())
-            );
+            return Err(self.refuse("the transaction changes a conflict policy".to_owned()));
         }
         if self.plans[plan].exact.is_some() {
-            return Err(self.refuse("two rows may have the same key for a while".to_owned()));
+            return Err(self.refuse("the table has a deferrable primary key".to_owned()));
         }
         if changes.iter().any(|change| self.plans[plan].renumbers(change)) {
-            return Err(self.refuse("an identity column has got another value".to_owned()));
+            return Err(self.refuse("the transaction updates an identity column".to_owned()));
         }
-        if let Some(early) = &mut self.early {
+        if let Some(early) = &mut self.streamed {
             early.insert(&self.plans[plan], changes);
             return Ok(());
         }
-        let Some(header) = self.header.as_ref().filter(|_| keys.is_some() || !foreign.is_empty())
+        let Some(header) = self.cursor.header().filter(|_| keys.is_some() || !foreign.is_empty())
         else {
             return Ok(());
         };
@@ -186,7 +148,7 @@ impl Lane<'_> {
         for change in changes {
             // Every change is noted, also after one that decides.
             closely |= keys.as_ref().is_some_and(|keys| {
-                recent::note(&mut history, keys, change, &writer, Side::Remote)
+                recent::note(&mut history, keys, change, &writer, WriteSource::Remote)
             });
             foreign.note(&mut history, change, &writer, &mut orphans);
         }
@@ -196,11 +158,11 @@ impl Lane<'_> {
     }
 
     /// The open transaction must be looked at closely.
-    pub(super) fn refuse_unseen(&self) -> Stop {
-        self.refuse("it meets a write that it had not seen".to_owned())
+    pub(super) fn refuse_unseen(&self) -> ApplyError {
+        self.refuse("the transaction conflicts with a concurrent write".to_owned())
     }
 
-    fn fits(&self, plan: usize, change: &Change<'_>) -> Step<()> {
+    fn fits(&self, plan: usize, change: &Change<'_>) -> ApplyResult<()> {
         let (Change::Insert { new: row, .. } | Change::Update { new: row, .. }) = change else {
             return Ok(());
         };
@@ -209,11 +171,11 @@ impl Lane<'_> {
             return Ok(());
         }
         let table = self.plans[plan].table();
-        Err(self.refuse(format!("a row of {table} has {} columns, not {width}", row.len())))
+        Err(self.refuse(format!("a row of {table} has {} columns, expected {width}", row.len())))
     }
 
     /// Sends the statement for one change.
-    pub(super) fn one(&mut self, plan: usize, change: &Change<'_>) -> Step<()> {
+    pub(super) fn one(&mut self, plan: usize, change: &Change<'_>) -> ApplyResult<()> {
         let Some(change) = RowChange::of(change) else { return Ok(()) };
         let shape = change.shape();
         let bound = self.bound_for(&shape);
@@ -223,17 +185,15 @@ impl Lane<'_> {
 
     /// Up to which commit time the writer of a row may have been for a statement of this shape.
     fn bound_for(&mut self, shape: &Shape) -> Bytes {
-        if !shape.leaves_out() {
-            return self.bounds.of_rows.clone();
+        if let Some(known) = self.bounds.get(shape) {
+            return known;
         }
-        if let Some(known) = &self.bounds.of_parts {
-            return known.clone();
-        }
-        let made = self.header.as_ref().map_or_else(Bytes::new, |header| {
+        let made = self.cursor.header().map_or_else(Bytes::new, |header| {
             let history = self.recent.history();
-            sql_bound(self.seen_until(&history, header, Replaces::Part)).into()
+            sql_bound(self.seen_until(&history, header, WriteScope::Part)).into()
         });
-        self.bounds.of_parts.insert(made).clone()
+        self.bounds.set_partial(made.clone());
+        made
     }
 
     fn execute(
@@ -242,7 +202,7 @@ impl Lane<'_> {
         shape: &Shape,
         parameters: &[Parameter<'_>],
         purpose: Purpose,
-    ) -> Step<()> {
+    ) -> ApplyResult<()> {
         if self.plans[plan].has_user_code() {
             return self.execute_as_owner(plan, &self.plans[plan].sql(shape), parameters, purpose);
         }
@@ -261,7 +221,7 @@ impl Lane<'_> {
         sql: &str,
         parameters: &[Parameter<'_>],
         purpose: Purpose,
-    ) -> Step<()> {
+    ) -> ApplyResult<()> {
         let statement = self.plans[plan].for_owner(sql, parameters);
         let (statement, large) = statement.map_err(|error| self.refuse(error.to_string()))?;
         let sql = self.session.owner_statement(statement).count();
@@ -269,23 +229,23 @@ impl Lane<'_> {
         Ok(self.session.execute("", &large, purpose)?)
     }
 
-    pub(super) fn flush_batch(&mut self) -> Step<()> {
-        let batch = std::mem::replace(&mut self.batch, Batch::new());
-        let changes = batch.changes.iter().map(|raw| self.decode_change(raw));
-        let changes = changes.collect::<Step<Vec<_>>>()?;
+    pub(super) fn flush_batch(&mut self) -> ApplyResult<()> {
+        let (plan, shape, messages) = self.batch.take();
+        let changes = messages.iter().map(|raw| self.decode_change(raw));
+        let changes = changes.collect::<ApplyResult<Vec<_>>>()?;
         if changes.is_empty() {
             return Ok(());
         }
-        self.note(batch.plan, &changes)?;
-        changes.iter().try_for_each(|change| self.fits(batch.plan, change))?;
-        if changes.len() >= BATCH_ROWS_MIN && self.many(batch.plan, &batch.shape, &changes)? {
+        self.note(plan, &changes)?;
+        changes.iter().try_for_each(|change| self.fits(plan, change))?;
+        if changes.len() >= BATCH_ROWS_MIN && self.many(plan, &shape, &changes)? {
             return Ok(());
         }
-        changes.iter().try_for_each(|change| self.one(batch.plan, change))
+        changes.iter().try_for_each(|change| self.one(plan, change))
     }
 
     /// Sends one statement for many changes; answers whether their values can go so.
-    fn many(&mut self, plan: usize, shape: &Shape, changes: &[Change<'_>]) -> Step<bool> {
+    fn many(&mut self, plan: usize, shape: &Shape, changes: &[Change<'_>]) -> ApplyResult<bool> {
         let as_text = self.plans[plan].has_user_code();
         let arrays = match as_text {
             true => self.plans[plan].text_arrays(shape, changes),

@@ -1,4 +1,4 @@
-//! What the durability classes say of themselves, as the API returns it.
+//! The status of the durability classes, as the HTTP API returns it.
 
 use serde::Serialize;
 use utoipa::ToSchema;

@@ -1,12 +1,13 @@
-//! Decides what the publisher reports to its server as flushed and as applied: what releases the commits that wait.
+//! Decides which positions the publisher reports to its server as flushed and as applied. These reports release the
+//! waiting commits.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use synapsedb_core::durability::{Class, Facts, Pending, Quorum, Watch, reached};
+use synapsedb_core::durability::{Class, Facts, PendingCommits, Quorum, QuorumMonitor, reached};
 use synapsedb_core::lsn::Lsn;
 
-use super::{Ack, Durability, Members, View, lock, name};
+use super::{Ack, Durability, GateStatus, Members, name};
 use crate::spool::Tail;
 
 /// Commits that are answered for one by one; beyond that, neighbours share an answer.
@@ -18,8 +19,8 @@ const MEMBERS_MAX_AGE: Duration = Duration::from_millis(250);
 /// The publisher's own; see the [module](super).
 pub(crate) struct Gate<'a> {
     durability: &'a Durability,
-    durable: Level,
-    visible: Level,
+    durable: ClassState,
+    visible: ClassState,
     members: Members,
     members_read: Instant,
     newest: Lsn,
@@ -37,17 +38,18 @@ pub(crate) struct Positions {
     pub(crate) apply: Lsn,
 }
 
-struct Level {
+/// The unacknowledged commits and the quorum state of one durability class.
+struct ClassState {
     class: Class,
-    pending: Pending,
-    watch: Watch,
+    pending: PendingCommits,
+    watch: QuorumMonitor,
 }
 
-impl Level {
+impl ClassState {
     fn new(class: Class, durability: &Durability) -> Self {
         let config = durability.config();
-        let watch = Watch::new(config.on_lost_quorum, config.degrade_after_ms);
-        Self { class, pending: Pending::new(ENTRIES_MAX), watch }
+        let watch = QuorumMonitor::new(config.on_lost_quorum, config.degrade_after_ms);
+        Self { class, pending: PendingCommits::new(ENTRIES_MAX), watch }
     }
 
     /// Takes in what enough members have, and looks whether that keeps going on.
@@ -72,8 +74,8 @@ impl<'a> Gate<'a> {
     pub(crate) fn new(durability: &'a Durability, tail: &Tail, from: Lsn) -> Self {
         let mut gate = Self {
             durability,
-            durable: Level::new(Class::Quorum, durability),
-            visible: Level::new(Class::Applied, durability),
+            durable: ClassState::new(Class::Quorum, durability),
+            visible: ClassState::new(Class::Applied, durability),
             members: durability.members(),
             members_read: Instant::now(),
             newest: Lsn::ZERO,
@@ -126,7 +128,7 @@ impl<'a> Gate<'a> {
         let before = self.reported;
         self.reported =
             Positions { flush: flush.max(before.flush), apply: apply.max(before.apply) };
-        *lock(&self.durability.view) = View {
+        *self.durability.view.lock() = GateStatus {
             durable: self.durable.watch.state(),
             visible: self.visible.watch.state(),
             durable_waiting_ms: self.durable.pending.age_ms(now_ms),
@@ -171,9 +173,9 @@ fn tell(durability: &Durability, class: Class, state: Quorum, facts: Facts) {
                 connected,
                 needed,
                 waiting_ms,
-                "too few members acknowledge commits: \
-                the class is DEGRADED to local until they have caught up. What is committed now is lost with this \
-                node's disk (replication.durability.on_lost_quorum = \"degrade\")"
+                "too few members acknowledge commits: the class is DEGRADED to local until they have caught up. New \
+                 commits will be lost if this node's disk fails (replication.durability.on_lost_quorum = \
+                 \"degrade\")"
             );
         }
         Quorum::Met | Quorum::Lost(_) | Quorum::Degraded(_) => {

@@ -1,4 +1,4 @@
-//! What the durability classes count.
+//! The metrics of the durability classes.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -7,7 +7,7 @@ use synapsedb_core::durability::Class;
 
 use super::api::DurabilityBody;
 
-/// Gauges and counters, set by the gate and the keeper.
+/// Gauges and counters, set by the gate and the monitor.
 #[derive(Clone, Default)]
 pub(crate) struct Metrics {
     class: Gauge,

@@ -1,26 +1,27 @@
-//! Durability classes: what a commit here waits for, before the client is told of it.
+//! Durability classes: what a local commit waits for before it is acknowledged to the client.
 //!
-//! **Runs on:** every node, for the commits of its own server. **Invariant:** the server is told that a commit is safe
-//! only when enough members have it on their disks (`quorum`) or show it to readers (`applied`); where that rule is
-//! suspended, it is said in the log, the status, the metrics and `synapsedb.durability()`.
+//! **Runs on:** every node, for the commits of its own server. **Invariant:** a commit is reported to the server as
+//! safe only when enough members have it on disk (`quorum`) or have made it visible to readers (`applied`). Any
+//! suspension of this rule is reported in the log, the status, the metrics and `synapsedb.durability()`.
 //!
-//! The stream by which the publisher reads the WAL is the server's synchronous standby: what it reports as flushed and
-//! applied releases the sessions that wait with `synchronous_commit = on` and `remote_apply`. The [`gate`] decides what
-//! it reports, from the acknowledgements that the peers send back on their spool streams. The [`keeper`] makes the
-//! server ask ([`settings`]) and watches who waits.
+//! The publisher's replication connection is the server's synchronous standby. The positions that it reports as flushed
+//! and applied release the sessions that wait with `synchronous_commit = on` and `remote_apply`. The [`gate`] computes
+//! these positions from the acknowledgments that the peers return on their spool streams. The [`monitor`] configures
+//! the server ([`settings`]) and observes the waiting sessions.
 
 pub(crate) mod api;
 pub(crate) mod gate;
-pub(crate) mod keeper;
 mod metrics;
+pub(crate) mod monitor;
 pub(crate) mod settings;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use synapsedb_core::durability::{Class, OnLostQuorum, Quorum, is_outside_quorum, needed, reached};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
@@ -54,9 +55,9 @@ struct Peer {
     acknowledged: Instant,
 }
 
-/// What the gate decided last.
+/// The gate's most recent decision.
 #[derive(Clone, Copy, Debug, Default)]
-struct View {
+struct GateStatus {
     durable: Quorum,
     visible: Quorum,
     durable_waiting_ms: Option<u64>,
@@ -68,7 +69,7 @@ struct View {
     apply: Lsn,
 }
 
-/// What the gate, the streams of the peers and the keeper share.
+/// What the gate, the streams of the peers and the monitor share.
 pub(crate) struct Durability {
     node: Arc<ThisNode>,
     pub(crate) metrics: metrics::Metrics,
@@ -76,7 +77,7 @@ pub(crate) struct Durability {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     streams: AtomicU64,
     changed: Notify,
-    view: Mutex<View>,
+    view: Mutex<GateStatus>,
     /// Nobody waits for anything before it.
     unwaited: AtomicU64,
     /// Waits of class `applied` before it are given up.
@@ -100,7 +101,7 @@ impl Durability {
         node: Arc<ThisNode>,
         registry: &mut prometheus_client::registry::Registry,
     ) -> Self {
-        let starting = "the own WAL is not being read yet".to_owned();
+        let starting = "the local WAL is not being read yet".to_owned();
         Self {
             metrics: metrics::Metrics::register(registry, node.config.durability.class),
             node,
@@ -138,7 +139,7 @@ impl Durability {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed) + 1;
         let (ack, acknowledged) = (Ack::default(), Instant::now());
         let known = Peer { stream, incarnation, connected: true, ack, acknowledged };
-        lock(&self.peers).insert(peer, known);
+        self.peers.lock().insert(peer, known);
         AckStream { durability: self, peer, stream }
     }
 
@@ -199,7 +200,7 @@ impl Durability {
 
     /// What the members have acknowledged, and how many of them are connected, this one included.
     fn acks(&self, members: &Members) -> (Vec<Ack>, usize) {
-        let known = lock(&self.peers);
+        let known = self.peers.lock();
         let counted = members.peers.iter().filter_map(|(node, incarnation)| {
             known.get(node).filter(|peer| incarnation.is_none_or(|life| life == peer.incarnation))
         });
@@ -214,7 +215,7 @@ impl Durability {
         if self.hurry() != Class::Quorum {
             return false;
         }
-        let (members, known) = (self.members(), lock(&self.peers));
+        let (members, known) = (self.members(), self.peers.lock());
         let progress = |peer: &Peer| (peer.ack.durable, Reverse(peer.acknowledged));
         let own = known.get(&node).map(progress);
         let others = members.peers.keys().filter_map(|other| known.get(other));
@@ -224,7 +225,7 @@ impl Durability {
 
     /// Up to where a majority of the voters has this node's transactions on disk.
     pub(crate) fn majority_position(&self) -> Lsn {
-        let (state, known) = (self.node.raft.state(), lock(&self.peers));
+        let (state, known) = (self.node.raft.state(), self.peers.lock());
         let acknowledged = known.iter().filter_map(|(node, peer)| {
             (state.active(*node)?.incarnation == peer.incarnation).then_some(peer.ack.durable)
         });
@@ -241,7 +242,7 @@ impl Durability {
 
     /// Why the class is not in force, if it is not; `local` needs nothing.
     pub(crate) fn not_in_force(&self) -> Option<String> {
-        let reason = lock(&self.not_in_force).clone()?;
+        let reason = self.not_in_force.lock().clone()?;
         let class = self.endpoint_class();
         (class > Class::Local)
             .then(|| format!("durability class {} is not in force: {reason}", name(class)))
@@ -251,9 +252,9 @@ impl Durability {
     pub(crate) fn status(&self) -> DurabilityBody {
         let members = self.members();
         let (_, connected) = self.acks(&members);
-        let view = *lock(&self.view);
+        let view = *self.view.lock();
         let (state, since_ms) = self.state(&view);
-        let known = lock(&self.peers);
+        let known = self.peers.lock();
         let body = |node: &NodeId| {
             let peer = known.get(node);
             let ack = peer.map(|peer| peer.ack).unwrap_or_default();
@@ -266,7 +267,7 @@ impl Durability {
             }
         };
         let peers: Vec<_> = members.peers.keys().map(body).collect();
-        let reason = lock(&self.not_in_force).clone();
+        let reason = self.not_in_force.lock().clone();
         // The server asks for a standby that does not run yet, and which then would not have enough members.
         let unserved = self.config().class > Class::Local && reason.is_some();
         let state = if unserved && connected < members.needed { "lost" } else { state };
@@ -296,7 +297,7 @@ impl Durability {
     }
 
     /// The state in one word, and since when, in milliseconds since the start.
-    fn state(&self, view: &View) -> (&'static str, Option<u64>) {
+    fn state(&self, view: &GateStatus) -> (&'static str, Option<u64>) {
         let quorum = match (self.config().class, view.durable) {
             (Class::Applied, Quorum::Met) => view.visible,
             (_, durable) => durable,
@@ -335,7 +336,7 @@ impl AckStream<'_> {
     }
 
     fn update(&self, change: impl FnOnce(&mut Peer)) {
-        let mut peers = lock(&self.durability.peers);
+        let mut peers = self.durability.peers.lock();
         // A stream that was replaced by a newer one has no say.
         if let Some(peer) = peers.get_mut(&self.peer).filter(|peer| peer.stream == self.stream) {
             change(peer);
@@ -357,8 +358,4 @@ pub(crate) fn name(class: Class) -> &'static str {
         Class::Quorum => "quorum",
         Class::Applied => "applied",
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! The settings of the server by which its commits wait for the publisher's reports.
+//! The server settings that make commits wait for the publisher's status updates.
 
 use crate::this_node::ThisNode;
 use anyhow::{Context as _, Result, bail};
@@ -28,8 +28,8 @@ pub(crate) async fn put_in_force(client: &Client, class: Class) -> Result<()> {
     let ours = quote::ident(STANDBY);
     if !names.is_empty() && names != ours {
         bail!(
-            "the server has synchronous_standby_names = '{names}', which is not ours; nothing was changed. \
-             Empty it (ALTER SYSTEM RESET synchronous_standby_names) to have durability classes"
+            "the server has synchronous_standby_names = '{names}', which the agent did not set; nothing was \
+             changed. Run ALTER SYSTEM RESET synchronous_standby_names to enable durability classes"
         );
     }
     // `off` promises even less than local, and whoever runs the server may have set it.
@@ -44,14 +44,14 @@ pub(crate) async fn put_in_force(client: &Client, class: Class) -> Result<()> {
     client.query("select pg_catalog.pg_reload_conf()", &[]).await?;
     tracing::info!(
         class = super::name(class),
-        "commits of this server wait as their durability class says"
+        "commits on this server now wait according to their durability class"
     );
     Ok(())
 }
 
 async fn set(client: &Client, name: &str, value: &str) -> Result<()> {
     let sql = format!("alter system set {name} = {}", quote::literal(value));
-    client.batch_execute(&sql).await.with_context(|| format!("set {name} = {value}"))
+    client.batch_execute(&sql).await.with_context(|| format!("could not set {name} = {value}"))
 }
 
 /// Lets no commit wait while there is no slot: making one waits for all transactions to end, which would wait for the
@@ -68,7 +68,7 @@ pub(crate) async fn suspend_without_slot(node: &ThisNode, slot: &str) -> Result<
     }
     client.batch_execute("alter system reset synchronous_standby_names").await?;
     client.query("select pg_catalog.pg_reload_conf()", &[]).await?;
-    tracing::warn!("commits wait for no other node until the replication slot is there");
+    tracing::warn!("commits do not wait for other nodes until the replication slot exists");
     Ok(())
 }
 
@@ -85,7 +85,7 @@ pub(crate) async fn lift(client: &Client) -> Result<()> {
         client
             .batch_execute(&format!("alter system reset {name}"))
             .await
-            .with_context(|| format!("reset {name}"))?;
+            .with_context(|| format!("could not reset {name}"))?;
     }
     client.query("select pg_catalog.pg_reload_conf()", &[]).await?;
     Ok(())

@@ -7,8 +7,8 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::Config as PgConfig;
 use synapsedb_pg::{client, replication};
 
-use super::guard::Refused;
-use crate::recent::Recent;
+use super::guard::SafetyCheckError;
+use crate::recent::RecentWrites;
 use crate::spool::{Tail, Writer};
 use crate::this_node::ThisNode;
 use crate::this_node::origin::origin_name;
@@ -25,7 +25,7 @@ pub(crate) struct SlotLost(String);
 ///
 /// # Errors
 /// The server refuses a statement, or the sequences were laid out for another stride.
-pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
+pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
     let identity = &recent.node.identity;
     let client = recent.node.sql("bootstrap").await?;
     // As replica, so that the capture of DDL does not see it.
@@ -37,29 +37,29 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
     client.batch_execute("set lock_timeout = '100ms'").await?;
     for (what, sql) in [
         // Until the end it is seen by dumps, and may be changed.
-        ("what was hidden", include_str!("schema/reveal.sql")),
+        ("the removal of dump exclusions", include_str!("schema/reveal.sql")),
         ("schema synapsedb", include_str!("schema/schema.sql")),
         ("the detection of user code", include_str!("schema/user_code.sql")),
         ("the lock on definitions", include_str!("schema/definition_lock.sql")),
         ("the owner functions", include_str!("schema/as_owner.sql")),
         ("the administrator", include_str!("schema/admin.sql")),
-        ("what all databases share", include_str!("schema/globals.sql")),
+        ("the replication of global objects", include_str!("schema/globals.sql")),
         ("the sequences", include_str!("schema/sequences.sql")),
-        ("the values of a rewrite", include_str!("schema/values.sql")),
+        ("the replication of rewritten values", include_str!("schema/values.sql")),
         ("the indexes that became valid", include_str!("schema/indexes.sql")),
         ("the capture of DDL", include_str!("schema/capture.sql")),
-        ("the upkeep of keys", include_str!("schema/upkeep.sql")),
+        ("the maintenance of replica identities", include_str!("schema/upkeep.sql")),
         ("the policies", include_str!("schema/policy.sql")),
-        ("the repetition of DDL", include_str!("schema/run_ddl.sql")),
-        ("the notes of alterations", include_str!("schema/altered.sql")),
+        ("the replay of DDL", include_str!("schema/run_ddl.sql")),
+        ("the tracking of table alterations", include_str!("schema/altered.sql")),
         ("the durability classes", include_str!("schema/durability.sql")),
-        ("the distances between vectors", include_str!("schema/vectors.sql")),
+        ("the vector distance functions", include_str!("schema/vectors.sql")),
         ("the view of subscriptions", include_str!("sql/subscription.sql")),
         ("the records of orphans", include_str!("../orphans/sql/schema.sql")),
         ("the event triggers", include_str!("schema/triggers.sql")),
-        ("what dumps leave out", include_str!("schema/hide.sql")),
+        ("the dump exclusions", include_str!("schema/hide.sql")),
     ] {
-        client.batch_execute(sql).await.with_context(|| format!("install {what}"))?;
+        client.batch_execute(sql).await.with_context(|| format!("could not install {what}"))?;
     }
     client.batch_execute("reset lock_timeout").await?;
     let stride = i32::from(recent.node.config.sequence_stride);
@@ -69,7 +69,7 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
     let row = client
         .query_one(include_str!("sql/put_node.sql"), &[&node, &cluster, &incarnation, &stride])
         .await
-        .context("write down which node this server is")?;
+        .context("could not record the node identity")?;
     let laid_out: i32 = row.get(0);
     if laid_out != stride {
         bail!(
@@ -81,13 +81,13 @@ pub(crate) async fn prepare(recent: &Recent) -> Result<()> {
         client
             .query("select synapsedb.ensure_admin($1, $2)", &[&admin::ROLE, &verifier])
             .await
-            .with_context(|| format!("create role {}", admin::ROLE))?;
+            .with_context(|| format!("could not create role {}", admin::ROLE))?;
     }
     recent.marking.check(&client).await?;
     client
         .query(include_str!("schema/adopt_existing.sql"), &[])
         .await
-        .context("adopt existing tables")?;
+        .context("could not prepare existing tables for replication")?;
     Ok(())
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn ensure_origins(
         client
             .query(include_str!("sql/put_origin.sql"), &[&name])
             .await
-            .with_context(|| format!("create replication origin {name}"))?;
+            .with_context(|| format!("could not create replication origin {name}"))?;
     }
     Ok(())
 }
@@ -128,15 +128,15 @@ pub(crate) async fn ensure_slot(
     let (wal_end, exists, confirmed) = (lsn(0)?, row.get::<_, bool>(1), lsn(2)?);
     if tail.end_lsn > wal_end {
         return refuse(format!(
-            "the WAL of this server ends at {wal_end}, but it was already published to {}: the server was \
-             replaced by an older copy. Its peers have transactions that it lacks: re-seed this node",
+            "the WAL of this server ends at {wal_end}, but was already published up to {}: the server was replaced by \
+             an older copy. Its peers have transactions that the server lacks: re-seed this node",
             tail.end_lsn
         ));
     }
     if !exists {
         if tail.end_lsn > BEFORE_SLOT {
             return Err(lost(format!(
-                "replication slot {slot} is gone, though the spool knows it until {}",
+                "replication slot {slot} does not exist, although it was read into the spool up to {}",
                 tail.end_lsn
             )));
         }
@@ -145,7 +145,7 @@ pub(crate) async fn ensure_slot(
             writer.sync().await?;
         }
         let start = replication::create_slot(local, slot).await?;
-        tracing::info!(slot, lsn = %start, "made the replication slot");
+        tracing::info!(slot, lsn = %start, "created the replication slot");
         // A spool that knows nothing beside a slot that stands further on is an older copy.
         writer.checkpoint(start, &tail.vector)?;
         writer.sync().await?;
@@ -158,13 +158,14 @@ pub(crate) async fn ensure_slot(
     }
     if tail.end_lsn < BEFORE_SLOT {
         bail!(
-            "the spool of this node is empty, though slot {slot} stands at {confirmed}: it was lost. Re-seed this node"
+            "the spool of this node is empty, although replication slot {slot} is at {confirmed}: the spool was lost. \
+             Re-seed this node"
         );
     }
     if tail.end_lsn > BEFORE_SLOT && confirmed > tail.end_lsn {
         return refuse(format!(
-            "replication slot {slot} stands at {confirmed}, behind the end of the spool at {}: the spool is an older \
-             copy or was cut. Re-seed this node",
+            "replication slot {slot} is at {confirmed}, past the end of the spool at {}: the spool is an older copy or \
+             was truncated. Re-seed this node",
             tail.end_lsn
         ));
     }
@@ -173,13 +174,13 @@ pub(crate) async fn ensure_slot(
 
 fn lost(what: String) -> anyhow::Error {
     let text = format!(
-        "{what}: what was committed here since is unknown to the peers. Nothing was changed, and the slot is not made \
-         again by itself. Take what only this node has to the others (synapsedb verify --repair --from this node), \
-         then re-seed this node (synapsedb node reseed)"
+        "{what}: the peers have not received this node's later commits. Nothing was changed, and the slot is not \
+         re-created automatically. Copy the rows that only this node has to its peers (synapsedb verify --repair \
+         --from this node), then re-seed this node (synapsedb node reseed)"
     );
     SlotLost(text).into()
 }
 
 fn refuse(reason: String) -> Result<Lsn> {
-    Err(Refused(reason).into())
+    Err(SafetyCheckError(reason).into())
 }

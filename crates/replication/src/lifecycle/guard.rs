@@ -1,18 +1,19 @@
-//! The guard before publishing: asks the peers what they have of this node, and checks its own WAL against it.
+//! The startup safety check: before publishing, a node queries what its peers have received from it, and checks its WAL
+//! against their responses.
 //!
-//! An older copy of the data, of the spool or of both would give LSNs away a second time. [`synapsedb_core::guard`]
-//! decides; here the questions are asked and answered.
+//! An older copy of the data, of the spool or of both would reuse LSNs. [`synapsedb_core::guard`] decides; this module
+//! sends and serves the requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::runtime::tasks::Shutdown;
-use synapsedb_core::guard::{self, Decision, Mark, Own, Says};
+use synapsedb_core::guard::{self, CommitFingerprint, Decision, LocalPositions, PeerReport};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{MemberStatus, Refusal};
@@ -20,7 +21,7 @@ use synapsedb_core::time::Timestamp;
 use synapsedb_pg::client;
 use synapsedb_pg::pgoutput::{self, Message};
 
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 use crate::spool::{Spool, SpoolError};
 
 const SERVICE: &str = "replication.guard";
@@ -31,37 +32,38 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before the peers that have not answered are asked again.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// This node must not publish: its data is not what the cluster knows. The agent ends with it, and its server with the
-/// agent, so that nobody writes what nobody will ever receive.
+/// This node must not publish, because its data does not match what the cluster has received. The agent exits with this
+/// error and stops its server, so that no client writes data that would never be replicated.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Refused(pub(crate) String);
+pub(crate) struct SafetyCheckError(pub(crate) String);
 
-/// Who asks.
+/// The identity of the requesting node.
 #[derive(Debug, Serialize, Deserialize)]
-struct GuardQuestion {
+struct GuardRequest {
     uuid: uuid::Uuid,
     incarnation: Incarnation,
 }
 
-/// What is said of it.
+/// What a peer has received from the requesting node, or why the peer rejects that node.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum GuardAnswer {
+enum GuardResponse {
     Knows { received: Lsn, content: Option<(i64, u32)>, applied: Lsn },
     Refuses { reason: String },
 }
 
 /// Answers the other members' questions.
-pub(crate) fn serve(recent: &Arc<Recent>) {
+pub(crate) fn serve(recent: &Arc<RecentWrites>) {
     let peers = recent.node.peers.clone();
     let recent = Arc::downgrade(recent);
     peers.serve(SERVICE, move |from, body| {
         let recent = recent.upgrade();
         Box::pin(async move {
             let recent = recent.ok_or("replication has stopped")?;
-            let question = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-            let answer = answer(&recent, from, &question).await?;
+            let request = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+            let answer =
+                answer(&recent, from, &request).await.map_err(|error| format!("{error:#}"))?;
             serde_json::to_vec(&answer).map(Bytes::from).map_err(|error| error.to_string())
         })
     });
@@ -69,32 +71,32 @@ pub(crate) fn serve(recent: &Arc<Recent>) {
 
 /// What is known here of the life of a node that asks; an error when that is not known yet.
 async fn answer(
-    recent: &Recent,
+    recent: &RecentWrites,
     from: NodeId,
-    question: &GuardQuestion,
-) -> Result<GuardAnswer, String> {
-    if let Some(refusal) = refusal(recent, from, question) {
-        return Ok(GuardAnswer::Refuses { reason: refusal.to_string() });
+    request: &GuardRequest,
+) -> Result<GuardResponse> {
+    if let Some(refusal) = refusal(recent, from, request) {
+        return Ok(GuardResponse::Refuses { reason: refusal.to_string() });
     }
-    let open = recent.spools.get(from).filter(|(life, _)| *life == question.incarnation);
-    if open.is_none() && recent.spools.path(from, question.incarnation).exists() {
-        return Err("the spool is not open yet".to_owned());
+    let open = recent.spools.get(from).filter(|(life, _)| *life == request.incarnation);
+    if open.is_none() && recent.spools.path(from, request.incarnation).exists() {
+        bail!("the spool is not open yet");
     }
-    let applied = match recent.node.durable_of(from, question.incarnation).await {
+    let applied = match recent.node.durable_of(from, request.incarnation).await {
         Ok(applied) => applied,
         Err(_) if open.is_some() => Lsn::ZERO,
-        Err(error) => return Err(format!("the server cannot be asked: {error:#}")),
+        Err(error) => return Err(error).context("could not query the server"),
     };
     let last = open.and_then(|(_, spool)| last(&spool));
     let received = last.map_or(Lsn::ZERO, |mark| mark.commit_lsn);
     let content = last.and_then(|mark| mark.content).map(|(time, xid)| (time.unix_us(), xid));
-    Ok(GuardAnswer::Knows { received, content, applied })
+    Ok(GuardResponse::Knows { received, content, applied })
 }
 
-fn refusal(recent: &Recent, node: NodeId, question: &GuardQuestion) -> Option<Refusal> {
+fn refusal(recent: &RecentWrites, node: NodeId, request: &GuardRequest) -> Option<Refusal> {
     let state = recent.node.raft.state();
     let known = state.members.get(&node)?;
-    let (uuid, incarnation) = (question.uuid.to_string(), question.incarnation);
+    let (uuid, incarnation) = (request.uuid.to_string(), request.incarnation);
     if known.uuid != uuid {
         return Some(Refusal::OtherIdentity { node, known: known.uuid.clone(), got: uuid });
     }
@@ -106,7 +108,7 @@ fn refusal(recent: &Recent, node: NodeId, question: &GuardQuestion) -> Option<Re
 }
 
 /// The last transaction of a spool, with its content if it is still there.
-pub(crate) fn last(spool: &Spool) -> Option<Mark> {
+pub(crate) fn last(spool: &Spool) -> Option<CommitFingerprint> {
     let commit_lsn = *spool.tail_watch().borrow();
     if commit_lsn == Lsn::ZERO {
         return None;
@@ -116,15 +118,18 @@ pub(crate) fn last(spool: &Spool) -> Option<Mark> {
         Ok(frame.and_then(|frame| frame.header()))
     };
     let header = header().ok().flatten().filter(|header| header.commit_lsn == commit_lsn);
-    Some(Mark { commit_lsn, content: header.map(|header| (header.commit_time, header.xid)) })
+    Some(CommitFingerprint {
+        commit_lsn,
+        content: header.map(|header| (header.commit_time, header.xid)),
+    })
 }
 
 /// Waits until a majority has said that this node may publish, or one that it must not; false on shutdown.
 ///
 /// # Errors
-/// [`Refused`].
+/// [`SafetyCheckError`].
 pub(crate) async fn pass(
-    recent: &Recent,
+    recent: &RecentWrites,
     slot: &str,
     spooled: Lsn,
     from: Lsn,
@@ -138,11 +143,11 @@ pub(crate) async fn pass(
         match guard::decide(own, members, &answers) {
             Decision::Publish(marks) => {
                 for mark in marks {
-                    meet(recent, slot, mark).await?;
+                    check_wal_contains(recent, slot, mark).await?;
                 }
                 return Ok(true);
             }
-            Decision::Refuse(refusal) => return Err(Refused(refusal.to_string()).into()),
+            Decision::Refuse(refusal) => return Err(SafetyCheckError(refusal.to_string()).into()),
             Decision::Wait { missing } => {
                 let silent: Vec<_> = recent
                     .node
@@ -152,8 +157,9 @@ pub(crate) async fn pass(
                     .filter(|node| !answers.contains_key(node))
                     .map(NodeId::to_string)
                     .collect();
-                recent.node.board.publisher_waits(&format!(
-                    "{missing} more of the nodes {} must say what they have of this node before it may publish",
+                recent.node.activity.publisher_waits(&format!(
+                    "the startup safety check is waiting for {missing} more of the nodes {} to report what they have \
+                     received from this node",
                     silent.join(", ")
                 ));
             }
@@ -165,53 +171,57 @@ pub(crate) async fn pass(
     }
 }
 
-async fn own(recent: &Recent, spooled: Lsn, slot: Lsn) -> Result<Own> {
+async fn own(recent: &RecentWrites, spooled: Lsn, slot: Lsn) -> Result<LocalPositions> {
     let client = recent.node.shared_sql().await?;
     let row = client.query_one(include_str!("sql/wal_end.sql"), &[]).await?;
-    Ok(Own { spooled, wal_end: row.get::<_, String>(0).parse()?, slot })
+    Ok(LocalPositions { spooled, wal_end: row.get::<_, String>(0).parse()?, slot })
 }
 
 /// Asks everybody who has not answered.
-async fn ask(recent: &Recent, answers: &mut BTreeMap<NodeId, Says>) {
-    let question = GuardQuestion {
+async fn ask(recent: &RecentWrites, answers: &mut BTreeMap<NodeId, PeerReport>) {
+    let request = GuardRequest {
         uuid: recent.node.identity.uuid,
         incarnation: recent.node.identity.incarnation,
     };
-    let body = Bytes::from(serde_json::to_vec(&question).unwrap_or_default());
+    let body = Bytes::from(serde_json::to_vec(&request).unwrap_or_default());
     let silent = recent.node.peers.others().into_iter().filter(|node| !answers.contains_key(node));
     let calls = silent.map(|node| {
         let body = body.clone();
         async move {
             let answer = recent.node.peers.call_within(node, SERVICE, body, ANSWER_TIMEOUT).await;
-            let answer: GuardAnswer = serde_json::from_slice(&answer.ok()?).ok()?;
+            let answer: GuardResponse = serde_json::from_slice(&answer.ok()?).ok()?;
             Some((node, says(answer)))
         }
     });
     answers.extend(join_all(calls).await.into_iter().flatten());
 }
 
-fn says(answer: GuardAnswer) -> Says {
+fn says(answer: GuardResponse) -> PeerReport {
     match answer {
-        GuardAnswer::Refuses { reason } => Says::Refuses(reason),
-        GuardAnswer::Knows { received, content, applied } => {
+        GuardResponse::Refuses { reason } => PeerReport::Refuses(reason),
+        GuardResponse::Knows { received, content, applied } => {
             let content = content.map(|(time, xid)| (Timestamp::from_unix_us(time), xid));
-            let received = Mark { commit_lsn: received, content };
-            let applied = Mark { commit_lsn: applied, content: None };
+            let received = CommitFingerprint { commit_lsn: received, content };
+            let applied = CommitFingerprint { commit_lsn: applied, content: None };
             let last = if received.commit_lsn >= applied.commit_lsn { received } else { applied };
-            Says::Knows((last.commit_lsn > Lsn::ZERO).then_some(last))
+            PeerReport::Knows((last.commit_lsn > Lsn::ZERO).then_some(last))
         }
     }
 }
 
 /// The WAL must hold the transaction that a peer received and the own spool lost; looked at without consuming it.
-async fn meet(recent: &Recent, slot: &str, mark: Mark) -> Result<()> {
+async fn check_wal_contains(
+    recent: &RecentWrites,
+    slot: &str,
+    mark: CommitFingerprint,
+) -> Result<()> {
     let client = client::connect(&recent.node.postgres.local().named("synapsedb guard")).await?;
     // The record at this position is the commit: looking ends with the one that reaches beyond it.
     let upto = Lsn(mark.commit_lsn.0 + 1).to_string();
     let rows = client
         .query(include_str!("sql/peek_begins.sql"), &[&slot, &upto])
         .await
-        .context("look into the WAL for what a peer has received")?;
+        .context("could not search the WAL for the transaction that a peer has received")?;
     let met = rows.iter().any(|row| {
         let body = Bytes::from(row.get::<_, Vec<u8>>(0));
         matches!(pgoutput::decode(&body), Ok(Message::Begin { commit_lsn, commit_time, xid })
@@ -224,9 +234,9 @@ async fn meet(recent: &Recent, slot: &str, mark: Mark) -> Result<()> {
 }
 
 /// The WAL does not hold a transaction that is known to have been published.
-pub(crate) fn other_history(lsn: Lsn, whence: &str) -> Refused {
-    Refused(format!(
-        "the WAL of this server has no transaction at {lsn} like the one that {whence}: the server was replaced by an \
-         older copy, which has gone its own way since. Nothing is published; re-seed this node (synapsedb node reseed)"
+pub(crate) fn other_history(lsn: Lsn, whence: &str) -> SafetyCheckError {
+    SafetyCheckError(format!(
+        "the WAL of this server has no transaction at {lsn} matching the one that {whence}: the server was replaced by \
+         an older copy, which has diverged since. Nothing is published; re-seed this node (synapsedb node reseed)"
     ))
 }

@@ -1,7 +1,8 @@
-//! The life of this node's data: how its server is prepared, copied from another, checked, and given back.
+//! The lifecycle of this node's data: bootstrap, seeding from another node, the startup safety check, major version
+//! upgrades, and removal from the cluster.
 
 pub(crate) mod bootstrap;
 pub(crate) mod guard;
-pub(crate) mod part;
+pub(crate) mod removal;
 pub mod seed;
 pub mod upgrade;

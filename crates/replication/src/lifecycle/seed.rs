@@ -1,13 +1,14 @@
-//! Makes a node of a physical copy of another node's server: who it is, whose its rows are, where each origin stands.
+//! Turns a physical copy of another node's server into a node: sets its identity, the origin of its existing rows, and
+//! the position of each replication origin.
 //!
-//! It runs on a server that nobody else reaches, before the agent of the new node does.
+//! Seeding runs on a server that no other client can reach, before the new node's agent starts.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use synapsedb_cluster::identity::Identity;
-use synapsedb_core::guard::Mark;
+use synapsedb_core::guard::CommitFingerprint;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
@@ -27,7 +28,7 @@ const COPIES_MAX: u32 = 5;
 
 /// The node whose server was copied.
 #[derive(Clone, Copy, Debug)]
-pub struct Copied {
+pub struct SourceNode {
     /// The node.
     pub node: NodeId,
     /// Its incarnation.
@@ -41,32 +42,35 @@ pub struct Copied {
 pub async fn adopt(
     server: &PgConfig,
     identity: &Identity,
-    copied: Copied,
+    copied: SourceNode,
 ) -> Result<VersionVector> {
     let client = client::connect(&server.named("synapsedb seed")).await?;
     client
         .batch_execute("set session_replication_role = replica; set client_min_messages = warning")
         .await?;
     for row in client.query(include_str!("sql/seed_prepared.sql"), &[]).await? {
-        client.batch_execute(row.get(0)).await.context("roll back a prepared transaction")?;
+        client
+            .batch_execute(row.get(0))
+            .await
+            .context("could not roll back a prepared transaction")?;
     }
     for sql in [include_str!("schema/schema.sql"), include_str!("schema/upkeep.sql")] {
-        client.batch_execute(sql).await.context("install the schema synapsedb")?;
+        client.batch_execute(sql).await.context("could not install schema synapsedb")?;
     }
     let source = i32::from(copied.node.get());
     client
         .query_one(include_str!("sql/seed_inherit.sql"), &[&source])
         .await
-        .context("write down whose rows these are")?;
+        .context("could not record the origin of the copied rows")?;
     let (node, incarnation) = (i32::from(identity.node.get()), i64::from(identity.incarnation.0));
     let row = client
         .query_one(include_str!("sql/seed_node.sql"), &[&node, &incarnation])
         .await
-        .context("write down which node this server is")?;
+        .context("could not record the node identity")?;
     let cluster: String = row.get(0);
     ensure!(
         cluster == identity.cluster_id.to_string(),
-        "the copied server belongs to cluster {cluster}, this node to {}",
+        "the copied server belongs to cluster {cluster}, but this node belongs to cluster {}",
         identity.cluster_id
     );
     let held = positions(server).await?;
@@ -88,9 +92,9 @@ pub async fn positions(server: &PgConfig) -> Result<VersionVector> {
     Ok(held)
 }
 
-/// What an earlier life of the node gave from a sequence.
+/// The last value that a sequence returned in an earlier incarnation of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Given {
+pub struct SequenceValue {
     schema: String,
     sequence: String,
     last_value: i64,
@@ -101,7 +105,10 @@ pub struct Given {
 ///
 /// # Errors
 /// The server does not say.
-pub async fn given(server: &PgConfig, last: Mark) -> Result<Option<Vec<Given>>> {
+pub async fn given(
+    server: &PgConfig,
+    last: CommitFingerprint,
+) -> Result<Option<Vec<SequenceValue>>> {
     let Some((_, xid)) = last.content else { return Ok(None) };
     let client = client::connect(&server.named("synapsedb seed")).await?;
     let met = client.query_one(include_str!("sql/commit_time.sql"), &[&xid.to_string()]).await?;
@@ -109,9 +116,12 @@ pub async fn given(server: &PgConfig, last: Mark) -> Result<Option<Vec<Given>>> 
     if !time.is_some_and(|time| last.is(last.commit_lsn, time, xid)) {
         return Ok(None);
     }
-    let rows = client.query(include_str!("sql/seed_given.sql"), &[]).await?;
-    let given =
-        |row: &Row| Given { schema: row.get(0), sequence: row.get(1), last_value: row.get(2) };
+    let rows = client.query(include_str!("sql/seed_last_values.sql"), &[]).await?;
+    let given = |row: &Row| SequenceValue {
+        schema: row.get(0),
+        sequence: row.get(1),
+        last_value: row.get(2),
+    };
     Ok(Some(rows.iter().map(given).collect()))
 }
 
@@ -122,7 +132,7 @@ pub fn last_received(
     scratch: &Path,
     life: SpoolId,
     limits: spool::Config,
-) -> Option<Mark> {
+) -> Option<CommitFingerprint> {
     let dir = spool_dir.join(format!("{}-{}", life.origin, life.incarnation));
     let copied = spool::copy(&dir, scratch, life, limits);
     let last = copied.and_then(|()| Ok(guard::last(&spool::open(scratch, life, limits)?.1)));
@@ -136,7 +146,10 @@ pub fn last_received(
 ///
 /// # Errors
 /// The server refuses.
-pub async fn reseat_sequences(server: &PgConfig, given: Option<&[Given]>) -> Result<Vec<String>> {
+pub async fn reseat_sequences(
+    server: &PgConfig,
+    given: Option<&[SequenceValue]>,
+) -> Result<Vec<String>> {
     let client = client::connect(&server.named("synapsedb seed")).await?;
     client
         .batch_execute("set session_replication_role = replica; set client_min_messages = warning")
@@ -148,13 +161,16 @@ pub async fn reseat_sequences(server: &PgConfig, given: Option<&[Given]>) -> Res
     let sequences: Vec<&str> = given.iter().map(|given| given.sequence.as_str()).collect();
     let values: Vec<i64> = given.iter().map(|given| given.last_value).collect();
     client
-        .execute(include_str!("sql/seed_put_given.sql"), &[&known, &schemas, &sequences, &values])
+        .execute(
+            include_str!("sql/seed_put_last_values.sql"),
+            &[&known, &schemas, &sequences, &values],
+        )
         .await?;
     client
         .batch_execute(include_str!("sql/seed_sequences.sql"))
         .await
-        .context("move the sequences into this node's class")?;
-    let short = client.query(include_str!("sql/seed_short.sql"), &[]).await?;
+        .context("could not assign sequence ranges to this node")?;
+    let short = client.query(include_str!("sql/seed_short_sequences.sql"), &[]).await?;
     Ok(short.iter().map(|row| row.get(0)).collect())
 }
 
@@ -166,7 +182,7 @@ pub async fn replayed(server: &PgConfig) -> Result<Lsn> {
     let client = client::connect(&server.named("synapsedb seed")).await?;
     let row = client.query_one(include_str!("sql/seed_replayed.sql"), &[]).await?;
     let lsn: Option<String> = row.get(0);
-    Ok(lsn.context("the copied server does not say how far it has replayed its WAL")?.parse()?)
+    Ok(lsn.context("the copied server did not report its WAL replay position")?.parse()?)
 }
 
 /// Where the WAL of a server ends.
@@ -193,7 +209,7 @@ pub fn copy_spools(
     identity: &Identity,
     limits: spool::Config,
 ) -> Result<()> {
-    for (origin, incarnation, dir) in spool::lives(from)? {
+    for (origin, incarnation, dir) in spool::list_incarnations(from)? {
         if origin == identity.node && incarnation >= identity.incarnation {
             continue;
         }
@@ -204,7 +220,8 @@ pub fn copy_spools(
         while let Err(error) = spool::copy(&dir, &copy, id, limits) {
             tries += 1;
             if tries == COPIES_MAX || !matches!(error, SpoolError::Corrupt { .. }) {
-                return Err(error).with_context(|| format!("copy the spool {}", dir.display()));
+                return Err(error)
+                    .with_context(|| format!("could not copy spool {}", dir.display()));
             }
             std::fs::remove_dir_all(&copy)?;
         }
@@ -221,7 +238,7 @@ pub fn copy_spools(
 pub fn hold_copied(
     spool_dir: &Path,
     identity: &Identity,
-    copied: Copied,
+    copied: SourceNode,
     limits: spool::Config,
     replayed: Lsn,
     departed: &BTreeSet<NodeId>,
@@ -233,8 +250,9 @@ pub fn hold_copied(
     let (writer, spool) = spool::open(&dir, id, limits)?;
     // A commit may begin exactly where the replay ended: that one is not here. Peers ask for the transaction at the
     // position that is told, so it must be one.
-    let through =
-        spool.commit_before(replayed).with_context(|| format!("look into {}", dir.display()))?;
+    let through = spool
+        .commit_before(replayed)
+        .with_context(|| format!("could not read spool {}", dir.display()))?;
     holds.advance(origin, through);
     // Everybody has applied all of them. What the copied node has applied of others since the copy is not held.
     for (node, lsn) in writer.tail().vector.iter().filter(|(node, _)| departed.contains(node)) {
@@ -247,7 +265,7 @@ pub fn hold_copied(
 ///
 /// # Errors
 /// The server refuses.
-pub async fn begin_origin(server: &PgConfig, copied: Copied, through: Lsn) -> Result<()> {
+pub async fn begin_origin(server: &PgConfig, copied: SourceNode, through: Lsn) -> Result<()> {
     let client = client::connect(&server.named("synapsedb seed")).await?;
     let name = origin_name(copied.node, copied.incarnation);
     client.query(include_str!("sql/put_origin.sql"), &[&name]).await?;
@@ -258,7 +276,7 @@ pub async fn begin_origin(server: &PgConfig, copied: Copied, through: Lsn) -> Re
     client
         .query(include_str!("sql/seed_origin.sql"), &[&name, &through.to_string()])
         .await
-        .with_context(|| format!("set replication origin {name} to {through}"))?;
+        .with_context(|| format!("could not advance replication origin {name} to {through}"))?;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
-//! Carries replication's state over to a server of a newer major version: the node goes on in the same life.
+//! Transfers the replication state to a server of a newer major version. The node keeps its incarnation.
 //!
-//! It runs on servers that nobody else reaches, while the agent does not.
+//! The transfer runs on servers that no other client can reach, while the agent is stopped.
 
 use anyhow::{Context as _, Result, ensure};
 use synapsedb_cluster::identity::Identity;
@@ -12,8 +12,8 @@ use super::seed;
 use crate::config::Config;
 use crate::this_node::origin::origin_name;
 
-/// What the old server knows and `pg_upgrade` does not take along.
-pub struct Kept {
+/// The state of the old server that `pg_upgrade` does not transfer.
+pub struct UpgradeState {
     /// The oldest and the newest transaction with a commit time, as `pg_resetwal` takes them.
     pub commit_times: String,
     /// The WAL of the new server must begin behind this.
@@ -26,26 +26,29 @@ pub struct Kept {
 ///
 /// # Errors
 /// It has something that the other nodes would never get, or refuses.
-pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Result<Kept> {
+pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Result<UpgradeState> {
     let client = client::connect(&old.named("synapsedb upgrade")).await?;
     let slot = origin_name(identity.node, identity.incarnation);
     let mut spool = seed::own_spool(identity, &config.spool_dir, config.spool)?;
     let tail = spool.tail();
     let found = client
-        .query_one(include_str!("sql/upgrade_hindrances.sql"), &[&slot, &tail.end_lsn.to_string()])
+        .query_one(
+            include_str!("sql/upgrade_preconditions.sql"),
+            &[&slot, &tail.end_lsn.to_string()],
+        )
         .await?;
     let (unpublished, subscriptions): (i64, i64) = (found.get(0), found.get(1));
     ensure!(
         unpublished == 0,
-        "{unpublished} transactions were committed while its agent stopped. Stop the clients that write to its server \
-         directly, and try again"
+        "{unpublished} transactions were committed while the agent was stopping. Stop the clients that write directly \
+         to the server, and try again"
     );
     ensure!(
         subscriptions == 0,
-        "its server has subscriptions, which would lose their position. Drop them first"
+        "the server has subscriptions, which would lose their position. Drop the subscriptions first"
     );
     client.batch_execute(include_str!("schema/reveal.sql")).await?;
-    let kept = client.query_one(include_str!("sql/upgrade_kept.sql"), &[]).await?;
+    let kept = client.query_one(include_str!("sql/upgrade_state.sql"), &[]).await?;
     let mut applied = seed::positions(old).await?;
     applied.remove(identity.node);
     applied.merge(&tail.vector);
@@ -53,7 +56,7 @@ pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Resu
     spool.checkpoint(end.parse()?, &applied)?;
     let used = spool.sync().await?.end_lsn;
     client.query(include_str!("sql/upgrade_slot.sql"), &[&slot, &end]).await?;
-    Ok(Kept { commit_times: kept.get(0), used, origins: kept.get(1), applied })
+    Ok(UpgradeState { commit_times: kept.get(0), used, origins: kept.get(1), applied })
 }
 
 /// Makes origins and slot on the new server. From its end on, an agent refuses the old one.
@@ -64,10 +67,13 @@ pub async fn enter(
     new: &PgConfig,
     identity: &Identity,
     config: &Config,
-    kept: &Kept,
+    kept: &UpgradeState,
 ) -> Result<()> {
     let client = client::connect(&new.named("synapsedb upgrade")).await?;
-    client.batch_execute(&kept.origins).await.context("make the replication origins")?;
-    client.batch_execute(include_str!("sql/upgraded.sql")).await?;
+    client
+        .batch_execute(&kept.origins)
+        .await
+        .context("could not create the replication origins")?;
+    client.batch_execute(include_str!("sql/after_upgrade.sql")).await?;
     seed::begin_wal(new, identity, &config.spool_dir, config.spool, &kept.applied).await.map(drop)
 }

@@ -11,7 +11,7 @@ use utoipa::{OpenApi, ToSchema};
 use super::{Handle, conflicts, lag};
 use crate::durability::api::DurabilityBody;
 use crate::repair::{quarantine, verify};
-use crate::this_node::board::NotReplicated;
+use crate::this_node::activity::UnreplicatedObjects;
 
 /// What replication is doing on the node that answers.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -47,9 +47,9 @@ pub struct NotReplicatedBody {
     pub databases: Vec<String>,
 }
 
-impl From<NotReplicated> for NotReplicatedBody {
-    fn from(found: NotReplicated) -> Self {
-        let NotReplicated { large_objects, unlogged_tables, databases } = found;
+impl From<UnreplicatedObjects> for NotReplicatedBody {
+    fn from(found: UnreplicatedObjects) -> Self {
+        let UnreplicatedObjects { large_objects, unlogged_tables, databases } = found;
         Self { large_objects, unlogged_tables, databases }
     }
 }
@@ -174,8 +174,8 @@ pub fn routes(handle: Handle) -> Router {
 
 /// The status of replication on this node.
 #[utoipa::path(get, path = "/replication/status", tag = "replication",
-    responses((status = 200, description = "What replication does on this node, and how far every node is behind every \
-        other", body = ReplicationBody)))]
+    responses((status = 200, description = "The replication status of this node, and the replication lag \
+        between all nodes", body = ReplicationBody)))]
 async fn status(State(handle): State<Handle>) -> Json<ReplicationBody> {
     let matrix = lag::matrix(&handle.parts).await;
     Json(ReplicationBody { own: handle.status(), matrix })

@@ -1,7 +1,7 @@
-//! How far every node is behind every other: the age of probe rows, bytes of WAL, commit times, and the matrix of all.
+//! Replication lag between all nodes: the age of probe rows, bytes of WAL, commit times, and the lag matrix.
 //!
-//! Nothing here may look better than it is: what an origin said long ago is no measure of how far it is now, and what
-//! a receiver said before it became unreachable is not shown at all.
+//! Lag must never be understated. An origin's stale heartbeat is not used as its current position, and the earlier
+//! reports of an unreachable receiver are not shown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 
-use super::Parts;
+use super::Subsystems;
 use super::api::{LaneBody, MatrixLaneBody, MatrixRowBody};
 use super::status;
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 
 /// The call that asks a node for its lanes.
 const SERVICE: &str = "replication.lanes";
@@ -33,13 +33,13 @@ const HEARTBEAT_AGE_MAX_MS: u64 = 2000;
 
 /// What this node says of itself.
 pub(crate) fn facts(
-    recent: &Recent,
+    recent: &RecentWrites,
     postgres_ready: bool,
     applied: VersionVector,
     wal_lsn: Lsn,
 ) -> Facts {
     // First how far it has read, then what it has published: all that lies before is among that.
-    let unread_bytes = wal_lsn.bytes_since(recent.node.board.read());
+    let unread_bytes = wal_lsn.bytes_since(recent.node.activity.read());
     let own = recent.spools.get(recent.node.identity.node);
     let published_lsn = own.map(|(_, spool)| *spool.tail_watch().borrow()).unwrap_or_default();
     let lag_ms = status::lag_ms(&recent.node);
@@ -87,7 +87,7 @@ pub(crate) fn estimate_ms(
 }
 
 /// Answers the nodes that put the matrix together.
-pub(crate) fn serve(parts: &Arc<Parts>) {
+pub(crate) fn serve(parts: &Arc<Subsystems>) {
     let serving = parts.clone();
     parts.recent.node.peers.serve(SERVICE, move |_, _| {
         let parts = serving.clone();
@@ -98,28 +98,27 @@ pub(crate) fn serve(parts: &Arc<Parts>) {
     });
 }
 
-fn own_lanes(parts: &Parts) -> Vec<MatrixLaneBody> {
+fn own_lanes(parts: &Subsystems) -> Vec<MatrixLaneBody> {
     status::collect(parts).lanes.into_iter().map(MatrixLaneBody::from).collect()
 }
 
 /// The lanes of all nodes, asked now; a node that does not answer in time has none, and the reason.
-pub(crate) async fn matrix(parts: &Parts) -> Vec<MatrixRowBody> {
+pub(crate) async fn matrix(parts: &Subsystems) -> Vec<MatrixRowBody> {
     let mut nodes = parts.recent.node.peers.others();
     nodes.push(parts.recent.node.identity.node);
     nodes.sort_unstable();
     join_all(nodes.into_iter().map(|node| row(parts, node))).await
 }
 
-async fn row(parts: &Parts, node: NodeId) -> MatrixRowBody {
+async fn row(parts: &Subsystems, node: NodeId) -> MatrixRowBody {
     let lanes = if node == parts.recent.node.identity.node {
         Ok(own_lanes(parts))
     } else {
         let answer =
             parts.recent.node.peers.call_within(node, SERVICE, Bytes::new(), ANSWER_TIMEOUT).await;
         answer.map_err(|error| error.to_string()).and_then(|answer| {
-            serde_json::from_slice(&answer).map_err(|error| {
-                format!("node {node} answers what is not understood here: {error}")
-            })
+            serde_json::from_slice(&answer)
+                .map_err(|error| format!("invalid response from node {node}: {error}"))
         })
     };
     let node = node.get();
@@ -131,7 +130,7 @@ async fn row(parts: &Parts, node: NodeId) -> MatrixRowBody {
 
 /// The lag per origin as metrics, read when they are asked for. What is not known is not there.
 pub(crate) struct Metrics {
-    pub(crate) parts: Arc<Parts>,
+    pub(crate) parts: Arc<Subsystems>,
 }
 
 impl std::fmt::Debug for Metrics {
@@ -159,7 +158,7 @@ const METRICS: [LaneMetric; 4] = [
         "The age of the origin's newest probe row that arrived here",
         |lane| lane.probe_age_ms,
     ),
-    ("synapsedb_replication_heartbeat_age_ms", "How long ago the origin was heard last", |lane| {
+    ("synapsedb_replication_heartbeat_age_ms", "Time since the origin's last heartbeat", |lane| {
         lane.heartbeat_age_ms
     }),
 ];

@@ -1,4 +1,4 @@
-//! Finds whose lock keeps a lane standing. The lane itself only learns that its time is up, and tries again.
+//! Finds the session whose lock blocks an apply worker. The worker itself only sees a timeout, and retries.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use synapsedb_pg::client::Client;
 
 use super::status::fresh_ms;
 use crate::this_node::ThisNode;
-use crate::this_node::board::LockWait;
+use crate::this_node::activity::LockWait;
 
 /// Asks the server, if a lane is so far behind that the node is not ready.
 ///
@@ -17,7 +17,7 @@ use crate::this_node::board::LockWait;
 pub(super) async fn look(this: &ThisNode, client: &Client) -> Result<()> {
     let mut behind = this.peers.others();
     behind.retain(|origin| {
-        this.board.lock().probe_age_ms(*origin).is_none_or(|age| age > fresh_ms(this))
+        this.activity.lock().probe_age_ms(*origin).is_none_or(|age| age > fresh_ms(this))
     });
     if behind.is_empty() {
         return Ok(());
@@ -29,7 +29,7 @@ pub(super) async fn look(this: &ThisNode, client: &Client) -> Result<()> {
         let origin = row.get::<_, &str>(0).parse().ok().and_then(NodeId::new);
         if let Some(origin) = origin.filter(|origin| behind.contains(origin)) {
             let wait = LockWait { holder: row.get(1), applied: applied.get(origin), until };
-            this.board.lock().lanes.entry(origin).or_default().lock_wait = Some(wait);
+            this.activity.lock().lanes.entry(origin).or_default().lock_wait = Some(wait);
         }
     }
     Ok(())

@@ -1,14 +1,14 @@
-//! What is told of replication: its status, how far every node is behind, the conflicts; and the [`Handle`] for that.
+//! Reports on replication (status, lag and conflicts), and the [`Handle`] through which other components query it.
 
 pub mod api;
 pub(crate) mod conflicts;
 pub(crate) mod lag;
+pub(crate) mod late_transactions;
 mod lock_holders;
 pub(crate) mod orphan_periods;
 pub(crate) mod position;
 pub(crate) mod probe;
 pub(crate) mod status;
-pub(crate) mod stragglers;
 mod takeover;
 
 use std::collections::BTreeMap;
@@ -24,24 +24,24 @@ use synapsedb_cluster::replication_service::{
 use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::Answer;
+use synapsedb_core::outcome::CommitStatus;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use tokio::sync::watch;
 
 use super::durability::Durability;
-use super::recent::Recent;
+use super::recent::RecentWrites;
 use super::recent::outcome;
 use super::repair::verify::Comparisons;
 use super::spool::{Frame, Spool};
 use super::terms::{TermTracker, Verdict};
-use super::this_node::progress::Applied;
+use super::this_node::progress::AppliedPositions;
 use api::StatusBody;
 use orphan_periods::OrphanPeriod;
 
-/// The parts of replication that others ask.
-pub(crate) struct Parts {
-    pub(crate) recent: Arc<Recent>,
+/// The subsystems of replication that the [`Handle`] queries.
+pub(crate) struct Subsystems {
+    pub(crate) recent: Arc<RecentWrites>,
     pub(crate) durability: Arc<Durability>,
     pub(crate) comparisons: Arc<Comparisons>,
     pub(crate) positions: position::PositionSession,
@@ -50,11 +50,11 @@ pub(crate) struct Parts {
 /// Reads what replication is doing.
 #[derive(Clone)]
 pub struct Handle {
-    parts: Arc<Parts>,
+    parts: Arc<Subsystems>,
 }
 
 impl Handle {
-    pub(crate) fn new(parts: Arc<Parts>) -> Self {
+    pub(crate) fn new(parts: Arc<Subsystems>) -> Self {
         Self { parts }
     }
 
@@ -107,11 +107,11 @@ impl Handle {
 
     /// Whether the slot is there and the peers have said that this node's data is what they know.
     pub fn may_publish(&self) -> watch::Receiver<bool> {
-        self.parts.recent.node.board.prepared()
+        self.parts.recent.node.activity.prepared()
     }
 
     /// What has been applied here of every origin.
-    pub fn applied(&self) -> &Applied {
+    pub fn applied(&self) -> &AppliedPositions {
         &self.parts.recent.node.applied
     }
 
@@ -183,7 +183,7 @@ impl ReplicationService for Handle {
         &'a self,
         node: NodeId,
         query: &'a OutcomeQuery,
-    ) -> BoxFuture<'a, Result<Answer, CallError>> {
+    ) -> BoxFuture<'a, Result<CommitStatus, CallError>> {
         Box::pin(outcome::ask(&self.parts.recent, node, query))
     }
 

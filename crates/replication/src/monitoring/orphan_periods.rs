@@ -1,30 +1,30 @@
-//! The periods in which this node contained orphans. Its data then matched no state of the cluster.
+//! The periods in which this node contained orphans, and its data therefore matched no state of the cluster.
 
 use anyhow::{Context as _, Result};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 use crate::spool::Spool;
 use crate::terms::changes::ChangeReader;
 
-/// A position in this node's WAL, and its time.
-pub type Moment = (Lsn, Timestamp);
+/// A position in this node's WAL, and its timestamp.
+pub type WalPoint = (Lsn, Timestamp);
 
 /// From the commit of the first orphan to the revert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OrphanPeriod {
     /// The commit of the first orphan.
-    pub start: Moment,
+    pub start: WalPoint,
     /// `None` while the orphans are not reverted.
-    pub end: Option<Moment>,
+    pub end: Option<WalPoint>,
 }
 
 /// All periods of this incarnation. One that has just ended can also be listed without its end.
 ///
 /// # Errors
 /// The server or the spool reports an error.
-pub(crate) async fn all(recent: &Recent) -> Result<Vec<OrphanPeriod>> {
+pub(crate) async fn all(recent: &RecentWrites) -> Result<Vec<OrphanPeriod>> {
     let (own, mut periods) = (&recent.node.identity, Vec::new());
     if let Some((_, spool)) = recent.spools.get(own.node) {
         let first = recent.terms.scan(&spool, Lsn(u64::MAX)).await?.unreverted().next();
@@ -49,6 +49,6 @@ pub(crate) async fn all(recent: &Recent) -> Result<Vec<OrphanPeriod>> {
 ///
 /// # Errors
 /// The spool does not have it.
-pub(crate) async fn commit_of(spool: &Spool, lsn: Lsn) -> Result<Moment> {
+pub(crate) async fn commit_of(spool: &Spool, lsn: Lsn) -> Result<WalPoint> {
     Ok((lsn, ChangeReader::at(spool, lsn).await?.1.commit_time))
 }

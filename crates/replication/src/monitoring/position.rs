@@ -1,8 +1,8 @@
-//! How far a node is at this moment, asked of its server, and the wait until another node is as far: what a read that
-//! must not be stale stands on.
+//! Queries a node's current position from its server, and waits until another node has reached that position. Reads
+//! that must not be stale rely on both.
 //!
-//! All positions are commit LSNs of their origins, so that "has applied up to here" needs no knowledge of the WAL
-//! behind the last commit.
+//! All positions are commit LSNs of their origins, so checking whether a position is applied requires no knowledge of
+//! the WAL after the last commit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tokio::runtime;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::Parts;
+use super::Subsystems;
 use crate::this_node::origin::parse_origin_name;
 
 /// Tells a peer how far this node is.
@@ -29,11 +29,11 @@ const REACH: &str = "replication.reach";
 /// A server that commits takes its WAL to the disk by itself within this; an idle one must be made to.
 const FLUSHED_WITHIN: Duration = Duration::from_millis(2);
 /// What an answer may take longer than the wait that it tells of.
-const WAY: Duration = Duration::from_millis(200);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
 
-/// What a peer is to wait for.
+/// The position that a peer is to wait for, and the timeout.
 #[derive(Debug, Serialize, Deserialize)]
-struct Reach {
+struct WaitRequest {
     target: VersionVector,
     within_ms: u64,
 }
@@ -52,7 +52,7 @@ impl PositionSession {
 
 /// Returns the position of a member as of some time after this call.
 pub(super) async fn position_of(
-    parts: &Arc<Parts>,
+    parts: &Arc<Subsystems>,
     node: NodeId,
     limit: Duration,
 ) -> Result<Position, PositionError> {
@@ -68,7 +68,7 @@ pub(super) async fn position_of(
 
 /// Waits until readers on a member can see every transaction up to `target`.
 pub(super) async fn wait_for(
-    parts: &Arc<Parts>,
+    parts: &Arc<Subsystems>,
     node: NodeId,
     target: VersionVector,
     within: Duration,
@@ -76,8 +76,8 @@ pub(super) async fn wait_for(
     let this_node = &parts.recent.node;
     if node != this_node.identity.node {
         let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-        let body = Bytes::from(serde_json::to_vec(&Reach { target, within_ms })?);
-        this_node.peers.call_within(node, REACH, body, within + WAY).await?;
+        let body = Bytes::from(serde_json::to_vec(&WaitRequest { target, within_ms })?);
+        this_node.peers.call_within(node, REACH, body, within + RESPONSE_MARGIN).await?;
         return Ok(());
     }
     let shared = Arc::clone(parts);
@@ -86,7 +86,7 @@ pub(super) async fn wait_for(
 }
 
 /// Answers the routers of the other members.
-pub(crate) fn serve(parts: &Arc<Parts>) {
+pub(crate) fn serve(parts: &Arc<Subsystems>) {
     let serving = Arc::clone(parts);
     parts.recent.node.peers.serve(POSITION, move |_, _| {
         let parts = Arc::clone(&serving);
@@ -101,7 +101,7 @@ pub(crate) fn serve(parts: &Arc<Parts>) {
         let parts = Arc::clone(&serving);
         Box::pin(async move {
             let served = async {
-                let Reach { target, within_ms } = serde_json::from_slice(&body)?;
+                let WaitRequest { target, within_ms } = serde_json::from_slice(&body)?;
                 reach(&parts, &target, Duration::from_millis(within_ms)).await
             };
             served.await.map(|()| Bytes::new()).map_err(|error| error.to_string())
@@ -111,25 +111,25 @@ pub(crate) fn serve(parts: &Arc<Parts>) {
 
 /// How far this node is. Whatever a client has been told of by now is in it: its commit record is in the WAL, and the
 /// WAL is read beyond it.
-async fn own(parts: &Parts, limit: Duration) -> Result<Position> {
+async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
     let recent = &parts.recent;
     let asked = async {
         let mut session = parts.positions.session.lock().await;
         if session.as_ref().is_none_or(|client| client.is_closed()) {
             *session = Some(recent.node.sql("position").await?);
         }
-        let client = session.as_ref().context("the session that was just opened")?;
+        let client = session.as_ref().context("the server connection is not open")?;
         let (read, applied) = look(client).await?;
         if recent.wait_decoded(read, FLUSHED_WITHIN).await.is_err() {
             client
                 .query_one(synapsedb_cluster::postgres::FLUSH_WAL, &[])
                 .await
-                .context("flush the WAL")?;
+                .context("could not flush WAL")?;
         }
         anyhow::Ok((read, applied))
     };
     let Ok(asked) = timeout(limit, asked).await else {
-        bail!("its server does not answer within {} ms", limit.as_millis());
+        bail!("the server did not respond within {} ms", limit.as_millis());
     };
     let (read, applied) = asked?;
     recent.wait_decoded(read, limit).await?;
@@ -156,7 +156,7 @@ async fn look(client: &Client) -> Result<(Lsn, VersionVector)> {
 /// Waits until readers here can see everything through `target`, the node's own commits included: peers may know of
 /// them before they are visible here.
 async fn reach(
-    parts: &Parts,
+    parts: &Subsystems,
     target: &VersionVector,
     within: Duration,
 ) -> Result<(), PositionError> {

@@ -1,4 +1,4 @@
-//! Writes this node's probe row and reads the others': the one lag that cannot lie.
+//! Writes this node's probe row and reads those of its peers, which measures replication lag end to end.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use synapsedb_core::time::Timestamp;
 
 use super::lock_holders;
 use crate::this_node::ThisNode;
-use crate::this_node::board::Probe;
+use crate::this_node::activity::Probe;
 
 /// Writes and reads probes until the session breaks.
 ///
@@ -39,7 +39,7 @@ pub(crate) async fn run(this: &ThisNode) -> Result<()> {
             let commit_time = row.get::<_, Option<i64>>(3).map(Timestamp::from_unix_us);
             Some((node, Probe { age_ms, commit_time }))
         });
-        this.board.probes(probes.collect());
+        this.activity.probes(probes.collect());
         tick::rest(read_every).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What every part of replication is doing, put together, and whether this node is ready.
+//! Collects the status of all parts of replication, and determines whether this node is ready.
 
 use std::time::{Duration, Instant};
 
@@ -8,8 +8,8 @@ use synapsedb_core::readiness::{self, Peer};
 use synapsedb_core::state::MemberStatus;
 
 use super::api::{LaneBody, PublisherBody, StatusBody};
-use super::{Parts, lag};
-use crate::this_node::board::{LaneState, NotedLane, QUARANTINED_COUNTED_MAX};
+use super::{Subsystems, lag};
+use crate::this_node::activity::{LaneActivity, LaneState, QUARANTINED_COUNTED_MAX};
 use crate::this_node::{ThisNode, clock};
 
 /// How long after its start a node waits for the probes of all members, also of those that gossip does not know yet.
@@ -18,23 +18,23 @@ const GATHERING: Duration = Duration::from_secs(10);
 /// How old what readers here see is: the age of the newest probe row of that member whose is oldest. Of members that do
 /// not live, or whose server is away, nothing new can come.
 pub(crate) fn lag_ms(node: &ThisNode) -> u64 {
-    let (view, inner) = (node.gossip.view(), node.board.lock());
+    let (view, inner) = (node.gossip.view(), node.activity.lock());
     let lives = |member: &NodeId| view.members.get(member).and_then(reported_lag_ms).is_some();
     let others = node.peers.others().into_iter().filter(lives);
     others.filter_map(|member| inner.probe_age_ms(member)).max().unwrap_or(0)
 }
 
 /// The whole status.
-pub(crate) fn collect(parts: &Parts) -> StatusBody {
-    let Parts { recent, durability, .. } = parts;
+pub(crate) fn collect(parts: &Subsystems) -> StatusBody {
+    let Subsystems { recent, durability, .. } = parts;
     let node = &recent.node;
     let visible = node.applied.visible();
     let spools = recent.spools.all();
     let view = node.gossip.view();
     let durability = durability.status();
-    let inner = node.board.lock();
+    let inner = node.activity.lock();
     let lanes = node.peers.others().into_iter().map(|origin| {
-        let starting = NotedLane::default();
+        let starting = LaneActivity::default();
         let lane = inner.lanes.get(&origin).unwrap_or(&starting);
         let received = spools.get(&origin).map(|(_, spool)| *spool.tail_watch().borrow());
         let (state, detail) = match &lane.lock_wait {
@@ -66,7 +66,7 @@ pub(crate) fn collect(parts: &Parts) -> StatusBody {
     StatusBody {
         node: node.identity.node.get(),
         incarnation: node.identity.incarnation.0,
-        prepared: node.board.is_prepared(),
+        prepared: node.activity.is_prepared(),
         publisher: PublisherBody {
             running: inner.publishing,
             read_lsn: inner.read.to_string(),
@@ -88,9 +88,12 @@ fn describe(state: &LaneState) -> (&'static str, Option<String>) {
     match state {
         LaneState::Starting => ("starting", None),
         LaneState::Flowing => ("flowing", None),
-        LaneState::Waiting(cause, lsn) => {
-            ("waiting", Some(format!("for transaction {lsn} of node {cause}, which it had seen")))
-        }
+        LaneState::Waiting(cause, lsn) => (
+            "waiting",
+            Some(format!(
+                "for transaction {lsn} of node {cause}, on which the next transaction depends"
+            )),
+        ),
         LaneState::ClockSkew(us) => {
             ("clock_skew", Some(format!("the origin's clock is {} ms ahead", us / 1000)))
         }
@@ -101,10 +104,10 @@ fn describe(state: &LaneState) -> (&'static str, Option<String>) {
 }
 
 /// What is wrong though this node does its work.
-pub(crate) fn warnings(parts: &Parts) -> Vec<String> {
+pub(crate) fn warnings(parts: &Subsystems) -> Vec<String> {
     let mut warnings = Vec::new();
     let (quarantined, unsettled) = {
-        let noted = parts.recent.node.board.lock();
+        let noted = parts.recent.node.activity.lock();
         (noted.quarantined, noted.unsettled.clone())
     };
     warnings.extend(unsettled);
@@ -115,7 +118,7 @@ pub(crate) fn warnings(parts: &Parts) -> Vec<String> {
             false => quarantined.to_string(),
         };
         warnings.push(format!(
-            "{count} changes of other nodes could not be applied and wait in quarantine: see \
+            "{count} changes from other nodes could not be applied and are in quarantine: see \
              `synapsedb repl quarantine`"
         ));
     }
@@ -126,7 +129,7 @@ pub(crate) fn warnings(parts: &Parts) -> Vec<String> {
             count => format!(" and {} more tables", count - 1),
         };
         warnings.push(format!(
-            "{first}{others} differed between the nodes when they were compared last: see `synapsedb verify`"
+            "{first}{others} differed between the nodes in the last verification: see `synapsedb verify`"
         ));
     }
     warnings
@@ -138,20 +141,20 @@ pub(super) fn fresh_ms(this: &ThisNode) -> u64 {
 }
 
 /// Why this node is not ready; nothing when it is.
-pub(crate) fn not_ready(parts: &Parts) -> Option<String> {
+pub(crate) fn not_ready(parts: &Subsystems) -> Option<String> {
     let this = &parts.recent.node;
-    let inner = this.board.lock();
-    if !this.board.is_prepared() {
+    let inner = this.activity.lock();
+    if !this.activity.is_prepared() {
         let why = inner.publish_error.as_deref().unwrap_or("the server is not prepared yet");
-        return Some(format!("replication has not begun: {why}"));
+        return Some(format!("replication has not started: {why}"));
     }
     if !inner.publishing {
         let why = inner.publish_error.as_deref().unwrap_or("starting");
-        return Some(format!("the own WAL is not being read: {why}"));
+        return Some(format!("the local WAL is not being read: {why}"));
     }
     if let Some(behind) = this.clock.behind() {
         return Some(format!(
-            "the clock was set back: it is {} ms behind what was committed here, and catches up",
+            "the clock was set back: it is {} ms behind the latest local commit and is catching up",
             behind.as_millis()
         ));
     }
@@ -167,7 +170,7 @@ pub(crate) fn not_ready(parts: &Parts) -> Option<String> {
 
 /// The members whose transactions this node has not caught up with, a sentence each. A member that is down is not
 /// listed, unless nothing has ever arrived from it.
-pub(crate) fn lag_warnings(parts: &Parts) -> Vec<String> {
+pub(crate) fn lag_warnings(parts: &Subsystems) -> Vec<String> {
     let this = &parts.recent.node;
     let describe = |(node, peer): (NodeId, Peer)| {
         let Some(age_ms) = peer.probe_age_ms else {
@@ -181,7 +184,7 @@ pub(crate) fn lag_warnings(parts: &Parts) -> Vec<String> {
 }
 
 fn is_starting(this: &ThisNode) -> bool {
-    this.board.started.elapsed() < GATHERING
+    this.activity.started.elapsed() < GATHERING
 }
 
 /// The other members, except those that are joining or leaving.
@@ -191,7 +194,7 @@ fn peers(this: &ThisNode) -> Vec<(NodeId, Peer)> {
         state.members.get(node).is_none_or(|member| member.status == MemberStatus::Active)
     };
     let others = this.peers.others();
-    let noted = this.board.lock();
+    let noted = this.activity.lock();
     let peer = |node: NodeId| {
         let reported_lag_ms = view.members.get(&node).and_then(reported_lag_ms);
         (node, Peer { probe_age_ms: noted.probe_age_ms(node), reported_lag_ms })

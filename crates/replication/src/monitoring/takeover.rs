@@ -1,7 +1,9 @@
-//! What the lease needs of replication: the permit, the streams of former primaries, and a way past blocking locks.
+//! The operations that the lease requires from replication: setting the permit, following the streams of former
+//! primaries, and terminating sessions that hold blocking locks.
 
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_core::ids::Epoch;
 use synapsedb_core::lsn::Lsn;
@@ -33,19 +35,18 @@ impl Handle {
     /// Verifies that this node contains no orphans of its own earlier terms.
     ///
     /// # Errors
-    /// It does, or that cannot be determined within `limit`: the reason.
-    pub async fn check_no_orphans(&self, limit: Duration) -> Result<(), String> {
+    /// The node contains orphans, or the check cannot be completed within `limit`.
+    pub async fn check_no_orphans(&self, limit: Duration) -> Result<()> {
         let (recent, here) = (&self.parts.recent, self.parts.recent.node.identity.node);
         let has_ended_term = recent.node.raft.state().terms.ended().any(|term| term.node == here);
         let Some((_, spool)) = recent.spools.get(here).filter(|_| has_ended_term) else {
             return Ok(());
         };
         let published =
-            self.position_of(here, limit).await.map_err(|error| error.to_string())?.published;
-        let scan =
-            recent.terms.scan(&spool, published).await.map_err(|error| format!("{error:#}"))?;
+            self.position_of(here, limit).await.map_err(|error| anyhow!("{error}"))?.published;
+        let scan = recent.terms.scan(&spool, published).await?;
         match scan.unreverted().next() {
-            Some(_) => Err("it contains transactions that the cluster did not accept".to_owned()),
+            Some(_) => bail!("it contains transactions that the cluster did not accept"),
             None => Ok(()),
         }
     }

@@ -1,12 +1,12 @@
-//! What happens to orphans: the primary replays or discards them, and their own node reverts them.
+//! Orphan handling: the primary replays or discards orphans, and the node that committed them reverts them.
 //!
 //! **Invariant:** an orphan takes effect on every node through one transaction of a primary, or on no node.
 //!
-//! **Layers:** `table` ← `staging` ← `export` · `references` ← `replay` · `snapshot` ← `resolve` · `copy` ←
+//! **Layers:** `table` ← `staging` ← `export` · `references` ← `replay` · `snapshot` ← `resolve` · `affected_rows` ←
 //! `revert` · `api`
 
+mod affected_rows;
 pub(crate) mod api;
-mod copy;
 mod export;
 mod references;
 mod replay;

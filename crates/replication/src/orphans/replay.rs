@@ -19,7 +19,7 @@ use super::references::References;
 use super::staging::LargeValues;
 use super::table::{self, Table};
 use crate::ddl;
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 use crate::spool::{Header, Spool};
 use crate::terms::changes::ChangeReader;
 use crate::terms::marker::REVERT_ORIGIN;
@@ -31,7 +31,7 @@ const REORDERED_MAX: usize = 256;
 
 /// Replays the orphans of one term, one after the other.
 pub(super) struct Replayer<'a> {
-    recent: &'a Recent,
+    recent: &'a RecentWrites,
     client: &'a Client,
     term: Term,
     /// The commit times of the transactions that replayed earlier orphans of the term.
@@ -55,7 +55,7 @@ struct LockedRow {
 }
 
 impl<'a> Replayer<'a> {
-    pub(super) fn new(recent: &'a Recent, client: &'a Client, term: Term) -> Self {
+    pub(super) fn new(recent: &'a RecentWrites, client: &'a Client, term: Term) -> Self {
         Self {
             recent,
             client,

@@ -11,7 +11,7 @@ use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::Epoch;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{Command, MemberStatus};
-use synapsedb_core::term::{self, Disposal, Term};
+use synapsedb_core::term::{self, OrphanAction, Term};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
@@ -20,7 +20,7 @@ use super::replay::Replayer;
 use super::{export, table};
 use crate::apply::is_passing;
 use crate::monitoring::Handle;
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 use crate::repair::api::sql_words;
 use crate::spool::{Header, Spool, SpoolError};
 use crate::terms::changes::ChangeReader;
@@ -43,7 +43,7 @@ struct Progress {
 }
 
 struct Resolver<'a> {
-    recent: &'a Recent,
+    recent: &'a RecentWrites,
     replication: &'a Handle,
     progress: BTreeMap<Epoch, Progress>,
 }
@@ -52,7 +52,7 @@ struct Resolver<'a> {
 ///
 /// # Errors
 /// The server or a spool reports an error that does not concern one orphan; the caller starts the loop again.
-pub(crate) async fn run(recent: &Recent, replication: &Handle) -> Result<()> {
+pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<()> {
     let mut resolver = Resolver { recent, replication, progress: BTreeMap::new() };
     let mut epoch = Epoch::default();
     loop {
@@ -146,15 +146,15 @@ impl Resolver<'_> {
         for (place, (lsn, orphan)) in pending.iter().enumerate() {
             anyhow::ensure!(self.may_write(), "this node no longer takes writes");
             let ahead = last_acknowledged.is_some_and(|last| place <= last);
-            let record = Record { client: &client, term, spool, lsn: *lsn, orphan };
+            let record = PendingOrphan { client: &client, term, spool, lsn: *lsn, orphan };
             let reason = match term::dispose(follows_discarded, ahead, is_complete) {
                 _ if recorded.contains_key(lsn) => None,
-                Disposal::Wait => break,
-                Disposal::Replay => record.replay(&mut replayer).await?,
-                Disposal::Discard if follows_discarded => {
+                OrphanAction::Wait => break,
+                OrphanAction::Replay => record.replay(&mut replayer).await?,
+                OrphanAction::Discard if follows_discarded => {
                     Some("it follows a discarded transaction, which it may have read".to_owned())
                 }
-                Disposal::Discard => Some("its commit was not acknowledged".to_owned()),
+                OrphanAction::Discard => Some("its commit was not acknowledged".to_owned()),
             };
             if let Some(reason) = reason {
                 record.discard(&reason).await?;
@@ -203,8 +203,8 @@ impl Resolver<'_> {
     }
 }
 
-/// One orphan whose outcome is about to be recorded.
-struct Record<'a> {
+/// An orphan whose outcome is about to be recorded.
+struct PendingOrphan<'a> {
     client: &'a Client,
     term: &'a Term,
     spool: &'a Spool,
@@ -212,7 +212,7 @@ struct Record<'a> {
     orphan: &'a Orphan,
 }
 
-impl Record<'_> {
+impl PendingOrphan<'_> {
     /// Replays the orphan and records it, or returns why it conflicts.
     async fn replay(&self, replayer: &mut Replayer<'_>) -> Result<Option<String>> {
         let (mut reader, header) = ChangeReader::at(self.spool, self.lsn).await?;

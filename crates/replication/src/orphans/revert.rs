@@ -15,11 +15,11 @@ use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 use tokio::time::{sleep, timeout};
 
-use super::copy::AffectedRows;
+use super::affected_rows::AffectedRows;
 use super::snapshot::{Snapshot, TableName};
 use super::table;
 use crate::monitoring::{Handle, orphan_periods};
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 use crate::repair::api::sql_words;
 use crate::spool::Spool;
 use crate::terms::OwnState;
@@ -40,7 +40,7 @@ const BLOCKED_MAX: Duration = Duration::from_secs(1);
 const ORIGIN_TRIES_MAX: u32 = 250;
 
 struct Reverter<'a> {
-    recent: &'a Recent,
+    recent: &'a RecentWrites,
     replication: &'a Handle,
     here: NodeId,
     spool: Spool,
@@ -50,14 +50,14 @@ struct Reverter<'a> {
 ///
 /// # Errors
 /// The server or the spool reports an error; the caller starts the loop again.
-pub(crate) async fn run(recent: &Recent, replication: &Handle) -> Result<()> {
+pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<()> {
     let here = recent.node.identity.node;
     let (_, spool) = recent.spools.get(here).context("the local spool is not open")?;
     let reverter = Reverter { recent, replication, here, spool };
     let (mut states, mut ended_since) = (recent.node.raft.watch(), BTreeMap::new());
     loop {
         states.mark_unchanged();
-        let has_current_state = recent.node.raft.has_caught_up();
+        let has_current_state = recent.node.raft.has_current_state();
         let scan = recent.terms.scan(&reverter.spool, Lsn(u64::MAX)).await?;
         let (orphans, unclosed) = (scan.unreverted().collect::<Vec<_>>(), scan.unclosed());
         drop(scan);
@@ -82,7 +82,7 @@ pub(crate) async fn run(recent: &Recent, replication: &Handle) -> Result<()> {
                 recent.terms.own.send_replace(OwnState::Clean);
             }
             if unclosed.is_empty() {
-                states.changed().await.context("the cluster state is gone")?;
+                states.changed().await.context("the cluster state is no longer available")?;
                 continue;
             }
             reverter.close(&unclosed, &mut ended_since).await?;

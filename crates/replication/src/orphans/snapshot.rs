@@ -22,7 +22,7 @@ use tokio_postgres::error::SqlState;
 use super::staging::{self, CHUNK_BYTES};
 use super::table::{self, Table};
 use crate::monitoring::Handle;
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 use crate::repair::api::sql_words;
 use crate::terms::changes::ChangeReader;
 use crate::terms::rows::Key;
@@ -40,16 +40,17 @@ const BATCH_BYTES: usize = 128 << 10;
 /// A schema and a table.
 pub(super) type TableName = (String, String);
 
+/// A request to take a snapshot.
 #[derive(Serialize, Deserialize)]
-struct Open {
+struct OpenRequest {
     tables: Vec<TableName>,
     /// What the snapshot must contain.
     contains: VersionVector,
 }
 
-/// A request for rows.
+/// A request for rows of the snapshot.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Read {
+pub(super) struct ReadRequest {
     pub(super) table: TableName,
     pub(super) columns: Vec<String>,
     pub(super) key_columns: Vec<String>,
@@ -60,7 +61,7 @@ pub(super) struct Read {
     pub(super) accepts_fragments: bool,
 }
 
-/// A part of the response to a [`Read`]. Each row is a list of SQL literals.
+/// A part of the response to a [`ReadRequest`]. Each row is a list of SQL literals.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 pub(super) enum Rows {
@@ -80,13 +81,13 @@ pub(super) struct Snapshot {
 impl Snapshot {
     /// Has the primary take a snapshot of `tables` that contains at least `contains`.
     pub(super) async fn open(
-        recent: &Recent,
+        recent: &RecentWrites,
         primary: NodeId,
         tables: Vec<TableName>,
         contains: VersionVector,
     ) -> Result<Self> {
         let mut stream = recent.node.peers.open(primary, SERVICE).await?;
-        stream.send_json(&Open { tables, contains }).await?;
+        stream.send_json(&OpenRequest { tables, contains }).await?;
         let position = timeout(2 * CATCH_UP_TIMEOUT, stream.response()).await;
         Ok(Self {
             position: position.context("the primary did not take a snapshot in time")??,
@@ -95,7 +96,7 @@ impl Snapshot {
     }
 
     /// Requests rows, which [`Snapshot::next_rows`] then returns.
-    pub(super) async fn request(&mut self, read: &Read) -> Result<()> {
+    pub(super) async fn request(&mut self, read: &ReadRequest) -> Result<()> {
         self.stream.send_json(read).await
     }
 
@@ -106,7 +107,7 @@ impl Snapshot {
 }
 
 /// Serves snapshots from now on.
-pub(crate) fn serve(recent: &Arc<Recent>, replication: &Handle) {
+pub(crate) fn serve(recent: &Arc<RecentWrites>, replication: &Handle) {
     let (serving, replication) = (recent.clone(), replication.clone());
     recent.node.peers.serve_stream(SERVICE, move |mut stream| {
         let (recent, replication) = (serving.clone(), replication.clone());
@@ -119,8 +120,12 @@ pub(crate) fn serve(recent: &Arc<Recent>, replication: &Handle) {
     });
 }
 
-async fn session(recent: &Recent, replication: &Handle, stream: &mut PeerStream) -> Result<()> {
-    let Open { tables, contains } = stream.receive_json().await?;
+async fn session(
+    recent: &RecentWrites,
+    replication: &Handle,
+    stream: &mut PeerStream,
+) -> Result<()> {
+    let OpenRequest { tables, contains } = stream.receive_json().await?;
     let (here, peer) = (recent.node.identity.node, stream.peer);
     ensure!(recent.terms.takes_writes(), "node {here} does not take writes yet");
     let mut resolved = recent.terms.resolved.subscribe();
@@ -145,7 +150,7 @@ async fn session(recent: &Recent, replication: &Handle, stream: &mut PeerStream)
 
 /// Begins the snapshot in `client`, and returns its position.
 async fn begin(
-    recent: &Recent,
+    recent: &RecentWrites,
     replication: &Handle,
     client: &Client,
     mut tables: Vec<TableName>,
@@ -208,7 +213,7 @@ async fn send_fragments(stream: &mut PeerStream, row: &str) -> Result<()> {
     Ok(())
 }
 
-async fn send_rows(client: &Client, stream: &mut PeerStream, read: &Read) -> Result<()> {
+async fn send_rows(client: &Client, stream: &mut PeerStream, read: &ReadRequest) -> Result<()> {
     let table = Table::by_name(client, &read.table.0, &read.table.1).await?;
     let table = table.with_context(|| format!("table \"{}\" does not exist", read.table.1))?;
     let filter = match &read.keys {

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::Result;
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::Promise;
+use synapsedb_core::outcome::CommitDurability;
 
-use super::brackets::Brackets;
+use super::endpoint_ranges::EndpointRanges;
 
 /// The prefix of the transactional message that marks an endpoint transaction. Its content is `synchronous_commit`.
 pub(crate) const PREFIX: &str = "synapsedb.endpoint";
@@ -14,9 +14,9 @@ pub(crate) const PREFIX: &str = "synapsedb.endpoint";
 /// The endpoint markers that apply to the transaction being decoded.
 #[derive(Debug)]
 pub(super) struct EndpointMarks {
-    pub(super) brackets: Brackets,
-    is_bracketed: bool,
-    marked: Option<Promise>,
+    pub(super) ranges: EndpointRanges,
+    is_in_range: bool,
+    marked: Option<CommitDurability>,
     /// Whether a marker names the class `applied`.
     is_applied_class: bool,
     /// Whether it is the agent's own transaction, which never waits for other members.
@@ -26,14 +26,14 @@ pub(super) struct EndpointMarks {
 }
 
 impl EndpointMarks {
-    /// Continues with the brackets that are recorded in this file.
+    /// Continues with the ranges that are recorded in this file.
     ///
     /// # Errors
     /// The file cannot be read.
     pub(super) fn load(path: &Path) -> Result<Self> {
         Ok(Self {
-            brackets: Brackets::load(path)?,
-            is_bracketed: false,
+            ranges: EndpointRanges::load(path)?,
+            is_in_range: false,
             marked: None,
             is_applied_class: false,
             is_exempt: false,
@@ -43,13 +43,13 @@ impl EndpointMarks {
 
     /// A transaction begins in the stream.
     pub(super) fn begin(&mut self, commit_lsn: Lsn) {
-        (self.is_bracketed, self.marked) = (self.brackets.enclose(commit_lsn), None);
+        (self.is_in_range, self.marked) = (self.ranges.contains(commit_lsn), None);
         (self.is_applied_class, self.is_exempt, self.is_replay) = (false, false, false);
     }
 
-    /// The transaction is the agent's own, so no bracket applies to it.
+    /// The transaction is the agent's own, so no range applies to it.
     pub(super) fn exempt(&mut self) {
-        (self.is_bracketed, self.is_exempt) = (false, true);
+        (self.is_in_range, self.is_exempt) = (false, true);
     }
 
     /// The transaction publishes a marker about an ended term, and gets no stamp.
@@ -60,17 +60,18 @@ impl EndpointMarks {
 
     /// The transaction contains a marker. Of several markers, the weakest counts.
     pub(super) fn mark(&mut self, content: &[u8]) {
-        let promise = std::str::from_utf8(content).map_or(Promise::Local, Promise::of);
+        let promise =
+            std::str::from_utf8(content).map_or(CommitDurability::Local, CommitDurability::of);
         self.is_applied_class |= content == b"remote_apply";
         self.is_replay |= content == b"replay";
-        if self.marked != Some(Promise::Local) {
+        if self.marked != Some(CommitDurability::Local) {
             self.marked = Some(promise);
         }
     }
 
     /// Whether the session of the transaction may be waiting for other members.
     pub(super) fn may_wait(&self) -> bool {
-        self.marked.map_or(self.is_bracketed, |marked| marked == Promise::Members)
+        self.marked.map_or(self.is_in_range, |marked| marked == CommitDurability::Members)
     }
 
     /// Whether the session of the transaction may be waiting until other members have applied it.
@@ -79,8 +80,8 @@ impl EndpointMarks {
     }
 
     /// The weakest durability that the transaction may have committed with, or `None` for a direct write.
-    pub(super) fn promise(&self) -> Option<Promise> {
-        // A bracket also encloses concurrent direct writes, which may have been acknowledged in any class.
-        self.marked.or(self.is_bracketed.then_some(Promise::Local))
+    pub(super) fn promise(&self) -> Option<CommitDurability> {
+        // A range also encloses concurrent direct writes, which may have been acknowledged in any class.
+        self.marked.or(self.is_in_range.then_some(CommitDurability::Local))
     }
 }

@@ -1,20 +1,23 @@
-//! Reads the local WAL through one logical slot and spools what was committed here.
+//! Decodes the local WAL through one logical replication slot and spools the local transactions.
 //!
-//! Transactions that this node applied come along with the name of their origin. They are not spooled again; they
-//! raise the version vector, so that every local transaction carries exactly what had been committed here before it.
+//! Transactions that this node applied appear in the stream with the name of their origin. They are not spooled again,
+//! but advance the version vector, so that every local transaction records exactly what had been committed on this node
+//! before it.
 
-mod brackets;
-mod crowd;
+mod batching;
 mod decoding;
 pub(crate) mod endpoint;
-mod pings;
+mod endpoint_ranges;
+mod feedback;
+mod origin;
+mod position;
 mod relations;
+mod rows;
 mod staging;
 mod stamp;
 mod streamed;
+mod syncer;
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -22,50 +25,39 @@ use bytes::Bytes;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::change::{Change, Value};
 use synapsedb_core::durability::Class;
-use synapsedb_core::guard::Mark;
+use synapsedb_core::guard::CommitFingerprint;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::{Id, Promise};
+use synapsedb_core::outcome::{CommitDurability, Id};
 use synapsedb_core::version::VersionVector;
-use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::replication::{Event, Stream};
-use synapsedb_pg::texts::Texts;
+use synapsedb_pg::text_conversion::TextConverter;
 use tokio::time::Instant;
 
-use self::crowd::Crowd;
-pub(crate) use self::decoding::Decoding;
+use self::batching::ReadBatcher;
+use self::decoding::Decoder;
+pub(crate) use self::decoding::DecodingMode;
 use self::endpoint::EndpointMarks;
-use self::streamed::Streamed;
+use self::feedback::Feedback;
+use self::origin::StreamOrigin;
+use self::position::StreamPosition;
+use self::relations::{RelationCache, RelationKind};
+use self::streamed::StreamedTransactions;
+use self::syncer::Syncer;
 use crate::ddl::{self, SentTexts};
-use crate::durability::gate::{Gate, Positions};
+use crate::durability::gate::Gate;
 use crate::durability::{Durability, settings};
 use crate::lifecycle::{bootstrap, guard};
 use crate::recent::rechecks::Recheck;
-use crate::recent::{self, Recent, outcome};
-use crate::spool::{Header, Syncing, Tail, Writer, synced};
+use crate::recent::{self, RecentWrites, outcome};
+use crate::spool::{Header, Tail, Writer};
 use crate::terms::marker;
-use crate::this_node::origin::{is_internal, origin_name, parse_origin_name};
-use crate::this_node::pace::Tick;
-use relations::{Kind, Relation};
-
-/// How often an idle stream's position is written down, so that the slot can follow the WAL.
-const IDLE_CHECKPOINT: Duration = Duration::from_secs(10);
-
-/// How often a version vector that grew by applied transactions alone is written down.
-const VECTOR_CHECKPOINT: Duration = Duration::from_secs(1);
+use crate::this_node::origin::origin_name;
+use crate::this_node::timing::PollTimer;
 
 /// Transactions that may be read at once before others wait to be read: a bound on what is complete and not yet shown.
 const UNSHOWN_MAX: u64 = 1000;
-
-/// Messages of one transaction from which on what follows gathers too.
-const BULK_MESSAGES: u64 = 1000;
-
-/// How long: about half of what fits into the socket to the server comes in the meantime.
-const BULK_GATHER: Duration = Duration::from_micros(300);
-
-/// Who has taken so many bytes from the stream at once does not wait for more: the server may wait for room.
-const GATHER_BYTES_MAX: usize = 32 << 10;
 
 /// Publishes until the stream or the spool fails, or shutdown is asked for.
 ///
@@ -73,18 +65,18 @@ const GATHER_BYTES_MAX: usize = 32 << 10;
 /// The stream broke, the spool cannot be written (a full disk: what was not spooled stays in the WAL, held by the
 /// slot), or the server and the spool contradict each other (one of them was restored from an older copy).
 pub(crate) async fn run(
-    recent: &Recent,
+    recent: &RecentWrites,
     durability: &Durability,
     writer: &mut Writer,
-    decoding: &mut Decoding,
+    decoding: &mut DecodingMode,
     stop: &Shutdown,
 ) -> Result<()> {
     loop {
         *decoding = match read(recent, durability, writer, *decoding, stop).await {
-            Ok(()) if stop.is_cancelled() || matches!(decoding, Decoding::Streaming) => {
+            Ok(()) if stop.is_cancelled() || matches!(decoding, DecodingMode::Streaming) => {
                 return Ok(());
             }
-            Ok(()) => Decoding::Streaming,
+            Ok(()) => DecodingMode::Streaming,
             Err(error) => decoding.after(&error, &recent.node.config).ok_or(error)?,
         };
     }
@@ -92,10 +84,10 @@ pub(crate) async fn run(
 
 /// Publishes as [`run`], until this form of the stream is no longer needed.
 async fn read(
-    recent: &Recent,
+    recent: &RecentWrites,
     durability: &Durability,
     writer: &mut Writer,
-    decoding: Decoding,
+    decoding: DecodingMode,
     stop: &Shutdown,
 ) -> Result<()> {
     writer.abort();
@@ -117,7 +109,7 @@ async fn read(
     if !guard::pass(recent, &slot, tail.commit_lsn, slot_lsn, stop).await? {
         return Ok(());
     }
-    recent.node.board.slot_is_there();
+    recent.node.activity.slot_is_there();
     let mut standby = local.named(settings::STANDBY);
     // A walsender whose own commits would not wait does not tell at once of transactions that hold nothing for us.
     standby.options.retain(|(name, _)| name != "synchronous_commit");
@@ -129,10 +121,11 @@ async fn read(
     }
     let stream = Stream::start(&standby, &slot, from, "synapsedb", options)
         .await
-        .with_context(|| format!("start reading the WAL through slot {slot}"))?;
-    let texts = if options.binary { Some(Texts::connect(&local).await?) } else { None };
-    let mut publisher = Publisher::new(recent, durability, writer, stream, from)?;
-    (publisher.expected, publisher.texts, publisher.decoding) = (expected, texts, decoding);
+        .with_context(|| format!("could not start logical decoding on slot {slot}"))?;
+    let texts = if options.binary { Some(TextConverter::connect(&local).await?) } else { None };
+    let decoder = Decoder::new(decoding, texts);
+    let mut publisher =
+        Publisher::new(recent, durability, writer, stream, decoder, from, expected)?;
     publisher.follow(stop).await
 }
 
@@ -157,73 +150,45 @@ enum OpenTransaction {
     Known,
 }
 
+/// The state of one replication connection.
 struct Publisher<'a> {
-    recent: &'a Recent,
+    recent: &'a RecentWrites,
     durability: &'a Durability,
     writer: &'a mut Writer,
     stream: Stream,
-    decoding: Decoding,
-    streamed: Streamed,
-    relations: BTreeMap<u32, Relation>,
-    open: OpenTransaction,
-    /// The origin that the stream named last, and whose it is.
-    origin: (String, Option<NodeId>),
-    /// Whether the open transaction came here from outside of the cluster, with the time of another clock.
-    from_outside: bool,
+    decoder: Decoder,
+    streamed: StreamedTransactions,
+    relations: RelationCache,
+    position: StreamPosition,
+    feedback: Feedback<'a>,
+    syncer: Syncer,
+    batcher: ReadBatcher,
+    /// The transaction with which the spool ends, until the WAL has shown that it has it too.
+    expected: Option<CommitFingerprint>,
+    /// The number of transactions read, which also identifies the open transaction.
     transactions: u64,
-    /// Messages of the open transaction.
-    messages: u64,
-    /// Bytes of messages that were taken from the stream since the last wait.
-    bytes: usize,
-    /// Everything before it has been read from the stream.
-    read: Lsn,
-    /// What is durable here.
-    confirmed: Lsn,
-    /// What of it the server may be told.
-    gate: Gate<'a>,
-    told: Positions,
-    /// Something was spooled since the last sync began.
-    unsynced: bool,
-    syncing: Option<Syncing>,
-    /// Of the server, which has nothing else to send.
-    pings: pings::Pings,
-    vector: VersionVector,
-    last_checkpoint: Instant,
-    crowd: Crowd,
-    /// The markers of the open transaction.
-    marks: Vec<(Id, Promise)>,
-    endpoint: EndpointMarks,
+    open: OpenTransaction,
+    origin: StreamOrigin,
     /// The commit LSN and the id of the open transaction.
     begun: (Lsn, u32),
+    /// The markers of the open transaction.
+    marks: Vec<(Id, CommitDurability)>,
+    endpoint: EndpointMarks,
     /// Rows that were written here before a remote transaction met their place, unseen by it.
     rechecks: Vec<Recheck>,
-    /// The state of the catalogs that was noticed last.
-    catalog: u64,
-    /// Grows whenever the relations' keys may have become others: each is asked for anew when it is used.
-    keys_of: u64,
-    /// Whether the next row of a replicated table has to notice first that the catalogs have changed.
-    catalog_is_due: bool,
-    /// The relation whose keys were last seen to be those of now.
-    known_now: Option<u32>,
-    /// The session in which the server is asked about tables, once it was.
-    lookups: Option<Arc<Client>>,
-    /// The transaction with which the spool ends, until the WAL has shown that it has it too.
-    expected: Option<Mark>,
-    /// Tells the text of values that come in binary form.
-    texts: Option<Texts>,
-    /// Whether a row has come that needed the binary form.
-    met_unsendable: bool,
     /// What clients have sent, where the open transaction holds DDL.
     ddl_texts: SentTexts,
 }
 
 impl<'a> Publisher<'a> {
     fn new(
-        recent: &'a Recent,
+        recent: &'a RecentWrites,
         durability: &'a Durability,
         writer: &'a mut Writer,
         stream: Stream,
+        decoder: Decoder,
         from: Lsn,
+        expected: Option<CommitFingerprint>,
     ) -> Result<Self> {
         let tail = writer.tail();
         let gate = Gate::new(durability, &tail, from);
@@ -234,44 +199,28 @@ impl<'a> Publisher<'a> {
             durability,
             writer,
             stream,
-            decoding: Decoding::Streaming,
-            streamed: Streamed::new(recent.spools.folder().to_owned()),
-            relations: BTreeMap::new(),
-            open: OpenTransaction::Idle,
-            origin: (String::new(), None),
-            from_outside: false,
+            decoder,
+            streamed: StreamedTransactions::new(recent.spools.folder().to_owned()),
+            relations: RelationCache::default(),
+            position: StreamPosition::new(from, tail.vector),
+            feedback: Feedback::new(gate, from),
+            syncer: Syncer::default(),
+            batcher: ReadBatcher::new(Duration::from_millis(recent.node.config.gather_max_ms))
+                .context("could not create a timer")?,
+            expected,
             transactions: 0,
-            messages: 0,
-            bytes: 0,
-            read: from,
-            confirmed: from,
-            gate,
-            told: Positions::default(),
-            unsynced: false,
-            syncing: None,
-            pings: pings::Pings::new(),
-            vector: tail.vector,
-            last_checkpoint: Instant::now(),
-            crowd: Crowd::new(Duration::from_millis(recent.node.config.gather_max_ms))
-                .context("make a timer")?,
+            open: OpenTransaction::Idle,
+            origin: StreamOrigin::default(),
+            begun: (Lsn::ZERO, 0),
             marks: Vec::new(),
             endpoint: EndpointMarks::load(&spool_dir.join("brackets"))?,
-            begun: (Lsn::ZERO, 0),
             rechecks: Vec::new(),
-            catalog: 0,
-            keys_of: 0,
-            catalog_is_due: false,
-            known_now: None,
-            lookups: None,
-            expected: None,
-            texts: None,
-            met_unsendable: false,
             ddl_texts: SentTexts::default(),
         })
     }
 
     async fn follow(&mut self, stop: &Shutdown) -> Result<()> {
-        let mut tick = Tick::new();
+        let mut tick = PollTimer::new();
         let sync_interval = Duration::from_millis(self.recent.node.config.sync_interval_ms);
         let mut synced_at = Instant::now();
         let durability = self.durability;
@@ -292,14 +241,14 @@ impl<'a> Publisher<'a> {
                         return self.sync().await;
                     }
                     tick.stir();
-                    if self.unsynced && self.hurry() {
-                        self.begin_sync();
+                    if self.syncer.is_dirty() && self.hurry() {
+                        self.syncer.start(self.writer);
                     }
                 }
-                tail = synced(&mut self.syncing) => {
-                    self.confirmed = self.confirmed.max(tail?.end_lsn);
-                    if self.unsynced && self.hurry() {
-                        self.begin_sync();
+                tail = self.syncer.finished() => {
+                    self.feedback.synced(tail?.end_lsn);
+                    if self.syncer.is_dirty() && self.hurry() {
+                        self.syncer.start(self.writer);
                     }
                     self.confirm(false).await?;
                 }
@@ -308,15 +257,15 @@ impl<'a> Publisher<'a> {
                     tick.stir();
                 }
                 () = tick.due() => {
-                    self.endpoint.brackets.maintain(&self.recent.node, self.confirmed).await?;
+                    self.endpoint.ranges.maintain(&self.recent.node, self.feedback.durable()).await?;
                     self.checkpoint_if_due()?;
-                    if self.unsynced && (self.hurry() || synced_at.elapsed() >= sync_interval) {
+                    if self.syncer.is_dirty() && (self.hurry() || synced_at.elapsed() >= sync_interval) {
                         synced_at = Instant::now();
-                        self.begin_sync();
+                        self.syncer.start(self.writer);
                     }
                     // The server's requests for a reply are not read during a replay.
                     self.confirm(self.streamed.is_replaying()).await?;
-                    tick.looked(!self.unsynced && self.syncing.is_none() && !self.hurry());
+                    tick.looked(self.syncer.is_idle() && !self.hurry());
                 }
             }
         }
@@ -324,8 +273,7 @@ impl<'a> Publisher<'a> {
 
     /// Whether the stream can return to its usual form.
     fn must_reconnect(&self) -> bool {
-        matches!(self.open, OpenTransaction::Idle)
-            && self.decoding.is_over(self.read, self.met_unsendable)
+        matches!(self.open, OpenTransaction::Idle) && self.decoder.is_over(self.position.lsn())
     }
 
     /// Everything that is there: it is shown by one write.
@@ -340,18 +288,15 @@ impl<'a> Publisher<'a> {
             self.event(event).await?;
         }
         self.show()?;
-        let bytes = std::mem::take(&mut self.bytes);
-        let is_bulk = self.messages >= BULK_MESSAGES && self.recent.node.config.gather_max_ms > 0;
-        if self.hurry() && !is_bulk {
+        if self.hurry() && !self.batcher.is_bulk() {
+            self.batcher.skip_delay();
             return Ok(());
         }
-        let crowded = self.crowd.counted(self.transactions - before);
-        let gather = if is_bulk { Some(BULK_GATHER) } else { crowded };
-        let gather = gather.filter(|_| bytes < GATHER_BYTES_MAX);
+        let gather = self.batcher.end_batch(self.transactions - before);
         self.recent.node.metrics.gather.set(gather.map_or(0.0, |gather| gather.as_secs_f64()));
         if let Some(gather) = gather {
             self.stream.rest()?;
-            self.crowd.wait(gather).await?;
+            self.batcher.wait(gather).await?;
         }
         Ok(())
     }
@@ -360,7 +305,7 @@ impl<'a> Publisher<'a> {
     fn show(&mut self) -> Result<()> {
         self.writer.show()?;
         // Whoever waits for this position may then read the spool.
-        self.recent.set_decoded(self.read);
+        self.recent.set_decoded(self.position.lsn());
         self.recent.rechecks.are_spooled();
         Ok(())
     }
@@ -368,17 +313,17 @@ impl<'a> Publisher<'a> {
     async fn event(&mut self, event: Event) -> Result<()> {
         match event {
             Event::Data { body, .. } => {
-                self.pings.clear();
-                self.bytes += body.len();
+                self.feedback.data_received();
+                self.batcher.count_bytes(body.len());
                 self.receive(&body).await
             }
             Event::Keepalive { wal_end, reply_requested } => {
-                if matches!(self.open, OpenTransaction::Idle) && wal_end > self.read {
-                    self.read = wal_end;
+                if matches!(self.open, OpenTransaction::Idle) && wal_end > self.position.lsn() {
+                    self.position.advance(wal_end);
                     self.expected_before(wal_end)?;
                 }
                 if reply_requested {
-                    self.pings.add()?;
+                    self.feedback.reply_requested()?;
                     self.confirm(true).await?;
                 }
                 Ok(())
@@ -388,24 +333,25 @@ impl<'a> Publisher<'a> {
 
     /// What is seldom waited for is boxed: the state of a wait has to be made, and moved, for every message else.
     async fn message(&mut self, body: &Bytes) -> Result<()> {
-        self.messages += 1;
+        self.batcher.count_message();
         match body.first() {
             Some(b'I' | b'U' | b'D') => {
                 let relation = recent::relation_id(body);
                 let is_local = matches!(self.open, OpenTransaction::Local { .. });
-                if is_local && self.known_now != Some(relation) {
-                    Box::pin(self.know(relation)).await?;
+                if is_local && !self.relations.is_current(relation) {
+                    Box::pin(self.relations.load_keys(self.recent, relation)).await?;
                 }
-                let Some(texts) = &mut self.texts else { return self.row(body) };
-                let (told, is_unsendable) = Box::pin(texts.row(body)).await?;
-                self.met_unsendable |= is_unsendable;
-                self.row(&told)
+                if !self.decoder.is_binary() {
+                    return self.row(body);
+                }
+                let row = Box::pin(self.decoder.row_as_text(body)).await?;
+                self.row(&row)
             }
             Some(b'T') => Box::pin(self.truncate(body)).await,
             Some(b'R') => self.relation(body),
-            Some(b'B') if self.catalog_has_changed() => {
+            Some(b'B') if self.relations.is_stale(self.recent) => {
                 // Only rows need it: a migration has thousands of transactions without any.
-                (self.catalog_is_due, self.known_now) = (true, None);
+                self.relations.schedule_invalidation();
                 self.frame(body)
             }
             Some(b'Y') => Ok(()),
@@ -415,13 +361,14 @@ impl<'a> Publisher<'a> {
 
     /// The messages that are not rows: begin, origin, commit, logical messages.
     fn frame(&mut self, body: &Bytes) -> Result<()> {
-        match pgoutput::decode(body).context("decode the replication stream")? {
+        match pgoutput::decode(body).context("could not decode the replication stream")? {
             Message::Begin { commit_lsn, commit_time, xid } => {
                 self.transactions += 1;
                 self.marks.clear();
                 self.endpoint.begin(commit_lsn);
                 self.rechecks.clear();
-                (self.from_outside, self.begun) = (false, (commit_lsn, xid));
+                self.origin.begin();
+                self.begun = (commit_lsn, xid);
                 self.ddl_texts.clear();
                 if self.expected.is_some_and(|mark| mark.is(commit_lsn, commit_time, xid)) {
                     self.expected = None;
@@ -437,14 +384,11 @@ impl<'a> Publisher<'a> {
                 };
             }
             Message::Origin { lsn, name } => {
-                if self.origin.0 != name {
-                    self.origin = (name.to_owned(), parse_origin_name(name).map(|(node, _)| node));
-                }
+                self.origin.set(name);
                 // What comes from outside of the cluster, such as through a subscription, comes in by this node: for
                 // the others it is this node's.
-                self.from_outside = self.origin.1.is_none() && !is_internal(name);
-                if !self.from_outside {
-                    self.open = OpenTransaction::Applied { origin: self.origin.1, lsn };
+                if !self.origin.is_external() {
+                    self.open = OpenTransaction::Applied { origin: self.origin.node(), lsn };
                 }
             }
             Message::Commit { commit_lsn, end_lsn, .. } => {
@@ -464,7 +408,9 @@ impl<'a> Publisher<'a> {
                 match (prefix, transactional) {
                     (outcome::PREFIX, _) => self.mark(body)?,
                     (endpoint::PREFIX, true) => self.endpoint.mark(content),
-                    (brackets::PREFIX, false) => self.endpoint.brackets.message(lsn, content)?,
+                    (endpoint_ranges::PREFIX, false) => {
+                        self.endpoint.ranges.message(lsn, content)?
+                    }
                     (marker::PREFIX, _) => self.term_marker(body)?,
                     // Other messages are the users' own. DDL comes through a table, which users cannot write.
                     _ => {}
@@ -488,7 +434,7 @@ impl<'a> Publisher<'a> {
     }
 
     /// The WAL before `lsn` has been seen: it must have held the transaction with which the spool ends.
-    fn expected_before(&self, lsn: Lsn) -> Result<(), guard::Refused> {
+    fn expected_before(&self, lsn: Lsn) -> Result<(), guard::SafetyCheckError> {
         match self.expected {
             Some(mark) if mark.commit_lsn < lsn => {
                 Err(guard::other_history(mark.commit_lsn, "this node has published"))
@@ -499,8 +445,8 @@ impl<'a> Publisher<'a> {
 
     /// An inserted row of `synapsedb.ddl` becomes a logical message in the spool; its deletion is nothing.
     fn ddl(&mut self, body: &Bytes) -> Result<()> {
-        let Message::Change(Change::Insert { new, .. }) =
-            pgoutput::decode(body).context("decode a DDL statement of the stream")?
+        let Message::Change(Change::Insert { new, .. }) = pgoutput::decode(body)
+            .context("could not decode a DDL statement in the replication stream")?
         else {
             return Ok(());
         };
@@ -513,7 +459,7 @@ impl<'a> Publisher<'a> {
         self.recent.marking.note_ddl(&ddl::Ddl::parse(&told)?.tag);
         let message = ddl::message(&told);
         self.spool(&message)?;
-        self.relations.values_mut().for_each(|relation| relation.told_in = 0);
+        self.relations.reset_spooled();
         Ok(())
     }
 
@@ -522,16 +468,16 @@ impl<'a> Publisher<'a> {
         if !matches!(self.open, OpenTransaction::Local { .. }) {
             return Ok(());
         }
-        let Message::Change(change) =
-            pgoutput::decode(body).context("decode a truncate of the stream")?
+        let Message::Change(change) = pgoutput::decode(body)
+            .context("could not decode a truncate message in the replication stream")?
         else {
-            bail!("the replication stream holds a message of kind T that is no truncate");
+            bail!("invalid truncate message in the replication stream");
         };
         let Change::Truncate { relations, .. } = &change else { return Ok(()) };
         let mut any = false;
         for relation in relations {
-            self.know(*relation).await?;
-            if self.tell_relation(*relation)? == Kind::Replicated {
+            self.relations.load_keys(self.recent, *relation).await?;
+            if self.spool_relation(*relation)? == RelationKind::Replicated {
                 any = true;
                 self.note_emptied(*relation, body, &change);
             }
@@ -542,7 +488,7 @@ impl<'a> Publisher<'a> {
     fn spool(&mut self, body: &[u8]) -> Result<()> {
         if let OpenTransaction::Local { header, spooled } = &mut self.open {
             if !*spooled {
-                header.vector.clone_from(&self.vector);
+                header.vector.clone_from(self.position.vector());
                 self.writer.begin(header)?;
                 *spooled = true;
             }
@@ -552,24 +498,24 @@ impl<'a> Publisher<'a> {
     }
 
     fn commit(&mut self, commit_lsn: Lsn, end_lsn: Lsn) -> Result<()> {
-        self.messages = 0;
+        self.batcher.reset_messages();
         self.stamp()?;
         match std::mem::replace(&mut self.open, OpenTransaction::Idle) {
             OpenTransaction::Local { header, spooled: true } => {
                 self.recent.own_commits.committed(header.commit_lsn, header.xid);
-                if !self.from_outside {
+                if !self.origin.is_external() {
                     self.recent.node.clock.committed(header.commit_time);
                 }
                 let here = self.recent.node.identity.node;
                 recent::note_commit(&mut self.recent.history(), here, &header, true);
                 self.writer.commit(end_lsn)?;
-                self.gate.committed(header.commit_lsn, end_lsn);
+                self.feedback.committed(header.commit_lsn, end_lsn);
                 self.recent.rechecks.look_at(std::mem::take(&mut self.rechecks));
-                self.unsynced = true;
+                self.syncer.mark_dirty();
                 self.recent.node.metrics.published_transactions.inc();
             }
             OpenTransaction::Applied { origin: Some(origin), lsn } => {
-                self.vector.advance(origin, lsn);
+                self.position.applied(origin, lsn);
                 self.recent.history().decoded(origin, lsn);
             }
             OpenTransaction::Local { spooled: false, .. }
@@ -578,27 +524,25 @@ impl<'a> Publisher<'a> {
             | OpenTransaction::Idle => {}
         }
         self.recent.outcomes.note(commit_lsn, &mut self.marks);
-        self.read = self.read.max(end_lsn);
+        self.position.advance(end_lsn);
         Ok(())
     }
 
     /// The slot may only be confirmed beyond the last spooled transaction once the vector in force there is written
     /// down: a restart begins with it.
     fn checkpoint_if_due(&mut self) -> Result<()> {
-        let tail = self.writer.tail();
-        let due = self.last_checkpoint.elapsed();
-        let grown = tail.vector != self.vector && due >= VECTOR_CHECKPOINT;
+        let is_due = self.position.is_checkpoint_due(&self.writer.tail());
         // Also what holds nothing for the peers may be waited for, such as a commit in another database.
-        self.checkpoint_if(grown || due >= IDLE_CHECKPOINT || self.hurry())
+        self.checkpoint_if(is_due || self.hurry())
     }
 
     /// Writes down how far the stream was read, if that is `due` and the spool does not say so already.
     fn checkpoint_if(&mut self, due: bool) -> Result<()> {
-        let behind = self.read > self.writer.tail().end_lsn;
-        if matches!(self.open, OpenTransaction::Idle) && behind && due {
-            self.writer.checkpoint(self.read, &self.vector)?;
-            self.unsynced = true;
-            self.last_checkpoint = Instant::now();
+        if matches!(self.open, OpenTransaction::Idle)
+            && due
+            && self.position.checkpoint(self.writer)?
+        {
+            self.syncer.mark_dirty();
         }
         Ok(())
     }
@@ -608,30 +552,16 @@ impl<'a> Publisher<'a> {
         self.durability.hurry() > Class::Local
     }
 
-    /// Begins to make durable what was spooled, unless that is going on: what comes meanwhile is next.
-    fn begin_sync(&mut self) {
-        if self.syncing.is_none() {
-            self.unsynced = false;
-            self.syncing = Some(Box::pin(self.writer.sync()));
-        }
-    }
-
     async fn sync(&mut self) -> Result<()> {
         self.writer.show()?;
         let Tail { end_lsn, .. } = self.writer.sync().await?;
-        self.confirmed = self.confirmed.max(end_lsn);
+        self.feedback.synced(end_lsn);
         self.confirm(true).await
     }
 
     /// Tells the server what is safe: if that is news, or if it wants to hear it.
     async fn confirm(&mut self, wanted: bool) -> Result<()> {
-        self.recent.node.board.published(self.read, self.confirmed);
-        let positions = self.gate.positions(self.confirmed);
-        if wanted || positions != self.told {
-            self.told = positions;
-            let Positions { flush, apply } = positions;
-            self.stream.confirm(flush, flush, apply).await?;
-        }
-        Ok(())
+        self.recent.node.activity.published(self.position.lsn(), self.feedback.durable());
+        self.feedback.send(&mut self.stream, wanted).await
     }
 }

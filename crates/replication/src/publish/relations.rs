@@ -1,24 +1,22 @@
-//! The relations of the stream: which are replicated, what names their rows, and what local rows delete and claim.
+//! Caches the relations that the replication stream has described, with their keys and foreign keys.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Result, bail};
 use bytes::Bytes;
-use synapsedb_core::change::Change;
-use synapsedb_core::history::Writer as RowWriter;
-use synapsedb_core::version::VersionVector;
+use synapsedb_core::change;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 
-use super::{OpenTransaction, Publisher};
 use crate::recent::foreign_keys::{self, ForeignKeys};
 use crate::recent::keys::{self, RowKeys};
-use crate::recent::rechecks::{PlaceOf, Recheck};
-use crate::recent::{self, Side, policies};
+use crate::recent::{RecentWrites, policies};
+use crate::this_node::ThisNode;
 
-/// What is to be done with the rows of a relation.
+/// How the publisher treats the rows of a relation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum RelationKind {
     /// They are replicated.
     Replicated,
     /// They belong to this node.
@@ -27,95 +25,59 @@ pub(super) enum Kind {
     Ddl,
 }
 
+/// A relation that the stream has described.
 pub(super) struct Relation {
     pub(super) raw: Bytes,
-    pub(super) kind: Kind,
+    pub(super) kind: RelationKind,
     /// Whether its rows are the tables' policies.
     pub(super) is_policy: bool,
     /// Whether it is `synapsedb.probe`, which only agents write.
-    is_probe: bool,
+    pub(super) is_probe: bool,
     /// The number of the transaction that last repeated it: every spooled transaction explains itself.
-    pub(super) told_in: u64,
+    pub(super) spooled_in: u64,
     /// Where its keys stand, if it has a primary key here.
     pub(super) keys: Option<RowKeys>,
     /// Its foreign keys and those to it.
     pub(super) foreign: ForeignKeys,
-    /// The state in which its keys and foreign keys were asked for; `None` before its first row.
-    pub(super) keys_of: Option<u64>,
+    /// The cache generation in which its keys and foreign keys were loaded; `None` before its first row.
+    generation: Option<u64>,
     /// The number of the transaction that last began to write children here, and whether each must be noted.
     pub(super) begun_in: (u64, bool),
 }
 
-impl Publisher<'_> {
-    /// Whether a table or a policy has changed since the relations' keys were asked for.
-    pub(super) fn catalog_has_changed(&self) -> bool {
-        self.recent.catalog() != self.catalog
+/// The relations of one replication connection. Keys are loaded on first use and after catalog changes.
+#[derive(Default)]
+pub(super) struct RelationCache {
+    relations: BTreeMap<u32, Relation>,
+    /// The catalog version that the cache has caught up with.
+    catalog: u64,
+    /// Increases whenever keys may have changed. A relation of an older generation is reloaded when it is next used.
+    generation: u64,
+    /// Whether the next row of a replicated table must start a new generation first.
+    is_invalidation_due: bool,
+    /// The relation whose keys were most recently found to be current.
+    current: Option<u32>,
+    /// The session for catalog queries, opened on first use.
+    session: Option<Arc<Client>>,
+}
+
+impl RelationCache {
+    pub(super) fn get(&self, id: u32) -> Option<&Relation> {
+        self.relations.get(&id)
     }
 
-    /// After a change of a table or a policy the keys of the relations are asked for anew, of each when it is used
-    /// next.
-    async fn notice_catalog(&mut self) -> Result<()> {
-        let catalog = self.recent.catalog();
-        // The WAL tells of a commit before anybody sees what it did: then it is asked again at the next transaction.
-        if self.recent.own_commits.all_visible(&self.recent.node).await? {
-            self.catalog = catalog;
-        }
-        self.keys_of += 1;
-        self.known_now = None;
-        Ok(())
+    pub(super) fn get_mut(&mut self, id: u32) -> Option<&mut Relation> {
+        self.relations.get_mut(&id)
     }
 
-    /// Asks for the keys of a relation whose rows come, unless they are known as they are now.
-    pub(super) async fn know(&mut self, id: u32) -> Result<()> {
-        let is_replicated = |known: &&Relation| known.kind == Kind::Replicated;
-        if self.catalog_is_due && self.relations.get(&id).filter(is_replicated).is_some() {
-            self.catalog_is_due = false;
-            self.notice_catalog().await?;
-        }
-        let now = self.keys_of;
-        let outdated = |known: &&Relation| is_replicated(known) && known.keys_of != Some(now);
-        if let Some(raw) = self.relations.get(&id).filter(outdated).map(|known| known.raw.clone()) {
-            let Message::Relation(described) = pgoutput::decode(&raw)? else {
-                bail!("a message of kind R is no relation");
-            };
-            let client = self.lookups().await?;
-            let local =
-                keys::load(self.recent, &client, &described.schema, &described.name).await?;
-            let concerns = foreign_keys::load(&client, &described.schema, &described.name).await?;
-            if let Some(relation) = self.relations.get_mut(&id) {
-                relation.keys = RowKeys::new(&described, &local);
-                relation.foreign = ForeignKeys::new(&described, &concerns);
-                relation.keys_of = Some(now);
-            }
-        }
-        self.known_now = Some(id);
-        Ok(())
-    }
-
-    /// The session in which the server is asked about tables. It is kept: the stream describes a relation anew after
-    /// every vacuum of it, and stands still meanwhile.
-    pub(super) async fn lookups(&mut self) -> Result<Arc<Client>> {
-        if let Some(client) = self.lookups.as_ref().filter(|client| !client.is_closed()) {
-            return Ok(client.clone());
-        }
-        let client = Arc::new(self.recent.node.sql("publisher").await?);
-        self.lookups = Some(client.clone());
-        Ok(client)
-    }
-
-    pub(super) fn relation(&mut self, body: &Bytes) -> Result<()> {
-        let Message::Relation(relation) =
-            pgoutput::decode(body).context("decode a relation of the stream")?
-        else {
-            bail!("the replication stream holds a message of kind R that is no relation");
-        };
-        self.texts.iter_mut().for_each(|texts| texts.relation(&relation));
+    /// Adds or replaces a relation. `body` is the message from which `relation` was decoded.
+    pub(super) fn insert(&mut self, relation: &change::Relation, body: &[u8]) {
         let kind = match (relation.schema.as_str(), relation.name.as_str()) {
-            ("synapsedb", "ddl") => Kind::Ddl,
+            ("synapsedb", "ddl") => RelationKind::Ddl,
             ("synapsedb", "probe" | "policy" | "global_object" | "sequence_taken")
-            | ("synapsedb", "orphan" | "orphan_statement") => Kind::Replicated,
-            ("synapsedb", _) => Kind::Internal,
-            _ => Kind::Replicated,
+            | ("synapsedb", "orphan" | "orphan_statement") => RelationKind::Replicated,
+            ("synapsedb", _) => RelationKind::Internal,
+            _ => RelationKind::Replicated,
         };
         let known = Relation {
             // A slice would keep the whole read buffer in memory.
@@ -123,115 +85,82 @@ impl Publisher<'_> {
             kind,
             is_policy: policies::is_policy(&relation.schema, &relation.name),
             is_probe: relation.schema == "synapsedb" && relation.name == "probe",
-            told_in: 0,
+            spooled_in: 0,
             keys: None,
             foreign: ForeignKeys::default(),
-            keys_of: None,
+            generation: None,
             begun_in: (0, false),
         };
-        self.known_now = None;
+        self.current = None;
         self.relations.insert(relation.id, known);
-        Ok(())
     }
 
-    pub(super) fn row(&mut self, body: &Bytes) -> Result<()> {
-        let id = recent::relation_id(body);
-        match self.relations.get(&id) {
-            Some(relation) if relation.is_policy => self.recent.catalog_changed(),
-            Some(relation) if relation.is_probe => self.endpoint.exempt(),
-            _ => {}
-        }
-        match self.tell_relation(id)? {
-            Kind::Replicated => {
-                self.note(id, body)?;
-                self.spool(body)
-            }
-            Kind::Ddl => self.ddl(body),
-            Kind::Internal => Ok(()),
-        }
+    /// Causes every relation message to be spooled again before the relation's next row.
+    pub(super) fn reset_spooled(&mut self) {
+        self.relations.values_mut().for_each(|relation| relation.spooled_in = 0);
     }
 
-    /// Notes what a local row deletes and claims, for the transactions of other nodes that had not seen it.
-    fn note(&mut self, id: u32, body: &Bytes) -> Result<()> {
-        let OpenTransaction::Local { header, .. } = &self.open else { return Ok(()) };
-        let Some(relation) = self.relations.get_mut(&id) else { return Ok(()) };
-        let version = recent::version(self.recent.node.identity.node, header);
-        let writer = RowWriter { version, vector: &header.vector };
-        if relation.foreign.has_parents() && relation.begun_in.0 != self.transactions {
-            let mut history = self.recent.history();
-            relation.begun_in = (self.transactions, relation.foreign.begin(&mut history, &writer));
+    /// Whether a table or a policy has changed since the keys were loaded.
+    pub(super) fn is_stale(&self, recent: &RecentWrites) -> bool {
+        recent.catalog() != self.catalog
+    }
+
+    /// Defers invalidation to the next row of a replicated table.
+    pub(super) fn schedule_invalidation(&mut self) {
+        (self.is_invalidation_due, self.current) = (true, None);
+    }
+
+    /// Whether [`Self::load_keys`] can be skipped for this relation.
+    pub(super) fn is_current(&self, id: u32) -> bool {
+        self.current == Some(id)
+    }
+
+    /// Loads the keys of a relation, unless they are current.
+    pub(super) async fn load_keys(&mut self, recent: &RecentWrites, id: u32) -> Result<()> {
+        let is_replicated = |known: &&Relation| known.kind == RelationKind::Replicated;
+        if self.is_invalidation_due && self.relations.get(&id).filter(is_replicated).is_some() {
+            self.is_invalidation_due = false;
+            self.invalidate(recent).await?;
         }
-        if relation.is_policy {
-            let decoded = (pgoutput::decode(&relation.raw)?, pgoutput::decode(body)?);
-            if let (Message::Relation(described), Message::Change(change)) = decoded {
-                policies::note(self.recent, &described, &change, version);
-            }
-        }
-        let keys = relation.keys.as_ref().filter(|keys| recent::concerns(keys, body, Side::Local));
-        let foreign =
-            relation.begun_in == (self.transactions, true) || relation.foreign.may_leave(body);
-        if keys.is_none() && !foreign {
-            return Ok(());
-        }
-        let Message::Change(change) = pgoutput::decode(body).context("decode a local row")? else {
-            return Ok(());
-        };
-        let mut history = self.recent.history();
-        if keys.is_some_and(|keys| recent::note(&mut history, keys, &change, &writer, Side::Local))
-        {
-            let awaits = match keys {
-                Some(keys) => recent::unseen_by(&mut history, keys, &change, &writer),
-                None => VersionVector::new(),
+        let now = self.generation;
+        let outdated = |known: &&Relation| is_replicated(known) && known.generation != Some(now);
+        if let Some(raw) = self.relations.get(&id).filter(outdated).map(|known| known.raw.clone()) {
+            let Message::Relation(described) = pgoutput::decode(&raw)? else {
+                bail!("invalid relation message in the replication stream");
             };
-            let change = (relation.raw.clone(), body.clone());
-            self.rechecks.push(Recheck::new(change, version, PlaceOf::Winner, awaits));
+            let client = self.session(&recent.node).await?;
+            let local = keys::load(recent, &client, &described.schema, &described.name).await?;
+            let roles = foreign_keys::load(&client, &described.schema, &described.name).await?;
+            if let Some(relation) = self.relations.get_mut(&id) {
+                relation.keys = RowKeys::new(&described, &local);
+                relation.foreign = ForeignKeys::new(&described, &roles);
+                relation.generation = Some(now);
+            }
         }
-        if foreign {
-            let mut orphans = Vec::new();
-            relation.foreign.note(&mut history, &change, &writer, &mut orphans);
-            drop(history);
-            self.recent.look_for_orphans(orphans);
-        }
+        self.current = Some(id);
         Ok(())
     }
 
-    /// Notes that a local truncate took all rows of a relation. What others have brought here since then came when
-    /// nobody knew of it, and is looked at again.
-    pub(super) fn note_emptied(&mut self, id: u32, body: &Bytes, change: &Change<'_>) {
-        let OpenTransaction::Local { header, .. } = &self.open else { return };
-        let Some(relation) = self.relations.get(&id) else { return };
-        let version = recent::version(self.recent.node.identity.node, header);
-        let writer = RowWriter { version, vector: &header.vector };
-        let mut history = self.recent.history();
-        if let Some(keys) = &relation.keys {
-            recent::note(&mut history, keys, change, &writer, Side::Local);
-            let awaits = history.unseen_by(&writer);
-            if keys.policy().is_none() && !awaits.is_empty() {
-                let change = (relation.raw.clone(), body.clone());
-                self.rechecks.push(Recheck::new(change, version, PlaceOf::Winner, awaits));
-            }
+    /// The session for catalog queries. It is kept open, because the server describes a relation again after every
+    /// vacuum of the relation, and the stream stalls during the query.
+    pub(super) async fn session(&mut self, node: &ThisNode) -> Result<Arc<Client>> {
+        if let Some(client) = self.session.as_ref().filter(|client| !client.is_closed()) {
+            return Ok(client.clone());
         }
-        let mut orphans = Vec::new();
-        relation.foreign.note(&mut history, change, &writer, &mut orphans);
-        drop(history);
-        self.recent.look_for_orphans(orphans);
+        let client = Arc::new(node.sql("publisher").await?);
+        self.session = Some(client.clone());
+        Ok(client)
     }
 
-    /// Repeats a replicated relation in the transaction that uses it first; answers what its rows are.
-    pub(super) fn tell_relation(&mut self, id: u32) -> Result<Kind> {
-        if !matches!(self.open, OpenTransaction::Local { .. }) {
-            return Ok(Kind::Internal);
+    /// Starts a new generation after a table or a policy has changed.
+    async fn invalidate(&mut self, recent: &RecentWrites) -> Result<()> {
+        let catalog = recent.catalog();
+        // A commit is in the WAL before it is visible. In that case the next transaction invalidates the cache again.
+        if recent.own_commits.all_visible(&recent.node).await? {
+            self.catalog = catalog;
         }
-        let relation = self
-            .relations
-            .get_mut(&id)
-            .ok_or_else(|| anyhow!("the stream changes relation {id} without having named it"))?;
-        let kind = relation.kind;
-        if kind == Kind::Replicated && relation.told_in != self.transactions {
-            relation.told_in = self.transactions;
-            let raw = relation.raw.clone();
-            self.spool(&raw)?;
-        }
-        Ok(kind)
+        self.generation += 1;
+        self.current = None;
+        Ok(())
     }
 }

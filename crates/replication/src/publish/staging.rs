@@ -8,7 +8,7 @@ use std::path::Path;
 use bytes::{Buf as _, Bytes, BytesMut};
 use synapsedb_pg::pgoutput::streamed::Change;
 
-use crate::this_node::scratch::temporary_file;
+use crate::this_node::temporary_files::temporary_file;
 
 /// How many bytes are written or read at a time.
 const BLOCK_BYTES: usize = 256 << 10;

@@ -1,12 +1,12 @@
 //! Stamps endpoint transactions with this node's term, and publishes the node's markers about its ended terms.
 
 use anyhow::Result;
-use synapsedb_core::outcome::Promise;
+use synapsedb_core::outcome::CommitDurability;
 use synapsedb_core::version::VersionVector;
 
 use super::{OpenTransaction, Publisher};
 use crate::spool::Header;
-use crate::terms::marker::{Acknowledgment, Marker, REVERT_ORIGIN};
+use crate::terms::marker::{Acknowledgment, Marker};
 use crate::this_node::clock;
 
 impl Publisher<'_> {
@@ -18,10 +18,10 @@ impl Publisher<'_> {
         let Some(term) = state.terms.latest_of(own.node, own.incarnation) else { return Ok(()) };
         let acknowledgment = match promise {
             _ if self.endpoint.is_replay => Acknowledgment::Replay,
-            Promise::Members if self.durability.always_awaits_majority(&state) => {
+            CommitDurability::Members if self.durability.always_awaits_majority(&state) => {
                 Acknowledgment::Impossible
             }
-            Promise::Members | Promise::Local => Acknowledgment::Possible,
+            CommitDurability::Members | CommitDurability::Local => Acknowledgment::Possible,
         };
         self.spool(&Marker::Stamp(term.id, acknowledgment).encode())
     }
@@ -30,7 +30,7 @@ impl Publisher<'_> {
     /// before it stay local.
     pub(super) fn term_marker(&mut self, body: &[u8]) -> Result<()> {
         let is_agents = matches!(self.open, OpenTransaction::Applied { origin: None, .. })
-            && self.origin.0 == REVERT_ORIGIN;
+            && self.origin.is_revert();
         let (commit_lsn, xid) = self.begun;
         if let Some(marker @ (Marker::Reverted | Marker::Closed(_))) = Marker::decode(body)
             && is_agents

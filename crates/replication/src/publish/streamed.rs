@@ -59,7 +59,7 @@ struct Replay {
 }
 
 /// The streamed transactions of one connection. After a reconnect, the server sends them again.
-pub(super) struct Streamed {
+pub(super) struct StreamedTransactions {
     directory: PathBuf,
     transactions: BTreeMap<u32, Transaction>,
     /// The transaction whose block is arriving.
@@ -70,7 +70,7 @@ pub(super) struct Streamed {
     described: u64,
 }
 
-impl Streamed {
+impl StreamedTransactions {
     /// Stages in this directory.
     pub(super) fn new(directory: PathBuf) -> Self {
         let (transactions, descriptions) = Default::default();
@@ -83,20 +83,20 @@ impl Streamed {
     }
 
     /// Takes a message if it belongs to a streamed transaction.
-    fn receive(&mut self, raw: &[u8]) -> Result<Received> {
+    fn receive(&mut self, raw: &[u8]) -> Result<MessageKind> {
         match (Control::decode(raw)?, self.block) {
             (None, None) => {
                 if let [b'R', body @ ..] = raw {
                     let description = self.describe(body);
                     self.descriptions.insert(relation_id(body), description);
                 }
-                return Ok(Received::Other);
+                return Ok(MessageKind::Other);
             }
             (None, Some(xid)) => self.stage(xid, raw)?,
             (Some(Control::Start(xid)), None) => self.block = Some(xid),
             (Some(Control::Stop), Some(_)) => {
                 self.block = None;
-                return Ok(Received::EndOfBlock);
+                return Ok(MessageKind::EndOfBlock);
             }
             (Some(Control::Abort { xid, aborted }), None) if xid == aborted => {
                 self.transactions.remove(&xid);
@@ -107,10 +107,10 @@ impl Streamed {
                     transaction.descriptions.split_off(&transaction.staging.len());
                 }
             }
-            (Some(Control::Commit(commit)), None) => return Ok(Received::Commit(commit)),
+            (Some(Control::Commit(commit)), None) => return Ok(MessageKind::Commit(commit)),
             (Some(control), _) => bail!("unexpected message {control:?} in the replication stream"),
         }
-        Ok(Received::Staged)
+        Ok(MessageKind::Staged)
     }
 
     fn describe(&mut self, body: &[u8]) -> Description {
@@ -188,8 +188,8 @@ impl Streamed {
     }
 }
 
-/// What a message of the server was.
-enum Received {
+/// The role of a server message with respect to streamed transactions.
+enum MessageKind {
     Staged,
     EndOfBlock,
     Commit(Commit),
@@ -205,10 +205,10 @@ impl Publisher<'_> {
     /// Handles a message of the server.
     pub(super) async fn receive(&mut self, raw: &Bytes) -> Result<()> {
         match self.streamed.receive(raw)? {
-            Received::Other => return self.message(raw).await,
-            Received::Staged => self.messages += 1,
-            Received::EndOfBlock => self.messages = 0,
-            Received::Commit(commit) => {
+            MessageKind::Other => return self.message(raw).await,
+            MessageKind::Staged => self.batcher.count_message(),
+            MessageKind::EndOfBlock => self.batcher.reset_messages(),
+            MessageKind::Commit(commit) => {
                 let origin = Box::pin(self.origin_of(commit)).await?;
                 self.streamed.start_replay(commit, origin)?;
                 self.recent.node.metrics.streamed_transactions.inc();
@@ -232,7 +232,8 @@ impl Publisher<'_> {
     /// The position and name of the origin under which a transaction committed, if any.
     async fn origin_of(&mut self, commit: Commit) -> Result<Option<(Lsn, String)>> {
         let unknown = UnknownOrigin { commit_lsn: commit.commit_lsn };
-        let (client, xid) = (self.lookups().await?, commit.xid.to_string());
+        let (client, xid) =
+            (self.relations.session(&self.recent.node).await?, commit.xid.to_string());
         for _ in 0..ORIGIN_ATTEMPTS {
             let row = client.query_one(include_str!("sql/commit_origin.sql"), &[&xid]).await?;
             match (row.get::<_, Option<u32>>(0), row.get::<_, Option<String>>(1)) {
@@ -246,7 +247,8 @@ impl Publisher<'_> {
                     // An applied transaction has its origin's commit time. So does a change that is applied again
                     // later, but its position is then not the next one.
                     let applied = self.recent.history().only_commit_at(node, commit.commit_time);
-                    let applied = applied.filter(|applied| applied.lsn > self.vector.get(node));
+                    let applied =
+                        applied.filter(|applied| applied.lsn > self.position.vector().get(node));
                     return Ok(Some((applied.ok_or(unknown)?.lsn, name)));
                 }
             }

@@ -1,10 +1,11 @@
-//! Foreign keys that concurrent writes break: a child is written on one node while its parent is deleted on another.
+//! Detects foreign key violations caused by concurrent writes: one node writes a child row while another node deletes
+//! its parent.
 //!
-//! Each of the two was right where it was written, and nothing checks foreign keys when rows are applied. The child
-//! stays, since deleting it would lose an acknowledged row, on all nodes alike; what is owed is that somebody is told.
-//! When a transaction is noted in the index of recent writes, so are the two sides of every foreign key: that children
-//! were written, and which parents went. Who comes second, in whatever order, finds the other there, unseen. Whether a
-//! child has really lost its parent is then looked up, apart from the applying.
+//! Each write was valid on its own node, and foreign keys are not checked during apply. All nodes keep the child,
+//! because deleting it would lose an acknowledged row, but the violation must be reported. When a transaction is
+//! recorded in the conflict history, both sides of every foreign key are recorded too: that children were written, and
+//! which parents were removed. The transaction that is recorded second, in either order, finds the other as a
+//! concurrent write. A separate task then checks whether a child has actually lost its parent.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use synapsedb_core::history::{Digest, History, Writer};
 use synapsedb_core::version::{RowVersion, VersionVector};
 use synapsedb_pg::client::Client;
 
-use super::keys::Named;
+use super::keys::KeyHasher;
 use super::old_values;
 
 /// Schema and name.
@@ -41,21 +42,21 @@ pub(crate) struct ColumnPair {
     pub(crate) parent: String,
 }
 
-/// A foreign key that concerns a table, and on which side of it the table is; it may be on both.
+/// A foreign key and a table's role in it: child, parent or both.
 #[derive(Clone, Debug)]
-pub(crate) struct Concern {
+pub(crate) struct ForeignKeyRole {
     key: Arc<ForeignKey>,
     is_child: bool,
     is_parent: bool,
 }
 
-impl Concern {
+impl ForeignKeyRole {
     /// From a row of `table_foreign_keys.sql`.
     ///
     /// # Errors
     /// It is not the JSON that the query makes.
     pub(crate) fn new(json: &str, is_child: bool, is_parent: bool) -> Result<Self> {
-        let key = serde_json::from_str(json).context("read a foreign key of the catalogs")?;
+        let key = serde_json::from_str(json).context("could not parse a foreign key definition")?;
         Ok(Self { key: Arc::new(key), is_child, is_parent })
     }
 }
@@ -64,15 +65,19 @@ impl Concern {
 ///
 /// # Errors
 /// The server cannot be asked.
-pub(crate) async fn load(client: &Client, schema: &str, table: &str) -> Result<Vec<Concern>> {
+pub(crate) async fn load(
+    client: &Client,
+    schema: &str,
+    table: &str,
+) -> Result<Vec<ForeignKeyRole>> {
     let sql = include_str!("sql/table_foreign_keys.sql");
     let rows = client.query_again(sql, &[&schema, &table]).await?;
-    rows.iter().map(|row| Concern::new(row.get(0), row.get(1), row.get(2))).collect()
+    rows.iter().map(|row| ForeignKeyRole::new(row.get(0), row.get(1), row.get(2))).collect()
 }
 
-/// Children that may have lost their parent.
+/// Child rows that may have lost their parent.
 #[derive(Debug)]
-pub(crate) struct Orphans {
+pub(crate) struct OrphanCandidates {
     pub(crate) key: Arc<ForeignKey>,
     /// The values by which they refer to it; `None` for all children.
     pub(crate) values: Option<Vec<String>>,
@@ -87,7 +92,7 @@ pub(crate) struct Orphans {
 struct KeySide {
     key: Arc<ForeignKey>,
     /// The values by which child and parent find each other.
-    values: Named,
+    values: KeyHasher,
     places: Vec<usize>,
     /// Children were written.
     children: Digest,
@@ -111,7 +116,7 @@ impl KeySide {
         let places = key.columns.iter().map(place).collect::<Option<Vec<_>>>()?;
         let (schema, table) = (key.child.0.as_str(), key.child.1.as_str());
         let named = |what, places| {
-            Named::new(&format!("foreign key: {what}"), [schema, table, &key.name], places)
+            KeyHasher::new(&format!("foreign key: {what}"), [schema, table, &key.name], places)
         };
         let whole = |what| named(what, Vec::new()).digest(&[]);
         Some(Self {
@@ -138,9 +143,9 @@ impl KeySide {
         gone: Option<RowVersion>,
         mut awaits: VersionVector,
         writer: &Writer<'_>,
-    ) -> Orphans {
+    ) -> OrphanCandidates {
         awaits.advance(writer.version.origin, writer.version.lsn);
-        Orphans { key: self.key.clone(), values, gone, awaits }
+        OrphanCandidates { key: self.key.clone(), values, gone, awaits }
     }
 
     /// A child is written.
@@ -149,7 +154,7 @@ impl KeySide {
         history: &mut History,
         new: &[Value<'_>],
         writer: &Writer<'_>,
-    ) -> Option<Orphans> {
+    ) -> Option<OrphanCandidates> {
         history.touch(self.children, writer.version);
         let untold = history.untold(self.gone, writer);
         if untold.is_empty() {
@@ -172,7 +177,7 @@ impl KeySide {
         old: &[Value<'_>],
         new: Option<&[Value<'_>]>,
         writer: &Writer<'_>,
-    ) -> Option<Orphans> {
+    ) -> Option<OrphanCandidates> {
         let parent = self.values.digest(old);
         if let Some(new) = new {
             let same = |at: &usize| {
@@ -196,7 +201,7 @@ impl KeySide {
         history: &History,
         values: Option<Vec<String>>,
         writer: &Writer<'_>,
-    ) -> Option<Orphans> {
+    ) -> Option<OrphanCandidates> {
         let untold = history.untold(self.children, writer);
         let concurrent = !untold.is_empty();
         concurrent.then(|| self.orphans(values, Some(writer.version), untold, writer))
@@ -212,8 +217,8 @@ pub(crate) struct ForeignKeys {
 
 impl ForeignKeys {
     /// Finds the columns by their names; what the origin does not have is left out.
-    pub(crate) fn new(relation: &Relation, concerns: &[Concern]) -> Self {
-        let sides = |wanted: fn(&Concern) -> bool, column: fn(&ColumnPair) -> &str| {
+    pub(crate) fn new(relation: &Relation, concerns: &[ForeignKeyRole]) -> Self {
+        let sides = |wanted: fn(&ForeignKeyRole) -> bool, column: fn(&ColumnPair) -> &str| {
             let wanted = concerns.iter().filter(|concern| wanted(concern));
             wanted.filter_map(|concern| KeySide::new(relation, &concern.key, column)).collect()
         };
@@ -260,7 +265,7 @@ impl ForeignKeys {
         history: &mut History,
         change: &Change<'_>,
         writer: &Writer<'_>,
-        orphans: &mut Vec<Orphans>,
+        orphans: &mut Vec<OrphanCandidates>,
     ) {
         let (old, new): (Option<&OldTuple<'_>>, Option<&[Value<'_>]>) = match change {
             Change::Insert { new, .. } => (None, Some(new)),
@@ -284,14 +289,19 @@ impl ForeignKeys {
         history: &mut History,
         row: &[Value<'_>],
         winner: &Writer<'_>,
-        orphans: &mut Vec<Orphans>,
+        orphans: &mut Vec<OrphanCandidates>,
     ) {
         let sides = self.as_parent.iter();
         orphans.extend(sides.filter_map(|side| side.leave(history, row, None, winner)));
     }
 
     /// All rows of the relation go.
-    fn emptied(&self, history: &mut History, writer: &Writer<'_>, orphans: &mut Vec<Orphans>) {
+    fn emptied(
+        &self,
+        history: &mut History,
+        writer: &Writer<'_>,
+        orphans: &mut Vec<OrphanCandidates>,
+    ) {
         for side in &self.as_parent {
             history.touch(side.gone, writer.version);
             history.touch(side.unnamed, writer.version);
@@ -327,7 +337,7 @@ mod tests {
             identity: ReplicaIdentity::Default,
             columns: columns.iter().map(column).collect(),
         };
-        ForeignKeys::new(&relation, &[Concern::new(JSON, is_child, !is_child).unwrap()])
+        ForeignKeys::new(&relation, &[ForeignKeyRole::new(JSON, is_child, !is_child).unwrap()])
     }
 
     fn version(origin: u16, lsn: u64) -> RowVersion {
@@ -336,7 +346,7 @@ mod tests {
     }
 
     /// The orphans of a child of parent 5 by node 2 and a delete of it by node 1, noted in either order.
-    fn orphans(child_first: bool, seen: u64, value: Value<'_>) -> Vec<Orphans> {
+    fn orphans(child_first: bool, seen: u64, value: Value<'_>) -> Vec<OrphanCandidates> {
         let (child, parent) = (foreign_keys(&["id", "parent"], true), foreign_keys(&["id"], false));
         let mut history = History::new(10);
         let (nothing, told) = (VersionVector::new(), [(NodeId::new(1).unwrap(), Lsn(seen))]);

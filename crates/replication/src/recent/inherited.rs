@@ -1,18 +1,18 @@
-//! Who wrote the rows that a copied server brought along as its own.
+//! Attributes the rows that a physically copied server inherited from its source.
 //!
-//! A row that was written locally has no replication origin. After a physical copy "locally" means another node: the
-//! rows written before the copy are those of the server that was copied, told by their transaction ids.
+//! A locally written row has no replication origin. After a physical copy, such a row may have been written by another
+//! node: rows from before the copy belong to the source server, and are recognized by their transaction IDs.
 
 use std::fmt::Write as _;
 
 use synapsedb_core::ids::NodeId;
 
-/// Rows without an origin belong to `node` when their transaction is older than `before_xid`; of several, the one with
-/// the oldest boundary counts. Kept in `synapsedb.inherited`, oldest first.
+/// The boundaries that attribute rows without an origin: such a row belongs to `node` if its transaction is older than
+/// `before_xid`. If several boundaries match, the oldest applies. Stored in `synapsedb.inherited`, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Inherited(Vec<(u32, NodeId)>);
+pub(crate) struct InheritedRows(Vec<(u32, NodeId)>);
 
-impl Inherited {
+impl InheritedRows {
     /// From the rows of `sql/inherited.sql`: the boundary as a 32-bit transaction id, and the node.
     pub(crate) fn new(boundaries: Vec<(u32, NodeId)>) -> Self {
         Self(boundaries)
@@ -51,8 +51,8 @@ mod tests {
     #[test]
     fn rows_without_an_origin_are_told_apart_by_their_age() {
         let node = |number| NodeId::new(number).unwrap();
-        assert_eq!(Inherited::default().node_sql("t", node(3)), "3");
-        let twice = Inherited::new(vec![(100, node(1)), (200, node(2))]);
+        assert_eq!(InheritedRows::default().node_sql("t", node(3)), "3");
+        let twice = InheritedRows::new(vec![(100, node(1)), (200, node(2))]);
         assert_eq!(
             twice.node_sql("t", node(3)),
             "(case when pg_catalog.age(t.xmin) > pg_catalog.age('100'::pg_catalog.xid) then 1 \

@@ -1,4 +1,4 @@
-//! The names of rows and of the unique values that they hold, as every node computes them from the stream.
+//! The digests that identify rows and their unique values, computed identically by every node from the stream.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher as _};
@@ -10,7 +10,7 @@ use synapsedb_core::policy::{self, TablePolicy};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 
-use super::Recent;
+use super::RecentWrites;
 
 /// `numeric`, whose equal values may differ in trailing zeros.
 const NUMERIC_OID: u32 = 1700;
@@ -41,7 +41,8 @@ impl UniqueIndex {
     /// The columns are not the JSON that the query makes.
     pub(crate) fn new(name: &str, flags: [bool; 3], columns: &str) -> Result<Self> {
         let [is_primary, is_immediate, nulls_equal] = flags;
-        let columns = serde_json::from_str(columns).context("read the columns of an index")?;
+        let columns =
+            serde_json::from_str(columns).context("could not parse the columns of an index")?;
         Ok(Self { name: name.to_owned(), is_primary, is_immediate, nulls_equal, columns })
     }
 }
@@ -76,7 +77,7 @@ impl LocalKeys {
     pub(crate) fn new(indexes: Vec<UniqueIndex>, policy: Option<&str>) -> Self {
         let parsed = policy.map(str::parse::<TablePolicy>).transpose();
         let policy = parsed.unwrap_or_else(|error| {
-            tracing::error!("synapsedb.policy: {error}; last_write_wins is used");
+            tracing::error!("invalid row in synapsedb.policy: {error}; using last_write_wins");
             None
         });
         Self { indexes, policy }
@@ -88,7 +89,7 @@ impl LocalKeys {
 /// # Errors
 /// The server cannot be asked.
 pub(crate) async fn load(
-    recent: &Recent,
+    recent: &RecentWrites,
     client: &Client,
     schema: &str,
     table: &str,
@@ -107,16 +108,16 @@ pub(crate) async fn load(
 /// A column of a key: its place in the origin's tuples and its type there.
 pub(crate) type TuplePlace = (usize, u32);
 
-/// Names what is found by the values of some columns, such as a row by its primary key.
+/// Computes a digest from the values of some columns, such as the primary key of a row.
 #[derive(Clone, Debug)]
-pub(crate) struct Named {
+pub(crate) struct KeyHasher {
     /// What it is, hashed.
     seed: [DefaultHasher; 2],
     places: Vec<TuplePlace>,
     nulls_equal: bool,
 }
 
-impl Named {
+impl KeyHasher {
     /// By the values at these places; `what` and `names` tell it from everything else. NULL names nothing.
     pub(crate) fn new<'a>(
         what: &'a str,
@@ -156,7 +157,7 @@ impl Named {
 
 /// What names a table.
 pub(crate) fn table_digest(schema: &str, name: &str) -> Digest {
-    Named::new("table", [schema, name], Vec::new()).digest(&[]).unwrap_or(Digest(0))
+    KeyHasher::new("table", [schema, name], Vec::new()).digest(&[]).unwrap_or(Digest(0))
 }
 
 /// Where the keys of a table stand in the tuples of one origin.
@@ -164,8 +165,8 @@ pub(crate) fn table_digest(schema: &str, name: &str) -> Digest {
 pub(crate) struct RowKeys {
     /// What names the table.
     pub(crate) table: Digest,
-    primary: Named,
-    others: Vec<Named>,
+    primary: KeyHasher,
+    others: Vec<KeyHasher>,
     /// What settles concurrent writes, if not last write wins.
     policy: Option<TablePolicy>,
     /// The number of each of the origin's columns: its place among the names in their order.
@@ -235,7 +236,7 @@ impl RowKeys {
     }
 }
 
-fn unique(relation: &Relation, index: &UniqueIndex) -> Option<Named> {
+fn unique(relation: &Relation, index: &UniqueIndex) -> Option<KeyHasher> {
     let mut columns: Vec<&str> = index.columns.iter().map(String::as_str).collect();
     columns.sort_unstable();
     let mut places = Vec::with_capacity(columns.len());
@@ -245,7 +246,7 @@ fn unique(relation: &Relation, index: &UniqueIndex) -> Option<Named> {
     }
     let what = if index.is_primary { "row" } else { "unique value" };
     let names = [relation.schema.as_str(), &relation.name].into_iter().chain(columns.clone());
-    Some(Named { nulls_equal: index.nulls_equal, ..Named::new(what, names, places) })
+    Some(KeyHasher { nulls_equal: index.nulls_equal, ..KeyHasher::new(what, names, places) })
 }
 
 /// The one text of all equal values, where a type has several.

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 
-use super::Recent;
+use super::RecentWrites;
 
 /// How often the history is checked for a merge that is due.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -18,11 +18,11 @@ const RETRY: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// A merge panicked.
-pub(crate) async fn run(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
+pub(crate) async fn run(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
     stop.run_until_cancelled(merge(&recent)).await.unwrap_or(Ok(()))
 }
 
-async fn merge(recent: &Recent) -> Result<()> {
+async fn merge(recent: &RecentWrites) -> Result<()> {
     loop {
         let Some(merge) = recent.history().next_merge() else {
             tick::rest(INTERVAL).await;

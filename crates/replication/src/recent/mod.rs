@@ -1,5 +1,5 @@
-//! What is remembered of recent writes on this node: filled by the publisher and the lanes, and from the spools at the
-//! start; forgotten when every member has seen it.
+//! The conflict history of this node. The publisher and the apply workers record recent writes in it, and it is rebuilt
+//! from the spools at startup. A write is pruned when every member has seen it.
 
 pub(crate) mod foreign_keys;
 pub(crate) mod inherited;
@@ -14,17 +14,20 @@ pub(crate) mod rechecks;
 pub(crate) mod retries;
 pub(crate) mod rewrites;
 pub(crate) mod truncated;
-pub(crate) mod visible;
+pub(crate) mod visibility;
 pub(crate) mod writers;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use parking_lot::{Mutex, MutexGuard};
 use synapsedb_core::change::{Change, OldTuple, Value};
-use synapsedb_core::history::{Commit, Digest, History, KnownWrite, Overflow, Undecoded, Writer};
+use synapsedb_core::history::{
+    Commit, Digest, History, KnownWrite, Overflow, UndecodedVisibility, Writer,
+};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::policy::{self, Effect};
@@ -34,30 +37,30 @@ use tokio::sync::watch;
 use super::spool::{Header, Spools};
 use super::terms::TermTracker;
 use super::this_node::ThisNode;
-use super::this_node::scratch::HistoryFile;
-use foreign_keys::Orphans;
+use super::this_node::temporary_files::HistoryFile;
+use foreign_keys::OrphanCandidates;
 use keys::RowKeys;
 use orphans::OrphanChecks;
 use outcome::Outcomes;
-use rechecks::{PlaceOf, Rechecks};
+use rechecks::{RecheckTarget, Rechecks};
 use retries::Retries;
 use rewrites::Rewrites;
-use truncated::Truncated;
-use visible::OwnCommits;
+use truncated::TruncatedRowWriters;
+use visibility::OwnCommits;
 
 /// The memory that the history needs per [`Overflow::entries_max`]: a delete, a unique value, a write under a policy,
 /// and a share of commits.
 const HISTORY_ENTRY_BYTES: usize = 384;
 
-/// What is remembered on this node, and what of it is to be looked at again.
-pub(crate) struct Recent {
+/// This node's conflict history, with the checks that are pending on it.
+pub(crate) struct RecentWrites {
     pub(crate) node: Arc<ThisNode>,
     pub(crate) spools: Arc<Spools>,
     /// The index of recent writes.
     history: Mutex<History>,
     /// How far the own WAL has been decoded into it.
     decoded: watch::Sender<Lsn>,
-    undecoded: Mutex<Undecoded>,
+    undecoded: Mutex<UndecodedVisibility>,
     /// The origins whose spools have been read at the start; the own one is among them.
     rebuilt: watch::Sender<BTreeSet<NodeId>>,
     pub(crate) own_commits: OwnCommits,
@@ -65,18 +68,18 @@ pub(crate) struct Recent {
     pub(crate) rewrites: Rewrites,
     /// Shared with the routers.
     pub(crate) marking: Arc<marking::MarkingRules>,
-    pub(crate) truncated: Truncated,
+    pub(crate) truncated: TruncatedRowWriters,
     pub(crate) orphans: OrphanChecks,
     pub(crate) rechecks: Rechecks,
     pub(crate) retries: Retries,
     pub(crate) terms: TermTracker,
-    /// See [`Recent::catalog`].
+    /// See [`RecentWrites::catalog`].
     catalog: AtomicU64,
 }
 
-/// Whose write is noted.
+/// The source of a write that is recorded in the conflict history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum WriteSource {
     /// It was decoded from the own WAL.
     Local,
     /// It comes from another node and is applied now.
@@ -85,7 +88,7 @@ pub(crate) enum Side {
     Known,
 }
 
-impl Recent {
+impl RecentWrites {
     /// Remembers nothing yet.
     pub(crate) fn new(node: Arc<ThisNode>, spools: Arc<Spools>) -> Self {
         let config = &node.config;
@@ -102,7 +105,7 @@ impl Recent {
             outcomes: Outcomes::new(config.outcomes_max, config.outcomes_keep_ms),
             rewrites: Rewrites::default(),
             marking: Arc::default(),
-            truncated: Truncated::default(),
+            truncated: TruncatedRowWriters::default(),
             orphans: OrphanChecks::default(),
             rechecks: Rechecks::default(),
             retries: Retries::default(),
@@ -115,7 +118,7 @@ impl Recent {
 
     /// The index itself, for a moment: never across an await.
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 
     /// Grows when a table or a policy may have changed here: what is known of them is asked for anew.
@@ -129,7 +132,7 @@ impl Recent {
     }
 
     /// Children that may have lost their parents.
-    pub(crate) fn look_for_orphans(&self, orphans: Vec<Orphans>) {
+    pub(crate) fn look_for_orphans(&self, orphans: Vec<OrphanCandidates>) {
         self.orphans.look_for(orphans, self.node.config.foreign_key_parents_max);
     }
 
@@ -147,7 +150,7 @@ impl Recent {
         match tokio::time::timeout(limit, decoded.wait_for(|decoded| *decoded >= lsn)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => bail!(
-                "the own WAL is decoded up to {} only, {lsn} is waited for: see the publisher's status",
+                "the local WAL is decoded only up to {}, but {lsn} is required; check the publisher's status",
                 *self.decoded.borrow()
             ),
         }
@@ -156,7 +159,10 @@ impl Recent {
     /// Waits until the spool of `origin` has been read at the start.
     pub(crate) async fn wait_rebuilt(&self, origin: NodeId) -> Result<()> {
         let mut rebuilt = self.rebuilt.subscribe();
-        rebuilt.wait_for(|rebuilt| rebuilt.contains(&origin)).await.context("the index is gone")?;
+        rebuilt
+            .wait_for(|rebuilt| rebuilt.contains(&origin))
+            .await
+            .context("the conflict history was closed")?;
         Ok(())
     }
 }
@@ -184,12 +190,12 @@ fn note_commit_of(
 }
 
 /// Whether [`note`] would do anything for a change of this kind, told without decoding it.
-pub(crate) fn concerns(keys: &RowKeys, raw: &[u8], side: Side) -> bool {
+pub(crate) fn concerns(keys: &RowKeys, raw: &[u8], side: WriteSource) -> bool {
     if keys.policy().is_some() {
         return matches!(raw.first(), Some(b'I' | b'U' | b'D'));
     }
     match raw.first() {
-        Some(b'I') => side == Side::Remote || keys.has_claims(),
+        Some(b'I') => side == WriteSource::Remote || keys.has_claims(),
         Some(b'U') => keys.has_claims() || matches!(raw.get(5), Some(b'K' | b'O')),
         Some(b'D') => true,
         _ => false,
@@ -203,7 +209,7 @@ pub(crate) fn note(
     keys: &RowKeys,
     change: &Change<'_>,
     writer: &Writer<'_>,
-    side: Side,
+    side: WriteSource,
 ) -> bool {
     if matches!(change, Change::Truncate { .. }) {
         history.truncated(keys.table, writer);
@@ -220,15 +226,15 @@ fn note_writes(
     keys: &RowKeys,
     change: &Change<'_>,
     writer: &Writer<'_>,
-    side: Side,
+    side: WriteSource,
 ) -> bool {
     let mut wrote = |row: Option<Digest>, effect: Effect, changed: BTreeSet<u16>| {
         let (version, vector) = (writer.version, writer.vector.clone());
         let (settled, truncated) = (true, false);
         let write = KnownWrite { version, vector, effect, changed, settled, truncated };
         let Some(row) = row else { return false };
-        let missed = side == Side::Local && history.missed(row, writer);
-        let unseen = history.wrote(keys.table, row, write) && side == Side::Remote;
+        let missed = side == WriteSource::Local && history.missed(row, writer);
+        let unseen = history.wrote(keys.table, row, write) && side == WriteSource::Remote;
         if unseen {
             history.set_settled(row, version, false);
         }
@@ -258,7 +264,7 @@ fn note_places(
     keys: &RowKeys,
     change: &Change<'_>,
     writer: &Writer<'_>,
-    side: Side,
+    side: WriteSource,
 ) -> bool {
     match change {
         Change::Insert { new, .. } => note_new(history, keys, new, writer, side),
@@ -268,7 +274,8 @@ fn note_places(
             let mut closely = false;
             match before.filter(|before| *before != row) {
                 Some(before) => {
-                    closely |= history.deleted(before, writer.version) && side == Side::Local;
+                    closely |=
+                        history.deleted(before, writer.version) && side == WriteSource::Local;
                     closely |= note_new(history, keys, new, writer, side);
                 }
                 None => {
@@ -280,7 +287,7 @@ fn note_places(
             closely
         }
         Change::Delete { old, .. } => match keys.row(old_values(old)) {
-            Some(row) => history.deleted(row, writer.version) && side == Side::Local,
+            Some(row) => history.deleted(row, writer.version) && side == WriteSource::Local,
             None => false,
         },
         Change::Truncate { .. } => false,
@@ -292,11 +299,11 @@ fn note_new(
     keys: &RowKeys,
     new: &[Value<'_>],
     writer: &Writer<'_>,
-    side: Side,
+    side: WriteSource,
 ) -> bool {
     let Some(row) = keys.row(new) else { return false };
     let mut closely = note_row(history, row, writer, side);
-    closely |= side == Side::Remote && history.is_truncated_unseen(keys.table, writer);
+    closely |= side == WriteSource::Remote && history.is_truncated_unseen(keys.table, writer);
     for value in keys.claims(new) {
         closely |= history.claim(value, row, writer);
     }
@@ -308,9 +315,9 @@ pub(crate) fn note_row(
     history: &mut History,
     row: Digest,
     writer: &Writer<'_>,
-    side: Side,
+    side: WriteSource,
 ) -> bool {
-    if side == Side::Remote {
+    if side == WriteSource::Remote {
         history.arrived(row, writer.version);
     }
     history.is_deleted_unseen(row, writer)
@@ -342,8 +349,8 @@ pub(crate) fn unseen_by(
     unseen
 }
 
-/// A remote change at the start, beside what was written here.
-struct Beside<'a> {
+/// A remote change that is read at startup, with the history of local writes to compare it with.
+struct RecoveredChange<'a> {
     history: &'a History,
     here: NodeId,
     keys: &'a RowKeys,
@@ -351,10 +358,10 @@ struct Beside<'a> {
     writer: &'a Writer<'a>,
 }
 
-impl Beside<'_> {
+impl RecoveredChange<'_> {
     /// The local writes that take the place or a unique value from what the change writes, unseen by it: the latest of
     /// each kind.
-    fn taken(&self) -> Vec<(RowVersion, PlaceOf)> {
+    fn taken(&self) -> Vec<(RowVersion, RecheckTarget)> {
         let Self { history, here, keys, change, writer } = *self;
         let (Change::Insert { new, .. } | Change::Update { new, .. }) = change else {
             return Vec::new();
@@ -365,10 +372,10 @@ impl Beside<'_> {
         // A policy looks at all writes on the row.
         let has_policy = keys.policy().is_some();
         let deleted = history.tombstone(row).filter(counts).filter(|_| !has_policy);
-        let deleted = deleted.map(|by| (by, PlaceOf::Deleted));
+        let deleted = deleted.map(|by| (by, RecheckTarget::Deleted));
         let taken = keys.claims(new).filter_map(|value| history.taken_by(value, row, incoming));
         let taken = taken.filter(counts).max();
-        let taken = taken.map(|by| (by, PlaceOf::Beaten(incoming.commit_time)));
+        let taken = taken.map(|by| (by, RecheckTarget::Beaten(incoming.commit_time)));
         deleted.into_iter().chain(taken).collect()
     }
 }
@@ -401,16 +408,16 @@ const FORGETTING_PAUSE: Duration = Duration::from_millis(1);
 /// met what all others have seen long ago.
 ///
 /// To be asked before whether something is held for them: it is when they are decoded.
-pub(crate) fn seen_by_undecoded(recent: &Recent, wal_lsn: Lsn) -> VersionVector {
+pub(crate) fn seen_by_undecoded(recent: &RecentWrites, wal_lsn: Lsn) -> VersionVector {
     // A crash of the server takes back what is not durable, and with it what this node will have seen.
     let applied = recent.node.applied.durable();
     // Where nobody can read the WAL any more, no write comes from it.
-    if recent.node.board.has_lost_slot() {
+    if recent.node.activity.has_lost_slot() {
         return applied;
     }
-    let Recent { decoded, undecoded, .. } = recent;
+    let RecentWrites { decoded, undecoded, .. } = recent;
     let decoded = *decoded.borrow();
-    let mut undecoded = undecoded.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut undecoded = undecoded.lock();
     undecoded.have_seen(&applied, wal_lsn, decoded).clone()
 }
 
@@ -419,7 +426,7 @@ pub(crate) fn seen_by_undecoded(recent: &Recent, wal_lsn: Lsn) -> VersionVector 
 /// `seen` is what every transaction has seen that is still to come from here (see [`seen_by_undecoded`]), and `wal_lsn`
 /// where the own WAL ends: what is applied is before that.
 pub(crate) async fn forget(
-    recent: &Recent,
+    recent: &RecentWrites,
     held: bool,
     seen: &VersionVector,
     wal_lsn: Lsn,

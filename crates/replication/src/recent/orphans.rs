@@ -1,23 +1,24 @@
-//! The children that may have lost their parent, until somebody has looked them up.
+//! The queue of child rows that may have lost their parent and have not been checked yet.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use synapsedb_core::version::{RowVersion, VersionVector};
 use tokio::sync::Notify;
 
-use super::foreign_keys::{ForeignKey, Orphans};
+use super::foreign_keys::{ForeignKey, OrphanCandidates};
 
 /// The orphans that are to be looked up.
 #[derive(Default)]
 pub(crate) struct OrphanChecks {
-    pending: Mutex<BTreeMap<Arc<ForeignKey>, Pending>>,
+    pending: Mutex<BTreeMap<Arc<ForeignKey>, PendingOrphanCheck>>,
     pub(crate) asked: Notify,
 }
 
-/// What is to be looked up of one foreign key.
+/// The pending checks of one foreign key.
 #[derive(Debug, Default)]
-pub(crate) struct Pending {
+pub(crate) struct PendingOrphanCheck {
     /// The values by which children refer to the parent that went, with who deleted it.
     pub(crate) values: BTreeMap<Vec<String>, Option<RowVersion>>,
     /// All children: too many parents went, or it is not known which.
@@ -26,17 +27,13 @@ pub(crate) struct Pending {
 }
 
 impl OrphanChecks {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Arc<ForeignKey>, Pending>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// These are to be looked up: at most `values_max` parents of a foreign key one by one.
-    pub(crate) fn look_for(&self, orphans: Vec<Orphans>, values_max: usize) {
+    pub(crate) fn look_for(&self, orphans: Vec<OrphanCandidates>, values_max: usize) {
         if orphans.is_empty() {
             return;
         }
-        let mut pending = self.lock();
-        for Orphans { key, values, gone, awaits } in orphans {
+        let mut pending = self.pending.lock();
+        for OrphanCandidates { key, values, gone, awaits } in orphans {
             let known = pending.entry(key).or_default();
             known.awaits.merge(&awaits);
             match values {
@@ -55,8 +52,8 @@ impl OrphanChecks {
     }
 
     /// Takes what is pending, but leaves what waits already: it grows here meanwhile.
-    pub(crate) fn take_into(&self, waiting: &mut BTreeMap<Arc<ForeignKey>, Pending>) {
-        let mut pending = self.lock();
+    pub(crate) fn take_into(&self, waiting: &mut BTreeMap<Arc<ForeignKey>, PendingOrphanCheck>) {
+        let mut pending = self.pending.lock();
         let keys: Vec<_> =
             pending.keys().filter(|key| !waiting.contains_key(*key)).cloned().collect();
         waiting.extend(keys.into_iter().filter_map(|key| pending.remove_entry(&key)));

@@ -1,21 +1,24 @@
-//! What became of transactions whose COMMIT was interrupted: remembers the markers of the routers that were read, here
-//! from the local WAL and from what peers sent, and answers who asks for one.
+//! Determines the outcome of transactions whose COMMIT was interrupted. Tracks the routers' commit markers from the
+//! local WAL and from the peers' streams, and responds to queries for a marker.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::OutcomeQuery;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::{Answer, AtOrigin, Id, Index, Promise, Seen, at_origin};
+use synapsedb_core::outcome::{
+    CommitDurability, CommitStatus, Id, Index, ObservedCommit, OriginFacts, at_origin,
+};
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput;
 
-use super::Recent;
+use super::RecentWrites;
 use crate::spool::{Frame, Header};
 
 /// The prefix of the markers.
@@ -59,29 +62,25 @@ impl Outcomes {
         }
     }
 
-    fn index(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn now_ms(&self) -> u64 {
         BEGINNING_MS + self.begun.elapsed().as_millis() as u64
     }
 
     /// A transaction with these markers has committed.
-    pub(crate) fn note(&self, lsn: Lsn, marks: &mut Vec<(Id, Promise)>) {
+    pub(crate) fn note(&self, lsn: Lsn, marks: &mut Vec<(Id, CommitDurability)>) {
         if marks.is_empty() {
             return;
         }
-        let (now_ms, mut index) = (self.now_ms(), self.index());
+        let (now_ms, mut index) = (self.now_ms(), self.index.lock());
         for (id, promise) in marks.drain(..) {
-            index.note(id, Seen { promise, lsn }, now_ms);
+            index.note(id, ObservedCommit { promise, lsn }, now_ms);
         }
     }
 
     /// A frame of a spool is read at the start.
     pub(crate) fn reread(&self, frame: &Frame, header: &Header, is_own: bool) {
         if is_own {
-            let mut begins = self.spool_begins.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut begins = self.spool_begins.lock();
             begins.get_or_insert(header.commit_time);
         }
         let age_ms = age_ms(header.commit_time);
@@ -94,36 +93,36 @@ impl Outcomes {
 
     /// Nothing was ever taken out of the own spool.
     pub(crate) fn spool_is_whole(&self) {
-        let mut begins = self.spool_begins.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut begins = self.spool_begins.lock();
         *begins = Some(Timestamp::default());
     }
 
     /// The own spool was read as a whole: what was committed since its beginning, and lately, is known.
     pub(crate) fn filled(&self) {
-        let begins = *self.spool_begins.lock().unwrap_or_else(PoisonError::into_inner);
+        let begins = *self.spool_begins.lock();
         let known_ms = begins.map_or(0, age_ms).min(self.keep_ms);
         let since_ms = self.now_ms() - known_ms;
-        self.index().filled_from(since_ms);
+        self.index.lock().filled_from(since_ms);
     }
 
     /// What the index says now, and whether it would know a transaction of this age.
-    fn look(&self, question: &OutcomeQuery, asked: Instant) -> (Option<Seen>, bool) {
+    fn look(&self, question: &OutcomeQuery, asked: Instant) -> (Option<ObservedCommit>, bool) {
         let waited_ms = asked.elapsed().as_millis() as u64;
         let age_ms = question.age_ms.saturating_add(waited_ms).saturating_add(ON_THE_WAY_MS);
-        let (now_ms, index) = (self.now_ms(), self.index());
+        let (now_ms, index) = (self.now_ms(), self.index.lock());
         (index.get(question.id), index.covers(now_ms.saturating_sub(age_ms)))
     }
 }
 
 /// The marker that a message of the stream is, if it is one.
-pub(crate) fn mark(raw: &[u8]) -> Option<(Id, Promise)> {
+pub(crate) fn mark(raw: &[u8]) -> Option<(Id, CommitDurability)> {
     let content = pgoutput::logical_content(raw, PREFIX)?;
     let (id, synchronous_commit) = std::str::from_utf8(content).ok()?.split_once(' ')?;
-    Some((id.parse().ok()?, Promise::of(synchronous_commit)))
+    Some((id.parse().ok()?, CommitDurability::of(synchronous_commit)))
 }
 
 /// Adds the markers of a frame.
-pub(crate) fn collect(frame: &Frame, marks: &mut Vec<(Id, Promise)>) {
+pub(crate) fn collect(frame: &Frame, marks: &mut Vec<(Id, CommitDurability)>) {
     marks.extend(frame.message_slices().filter_map(mark));
 }
 
@@ -134,7 +133,7 @@ fn age_ms(commit_time: Timestamp) -> u64 {
 }
 
 /// Answers the peers from now on.
-pub(crate) fn serve(recent: &Arc<Recent>) {
+pub(crate) fn serve(recent: &Arc<RecentWrites>) {
     let serving = recent.clone();
     recent.node.peers.serve(SERVICE, move |_, body| {
         let recent = serving.clone();
@@ -148,43 +147,44 @@ pub(crate) fn serve(recent: &Arc<Recent>) {
 }
 
 /// What this agent knows of a transaction.
-async fn answer(recent: &Recent, question: &OutcomeQuery) -> Answer {
+async fn answer(recent: &RecentWrites, question: &OutcomeQuery) -> CommitStatus {
     let asked = Instant::now();
     if let (Some(seen), _) = recent.outcomes.look(question, asked) {
-        return Answer::Committed(seen);
+        return CommitStatus::Committed(seen);
     }
     let own = &recent.node.identity;
     if (question.origin, question.incarnation) != (own.node, own.incarnation) {
-        return Answer::Unknown;
+        return CommitStatus::Unknown;
     }
     let looked = async {
         let wal_end = end_after(recent, question.pid).await?;
-        let Some(wal_end) = wal_end else { return Ok(Answer::Unknown) };
+        let Some(wal_end) = wal_end else { return Ok(CommitStatus::Unknown) };
         recent.wait_decoded(wal_end, ANSWER_WITHIN).await?;
         let (seen, index_covers) = recent.outcomes.look(question, asked);
-        let facts = AtOrigin { session_gone: true, wal_end, read: wal_end, seen, index_covers };
+        let facts = OriginFacts { session_gone: true, wal_end, read: wal_end, seen, index_covers };
         anyhow::Ok(at_origin(&facts))
     };
     match tokio::time::timeout(ANSWER_WITHIN, looked).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) => {
             tracing::debug!("the outcome of a transaction is not known yet: {error:#}");
-            Answer::Unknown
+            CommitStatus::Unknown
         }
-        Err(_) => Answer::Unknown,
+        Err(_) => CommitStatus::Unknown,
     }
 }
 
 /// Where the WAL of the local server ends after its session `pid` has gone; `None` while the session is there.
-async fn end_after(recent: &Recent, pid: u32) -> Result<Option<Lsn>> {
+async fn end_after(recent: &RecentWrites, pid: u32) -> Result<Option<Lsn>> {
     let mut session = recent.outcomes.session.lock().await;
     // Taken out: an answer that is given up leaves nothing half asked behind.
     let client = match session.take().filter(|client| !client.is_closed()) {
         Some(client) => client,
         None => recent.node.sql("outcome").await?,
     };
-    let pid = i32::try_from(pid).context("a process id")?;
-    let is_there = client.query_opt(include_str!("sql/session_of.sql"), &[&pid]).await?.is_some();
+    let pid = i32::try_from(pid).context("invalid process ID")?;
+    let is_there =
+        client.query_opt(include_str!("sql/session_exists.sql"), &[&pid]).await?.is_some();
     let end = if is_there {
         None
     } else {
@@ -200,20 +200,20 @@ async fn end_after(recent: &Recent, pid: u32) -> Result<Option<Lsn>> {
 /// # Errors
 /// It cannot be asked.
 pub(crate) async fn ask(
-    recent: &Arc<Recent>,
+    recent: &Arc<RecentWrites>,
     node: NodeId,
     question: &OutcomeQuery,
-) -> Result<Answer, CallError> {
+) -> Result<CommitStatus, CallError> {
     if node == recent.node.identity.node {
         let (asked, question) = (recent.clone(), question.clone());
-        let Some(runtime) = &recent.outcomes.runtime else { return Ok(Answer::Unknown) };
+        let Some(runtime) = &recent.outcomes.runtime else { return Ok(CommitStatus::Unknown) };
         let answered = runtime.spawn(async move { answer(&asked, &question).await });
-        return Ok(answered.await.unwrap_or(Answer::Unknown));
+        return Ok(answered.await.unwrap_or(CommitStatus::Unknown));
     }
     let body = serde_json::to_vec(question).unwrap_or_default();
     let within = 2 * ANSWER_WITHIN;
     let answer = recent.node.peers.call_within(node, SERVICE, body.into(), within).await?;
-    Ok(serde_json::from_slice(&answer).unwrap_or(Answer::Unknown))
+    Ok(serde_json::from_slice(&answer).unwrap_or(CommitStatus::Unknown))
 }
 
 #[cfg(test)]
@@ -237,8 +237,11 @@ mod tests {
     fn only_what_a_router_wrote_is_a_marker() {
         let id = Id::new(NodeId::new(2).unwrap(), 3, 4);
         let content = format!("{id} local");
-        assert_eq!(mark(&message(1, PREFIX, &content)), Some((id, Promise::Local)));
-        assert_eq!(mark(&message(1, PREFIX, &format!("{id} on"))), Some((id, Promise::Members)));
+        assert_eq!(mark(&message(1, PREFIX, &content)), Some((id, CommitDurability::Local)));
+        assert_eq!(
+            mark(&message(1, PREFIX, &format!("{id} on"))),
+            Some((id, CommitDurability::Members))
+        );
         for (flags, prefix, content) in [
             (0, PREFIX, content.as_str()),
             (1, "synapsedb.flush", &content),
@@ -266,8 +269,8 @@ mod tests {
         assert_eq!(outcomes.look(&question, asked), (None, true));
         let older = OutcomeQuery { age_ms: 100_000, ..question.clone() };
         assert_eq!(outcomes.look(&older, asked), (None, false));
-        outcomes.note(Lsn(7), &mut vec![(id, Promise::Local)]);
-        let seen = Seen { promise: Promise::Local, lsn: Lsn(7) };
+        outcomes.note(Lsn(7), &mut vec![(id, CommitDurability::Local)]);
+        let seen = ObservedCommit { promise: CommitDurability::Local, lsn: Lsn(7) };
         assert_eq!(outcomes.look(&question, asked), (Some(seen), true));
     }
 }

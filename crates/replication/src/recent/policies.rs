@@ -1,11 +1,11 @@
-//! Changes of tables' policies, as the stream has them: rows of `synapsedb.policy`.
+//! Tracks changes of conflict policies, which appear in the stream as rows of `synapsedb.policy`.
 
 use synapsedb_core::change::{Change, Relation, Value};
 use synapsedb_core::policy::{self, TablePolicy};
 use synapsedb_core::version::RowVersion;
 
 use super::keys::table_digest;
-use super::{Recent, old_values};
+use super::{RecentWrites, old_values};
 
 /// Whether the rows of a table are policies.
 pub(crate) fn is_policy(schema: &str, table: &str) -> bool {
@@ -14,7 +14,7 @@ pub(crate) fn is_policy(schema: &str, table: &str) -> bool {
 
 /// Notes a change of a row of `synapsedb.policy`; answers whose policy it is, unless it names no table.
 pub(crate) fn note(
-    recent: &Recent,
+    recent: &RecentWrites,
     relation: &Relation,
     change: &Change<'_>,
     version: RowVersion,

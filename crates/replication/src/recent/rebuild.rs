@@ -1,4 +1,4 @@
-//! The index as the spools tell it, at the start.
+//! Rebuilds the conflict history from the spools at startup.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -12,12 +12,12 @@ use synapsedb_core::version::{RowVersion, VersionVector};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 
-use super::foreign_keys::{self, Concern, ForeignKeys};
+use super::foreign_keys::{self, ForeignKeyRole, ForeignKeys};
 use super::keys::{self, LocalKeys, RowKeys};
-use super::rechecks::{PlaceOf, Recheck};
+use super::rechecks::{Recheck, RecheckTarget};
 use super::{
-    Beside, Recent, Side, concerns, note, note_commit_of, old_values, policies, relation_id,
-    together, version,
+    RecentWrites, RecoveredChange, WriteSource, concerns, note, note_commit_of, old_values,
+    policies, relation_id, together, version,
 };
 use crate::spool::{Frame, Header, Spool};
 
@@ -26,7 +26,7 @@ use crate::spool::{Frame, Header, Spool};
 ///
 /// # Errors
 /// A spool cannot be read, or the server cannot be asked for its tables.
-pub(crate) async fn rebuild(recent: &Recent, applied: &VersionVector) -> Result<()> {
+pub(crate) async fn rebuild(recent: &RecentWrites, applied: &VersionVector) -> Result<()> {
     recent.spools.open_ended(&recent.node.raft.state())?;
     let mut lives: BTreeMap<NodeId, Vec<(Spool, bool)>> = BTreeMap::new();
     for ((origin, _), spool) in recent.spools.ended() {
@@ -64,7 +64,7 @@ pub(crate) async fn rebuild(recent: &Recent, applied: &VersionVector) -> Result<
 
 /// Reads the spools of these origins.
 async fn read_lives(
-    recent: &Recent,
+    recent: &RecentWrites,
     applied: &VersionVector,
     lives: &BTreeMap<NodeId, Vec<(Spool, bool)>>,
     tables: &mut LocalTables,
@@ -80,9 +80,9 @@ async fn read_lives(
         let decoded = if local { Lsn(u64::MAX) } else { decoded.get(origin) };
         for &(ref spool, ended) in lives {
             let part = SpoolPart { origin, ended, through, decoded };
-            read_spool(recent, tables, spool, &part)
-                .await
-                .with_context(|| format!("read the spool of node {origin} for recent writes"))?;
+            read_spool(recent, tables, spool, &part).await.with_context(|| {
+                format!("could not read recent writes from the spool of node {origin}")
+            })?;
         }
     }
     Ok(())
@@ -102,15 +102,15 @@ struct SpoolPart {
 /// The unique indexes of the local tables, asked for once each.
 struct LocalTables {
     client: Client,
-    known: HashMap<(String, String), (LocalKeys, Vec<Concern>)>,
+    known: HashMap<(String, String), (LocalKeys, Vec<ForeignKeyRole>)>,
     /// The policy of a table has changed whose writes were read before as if it had not.
     again: bool,
     /// What of the others met a local write unseen.
     beaten: Vec<Recheck>,
 }
 
-/// What is noted of the rows of a relation.
-struct NotedRelation {
+/// The keys by which a relation's rows are recorded in the conflict history.
+struct TrackedRelation {
     keys: Option<RowKeys>,
     foreign: ForeignKeys,
     /// The relation, if its rows are the tables' policies.
@@ -118,7 +118,11 @@ struct NotedRelation {
 }
 
 impl LocalTables {
-    async fn noted(&mut self, recent: &Recent, raw: &Bytes) -> Result<Option<NotedRelation>> {
+    async fn noted(
+        &mut self,
+        recent: &RecentWrites,
+        raw: &Bytes,
+    ) -> Result<Option<TrackedRelation>> {
         let Message::Relation(relation) = pgoutput::decode(raw)? else { return Ok(None) };
         let name = (relation.schema.clone(), relation.name.clone());
         if !self.known.contains_key(&name) {
@@ -130,13 +134,13 @@ impl LocalTables {
         let foreign = ForeignKeys::new(&relation, concerns);
         let keys = RowKeys::new(&relation, indexes);
         let policies = policies::is_policy(&name.0, &name.1).then_some(relation);
-        Ok(Some(NotedRelation { keys, foreign, policies }))
+        Ok(Some(TrackedRelation { keys, foreign, policies }))
     }
 
     /// Notes a change of a table's policy.
     fn note_policy(
         &mut self,
-        recent: &Recent,
+        recent: &RecentWrites,
         relation: &Relation,
         raw: &Bytes,
         version: RowVersion,
@@ -150,7 +154,7 @@ impl LocalTables {
 }
 
 async fn read_spool(
-    recent: &Recent,
+    recent: &RecentWrites,
     tables: &mut LocalTables,
     spool: &Spool,
     part: &SpoolPart,
@@ -162,7 +166,7 @@ async fn read_spool(
     }
     let absent = recent.terms.absent_orphans(spool).await?;
     let mut reader = spool.reader_after(spool.first_available())?;
-    let mut by_raw: HashMap<Bytes, Option<NotedRelation>> = HashMap::new();
+    let mut by_raw: HashMap<Bytes, Option<TrackedRelation>> = HashMap::new();
     let mut current: HashMap<u32, Bytes> = HashMap::new();
     let mut open: Option<Header> = None;
     while let Some(frame) = reader.try_next()? {
@@ -188,8 +192,8 @@ async fn read_spool(
         let Some(header) = &open else { continue };
         recent.outcomes.reread(&frame, header, is_own);
         let side = match header.commit_lsn <= part.decoded {
-            true => Side::Known,
-            false => Side::Remote,
+            true => WriteSource::Known,
+            false => WriteSource::Remote,
         };
         let writer = Writer { version: version(origin, header), vector: &header.vector };
         let noted = |relation: u32| {
@@ -211,7 +215,7 @@ async fn read_spool(
 
 /// The rows of tables with a policy of their own that may not be as all writes on them make them: who ended before this
 /// start may not have looked at them again. Each with its latest change.
-async fn uncertain(recent: &Recent, tables: &mut LocalTables) -> Result<Vec<Recheck>> {
+async fn uncertain(recent: &RecentWrites, tables: &mut LocalTables) -> Result<Vec<Recheck>> {
     let spools = recent.spools.all();
     let cut = spools.iter().map(|(origin, (_, spool))| (*origin, spool.first_available()));
     let cut: VersionVector = cut.collect();
@@ -223,7 +227,7 @@ async fn uncertain(recent: &Recent, tables: &mut LocalTables) -> Result<Vec<Rech
     if uncertain.is_empty() {
         return Ok(Vec::new());
     }
-    let settled = tables.client.query(include_str!("sql/settled.sql"), &[]).await?;
+    let settled = tables.client.query(include_str!("sql/resolved_conflicts.sql"), &[]).await?;
     let settled: HashSet<&str> = settled.iter().map(|row| row.get(0)).collect();
     let mut rechecks = Vec::new();
     for (row, version, together) in uncertain {
@@ -240,7 +244,7 @@ async fn uncertain(recent: &Recent, tables: &mut LocalTables) -> Result<Vec<Rech
         };
         if let Some((_, relation, change)) = changes.into_iter().rfind(is_of_row) {
             let awaits = VersionVector::new();
-            rechecks.push(Recheck::new((relation, change), version, PlaceOf::Met, awaits));
+            rechecks.push(Recheck::new((relation, change), version, RecheckTarget::Met, awaits));
         }
     }
     Ok(rechecks)
@@ -248,7 +252,7 @@ async fn uncertain(recent: &Recent, tables: &mut LocalTables) -> Result<Vec<Rech
 
 /// The changes of rows of a transaction, each with its relation and where the keys stand.
 async fn changes_of(
-    recent: &Recent,
+    recent: &RecentWrites,
     tables: &mut LocalTables,
     spool: &Spool,
     lsn: Lsn,
@@ -277,11 +281,11 @@ async fn changes_of(
 }
 
 fn note_frame<'k>(
-    recent: &Recent,
+    recent: &RecentWrites,
     frame: &Frame,
     writer: &Writer<'_>,
-    side: Side,
-    noted: impl Fn(u32) -> Option<(&'k Bytes, &'k NotedRelation)>,
+    side: WriteSource,
+    noted: impl Fn(u32) -> Option<(&'k Bytes, &'k TrackedRelation)>,
 ) -> Result<Vec<Recheck>> {
     let mut orphans = Vec::new();
     let mut beaten = Vec::new();
@@ -295,13 +299,19 @@ fn note_frame<'k>(
             if writer.version.origin == here {
                 let behind = emptied.into_iter().map(|relation| {
                     let change = (relation.clone(), Bytes::copy_from_slice(&raw));
-                    Recheck::new(change, writer.version, PlaceOf::Winner, VersionVector::new())
+                    Recheck::new(
+                        change,
+                        writer.version,
+                        RecheckTarget::Winner,
+                        VersionVector::new(),
+                    )
                 });
                 beaten.extend(behind);
             }
             continue;
         }
-        let Some((relation, NotedRelation { keys, foreign, .. })) = noted(relation_id(&raw)) else {
+        let Some((relation, TrackedRelation { keys, foreign, .. })) = noted(relation_id(&raw))
+        else {
             continue;
         };
         // Any row that was inserted may have lost to a local delete.
@@ -314,7 +324,8 @@ fn note_frame<'k>(
             if let Some(keys) = keys
                 && note(&mut history, keys, &change, writer, side)
             {
-                let beside = Beside { history: &history, here, keys, change: &change, writer };
+                let beside =
+                    RecoveredChange { history: &history, here, keys, change: &change, writer };
                 for (version, place) in beside.taken() {
                     let change = (relation.clone(), Bytes::copy_from_slice(&raw));
                     beaten.push(Recheck::new(change, version, place, VersionVector::new()));
@@ -334,15 +345,15 @@ fn note_truncate<'k>(
     history: &mut History,
     change: &Change<'_>,
     writer: &Writer<'_>,
-    noted: impl Fn(u32) -> Option<(&'k Bytes, &'k NotedRelation)>,
+    noted: impl Fn(u32) -> Option<(&'k Bytes, &'k TrackedRelation)>,
 ) -> Vec<&'k Bytes> {
     let Change::Truncate { relations, .. } = change else { return Vec::new() };
     let mut plain = Vec::new();
-    for (raw, NotedRelation { keys, .. }) in
+    for (raw, TrackedRelation { keys, .. }) in
         relations.iter().filter_map(|relation| noted(*relation))
     {
         if let Some(keys) = keys {
-            note(history, keys, change, writer, Side::Known);
+            note(history, keys, change, writer, WriteSource::Known);
             plain.extend(keys.policy().is_none().then_some(raw));
         }
     }

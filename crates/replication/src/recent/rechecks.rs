@@ -1,10 +1,11 @@
-//! The places that are to be looked at again, since a local write was decoded after a remote transaction had met it.
+//! The queue of keys to recheck because a local write was decoded only after a conflicting remote transaction had been
+//! applied.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::{RowVersion, VersionVector};
 use tokio::sync::Notify;
@@ -12,9 +13,9 @@ use tokio::sync::Notify;
 /// From when on a place waits for long: then what is remembered for it has a bound.
 const LONG: Duration = Duration::from_secs(5);
 
-/// Whose place is looked at.
+/// The change whose keys are rechecked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PlaceOf {
+pub(crate) enum RecheckTarget {
     /// Of the change of the local write: whatever is there and is older gives way.
     Winner,
     /// Of the remote change whose row the local write has deleted: what is older there gives way.
@@ -35,7 +36,7 @@ pub(crate) struct Recheck {
     /// The version of the local write; of a change that was met, its own.
     pub(crate) version: RowVersion,
     /// Whose change it is.
-    pub(crate) place: PlaceOf,
+    pub(crate) place: RecheckTarget,
     /// The transactions of others that may meet the place: until they are applied, nothing is there to be seen.
     pub(crate) awaits: VersionVector,
     pub(crate) asked_at: Instant,
@@ -49,7 +50,7 @@ impl Recheck {
     pub(crate) fn new(
         (relation, change): (Bytes, Bytes),
         version: RowVersion,
-        place: PlaceOf,
+        place: RecheckTarget,
         awaits: VersionVector,
     ) -> Self {
         let asked_at = Instant::now();
@@ -73,7 +74,7 @@ pub(crate) struct Rechecks {
 impl Rechecks {
     /// Those that were asked for since they were taken last.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Vec<Recheck>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     /// The spools have been read at the start; these are to be looked at.
@@ -95,14 +96,14 @@ impl Rechecks {
 
     /// Whether a place waits for long: somebody has its row locked, or what may meet it is not applied.
     pub(crate) fn wait_for_long(&self) -> bool {
-        let since = *self.waits_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = *self.waits_since.lock();
         since.is_some_and(|since| since.elapsed() > LONG)
     }
 
     /// These could not be looked at yet.
     pub(crate) fn note_waiting(&self, waiting: &[Recheck]) {
         let since = waiting.iter().map(|recheck| recheck.asked_at).min();
-        *self.waits_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
+        *self.waits_since.lock() = since;
     }
 
     /// Nothing of what was asked for so far waits, if nothing else was asked for.

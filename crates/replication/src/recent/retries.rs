@@ -1,11 +1,13 @@
-//! Changes in quarantine that are to be tried again: the lane of their origin does it between two transactions, since
-//! only one session can write as an origin. And rows that are to be decided upon anew: any lane does it.
+//! The queue of retry requests for the apply workers.
+//!
+//! A quarantined change is retried by the apply worker of its origin between two transactions, because only one session
+//! can write under a replication origin. Any apply worker can repeat the conflict resolution of a row.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::version::RowVersion;
 use tokio::sync::{Notify, oneshot};
@@ -13,16 +15,16 @@ use tokio::sync::{Notify, oneshot};
 /// The code of a change that waits only for the answer of another node.
 pub(crate) const UNANSWERED: &str = "SY002";
 
-/// What a lane is asked to look at.
-pub(crate) enum RetryOf {
+/// The change that an apply worker is requested to retry.
+pub(crate) enum RetryTarget {
     /// The change with this number in `synapsedb.quarantine`.
     Quarantined(i64),
     /// A change of a table with a policy of its own.
-    Anew(Anew),
+    Resolution(RepeatedResolution),
 }
 
-/// A change whose rows are decided upon anew.
-pub(crate) struct Anew {
+/// A change for whose rows conflict resolution is repeated.
+pub(crate) struct RepeatedResolution {
     /// Its transaction.
     pub(crate) version: RowVersion,
     /// The relation of the change as its stream describes it.
@@ -35,7 +37,7 @@ pub(crate) struct Anew {
 pub(crate) struct Retry {
     /// Whose it is.
     pub(crate) origin: NodeId,
-    pub(crate) asked: RetryOf,
+    pub(crate) asked: RetryTarget,
     /// Who waits for what becomes of it: applied, or why not.
     pub(crate) answer: oneshot::Sender<Result<(), String>>,
 }
@@ -51,10 +53,6 @@ pub(crate) struct Retries {
 }
 
 impl Retries {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Option<NodeId>, VecDeque<Retry>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// What the changes in quarantine met is too much to be remembered, or not any more. Answers whether that is new.
     pub(crate) fn note_too_much(&self, too_much: bool) -> bool {
         !self.too_much.swap(too_much, Ordering::Relaxed) && too_much
@@ -69,19 +67,19 @@ impl Retries {
         &self,
         here: NodeId,
         origin: NodeId,
-        asked: RetryOf,
+        asked: RetryTarget,
     ) -> oneshot::Receiver<Result<(), String>> {
         let (answer, answered) = oneshot::channel();
         let lane = (origin != here).then_some(origin);
         let retry = Retry { origin, asked, answer };
-        self.lock().entry(lane).or_default().push_back(retry);
+        self.waiting.lock().entry(lane).or_default().push_back(retry);
         self.asked.notify_waiters();
         answered
     }
 
     /// The next for a lane.
     pub(crate) fn take(&self, origin: NodeId) -> Option<Retry> {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         [Some(origin), None].iter().find_map(|lane| {
             loop {
                 let retry = waiting.get_mut(lane)?.pop_front()?;
@@ -95,7 +93,7 @@ impl Retries {
 
     /// Whether a lane has any to try.
     pub(crate) fn has_any(&self, origin: NodeId) -> bool {
-        let waiting = self.lock();
+        let waiting = self.waiting.lock();
         let any = |lane: Option<NodeId>| waiting.get(&lane).is_some_and(|of| !of.is_empty());
         any(Some(origin)) || any(None)
     }

@@ -1,9 +1,10 @@
-//! The tables that were rewritten here, and who had written their rows before: read from the spools.
+//! Tracks local table rewrites, and reads from the spools which transactions wrote the rows before a rewrite.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Result;
+use parking_lot::Mutex;
 use synapsedb_core::group::Span;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::rewrite::{self, Writers};
@@ -11,7 +12,7 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use tokio_postgres::Row;
 
-use super::Recent;
+use super::RecentWrites;
 use super::writers::{self, Table};
 use crate::this_node::progress::progress_of;
 
@@ -21,12 +22,12 @@ pub(crate) struct Rewrites {
     noticed: Mutex<rewrite::Rewrites>,
     /// Who had written the rows of a table that a transaction has rewritten, once somebody has asked. One lane at a
     /// time reads the spools.
-    pub(crate) writers: tokio::sync::Mutex<BTreeMap<Rewritten, Arc<Writers>>>,
+    pub(crate) writers: tokio::sync::Mutex<BTreeMap<RewrittenTable, Arc<Writers>>>,
 }
 
-/// A table and the `xmin` with which its rows were stored anew.
+/// A table, and the `xmin` with which its rows were rewritten.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Rewritten {
+pub(crate) struct RewrittenTable {
     pub(crate) xmin: String,
     pub(crate) schema: String,
     pub(crate) table: String,
@@ -46,7 +47,7 @@ pub(crate) async fn open(client: &Client) -> Result<Vec<Row>> {
 /// # Errors
 /// The server cannot be asked.
 pub(crate) async fn settle(
-    recent: &Recent,
+    recent: &RecentWrites,
     client: &Client,
     open: &[Row],
     stable: &VersionVector,
@@ -62,14 +63,14 @@ pub(crate) async fn settle(
     let (mut applied, _, wal) = progress_of(&recent.node, client).await?;
     applied.advance(recent.node.identity.node, wal);
     let settled = {
-        let mut noticed = recent.rewrites.noticed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noticed = recent.rewrites.noticed.lock();
         open.iter().for_each(|row| noticed.noticed(row.get(0), &applied));
         noticed.settled(stable)
     };
     if settled.is_empty() {
         return Ok(());
     }
-    client.execute(include_str!("sql/settle_alterations.sql"), &[&settled]).await?;
+    client.execute(include_str!("sql/prune_alterations.sql"), &[&settled]).await?;
     // The plans of the lanes still keep their rows apart.
     recent.catalog_changed();
     Ok(())
@@ -80,7 +81,7 @@ pub(crate) async fn settle(
 /// # Errors
 /// A spool cannot be read.
 pub(crate) async fn writers(
-    recent: &Recent,
+    recent: &RecentWrites,
     table: Table,
     applied: VersionVector,
 ) -> Result<Writers> {

@@ -1,33 +1,35 @@
-//! Who had written the rows that truncates have taken away: read from the spools when an earlier write comes that the
-//! truncate had not seen (`synapsedb_core::history`, `taken_away`).
+//! Finds the writers of truncated rows. They are read from the spools when an earlier write arrives that the truncate
+//! had not seen (see `taken_away` in `synapsedb_core::history`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
-use synapsedb_core::history::{Digest, TakenAway};
+use synapsedb_core::history::{Digest, TruncatedWrites};
 use synapsedb_core::rewrite::Writers;
 use synapsedb_core::version::RowVersion;
 
-use super::Recent;
+use super::RecentWrites;
 use super::writers::{self, Table};
 
 /// Truncates of which the last writers are kept.
 const KEPT: usize = 16;
 
-/// What was read, by table and truncate. One at a time reads the spools.
+/// The writers of truncated rows, cached by table and truncate. Only one task at a time reads the spools.
 #[derive(Default)]
-pub(crate) struct Truncated(tokio::sync::Mutex<BTreeMap<(Digest, RowVersion), Arc<Writers>>>);
+pub(crate) struct TruncatedRowWriters(
+    tokio::sync::Mutex<BTreeMap<(Digest, RowVersion), Arc<Writers>>>,
+);
 
 /// The last writers of the rows that a truncate of the table has taken away.
 ///
 /// # Errors
 /// A spool cannot be read.
 pub(crate) async fn writers(
-    recent: &Recent,
+    recent: &RecentWrites,
     name: Digest,
     table: Table,
-    taken: TakenAway,
+    taken: TruncatedWrites,
 ) -> Result<Arc<Writers>> {
     let mut known = recent.truncated.0.lock().await;
     if let Some(writers) = known.get(&(name, taken.by)) {

@@ -1,11 +1,11 @@
-//! Who wrote rows, where the server does not tell: read from the spools, which hold every transaction that somebody may
-//! not have seen.
+//! Finds the writer of a row when the server cannot identify it, by reading the spools. They hold every transaction
+//! that some member may not have seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
 use synapsedb_core::change::Change;
-use synapsedb_core::group::{Nobody, Span};
+use synapsedb_core::group::{FallbackWriter, Span};
 use synapsedb_core::history::Digest;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
@@ -14,7 +14,7 @@ use synapsedb_core::version::RowVersion;
 use synapsedb_pg::pgoutput::{self, Message};
 
 use super::keys::{LocalKeys, RowKeys};
-use super::{Recent, relation_id};
+use super::{RecentWrites, relation_id};
 use crate::recent;
 use crate::spool::{Spool, SpoolError};
 
@@ -44,7 +44,7 @@ pub(crate) enum FoundWriter {
 /// # Errors
 /// A spool cannot be read.
 pub(crate) fn of_stamp(
-    recent: &Recent,
+    recent: &RecentWrites,
     stamp: RowVersion,
     table: &Table,
     row: Digest,
@@ -58,16 +58,16 @@ pub(crate) fn of_stamp(
     let spools: Vec<Spool> =
         ended.chain(recent.spools.get(origin).map(|(_, spool)| spool)).collect();
     // An orphan is never applied, so no group includes one.
-    let reading = Reading { origin, span: stamped.span, table, absent: &BTreeSet::new() };
+    let reading = WriterScan { origin, span: stamped.span, table, absent: &BTreeSet::new() };
     let mut writers = Writers::default();
     for spool in &spools {
         reading.read(spool, &mut writers)?;
     }
     let first_kept = spools.iter().map(Spool::first_available).min().unwrap_or_default();
-    Ok(match (writers.of(row), stamped.nobody(first_kept)) {
+    Ok(match (writers.of(row), stamped.fallback_writer(first_kept)) {
         (Some(version), _) => FoundWriter::Writer(version),
-        (None, Nobody::OfTheStamp) => FoundWriter::OfTheStamp,
-        (None, Nobody::Earlier) => FoundWriter::Earlier,
+        (None, FallbackWriter::OfTheStamp) => FoundWriter::OfTheStamp,
+        (None, FallbackWriter::Earlier) => FoundWriter::Earlier,
     })
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn of_stamp(
 /// # Errors
 /// A spool cannot be read.
 pub(crate) async fn last(
-    recent: &Recent,
+    recent: &RecentWrites,
     table: Table,
     span: impl Fn(NodeId) -> Option<Span> + Send + 'static,
 ) -> Result<Writers> {
@@ -92,17 +92,17 @@ pub(crate) async fn last(
         for (origin, absent, spool) in spools {
             let Some(span) = span(origin) else { continue };
             let writers = of_origins.entry(origin).or_default();
-            Reading { origin, span, table: &table, absent: &absent }.read(&spool, writers)?;
+            WriterScan { origin, span, table: &table, absent: &absent }.read(&spool, writers)?;
         }
         let mut all = Writers::default();
         of_origins.into_values().for_each(|writers| all.merge(writers));
         Ok(all)
     };
-    tokio::task::spawn_blocking(read).await.context("the reading of the spools panicked")?
+    tokio::task::spawn_blocking(read).await.context("the spool reader task panicked")?
 }
 
-/// What of a spool is read.
-struct Reading<'r> {
+/// The part of a spool that is scanned for the writers of rows.
+struct WriterScan<'r> {
     origin: NodeId,
     span: Span,
     table: &'r Table,
@@ -110,7 +110,7 @@ struct Reading<'r> {
     absent: &'r BTreeSet<Lsn>,
 }
 
-impl Reading<'_> {
+impl WriterScan<'_> {
     /// Reads who wrote the rows of the table last, of the transactions of the span.
     ///
     /// # Errors
@@ -123,8 +123,9 @@ impl Reading<'_> {
             let cut = matches!(error.downcast_ref(), Some(SpoolError::Gone { .. }));
             if !cut || reads == READS_MAX {
                 let origin = self.origin;
-                return Err(error
-                    .context(format!("read the spool of node {origin} for the writers of rows")));
+                return Err(error.context(format!(
+                    "could not read row writers from the spool of node {origin}"
+                )));
             }
         }
     }
@@ -161,7 +162,9 @@ impl Reading<'_> {
 
 /// Where the key of the table stands; nothing for another table, or one that had another key.
 fn keys_of(raw: &[u8], table: &Table) -> Result<Option<RowKeys>> {
-    let Message::Relation(relation) = pgoutput::decode(raw).context("decode a relation")? else {
+    let Message::Relation(relation) =
+        pgoutput::decode(raw).context("could not decode a relation message")?
+    else {
         return Ok(None);
     };
     let is_it = (&relation.schema, &relation.name) == (&table.schema, &table.name);

@@ -1,4 +1,4 @@
-//! What the routes of this folder have in common: an empty request, and how one fails.
+//! The empty request body and the error responses that the replication routes share.
 
 use axum::http::StatusCode;
 use axum::response::Response;

@@ -1,5 +1,5 @@
-//! Keeps roles, their memberships and settings, tablespaces, rights on the database, owners and mended indexes the same
-//! on all nodes: PostgreSQL tells nobody when they change.
+//! Synchronizes roles, their memberships and settings, tablespaces, database privileges, owners and rebuilt indexes
+//! across all nodes. It polls, because PostgreSQL reports no event when they change.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ pub(crate) async fn run(node: &ThisNode) -> Result<()> {
             // Somebody else may be at it.
             if let Some(left) = unless_refused(client.query(SETTLE, &[]).await)? {
                 failed = finish(node, &client, &left, &failed).await?;
-                node.board.set_unsettled(failed.values().cloned().collect());
+                node.activity.set_unsettled(failed.values().cloned().collect());
                 known = mark;
             }
         }
@@ -80,13 +80,17 @@ async fn finish(
     for row in left {
         let (kind, name): (String, String) = (row.get(0), row.get(1));
         let problem = match row.get::<_, Option<String>>(2) {
-            Some(statement) => tablespace::run(client, &name, &statement).await.err(),
+            Some(statement) => tablespace::run(client, &name, &statement)
+                .await
+                .err()
+                .map(|error| error.to_string()),
             None => row.get(3),
         };
         let Some(problem) = problem else { continue };
         let what = format!("{kind} {name}");
         let text = format!(
-            "{what} is not yet as on the other nodes: {problem}. All else goes on; it is tried again until it works"
+            "could not synchronize {what} with the other nodes: {problem}. Replication continues, and the agent \
+             retries until it succeeds"
         );
         if before.get(&what) != Some(&text) {
             tracing::warn!(node = %node.identity.node, "{text}");

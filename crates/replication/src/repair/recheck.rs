@@ -1,18 +1,21 @@
-//! A local write that was decoded after a remote transaction had met its place, unseen: the place is looked at again.
+//! Rechecks a key or unique value when a local write to it is decoded only after a concurrent remote transaction has
+//! been checked for conflicts.
 //!
-//! A remote insert may find a key free whose local delete is not decoded yet, or a unique value that a local row has
-//! just left. When the local write is decoded, it is known to be later; the remote row that is there, or will be when
-//! its transaction commits, gives way. So the place is looked at as soon as everything that may meet it is applied, and
-//! until it could be looked at. What an agent before this one had not looked at shows when the spools are read at the
-//! start.
+//! A remote insert can find a key free because of a local delete that is not decoded yet, or take a unique value that a
+//! local row has just released. Decoding shows that the local write is later, so the remote row loses, whether it
+//! already exists or its transaction has yet to commit. The recheck runs as soon as every transaction that can conflict
+//! is applied, and is retried until it succeeds. Rechecks that a previous agent process left unfinished are found when
+//! the spools are read at startup.
 //!
-//! In a table with a policy of its own the later write need not stay: there a lane decides upon the row anew, from all
-//! writes on it. That is also for a remote write which was decided upon while another one was on its way.
+//! In a table with a non-default policy, the later write does not necessarily win. An apply worker then repeats
+//! conflict resolution from all writes to the row. The same applies to a remote write that was resolved while another
+//! write was in transit.
 //!
-//! Nobody waits for this: an applier that waits for the decoding of the own WAL may have a lock on the very row.
+//! Nothing waits for a recheck, because an apply worker that is waiting for the local WAL to be decoded can hold a lock
+//! on the same row.
 //!
-//! The session has a replication origin of its own, so that what it deletes is not replicated: every other node decides
-//! alike by itself.
+//! The session has its own replication origin, so that its deletes are not replicated: every other node reaches the
+//! same decision independently.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,13 +34,13 @@ use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::quote;
 use tokio_postgres::Row;
 
-use crate::recent::inherited::Inherited;
+use crate::recent::inherited::InheritedRows;
 use crate::recent::keys::{self, RowKeys, UniqueIndex};
-use crate::recent::rechecks::{PlaceOf, Recheck};
-use crate::recent::retries::{Anew, RetryOf};
+use crate::recent::rechecks::{Recheck, RecheckTarget};
+use crate::recent::retries::{RepeatedResolution, RetryTarget};
 use crate::recent::truncated;
 use crate::recent::writers::{self, FoundWriter, Table};
-use crate::recent::{Recent, old_values};
+use crate::recent::{RecentWrites, old_values};
 use crate::this_node::origin::{self, parse_origin_name};
 
 /// Whoever has it in its session is not seen by the publisher.
@@ -48,7 +51,7 @@ const SETTINGS: [(&str, &str); 3] = [
     ("statement_timeout", "10s"),
     ("lock_timeout", "50ms"),
 ];
-/// The result columns of `place.sql`.
+/// The result columns of `competing_rows.sql`.
 const PLACE_COLUMNS: [&str; 6] = ["text", "text", "integer", "bigint", "text[]", "text"];
 /// How often the origin is asked for.
 const TRIES_MAX: u32 = 50;
@@ -67,7 +70,7 @@ const RETRY: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// None: what cannot be looked at now is tried again.
-pub(crate) async fn run(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
+pub(crate) async fn run(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
     let mut visible = recent.node.applied.watch_visible();
     let mut waiting: Vec<Recheck> = Vec::new();
     loop {
@@ -79,10 +82,10 @@ pub(crate) async fn run(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
         }
         waiting.append(&mut recent.rechecks.lock());
         visible.borrow_and_update();
-        let looked = match waiting.iter().any(|recheck| is_due(&recent, recheck)) {
+        let outcome = match waiting.iter().any(|recheck| is_due(&recent, recheck)) {
             true => tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                looked = look(&recent, &mut waiting) => looked,
+                outcome = look(&recent, &mut waiting) => outcome,
             },
             false => Ok(()),
         };
@@ -90,10 +93,8 @@ pub(crate) async fn run(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
         if waiting.is_empty() {
             recent.rechecks.note_done();
         }
-        if let Err(error) = looked {
-            tracing::warn!(
-                "a place that a local write has taken cannot be looked at, it is tried again: {error:#}"
-            );
+        if let Err(error) = outcome {
+            tracing::warn!("could not recheck a local write for conflicts, retrying: {error:#}");
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 () = tokio::time::sleep(RETRY) => {}
@@ -102,7 +103,7 @@ pub(crate) async fn run(recent: Arc<Recent>, stop: Shutdown) -> Result<()> {
     }
 }
 
-fn is_due(recent: &Recent, recheck: &Recheck) -> bool {
+fn is_due(recent: &RecentWrites, recheck: &Recheck) -> bool {
     recheck.not_before.is_none_or(|at| at <= Instant::now())
         && is_spooled(recent, recheck)
         && recent.node.applied.shows(recent.node.identity.node, &recheck.awaits)
@@ -110,9 +111,9 @@ fn is_due(recent: &Recent, recheck: &Recheck) -> bool {
 
 /// Whether a lane finds the local write in the spool. The publisher asks for a look before it shows what it has
 /// spooled; what was asked for at the start was read there.
-fn is_spooled(recent: &Recent, recheck: &Recheck) -> bool {
+fn is_spooled(recent: &RecentWrites, recheck: &Recheck) -> bool {
     let own = recent.spools.get(recent.node.identity.node);
-    recheck.place != PlaceOf::Winner
+    recheck.place != RecheckTarget::Winner
         || own.is_some_and(|(_, spool)| *spool.tail_watch().borrow() >= recheck.version.lsn)
 }
 
@@ -120,7 +121,7 @@ fn is_spooled(recent: &Recent, recheck: &Recheck) -> bool {
 ///
 /// # Errors
 /// The server cannot be asked.
-async fn look(recent: &Recent, waiting: &mut Vec<Recheck>) -> Result<()> {
+async fn look(recent: &RecentWrites, waiting: &mut Vec<Recheck>) -> Result<()> {
     let client = recent.node.sql_with("recheck", &SETTINGS).await?;
     client.batch_execute(include_str!("sql/recheck_session.sql")).await?;
     origin::take(&client, ORIGIN, TRIES_MAX).await?;
@@ -132,19 +133,19 @@ async fn look(recent: &Recent, waiting: &mut Vec<Recheck>) -> Result<()> {
         }
         recent.own_commits.wait_visible(&recent.node, recheck.version.lsn).await?;
         match one(recent, &client, recheck).await {
-            Ok(Looked::At) => drop(waiting.swap_remove(at)),
-            Ok(Looked::NotYet(reason)) => {
+            Ok(RecheckOutcome::Done) => drop(waiting.swap_remove(at)),
+            Ok(RecheckOutcome::Deferred(reason)) => {
                 recheck.tries += 1;
                 // A lane does nothing else meanwhile.
                 recheck.not_before = Some(Instant::now() + RETRY * recheck.tries.min(PATIENCE_MAX));
                 if recheck.tries == TRIES_UNTOLD_MAX {
-                    let what = "what a policy makes of a local write cannot be decided yet";
-                    tracing::warn!("{what}, it is tried until it can: {reason}");
+                    let what = "could not apply the conflict policy to a local write";
+                    tracing::warn!("{what}, retrying: {reason}");
                 }
                 at += 1;
             }
             Err(error) => match refused(&error) {
-                None => return Err(error.context("look again at where a local write was")),
+                None => return Err(error.context("could not recheck the row")),
                 // The table or a column is gone, or of another type, and the place with it.
                 Some(code) if code.starts_with("42") || code.starts_with("22") => {
                     drop(waiting.swap_remove(at));
@@ -152,8 +153,8 @@ async fn look(recent: &Recent, waiting: &mut Vec<Recheck>) -> Result<()> {
                 Some(_) => {
                     recheck.tries += 1;
                     if recheck.tries == TRIES_UNTOLD_MAX {
-                        let what = "a row that lost to a local write cannot be deleted yet";
-                        tracing::warn!("{what}, it is tried until it can: {error:#}");
+                        let what = "could not delete a row that lost a conflict with a local write";
+                        tracing::warn!("{what}, retrying: {error:#}");
                     }
                     at += 1;
                 }
@@ -171,8 +172,8 @@ fn refused(error: &anyhow::Error) -> Option<&str> {
     Some(error.as_db_error()?.code().code())
 }
 
-/// What says which write stays.
-enum By {
+/// The rule that determines which write wins.
+enum ResolutionRule {
     /// The commit times: the table has no policy, or the write is from before it had one.
     Time,
     /// The policy of the table.
@@ -181,111 +182,111 @@ enum By {
     Nothing,
 }
 
-fn settled_by(
-    recent: &Recent,
+fn resolution_rule(
+    recent: &RecentWrites,
     relation: &Relation,
     table: &Table,
     recheck: &Recheck,
     rows: &[Option<&[Value<'_>]>],
-) -> By {
+) -> ResolutionRule {
     if table.keys.policy.is_none() {
-        return By::Time;
+        return ResolutionRule::Time;
     }
-    let Some(keys) = RowKeys::new(relation, &table.keys) else { return By::Time };
+    let Some(keys) = RowKeys::new(relation, &table.keys) else { return ResolutionRule::Time };
     let history = recent.history();
     let mut rows = rows.iter().flatten().filter_map(|row| keys.row(row));
     let is_noted = |row: Digest| history.has_write(row, recheck.version);
     let RowVersion { origin, lsn, .. } = recheck.version;
     match (rows.any(is_noted), history.remembers(origin, lsn)) {
-        (true, _) => By::Policy,
-        (false, true) => By::Time,
-        (false, false) => By::Nothing,
+        (true, _) => ResolutionRule::Policy,
+        (false, true) => ResolutionRule::Time,
+        (false, false) => ResolutionRule::Nothing,
     }
 }
 
 /// A lane decides upon the rows by the policy: it has what that needs.
-async fn rule(recent: &Recent, recheck: &Recheck) -> Looked {
+async fn rule(recent: &RecentWrites, recheck: &Recheck) -> RecheckOutcome {
     if recent.node.other_members().is_empty() {
         // Nobody else has the row.
-        return Looked::At;
+        return RecheckOutcome::Done;
     }
     let here = recent.node.identity.node;
-    let asked = RetryOf::Anew(Anew {
+    let asked = RetryTarget::Resolution(RepeatedResolution {
         version: recheck.version,
         relation: recheck.relation.clone(),
         change: recheck.change.clone(),
     });
     match tokio::time::timeout(RULED_WITHIN, recent.retries.ask(here, here, asked)).await {
-        Ok(Ok(Ok(()))) => Looked::At,
-        Ok(Ok(Err(reason))) => Looked::NotYet(reason),
-        Ok(Err(_)) => Looked::NotYet("the applier was started anew meanwhile".to_owned()),
-        Err(_) => Looked::NotYet("all appliers are busy".to_owned()),
+        Ok(Ok(Ok(()))) => RecheckOutcome::Done,
+        Ok(Ok(Err(reason))) => RecheckOutcome::Deferred(reason),
+        Ok(Err(_)) => RecheckOutcome::Deferred("the apply worker was restarted".to_owned()),
+        Err(_) => RecheckOutcome::Deferred("all apply workers are busy".to_owned()),
     }
 }
 
-/// What came of a look.
-enum Looked {
-    /// It was looked at.
-    At,
-    /// Nobody could, and why.
-    NotYet(String),
+/// The outcome of a recheck.
+enum RecheckOutcome {
+    /// The recheck is complete.
+    Done,
+    /// The recheck must be retried, for this reason.
+    Deferred(String),
 }
 
-async fn one(recent: &Recent, client: &Client, recheck: &Recheck) -> Result<Looked> {
+async fn one(recent: &RecentWrites, client: &Client, recheck: &Recheck) -> Result<RecheckOutcome> {
     let Message::Relation(relation) = pgoutput::decode(&recheck.relation)? else {
-        return Ok(Looked::At);
+        return Ok(RecheckOutcome::Done);
     };
     let Message::Change(change) = pgoutput::decode(&recheck.change)? else {
-        return Ok(Looked::At);
+        return Ok(RecheckOutcome::Done);
     };
     let (schema, name) = (relation.schema.clone(), relation.name.clone());
     let keys = keys::load(recent, client, &schema, &name).await?;
     let table = &Table { schema, name, keys };
     let indexes = &table.keys.indexes;
     let Some(primary) = indexes.iter().find(|index| index.is_primary) else {
-        return Ok(Looked::At);
+        return Ok(RecheckOutcome::Done);
     };
     let (old, new) = change.rows();
     let (old, new) = (old.map(old_values), new.map(Vec::as_slice));
-    let place = |row| LookedAt { recent, client, relation: &relation, table, recheck, row };
+    let place = |row| RowRecheck { recent, client, relation: &relation, table, recheck, row };
     if matches!(change, Change::Truncate { .. }) {
-        return place(&[]).look_behind_truncate(primary).await;
+        return place(&[]).recheck_truncate(primary).await;
     }
-    let settled_by = match recheck.place {
-        PlaceOf::Winner | PlaceOf::Met => {
-            settled_by(recent, &relation, table, recheck, &[old, new])
+    let resolution_rule = match recheck.place {
+        RecheckTarget::Winner | RecheckTarget::Met => {
+            resolution_rule(recent, &relation, table, recheck, &[old, new])
         }
-        PlaceOf::Deleted | PlaceOf::Beaten(_) => {
-            settled_by(recent, &relation, table, recheck, &[new])
+        RecheckTarget::Deleted | RecheckTarget::Beaten(_) => {
+            resolution_rule(recent, &relation, table, recheck, &[new])
         }
     };
-    let mut looked = Looked::At;
-    match (settled_by, recheck.place) {
-        (By::Policy, _) => looked = rule(recent, recheck).await,
-        (By::Nothing, _) | (By::Time, PlaceOf::Met) => {}
-        (By::Time, PlaceOf::Winner) => {
+    let mut outcome = RecheckOutcome::Done;
+    match (resolution_rule, recheck.place) {
+        (ResolutionRule::Policy, _) => outcome = rule(recent, recheck).await,
+        (ResolutionRule::Nothing, _) | (ResolutionRule::Time, RecheckTarget::Met) => {}
+        (ResolutionRule::Time, RecheckTarget::Winner) => {
             if let Some(old) = old {
-                place(old).older_goes(&[(primary, true)]).await?;
+                place(old).delete_older(&[(primary, true)]).await?;
             }
         }
-        (By::Time, PlaceOf::Deleted | PlaceOf::Beaten(_)) => {
+        (ResolutionRule::Time, RecheckTarget::Deleted | RecheckTarget::Beaten(_)) => {
             if let Some(new) = new {
-                place(new).older_goes(&[(primary, true)]).await?;
+                place(new).delete_older(&[(primary, true)]).await?;
             }
         }
     }
-    if let (PlaceOf::Winner, Some(new)) = (recheck.place, new) {
+    if let (RecheckTarget::Winner, Some(new)) = (recheck.place, new) {
         // Unique values are taken by the later write, whatever the policy.
         for index in indexes.iter().filter(|index| !index.is_primary) {
-            place(new).older_goes(&[(index, true), (primary, false)]).await?;
+            place(new).delete_older(&[(index, true), (primary, false)]).await?;
         }
     }
-    Ok(looked)
+    Ok(outcome)
 }
 
-/// A row whose place is looked at.
-struct LookedAt<'r> {
-    recent: &'r Recent,
+/// The recheck of one row.
+struct RowRecheck<'r> {
+    recent: &'r RecentWrites,
     client: &'r Client,
     relation: &'r Relation,
     table: &'r Table,
@@ -293,10 +294,10 @@ struct LookedAt<'r> {
     row: &'r [Value<'r>],
 }
 
-impl LookedAt<'_> {
+impl RowRecheck<'_> {
     /// Deletes the remote row that has the values of the row in each of the indexes, or has not, and is older than the
     /// local write.
-    async fn older_goes(&self, indexes: &[(&UniqueIndex, bool)]) -> Result<()> {
+    async fn delete_older(&self, indexes: &[(&UniqueIndex, bool)]) -> Result<()> {
         let Self { client, relation, recheck, .. } = self;
         let Some((found, values)) = self.condition(indexes).await? else { return Ok(()) };
         let parameters: Vec<_> = values.iter().map(|value| Some(value.as_str())).collect();
@@ -307,14 +308,14 @@ impl LookedAt<'_> {
         let boundary = |row: &Row| -> Result<_> {
             Ok((row.get::<_, &str>(0).parse()?, row.get::<_, &str>(1).parse()?))
         };
-        let inherited = Inherited::new(inherited.iter().map(boundary).collect::<Result<_>>()?);
+        let inherited = InheritedRows::new(inherited.iter().map(boundary).collect::<Result<_>>()?);
         let parts = [
             ("table", table.as_str()),
             ("found", &found),
             ("without_origin", &inherited.node_sql("t", self.recent.node.identity.node)),
             ("key", &key),
         ];
-        let place = quote::fill(include_str!("sql/place.sql"), &parts);
+        let place = quote::fill(include_str!("sql/competing_rows.sql"), &parts);
         let place = OwnerStatement::new(&table, &place, &parameters).rows(&PLACE_COLUMNS);
         for _ in 0..LOOKS_MAX {
             let mut any = false;
@@ -337,7 +338,7 @@ impl LookedAt<'_> {
                         ("lsn", quote::literal(&version.lsn.to_string())),
                     ];
                     let parts = parts.each_ref().map(|(name, text)| (*name, text.as_str()));
-                    let sql = quote::fill(include_str!("sql/older_goes.sql"), &parts);
+                    let sql = quote::fill(include_str!("sql/log_deleted_row.sql"), &parts);
                     client.query(&sql, &[]).await?;
                 }
             }
@@ -350,39 +351,42 @@ impl LookedAt<'_> {
 
     /// Rows that others brought into a table behind a truncate of which nobody knew then go, if they are earlier than
     /// what the truncate has taken away.
-    async fn look_behind_truncate(&self, primary: &UniqueIndex) -> Result<Looked> {
+    async fn recheck_truncate(&self, primary: &UniqueIndex) -> Result<RecheckOutcome> {
         let Self { recent, relation, table, recheck, .. } = *self;
-        let Some(keys) = RowKeys::new(relation, &table.keys) else { return Ok(Looked::At) };
+        let Some(keys) = RowKeys::new(relation, &table.keys) else {
+            return Ok(RecheckOutcome::Done);
+        };
         let taken = recent.history().taken_away_by(keys.table, recheck.version);
         // Everybody has seen a truncate that is forgotten.
-        let Some(taken) = taken else { return Ok(Looked::At) };
+        let Some(taken) = taken else { return Ok(RecheckOutcome::Done) };
         let (schema, name) = (table.schema.clone(), table.name.clone());
         let of = Table { schema, name, keys: table.keys.clone() };
         let writers = truncated::writers(recent, keys.table, of, taken).await?;
         if writers.is_empty() {
-            return Ok(Looked::At);
+            return Ok(RecheckOutcome::Done);
         }
-        for key in self.brought_behind().await? {
+        for key in self.keys_after_truncate().await? {
             let row = self.tuple(&key);
             let Some(version) = keys.row(&row).and_then(|row| writers.of(row)) else { continue };
             let stream = (recheck.relation.clone(), recheck.change.clone());
-            let recheck = &Recheck::new(stream, version, PlaceOf::Winner, VersionVector::new());
-            let place = LookedAt { row: &row, recheck, ..*self };
-            place.older_goes(&[(primary, true)]).await?;
+            let recheck =
+                &Recheck::new(stream, version, RecheckTarget::Winner, VersionVector::new());
+            let place = RowRecheck { row: &row, recheck, ..*self };
+            place.delete_older(&[(primary, true)]).await?;
         }
-        Ok(Looked::At)
+        Ok(RecheckOutcome::Done)
     }
 
     /// The keys of the rows that other nodes have brought into a truncated table and may have written before it was:
     /// they came when nobody knew of the truncate.
-    async fn brought_behind(&self) -> Result<Vec<Vec<Option<String>>>> {
+    async fn keys_after_truncate(&self) -> Result<Vec<Vec<Option<String>>>> {
         let Self { recent, client, relation, recheck, .. } = self;
         let until = recent.history().stamped_until(recheck.version.commit_time);
         let table = quote::qualified(&relation.schema, &relation.name);
         let parts =
             [("table", table.clone()), ("key", self.key()), ("until", until.unix_us().to_string())];
         let parts = parts.each_ref().map(|(name, text)| (*name, text.as_str()));
-        let sql = quote::fill(include_str!("sql/brought_behind.sql"), &parts);
+        let sql = quote::fill(include_str!("sql/keys_after_truncate.sql"), &parts);
         let sql = OwnerStatement::new(&table, &sql, &[]).rows(&["text[]"]);
         // The table may have been filled anew.
         client.batch_execute("begin; set local statement_timeout = 0").await?;
@@ -451,7 +455,7 @@ impl LookedAt<'_> {
         primary.flat_map(|index| &index.columns)
     }
 
-    /// Whether a row at the place, as `place.sql` tells it, is of another node and older than the local write.
+    /// Whether a row at the place, as `competing_rows.sql` tells it, is of another node and older than the local write.
     fn gives_way(&self, row: &Row) -> Result<bool> {
         let recheck = self.recheck;
         let (roident, node): (&str, i32) = (row.get(1), row.get(2));
@@ -476,7 +480,7 @@ impl LookedAt<'_> {
             }
             Some(_) | None => commit_time,
         };
-        if matches!(recheck.place, PlaceOf::Beaten(time) if time != written) {
+        if matches!(recheck.place, RecheckTarget::Beaten(time) if time != written) {
             return Ok(false);
         }
         let same_time = written == recheck.version.commit_time;

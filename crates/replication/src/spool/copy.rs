@@ -1,4 +1,4 @@
-//! Copies a spool whose writer goes on meanwhile.
+//! Copies a spool while its writer continues to append.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};

@@ -1,14 +1,14 @@
-//! How far a spool is on the disk for certain: in memory for the writer, and in a small file for recovery.
+//! Tracks the durable position of a spool: in memory for the writer, and in a small file for recovery.
 //!
-//! Without the file, a flipped bit in the last frame would look like a frame that was torn by a crash, and a
-//! transaction that peers and the replication slot rely on would be cut off in silence.
+//! Without the file, a flipped bit in the last frame would look like a write torn by a crash, and recovery would
+//! silently truncate a transaction that peers and the replication slot rely on.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Buf as _;
+use parking_lot::Mutex;
 
 use super::SpoolError;
 
@@ -25,9 +25,9 @@ pub(super) struct SpoolPosition {
     pub(super) offset: u64,
 }
 
-/// What is durable, shared by the writer and the syncs it has started.
+/// The durable position of a spool, shared by the writer and its background syncs.
 #[derive(Debug)]
-pub(super) struct Durable {
+pub(super) struct SyncTracker {
     file: File,
     state: Mutex<State>,
 }
@@ -39,7 +39,7 @@ struct State {
     failed: Option<PathBuf>,
 }
 
-impl Durable {
+impl SyncTracker {
     /// Opens the file in `dir`, and answers what it says.
     pub(super) fn open(dir: &Path) -> Result<(Self, SpoolPosition), SpoolError> {
         let path = dir.join(NAME);
@@ -53,11 +53,11 @@ impl Durable {
         // A crash may leave the file without content; then it says nothing.
         if length > 0 {
             let read = file.read_exact_at(&mut bytes, 0);
-            read.map_err(|_| SpoolError::corrupt(&path, 0, "it is cut short"))?;
+            read.map_err(|_| SpoolError::corrupt(&path, 0, "the file is truncated"))?;
         }
         let position =
             if bytes == [0; BYTES] { Some(SpoolPosition::default()) } else { decode(&bytes) };
-        let what = "its checksum does not match";
+        let what = "checksum mismatch";
         let position = position.ok_or_else(|| SpoolError::corrupt(&path, 0, what))?;
         // This process has synced nothing: what the last one wrote may still be in memory only.
         Ok((Self { file, state: Mutex::default() }, position))
@@ -70,7 +70,7 @@ impl Durable {
 
     /// Whether all before `position` is durable.
     pub(super) fn covers(&self, position: SpoolPosition) -> Result<bool, SpoolError> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         match &state.failed {
             Some(file) => Err(SpoolError::Failed { file: file.clone() }),
             None => Ok(state.through >= position),
@@ -91,7 +91,7 @@ impl Durable {
             self.fail(path);
             return Err(SpoolError::io("sync", path, source));
         }
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if position > state.through {
             state.through = position;
             // An older note only makes recovery less strict, so neither a failure nor a crash here does harm.
@@ -102,7 +102,7 @@ impl Durable {
 
     /// Refuses everything from now on.
     pub(super) fn fail(&self, path: &Path) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.failed.get_or_insert_with(|| path.to_owned());
     }
 }

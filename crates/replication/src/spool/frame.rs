@@ -1,4 +1,5 @@
-//! The unit of the spool and of its transport: a checksummed frame with a piece of one transaction, or a checkpoint.
+//! The frame format, used on disk and on the wire. A frame is checksummed and holds part of one transaction, or a
+//! checkpoint.
 //!
 //! ```text
 //! [bytes that follow u32][crc32c of flags and body u32][flags u8][body]
@@ -8,7 +9,8 @@
 //! vector     = entries u8 · (node u16 · lsn u64)*
 //! ```
 //!
-//! All numbers are little-endian. The checksum does not cover the length: a wrong one makes it cover the wrong bytes.
+//! All numbers are little-endian. The checksum does not cover the length, but a wrong length makes the checksum cover
+//! the wrong bytes.
 
 use std::ops::Range;
 
@@ -49,11 +51,11 @@ pub struct Header {
     pub vector: VersionVector,
 }
 
-/// Bytes that are no frame.
+/// The reason why bytes are not a valid frame.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotAFrame {
+pub enum FrameError {
     /// Fewer bytes, or more, than the frame's own length says.
-    #[error("its length is {got} bytes where it says {expected}")]
+    #[error("invalid frame length: expected {expected} bytes, found {got}")]
     Length {
         /// By its own account, or the least that a frame can have.
         expected: u64,
@@ -61,10 +63,10 @@ pub enum NotAFrame {
         got: u64,
     },
     /// The checksum is not that of the bytes.
-    #[error("its checksum does not match")]
+    #[error("checksum mismatch")]
     Checksum,
     /// The checksum is right and the content is not what this version writes.
-    #[error("it is malformed: {0}")]
+    #[error("malformed frame: invalid {0}")]
     Malformed(&'static str),
 }
 
@@ -80,8 +82,8 @@ impl Frame {
     /// Verifies that `raw` is exactly one frame.
     ///
     /// # Errors
-    /// It is not; see [`NotAFrame`].
-    pub fn parse(raw: Bytes) -> Result<Self, NotAFrame> {
+    /// It is not; see [`FrameError`].
+    pub fn parse(raw: Bytes) -> Result<Self, FrameError> {
         let messages = verify(&raw)?;
         Ok(Self { raw, messages })
     }
@@ -166,34 +168,34 @@ pub(super) fn large_prefix(message: &[u8]) -> Vec<u8> {
 }
 
 /// Verifies a frame; answers where its messages are.
-fn verify(raw: &[u8]) -> Result<Range<usize>, NotAFrame> {
+fn verify(raw: &[u8]) -> Result<Range<usize>, FrameError> {
     let expected = whole_bytes(raw).unwrap_or(BODY as u64).max(BODY as u64);
     if raw.len() as u64 != expected {
-        return Err(NotAFrame::Length { expected, got: raw.len() as u64 });
+        return Err(FrameError::Length { expected, got: raw.len() as u64 });
     }
     let flags = raw[PREFIX_BYTES];
     if flags != CHECKPOINT && flags & !(FIRST | LAST) != 0 {
-        return Err(NotAFrame::Malformed("flags"));
+        return Err(FrameError::Malformed("flags"));
     }
     let checksum = crc32c::crc32c(&raw[PREFIX_BYTES..]).to_le_bytes();
     if raw[LENGTH_BYTES..PREFIX_BYTES] != checksum {
-        return Err(NotAFrame::Checksum);
+        return Err(FrameError::Checksum);
     }
     if flags == CHECKPOINT {
-        let (_, end) = read_vector(raw, BODY + 8).ok_or(NotAFrame::Malformed("checkpoint"))?;
+        let (_, end) = read_vector(raw, BODY + 8).ok_or(FrameError::Malformed("checkpoint"))?;
         let whole = end == raw.len();
-        return if whole { Ok(end..end) } else { Err(NotAFrame::Malformed("checkpoint")) };
+        return if whole { Ok(end..end) } else { Err(FrameError::Malformed("checkpoint")) };
     }
     let start = match flags & FIRST {
         0 => BODY,
-        _ => read_vector(raw, BODY + 20).ok_or(NotAFrame::Malformed("header"))?.1,
+        _ => read_vector(raw, BODY + 20).ok_or(FrameError::Malformed("header"))?.1,
     };
     let end = raw.len().saturating_sub(if flags & LAST == 0 { 0 } else { 8 });
     let mut rest = start..end;
     while rest.start < end {
-        rest.start = message_at(raw, &rest).ok_or(NotAFrame::Malformed("messages"))?.end;
+        rest.start = message_at(raw, &rest).ok_or(FrameError::Malformed("messages"))?.end;
     }
-    if rest.start == end { Ok(start..end) } else { Err(NotAFrame::Malformed("end")) }
+    if rest.start == end { Ok(start..end) } else { Err(FrameError::Malformed("end")) }
 }
 
 fn message_at(raw: &[u8], rest: &Range<usize>) -> Option<Range<usize>> {

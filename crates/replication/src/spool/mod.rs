@@ -1,16 +1,18 @@
-//! The spool: every transaction of one life of one origin, on disk, in the origin's commit order.
+//! The spool: all transactions of one incarnation of one origin, on disk, in the origin's commit order.
 //!
 //! **Runs on:** every node, once for each origin. One [`Writer`] appends; any number of [`Reader`]s follow it.
 //!
-//! **Invariant:** what a reader gets is a gapless run of whole transactions exactly as they were appended. Killing the
-//! process at any byte loses at most what was not [synced](Writer::sync); a flipped bit is an error and never data.
+//! **Invariant:** a reader receives a gapless sequence of complete transactions, exactly as they were appended. A crash
+//! at any byte loses at most the data that was not [synced](Writer::sync). Corruption is reported as an error and never
+//! returned as data.
 //!
-//! A spool is a directory of segments: files of checksummed [frames](Frame), numbered without gaps. A transaction
-//! never spans two of them, so one that is larger than [`Config::segment_bytes`] makes a larger segment. A segment is
-//! on the disk before its successor exists; therefore only the last one can end in a torn frame, and [`open`] cuts it
-//! off. The file `durable` beside them holds how far the last segment was synced: what is missing or broken before
-//! that point was damaged, not torn.
+//! A spool is a directory of segments, which are consecutively numbered files of checksummed [frames](Frame). A
+//! transaction never spans segments, so a transaction larger than [`Config::segment_bytes`] produces a larger segment.
+//! A segment is synced before its successor is created. Only the last segment can therefore end in a torn frame, which
+//! [`open`] truncates. The file `durable` in the same directory records how far the last segment was synced: missing or
+//! invalid data before that position is corruption rather than a torn write.
 
+mod background_sync;
 mod copy;
 mod durable;
 mod frame;
@@ -18,7 +20,6 @@ mod reader;
 mod recovery;
 mod segment;
 mod spools;
-mod syncing;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -27,21 +28,22 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use tokio::sync::watch;
 
+pub(crate) use background_sync::{SyncFuture, synced};
 pub use copy::copy;
-pub use frame::{Frame, Header, LARGE_BYTES, NotAFrame};
+pub use frame::{Frame, FrameError, Header, LARGE_BYTES};
 pub use reader::{Piece, Reader};
 pub use recovery::open;
-pub(crate) use spools::{Spools, lives};
-pub(crate) use syncing::{Syncing, synced};
+pub(crate) use spools::{Spools, list_incarnations};
 pub use writer::Writer;
 
 use segment::Segment;
@@ -104,7 +106,10 @@ pub struct Tail {
 #[derive(Debug, thiserror::Error)]
 pub enum SpoolError {
     /// A file could not be read or written.
-    #[error("cannot {action} {}: {source}; the spool still ends with its last complete transaction", file.display())]
+    #[error(
+        "could not {action} {}: {source}; the spool still ends with its last complete transaction",
+        file.display()
+    )]
     Io {
         /// What was tried.
         action: &'static str,
@@ -114,7 +119,10 @@ pub enum SpoolError {
         source: io::Error,
     },
     /// There is no space left. The open transaction was undone; it can be begun again when there is space.
-    #[error("no space left for {}: the transaction was undone, nothing else is lost; free some space", file.display())]
+    #[error(
+        "no space left for {}: the spool write was rolled back and nothing else is lost; free disk space",
+        file.display()
+    )]
     DiskFull {
         /// The file that could not grow.
         file: PathBuf,
@@ -123,8 +131,8 @@ pub enum SpoolError {
     },
     /// The bytes are not those that were written. They are not served.
     #[error(
-        "the spool file {} is corrupt at byte {offset}: {what}. Nothing of it is used from there on; \
-         the node must get these transactions from another peer, or be re-seeded",
+        "the spool file {} is corrupt at byte {offset}: {what}. The rest of the file is not used; the node must \
+         fetch these transactions from another peer, or be re-seeded",
         file.display()
     )]
     Corrupt {
@@ -136,7 +144,7 @@ pub enum SpoolError {
         what: String,
     },
     /// The directory holds another spool.
-    #[error("{} holds {found}, not {expected}; it is unchanged, correct the data directory", file.display())]
+    #[error("{} belongs to {found}, not {expected}; nothing was changed. Check the data directory", file.display())]
     OtherSpool {
         /// A file in it.
         file: PathBuf,
@@ -153,7 +161,7 @@ pub enum SpoolError {
     },
     /// What would have to be read has been deleted.
     #[error(
-        "the transactions up to {first_available} are no longer kept: the reader must be re-seeded"
+        "the transactions up to {first_available} are no longer retained: the node that needs them must be re-seeded"
     )]
     Gone {
         /// The earliest position after which can still be read.
@@ -161,7 +169,7 @@ pub enum SpoolError {
     },
     /// Transactions must come in the order of their commit LSNs.
     #[error(
-        "the transaction {got} does not follow {last}, with which the spool ends; nothing was written"
+        "transaction {got} does not follow the spool's last transaction {last}; nothing was written"
     )]
     OutOfOrder {
         /// The last commit LSN.
@@ -170,7 +178,7 @@ pub enum SpoolError {
         got: Lsn,
     },
     /// A frame from a peer that cannot be appended.
-    #[error("a received frame was refused and nothing was written: {0}")]
+    #[error("could not append a received frame: {0}; nothing was written")]
     FrameRefused(String),
     /// A message larger than a frame may be. The transaction was undone.
     #[error(
@@ -184,10 +192,10 @@ pub enum SpoolError {
         max: u64,
     },
     /// The call does not fit the state of the writer; nothing has changed.
-    #[error("the spool's writer {0}")]
+    #[error("the spool writer {0}")]
     Misuse(&'static str),
     /// An earlier failure left it unknown what is on the disk: only opening the spool again tells.
-    #[error("the spool's disk failed earlier ({}); nothing is written until it is opened again", file.display())]
+    #[error("cannot write to the spool after an earlier I/O error on {}; the spool must be reopened", file.display())]
     Failed {
         /// The file on which it failed.
         file: PathBuf,
@@ -196,7 +204,7 @@ pub enum SpoolError {
     #[error("the spool was closed")]
     Closed,
     /// See [`Reader::read_open`].
-    #[error("a transaction was read while it was written, and was undone or does not go on")]
+    #[error("a partially spooled transaction was rolled back or stalled while it was being read")]
     Unfinished,
 }
 
@@ -219,11 +227,12 @@ impl SpoolError {
 /// What readers share with the writer. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Spool {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
+/// The state that the writer and the readers of a spool share.
 #[derive(Debug)]
-struct Shared {
+struct SharedState {
     dir: PathBuf,
     id: SpoolId,
     config: Config,
@@ -234,14 +243,14 @@ struct Shared {
     tail_end: AtomicU64,
 }
 
-impl Shared {
+impl SharedState {
     /// To be told behind the tail itself: whoever reads the end first has what ends there.
     fn tail_ends(&self, end_lsn: Lsn) {
         self.tail_end.store(end_lsn.0, Ordering::Release);
     }
 
     fn segments(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Segment>>> {
-        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
+        self.segments.lock()
     }
 
     /// The earliest position after which can be read.
@@ -351,6 +360,10 @@ impl Spool {
             let (Some(first), Some(next)) = (oldest.next().cloned(), oldest.next()) else {
                 return Ok(());
             };
+            assert!(
+                next.number == first.number + 1,
+                "spool segments must be numbered without gaps"
+            );
             if !delete(bytes, next) {
                 return Ok(());
             }

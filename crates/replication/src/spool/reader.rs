@@ -1,4 +1,4 @@
-//! Follows a spool from any position: transactions in order, verified on every read.
+//! Reads the transactions of a spool in order from any position, verifying checksums on every read.
 
 use std::fs::File;
 use std::io;
@@ -10,19 +10,19 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::segment::{Frames, LargeFrame, ReadError, Segment};
-use super::{Frame, Shared, SpoolError};
+use super::{Frame, SharedState, SpoolError};
 
 /// Reads the frames of complete transactions, and if it is told so of the one that is being written
 /// ([`Reader::read_open`]). It keeps its segment open, so that deleting that one does not disturb it.
 #[derive(Debug)]
 pub struct Reader {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     tail: watch::Receiver<Lsn>,
     segment: Arc<Segment>,
     frames: Frames,
     /// The transaction read last, or being read, or the position that reading began after.
     last: Lsn,
-    place: Place,
+    place: ReadState,
     /// How long the open transaction may stand still; nothing to read whole ones only.
     pause_max: Option<Duration>,
     /// Whether the transaction that is being handed out was not shown when that was last looked at.
@@ -40,9 +40,9 @@ pub enum Piece {
     Large(LargeFrame),
 }
 
-/// Where in the transactions a reader is.
+/// A reader's position relative to transaction boundaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum ReadState {
     /// Between two.
     Between,
     /// In one that is being handed out.
@@ -52,7 +52,7 @@ enum Place {
 }
 
 impl Reader {
-    pub(super) fn after(shared: Arc<Shared>, lsn: Lsn) -> Result<Self, SpoolError> {
+    pub(super) fn after(shared: Arc<SharedState>, lsn: Lsn) -> Result<Self, SpoolError> {
         let find = || {
             let segments = shared.segments();
             let found = segments.values().rev().find(|segment| segment.before <= lsn).cloned();
@@ -77,7 +77,7 @@ impl Reader {
             segment,
             frames,
             last: lsn,
-            place: Place::Between,
+            place: ReadState::Between,
             pause_max: None,
             open: false,
             cuts,
@@ -190,8 +190,8 @@ impl Reader {
                 Some(_) => end.max(self.segment.written()),
                 None => end,
             };
-            let is_inside = self.place == Place::Inside;
-            if (self.place == Place::Skipping || (is_inside && !loads_large))
+            let is_inside = self.place == ReadState::Inside;
+            if (self.place == ReadState::Skipping || (is_inside && !loads_large))
                 && let Some(bytes) = self.frames.peek_large(limit)
                 && self.segment.cuts() == self.cuts
             {
@@ -222,9 +222,9 @@ impl Reader {
                 }
                 Ok(None) if sealed => self.next_segment()?,
                 Ok(None) => return Ok(None),
-                Err(ReadError::NotAFrame(what)) => return Err(self.corrupt(offset, what)),
+                Err(ReadError::Frame(what)) => return Err(self.corrupt(offset, what)),
                 Err(ReadError::Io(source)) if source.kind() == io::ErrorKind::UnexpectedEof => {
-                    return Err(self.corrupt(offset, "the file is shorter than what was written"));
+                    return Err(self.corrupt(offset, "unexpected end of file"));
                 }
                 Err(ReadError::Io(source)) => {
                     return Err(SpoolError::io("read", &self.segment.path, source));
@@ -252,25 +252,26 @@ impl Reader {
 
     /// Takes note of a frame; answers whether it is to be handed out.
     fn step(&mut self, frame: &Frame, offset: u64) -> Result<bool, SpoolError> {
-        if frame.checkpoint().is_some() && self.place == Place::Between {
+        if frame.checkpoint().is_some() && self.place == ReadState::Between {
             return Ok(false);
         }
-        if frame.is_first() != (self.place == Place::Between) {
-            return Err(self.corrupt(offset, "a frame is not where it belongs"));
+        if frame.is_first() != (self.place == ReadState::Between) {
+            return Err(self.corrupt(offset, "a frame is out of sequence"));
         }
         if let Some(commit_lsn) = frame.commit_lsn() {
-            self.place = if commit_lsn > self.last { Place::Inside } else { Place::Skipping };
+            self.place =
+                if commit_lsn > self.last { ReadState::Inside } else { ReadState::Skipping };
             self.last = self.last.max(commit_lsn);
         }
-        let wanted = self.place == Place::Inside;
+        let wanted = self.place == ReadState::Inside;
         if frame.is_last() {
-            self.place = Place::Between;
+            self.place = ReadState::Between;
         }
         Ok(wanted)
     }
 
     fn next_segment(&mut self) -> Result<(), SpoolError> {
-        if self.place != Place::Between {
+        if self.place != ReadState::Between {
             let end = self.frames.offset();
             return Err(self.corrupt(end, "the segment ends within a transaction"));
         }
@@ -288,7 +289,11 @@ impl Reader {
             opened => opened?,
         };
         if next.before > self.last {
-            return Err(SpoolError::corrupt(&next.path, 0, "transactions before it are missing"));
+            return Err(SpoolError::corrupt(
+                &next.path,
+                0,
+                "transactions before this segment are missing",
+            ));
         }
         (self.segment, self.frames, self.cuts) = (next, frames, cuts);
         Ok(())
@@ -299,7 +304,7 @@ impl Reader {
     }
 }
 
-fn open(shared: &Shared, segment: &Segment, after: Lsn) -> Result<Frames, SpoolError> {
+fn open(shared: &SharedState, segment: &Segment, after: Lsn) -> Result<Frames, SpoolError> {
     let file = File::open(&segment.path);
     let file = file.map_err(|source| SpoolError::io("open", &segment.path, source))?;
     Ok(Frames::new(Arc::new(file), segment.start(after), shared.config.frame_bytes_max))

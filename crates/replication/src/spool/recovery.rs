@@ -1,18 +1,19 @@
-//! Opens a spool after any end of the last process: cuts off what was torn, refuses what was damaged.
+//! Opens a spool after a shutdown or a crash: truncates a torn write, and reports corruption as an error.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::durable::{Durable, SpoolPosition};
+use super::durable::{SpoolPosition, SyncTracker};
 use super::frame::{self, Frame};
 use super::segment::{self, Frames, HEADER_BYTES, Index, ReadError, Segment, SegmentHeader};
-use super::{Config, Shared, Spool, SpoolError, SpoolId, Tail, Writer};
+use super::{Config, SharedState, Spool, SpoolError, SpoolId, Tail, Writer};
 
 /// How much is searched for whole frames behind a broken one. A torn write is never longer than one frame.
 const SEARCH_BYTES_MAX: u64 = 64 << 20;
@@ -28,7 +29,7 @@ const SEARCH_BYTES_MAX: u64 = 64 << 20;
 pub fn open(dir: &Path, id: SpoolId, config: Config) -> Result<(Writer, Spool), SpoolError> {
     fs::create_dir_all(dir).map_err(|source| SpoolError::io("create", dir, source))?;
     let lock = lock(dir)?;
-    let (durable, durable_through) = Durable::open(dir)?;
+    let (durable, durable_through) = SyncTracker::open(dir)?;
     let mut headers = list(dir)?
         .into_iter()
         .map(|(number, path)| inspect(number, path, id))
@@ -50,7 +51,7 @@ pub fn open(dir: &Path, id: SpoolId, config: Config) -> Result<(Writer, Spool), 
     let segment = Arc::new(Segment::last(last.path, &last.header, last.bytes, index));
     segments.insert(segment.number, segment.clone());
     let (sender, receiver) = watch::channel(tail.commit_lsn);
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedState {
         dir: dir.to_owned(),
         id,
         config,
@@ -63,8 +64,8 @@ pub fn open(dir: &Path, id: SpoolId, config: Config) -> Result<(Writer, Spool), 
     Ok((writer, Spool { shared }))
 }
 
-/// A segment as it was found.
-struct Found {
+/// A segment file that recovery found on disk.
+struct SegmentFile {
     path: PathBuf,
     file: File,
     header: SegmentHeader,
@@ -98,7 +99,7 @@ fn list(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, SpoolError> {
     Ok(found)
 }
 
-fn inspect(number: u64, path: PathBuf, id: SpoolId) -> Result<Found, SpoolError> {
+fn inspect(number: u64, path: PathBuf, id: SpoolId) -> Result<SegmentFile, SpoolError> {
     let file = File::options().read(true).write(true).open(&path);
     let file = file.map_err(|source| SpoolError::io("open", &path, source))?;
     let header = segment::read_header(&path, &file)?;
@@ -106,42 +107,46 @@ fn inspect(number: u64, path: PathBuf, id: SpoolId) -> Result<Found, SpoolError>
         return Err(SpoolError::OtherSpool { file: path, expected: id, found: header.id });
     }
     if header.number != number {
-        return Err(SpoolError::corrupt(&path, 0, "its name is not the one it was written under"));
+        return Err(SpoolError::corrupt(
+            &path,
+            0,
+            "the file name does not match the segment number",
+        ));
     }
     let metadata = file.metadata().map_err(|source| SpoolError::io("read", &path, source))?;
-    Ok(Found { path, file, header, bytes: metadata.len() })
+    Ok(SegmentFile { path, file, header, bytes: metadata.len() })
 }
 
 /// Verifies that no segment between the first and the last is missing, or is longer or shorter than it was.
-fn connected(found: &[Found]) -> Result<(), SpoolError> {
+fn connected(found: &[SegmentFile]) -> Result<(), SpoolError> {
     for pair in found.windows(2) {
         let [before, after] = pair else { continue };
         if after.header.number != before.header.number + 1 {
             let what =
-                format!("the file before it, number {}, is missing", after.header.number - 1);
+                format!("the preceding segment, number {}, is missing", after.header.number - 1);
             return Err(SpoolError::corrupt(&after.path, 0, what));
         }
         if after.header.previous_bytes != before.bytes {
-            let what = format!("it should have {} bytes", after.header.previous_bytes);
+            let what = format!("expected a file size of {} bytes", after.header.previous_bytes);
             return Err(SpoolError::corrupt(&before.path, before.bytes, what));
         }
     }
     Ok(())
 }
 
-fn begin(dir: &Path, id: SpoolId) -> Result<(Tail, Found, Index), SpoolError> {
+fn begin(dir: &Path, id: SpoolId) -> Result<(Tail, SegmentFile, Index), SpoolError> {
     let before = Tail::default();
     let header = SegmentHeader { id, number: 1, previous_bytes: 0, before: before.clone() };
     let (path, file) = segment::create(dir, &header)?;
-    Ok((before, Found { path, file, header, bytes: HEADER_BYTES }, Index::default()))
+    Ok((before, SegmentFile { path, file, header, bytes: HEADER_BYTES }, Index::default()))
 }
 
 /// Verifies the last segment, cuts off its torn end, and answers where the spool ends.
 fn recover(
-    mut last: Found,
+    mut last: SegmentFile,
     durable: SpoolPosition,
     config: &Config,
-) -> Result<(Tail, Found, Index), SpoolError> {
+) -> Result<(Tail, SegmentFile, Index), SpoolError> {
     let file =
         last.file.try_clone().map_err(|source| SpoolError::io("open", &last.path, source))?;
     let mut frames = Frames::new(Arc::new(file), HEADER_BYTES, config.frame_bytes_max);
@@ -159,7 +164,7 @@ fn recover(
                 .map_err(|what| SpoolError::corrupt(&last.path, offset, what))?,
             Ok(None) => break,
             Err(ReadError::Io(source)) => return Err(SpoolError::io("read", &last.path, source)),
-            Err(ReadError::NotAFrame(what)) => {
+            Err(ReadError::Frame(what)) => {
                 if frame_after(&last, offset)? {
                     return Err(SpoolError::corrupt(&last.path, offset, what));
                 }
@@ -169,12 +174,13 @@ fn recover(
     }
     let here = SpoolPosition { segment: last.header.number, offset: scan.whole };
     if here < durable {
-        let what = "here it ends, and more was on the disk";
+        let what = "the spool ends before its recorded durable position";
         return Err(SpoolError::corrupt(&last.path, scan.whole, what));
     }
     if scan.whole < last.bytes {
         let torn = last.bytes - scan.whole;
-        tracing::info!(file = %last.path.display(), torn_bytes = torn, "cut off an unfinished transaction");
+        tracing::info!(file = %last.path.display(), torn_bytes = torn,
+            "truncated an incomplete transaction at the end of the spool");
         let cut = last.file.set_len(scan.whole);
         cut.map_err(|source| SpoolError::io("truncate", &last.path, source))?;
         last.bytes = scan.whole;
@@ -195,7 +201,7 @@ impl Scan {
     fn take(&mut self, frame: &Frame, end: u64) -> Result<(), &'static str> {
         if let Some((lsn, vector)) = frame.checkpoint() {
             if self.open.is_some() {
-                return Err("a checkpoint is within a transaction");
+                return Err("unexpected checkpoint frame inside a transaction");
             }
             self.tail.end_lsn = lsn;
             self.tail.vector = vector;
@@ -203,11 +209,11 @@ impl Scan {
             return Ok(());
         }
         if frame.is_first() != self.open.is_none() {
-            return Err("a frame is not where it belongs");
+            return Err("a frame is out of sequence");
         }
         if let Some(header) = frame.header() {
             if header.commit_lsn <= self.tail.commit_lsn {
-                return Err("a transaction is not later than the one before it");
+                return Err("transactions are not in commit order");
             }
             self.open = Some(header);
         }
@@ -223,7 +229,7 @@ impl Scan {
 }
 
 /// Whether any whole frame begins after the broken one at `offset`: then it was not torn by a crash.
-fn frame_after(found: &Found, offset: u64) -> Result<bool, SpoolError> {
+fn frame_after(found: &SegmentFile, offset: u64) -> Result<bool, SpoolError> {
     let length = (found.bytes - offset).min(SEARCH_BYTES_MAX);
     let mut bytes = vec![0; length as usize];
     let read = found.file.read_exact_at(&mut bytes, offset);

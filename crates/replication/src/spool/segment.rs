@@ -1,18 +1,19 @@
-//! One file of the spool: its header, its name, and how its frames are read.
+//! A segment file of a spool: its name, its header, and the reading of its frames.
 
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use parking_lot::Mutex;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 
-use super::frame::{self, Frame, NotAFrame};
+use super::frame::{self, Frame, FrameError};
 use super::{SpoolError, SpoolId, Tail};
 
 /// The header takes this much of a file, and frames begin after it.
@@ -60,21 +61,23 @@ impl SegmentHeader {
     fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let (content, mut checksum) = bytes.split_at(HEADER_BYTES as usize - 4);
         if !content.starts_with(MAGIC) {
-            return Err("it is no spool segment");
+            return Err("the file is not a spool segment");
         }
         if crc32c::crc32c(content) != checksum.get_u32_le() {
-            return Err("the checksum of its header does not match");
+            return Err("checksum mismatch in the segment header");
         }
         let mut rest = &content[MAGIC.len()..];
         if rest.get_u32_le() != FORMAT {
-            return Err("it has a format that this version does not know");
+            return Err("unsupported segment format version");
         }
         let cluster = uuid::Uuid::from_u128(rest.get_u128());
-        let origin = NodeId::new(rest.get_u16_le()).ok_or("its origin is no node")?;
+        let origin =
+            NodeId::new(rest.get_u16_le()).ok_or("invalid origin node ID in the segment header")?;
         let incarnation = Incarnation(rest.get_u32_le());
         let (number, previous_bytes) = (rest.get_u64_le(), rest.get_u64_le());
         let (commit_lsn, end_lsn) = (Lsn(rest.get_u64_le()), Lsn(rest.get_u64_le()));
-        let (vector, _) = frame::read_vector(rest, 0).ok_or("its version vector is malformed")?;
+        let (vector, _) =
+            frame::read_vector(rest, 0).ok_or("invalid version vector in the segment header")?;
         let before = Tail { commit_lsn, end_lsn, vector };
         let id = SpoolId { cluster, origin, incarnation };
         Ok(Self { id, number, previous_bytes, before })
@@ -143,19 +146,22 @@ impl Segment {
 
     /// Notes where a transaction ends.
     pub(super) fn note(&self, commit_lsn: Lsn, end: u64) {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner).note(commit_lsn, end);
+        self.index.lock().note(commit_lsn, end);
     }
 
     /// Where to begin for what is after `lsn`.
     pub(super) fn start(&self, lsn: Lsn) -> u64 {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner).start(lsn)
+        self.index.lock().start(lsn)
     }
 
     pub(super) fn end(&self) -> u64 {
         self.end.load(Ordering::Acquire)
     }
 
+    /// Makes the frames before `end` visible to readers. Only the writer calls this.
     pub(super) fn publish(&self, end: u64) {
+        assert!(end >= self.end(), "the published end of a spool segment must not move backward");
+        assert!(end <= self.written(), "spool frames must be written before they are published");
         self.end.store(end, Ordering::Release);
     }
 
@@ -172,6 +178,7 @@ impl Segment {
     /// The frames from `written` on are about to be taken back. To be told before the file changes: who has read of
     /// them finds that out by [`Segment::cuts`] afterwards.
     pub(super) fn cut(&self, written: u64) {
+        assert!(written >= self.end(), "published spool frames must not be truncated");
         self.wrote(written);
         self.cuts.fetch_add(1, Ordering::SeqCst);
     }
@@ -230,7 +237,9 @@ pub(super) fn create(dir: &Path, header: &SegmentHeader) -> Result<(PathBuf, Fil
 pub(super) fn read_header(path: &Path, file: &File) -> Result<SegmentHeader, SpoolError> {
     let mut bytes = [0; HEADER_BYTES as usize];
     file.read_exact_at(&mut bytes, 0).map_err(|source| match source.kind() {
-        io::ErrorKind::UnexpectedEof => SpoolError::corrupt(path, 0, "its header is cut short"),
+        io::ErrorKind::UnexpectedEof => {
+            SpoolError::corrupt(path, 0, "the segment header is truncated")
+        }
         _ => SpoolError::io("read", path, source),
     })?;
     SegmentHeader::decode(&bytes).map_err(|what| SpoolError::corrupt(path, 0, what))
@@ -240,7 +249,7 @@ pub(super) fn read_header(path: &Path, file: &File) -> Result<SegmentHeader, Spo
 #[derive(Debug)]
 pub(super) enum ReadError {
     Io(io::Error),
-    NotAFrame(NotAFrame),
+    Frame(FrameError),
 }
 
 /// Reads the frames of one segment in order, in large blocks.
@@ -342,7 +351,7 @@ impl Frames {
         if left == 0 {
             return Ok(None);
         }
-        let too_long = |expected| ReadError::NotAFrame(NotAFrame::Length { expected, got: left });
+        let too_long = |expected| ReadError::Frame(FrameError::Length { expected, got: left });
         if self.block.len() < frame::LENGTH_BYTES {
             self.fill(left, frame::LENGTH_BYTES as u64)?;
         }
@@ -354,7 +363,7 @@ impl Frames {
             self.fill(left, whole)?;
         }
         let raw = self.block.slice(..whole as usize);
-        Frame::parse(raw).map(Some).map_err(ReadError::NotAFrame)
+        Frame::parse(raw).map(Some).map_err(ReadError::Frame)
     }
 
     /// Reads on, so that the block has `need` of the `left` bytes, and a good deal more where there is more.

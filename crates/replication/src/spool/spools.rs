@@ -1,10 +1,10 @@
-//! The spools of this node: its own, one per origin that it receives, and those of lives that have ended.
+//! The spools of this node: its own, one for each remote origin, and those of former incarnations.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::{ClusterState, MemberStatus};
@@ -48,7 +48,7 @@ impl Spools {
         };
         let writer = spools.open(identity.node, identity.incarnation)?;
         spools.own_vector = writer.tail().vector;
-        *lock(&spools.own) = Some(writer);
+        *spools.own.lock() = Some(writer);
         Ok(spools)
     }
 
@@ -68,7 +68,7 @@ impl Spools {
         let mut before = None;
         self.open.send_modify(|open| before = open.insert(origin, (incarnation, spool)));
         if let Some((life, spool)) = before.filter(|(life, _)| *life < incarnation) {
-            lock(&self.ended).insert((origin, life), spool);
+            self.ended.lock().insert((origin, life), spool);
         }
         Ok(writer)
     }
@@ -80,18 +80,18 @@ impl Spools {
     /// The directory cannot be listed.
     pub(crate) fn open_ended(&self, state: &ClusterState) -> Result<()> {
         let open = self.open.borrow().clone();
-        for (origin, incarnation, dir) in lives(&self.dir)? {
+        for (origin, incarnation, dir) in list_incarnations(&self.dir)? {
             let life = (origin, incarnation);
             let known = open.get(&origin).is_some_and(|(open, _)| *open == incarnation);
-            if known || !self.has_ended(state, life) || lock(&self.ended).contains_key(&life) {
+            if known || !self.has_ended(state, life) || self.ended.lock().contains_key(&life) {
                 continue;
             }
             let id = SpoolId { cluster: self.identity.cluster_id, origin, incarnation };
             match recovery::open(&dir, id, self.limits) {
-                Ok((_writer, spool)) => drop(lock(&self.ended).insert(life, spool)),
+                Ok((_writer, spool)) => drop(self.ended.lock().insert(life, spool)),
                 Err(error) => {
-                    tracing::error!(%origin, "what a life that has ended deleted last is not remembered: \
-                    {error}")
+                    tracing::error!(%origin, "could not open the spool of a former incarnation; its last deletes \
+                        are missing from the conflict history: {error}")
                 }
             }
         }
@@ -109,7 +109,7 @@ impl Spools {
 
     /// The spools of lives that have ended, by node and life.
     pub(crate) fn ended(&self) -> BTreeMap<(NodeId, Incarnation), Spool> {
-        lock(&self.ended).clone()
+        self.ended.lock().clone()
     }
 
     /// Where the spool of one life of one origin lies.
@@ -125,17 +125,17 @@ impl Spools {
 
     /// The publisher's writer, once: a publisher that needs another opens the spool anew.
     pub(crate) fn take_own(&self) -> Option<Writer> {
-        lock(&self.own).take()
+        self.own.lock().take()
     }
 
     /// A lane has met damage in a spool.
     pub(crate) fn mark_corrupt(&self, origin: NodeId, error: SpoolError) {
-        lock(&self.corrupt).insert(origin, error);
+        self.corrupt.lock().insert(origin, error);
     }
 
     /// The damage that was met in a spool, once.
     pub(crate) fn take_corruption(&self, origin: NodeId) -> Option<SpoolError> {
-        lock(&self.corrupt).remove(&origin)
+        self.corrupt.lock().remove(&origin)
     }
 
     /// Moves a damaged spool of another origin out of the way; nothing of it is used again, and nothing is deleted.
@@ -145,10 +145,10 @@ impl Spools {
     pub(crate) fn set_aside(&self, origin: NodeId, incarnation: Incarnation) -> Result<()> {
         let dir = self.path(origin, incarnation);
         let aside = dir.with_extension(format!("corrupt-{}", uuid::Uuid::new_v4().simple()));
-        tracing::error!(%origin, "the spool {} is corrupt: it is kept as {} and fetched anew",
+        tracing::error!(%origin, "the spool {} is corrupt; renaming it to {} and fetching its transactions again",
             dir.display(), aside.display());
         std::fs::rename(&dir, &aside)
-            .with_context(|| format!("rename {} to {}", dir.display(), aside.display()))
+            .with_context(|| format!("could not rename {} to {}", dir.display(), aside.display()))
     }
 
     /// The spool of an origin, if it is open.
@@ -166,16 +166,16 @@ impl Spools {
         let mut gone = None;
         self.open.send_modify(|open| gone = open.remove(&origin));
         if let Some((_, spool)) = gone {
-            lock(&self.ended).insert((origin, incarnation), spool);
+            self.ended.lock().insert((origin, incarnation), spool);
         }
     }
 
     /// Everybody has seen what a life that has ended had committed.
     pub(crate) fn forget(&self, origin: NodeId, incarnation: Incarnation) {
-        lock(&self.ended).remove(&(origin, incarnation));
+        self.ended.lock().remove(&(origin, incarnation));
         let dir = self.path(origin, incarnation);
         if let Err(error) = std::fs::remove_dir_all(&dir) {
-            tracing::warn!(%origin, "the spool {} of a life that has ended is left behind: {error}", dir.display());
+            tracing::warn!(%origin, "could not remove the spool {} of a former incarnation: {error}", dir.display());
         }
     }
 
@@ -201,11 +201,13 @@ impl Spools {
 ///
 /// # Errors
 /// The directory cannot be listed.
-pub(crate) fn lives(dir: &Path) -> Result<Vec<(NodeId, Incarnation, PathBuf)>> {
-    let entries = std::fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))?;
+pub(crate) fn list_incarnations(dir: &Path) -> Result<Vec<(NodeId, Incarnation, PathBuf)>> {
+    let entries = std::fs::read_dir(dir)
+        .with_context(|| format!("could not list directory {}", dir.display()))?;
     let mut lives = Vec::new();
     for entry in entries {
-        let path = entry.with_context(|| format!("list {}", dir.display()))?.path();
+        let path =
+            entry.with_context(|| format!("could not list directory {}", dir.display()))?.path();
         let name =
             path.file_name().and_then(|name| name.to_str()).and_then(|name| name.split_once('-'));
         let life = name
@@ -214,8 +216,4 @@ pub(crate) fn lives(dir: &Path) -> Result<Vec<(NodeId, Incarnation, PathBuf)>> {
     }
     lives.sort();
     Ok(lives)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

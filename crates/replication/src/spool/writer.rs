@@ -1,4 +1,4 @@
-//! Appends transactions to a spool: built here from messages, or received from a peer frame by frame.
+//! Appends transactions to a spool, either built from local messages or received from a peer frame by frame.
 
 use std::fs::File;
 use std::io;
@@ -10,10 +10,10 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use tokio::sync::watch;
 
-use super::durable::{Durable, SpoolPosition};
+use super::durable::{SpoolPosition, SyncTracker};
 use super::frame::{self, Builder, Frame, LARGE_BYTES};
 use super::segment::{self, HEADER_BYTES, Index, Segment, SegmentHeader};
-use super::{Header, Shared, SpoolError, Tail};
+use super::{Header, SharedState, SpoolError, Tail};
 
 /// The one owner of a spool's end. It writes into the system's memory; [`Writer::sync`] makes that durable.
 ///
@@ -22,7 +22,7 @@ use super::{Header, Shared, SpoolError, Tail};
 /// that undoes what was not shown, and the writer can be used again.
 #[derive(Debug)]
 pub struct Writer {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     segment: Arc<Segment>,
     file: Arc<File>,
     /// The end of what is in the file; beyond the segment's published end while a transaction is open.
@@ -34,10 +34,10 @@ pub struct Writer {
     tail: Tail,
     /// The tail that readers see.
     shown: Tail,
-    open: Option<Open>,
+    open: Option<OpenTransaction>,
     builder: Builder,
     sender: watch::Sender<Lsn>,
-    durable: Arc<Durable>,
+    durable: Arc<SyncTracker>,
     /// Held so that nobody else writes here; the system lets it go with the process.
     lock: File,
 }
@@ -45,15 +45,16 @@ pub struct Writer {
 /// So many frames of the usual size are written together, or fewer when they are shown.
 const HELD_FRAMES: usize = 4;
 
-/// The transaction that has been begun.
+/// The transaction that is being appended.
 #[derive(Debug)]
-struct Open {
+struct OpenTransaction {
     header: Header,
-    from: From,
+    from: TransactionSource,
 }
 
+/// Whether a transaction is built from local messages or received as a peer's frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum From {
+enum TransactionSource {
     Messages,
     Peer,
 }
@@ -67,12 +68,12 @@ impl Drop for Writer {
 
 impl Writer {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedState>,
         segment: Arc<Segment>,
         file: File,
         tail: Tail,
         sender: watch::Sender<Lsn>,
-        durable: Arc<Durable>,
+        durable: Arc<SyncTracker>,
         lock: File,
     ) -> Self {
         let end = segment.end();
@@ -105,7 +106,7 @@ impl Writer {
 
     /// Whether a transaction is open of which a peer has sent the beginning.
     pub fn is_receiving(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.from == From::Peer)
+        self.open.as_ref().is_some_and(|open| open.from == TransactionSource::Peer)
     }
 
     /// Begins a transaction.
@@ -118,7 +119,8 @@ impl Writer {
         self.follows(header.commit_lsn)?;
         self.rotate_if_full()?;
         self.builder.start(Some(header));
-        self.open = Some(Open { header: header.clone(), from: From::Messages });
+        self.open =
+            Some(OpenTransaction { header: header.clone(), from: TransactionSource::Messages });
         Ok(())
     }
 
@@ -170,6 +172,10 @@ impl Writer {
         if self.complete_end == self.segment.end() {
             return Ok(());
         }
+        assert!(
+            self.tail.commit_lsn >= self.shown.commit_lsn,
+            "the commit LSN that spool readers see must not move backward"
+        );
         self.write_held()?;
         self.segment.publish(self.complete_end);
         self.segment.note(self.tail.commit_lsn, self.complete_end);
@@ -256,7 +262,7 @@ impl Writer {
     ) -> Result<Option<Lsn>, SpoolError> {
         self.durable.usable()?;
         if raw.len() as u64 > self.frame_bytes_max() {
-            let what = format!("it has {} bytes, which exceeds frame_bytes_max", raw.len());
+            let what = format!("frame size of {} bytes exceeds frame_bytes_max", raw.len());
             return Err(SpoolError::FrameRefused(what));
         }
         let frame = Frame::parse(raw.clone())
@@ -264,22 +270,24 @@ impl Writer {
         check(&frame)?;
         let refuse = |what: &str| Err(SpoolError::FrameRefused(what.to_owned()));
         if frame.checkpoint().is_some() {
-            return refuse("it is a checkpoint, which no peer sends");
+            return refuse("unexpected checkpoint frame from a peer");
         }
         match (self.open.as_ref().map(|open| open.from), frame.header()) {
-            (Some(From::Messages), _) => {
-                return Err(SpoolError::Misuse("has a transaction of its own open"));
+            (Some(TransactionSource::Messages), _) => {
+                return Err(SpoolError::Misuse("has a local transaction open"));
             }
-            (Some(From::Peer), Some(_)) => {
-                return refuse("it begins a transaction within another");
+            (Some(TransactionSource::Peer), Some(_)) => {
+                return refuse("the frame starts a transaction inside another transaction");
             }
-            (None, None) => return refuse("it continues a transaction that was not begun"),
+            (None, None) => {
+                return refuse("the frame continues a transaction that was not started");
+            }
             (None, Some(header)) => {
                 self.follows(header.commit_lsn)?;
                 self.rotate_if_full()?;
-                self.open = Some(Open { header, from: From::Peer });
+                self.open = Some(OpenTransaction { header, from: TransactionSource::Peer });
             }
-            (Some(From::Peer), None) => {}
+            (Some(TransactionSource::Peer), None) => {}
         }
         self.put(raw)?;
         Ok(frame.end_lsn().map(|end_lsn| self.complete(end_lsn)))
@@ -295,6 +303,10 @@ impl Writer {
         let tail = self.shown.clone();
         let (file, segment) = (self.file.clone(), self.segment.clone());
         let position = SpoolPosition { segment: segment.number, offset: segment.end() };
+        assert!(
+            position.offset <= self.written,
+            "the durable position of a spool must not exceed its written position"
+        );
         let durable = self.durable.clone();
         async move {
             if durable.covers(position)? {
@@ -322,8 +334,10 @@ impl Writer {
 
     fn building(&self) -> Result<(), SpoolError> {
         match self.open.as_ref().map(|open| open.from) {
-            Some(From::Messages) => Ok(()),
-            Some(From::Peer) => Err(SpoolError::Misuse("is receiving a transaction from a peer")),
+            Some(TransactionSource::Messages) => Ok(()),
+            Some(TransactionSource::Peer) => {
+                Err(SpoolError::Misuse("is receiving a transaction from a peer"))
+            }
             None => Err(SpoolError::Misuse("has no transaction open")),
         }
     }
@@ -424,13 +438,13 @@ impl Writer {
         self.wake_readers();
         if let Err(error) = self.file.set_len(end) {
             let file = self.segment.path.display();
-            tracing::error!(%file, "cannot cut off an unfinished transaction: {error}");
+            tracing::error!(%file, "could not truncate an incomplete transaction in the spool: {error}");
             self.durable.fail(&self.segment.path);
         }
     }
 
     fn complete(&mut self, end_lsn: Lsn) -> Lsn {
-        if let Some(Open { header, .. }) = self.open.take() {
+        if let Some(OpenTransaction { header, .. }) = self.open.take() {
             let Header { commit_lsn, vector, .. } = header;
             self.tail = Tail { commit_lsn, end_lsn, vector };
         }
@@ -450,6 +464,14 @@ impl Writer {
     /// Makes the next segment. This one is made durable first, which also holds the caller up for that long; where the
     /// spool is synced often, little is left to do.
     fn rotate(&mut self) -> Result<(), SpoolError> {
+        assert!(
+            self.end() == self.segment.end(),
+            "a spool segment must be fully published before it is sealed"
+        );
+        assert!(
+            self.shared.segments().contains_key(&self.segment.number),
+            "trimming must not remove the active spool segment"
+        );
         let position = SpoolPosition { segment: self.segment.number, offset: self.written };
         self.durable.sync(&self.file, &self.segment.path, position)?;
         let header = SegmentHeader {

@@ -1,4 +1,4 @@
--- What is on this node only: large objects, at most so many counted, unlogged tables, and databases of the users.
+-- The objects that exist only on this node: large objects (counted up to a limit), unlogged tables and user databases.
 select (select count(*) from (select from pg_catalog.pg_largeobject_metadata limit $1) counted),
     (select count(*) from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
         where c.relpersistence = 'u' and c.relkind in ('r', 'p') and n.nspname <> 'synapsedb'),

@@ -1,4 +1,4 @@
-//! Receives the spool of one origin: from the origin itself, or from a peer that has more of it.
+//! Fetches the spool of one origin, from the origin itself or from a peer that is further ahead.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,24 +8,24 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::{Buf as _, BytesMut};
 use synapsedb_cluster::gossip::MemberState;
-use synapsedb_cluster::peers::PeerStream;
+use synapsedb_cluster::peers::{PeerStream, messages};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::backoff::Backoff;
 use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::{Id, Promise};
+use synapsedb_core::outcome::{CommitDurability, Id};
 use synapsedb_core::source::{self, Candidate};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::pgoutput;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::Instant;
 
-use super::serve::{self, SpoolAnswer, SpoolRequest};
+use super::serve::{self, SpoolRequest, SpoolResponse};
 use crate::durability::Ack;
-use crate::recent::{Recent, outcome};
-use crate::spool::{Frame, LARGE_BYTES, SpoolError, Syncing, Tail, Writer, synced};
-use crate::this_node::pace::{self, Tick};
+use crate::recent::{RecentWrites, outcome};
+use crate::spool::{Frame, LARGE_BYTES, SpoolError, SyncFuture, Tail, Writer, synced};
+use crate::this_node::timing::{self, PollTimer};
 
 /// How long after a sender's wish acknowledgements are hurried.
 const HURRY: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ const FAILURE_REMEMBERED: Duration = Duration::from_secs(60);
 
 /// The stream was left for another, which is no failure.
 #[derive(Debug, thiserror::Error)]
-#[error("node {best} is asked from now on")]
+#[error("switching to node {best} as the source")]
 struct BetterSource {
     best: NodeId,
 }
@@ -55,12 +55,12 @@ struct BetterSource {
 /// # Errors
 /// Its spool here belongs to another cluster or node, or is in use.
 pub(crate) async fn run(
-    recent: Arc<Recent>,
+    recent: Arc<RecentWrites>,
     origin: NodeId,
     incarnation: Incarnation,
     stop: Shutdown,
 ) -> Result<()> {
-    let mut backoff = pace::backoff(&recent.node.config);
+    let mut backoff = timing::backoff(&recent.node.config);
     while !stop.is_cancelled() {
         let ended = tokio::select! {
             () = stop.cancelled() => break,
@@ -70,19 +70,19 @@ pub(crate) async fn run(
         match error.downcast_ref::<SpoolError>() {
             Some(SpoolError::OtherSpool { .. } | SpoolError::InUse { .. }) => return Err(error),
             Some(SpoolError::Corrupt { .. }) => {
-                recent.node.board.fetch_failed(origin, origin, &error);
+                recent.node.activity.fetch_failed(origin, origin, &error);
                 recent.spools.set_aside(origin, incarnation)?;
             }
-            _ => recent.node.board.fetch_failed(origin, origin, &error),
+            _ => recent.node.activity.fetch_failed(origin, origin, &error),
         }
-        pace::pause(&mut backoff, &stop).await;
+        timing::pause(&mut backoff, &stop).await;
     }
     Ok(())
 }
 
 /// From the opening of the spool until it fails.
 async fn life(
-    recent: &Recent,
+    recent: &RecentWrites,
     origin: NodeId,
     incarnation: Incarnation,
     backoff: &mut Backoff,
@@ -105,17 +105,17 @@ async fn life(
         if let Some(SpoolError::Failed { .. } | SpoolError::Corrupt { .. }) = error.downcast_ref() {
             return Err(error);
         }
-        recent.node.board.fetch_failed(origin, source, &error);
-        pace::wait(backoff).await;
+        recent.node.activity.fetch_failed(origin, source, &error);
+        timing::wait(backoff).await;
     }
 }
 
 /// An empty spool begins after what this server has applied already.
-async fn open(recent: &Recent, origin: NodeId, incarnation: Incarnation) -> Result<Writer> {
+async fn open(recent: &RecentWrites, origin: NodeId, incarnation: Incarnation) -> Result<Writer> {
     let mut writer = recent.spools.open(origin, incarnation)?;
     if writer.tail().commit_lsn == Lsn::ZERO {
         let mut durable = recent.node.applied.watch_durable();
-        durable.wait_for(Option::is_some).await.context("progress is gone")?;
+        durable.wait_for(Option::is_some).await.context("apply progress tracking has stopped")?;
         let applied = recent.node.durable_of(origin, incarnation).await?;
         if applied > Lsn::ZERO {
             let vector = VersionVector::new();
@@ -127,7 +127,7 @@ async fn open(recent: &Recent, origin: NodeId, incarnation: Incarnation) -> Resu
 
 /// What is known of everybody from whom the origin's transactions could come.
 fn candidates(
-    recent: &Recent,
+    recent: &RecentWrites,
     origin: NodeId,
     failed: &BTreeMap<NodeId, Instant>,
 ) -> BTreeMap<NodeId, Candidate> {
@@ -156,7 +156,7 @@ fn candidates(
 
 /// Opens a stream of what follows the spool's end.
 async fn open_stream(
-    recent: &Recent,
+    recent: &RecentWrites,
     writer: &Writer,
     origin: NodeId,
     incarnation: Incarnation,
@@ -168,21 +168,23 @@ async fn open_stream(
     let request =
         SpoolRequest { format: serve::FORMAT, origin, incarnation, after, confirmations: true };
     let greeting = async {
-        serve::write_greeting(&mut stream.io, &request).await?;
-        serve::read_greeting(&mut stream.io).await
+        messages::write_json(&mut stream.io, &request).await?;
+        messages::read_json(&mut stream.io, serve::GREETING_BYTES_MAX).await
     };
-    match tokio::time::timeout(timeout, greeting).await.context("wait for the answer")?? {
-        SpoolAnswer::Frames => Ok(stream),
-        SpoolAnswer::Unavailable { reason } => bail!("node {source} cannot serve it: {reason}"),
-        SpoolAnswer::Gone { first_available } => bail!(
-            "node {source} has deleted what follows {after} (it begins after {first_available}): \
-             this node was away for too long and must be re-seeded"
+    match tokio::time::timeout(timeout, greeting).await.context("spool request timed out")?? {
+        SpoolResponse::Frames => Ok(stream),
+        SpoolResponse::Unavailable { reason } => {
+            bail!("node {source} cannot serve the spool: {reason}")
+        }
+        SpoolResponse::Gone { first_available } => bail!(
+            "node {source} no longer has the transactions after {after} (its spool starts after {first_available}): \
+             this node was offline for too long and must be re-seeded"
         ),
     }
 }
 
 async fn receive(
-    recent: &Recent,
+    recent: &RecentWrites,
     writer: &mut Writer,
     origin: NodeId,
     incarnation: Incarnation,
@@ -190,22 +192,22 @@ async fn receive(
     failed: &BTreeMap<NodeId, Instant>,
 ) -> Result<Infallible> {
     let mut stream = open_stream(recent, writer, origin, incarnation, source).await?;
-    recent.node.board.fetching(origin, source);
+    recent.node.activity.fetching(origin, source);
     let timeout = Duration::from_millis(recent.node.config.stream_timeout_ms);
-    let mut tick = Tick::new();
+    let mut tick = PollTimer::new();
     let mut silent_since = Instant::now();
     let mut buffer = BytesMut::with_capacity(256 << 10);
     let mut visible = recent.node.applied.watch_visible();
-    let mut answers = Answers::default();
+    let mut answers = AckState::default();
     // What is here already is acknowledged too.
-    let mut syncing: Option<Syncing> = Some(Box::pin(writer.sync()));
+    let mut syncing: Option<SyncFuture> = Some(Box::pin(writer.sync()));
     let sync_interval = Duration::from_millis(recent.node.config.sync_interval_ms);
     let (mut dirty, mut synced_at) = (false, Instant::now());
     let mut marks = Vec::new();
     loop {
         tokio::select! {
             read = stream.io.read_buf(&mut buffer) => {
-                if read.context("read the stream")? == 0 {
+                if read.context("could not read the spool stream")? == 0 {
                     bail!("node {source} closed the stream");
                 }
                 let taken = append(recent, writer, &mut buffer, &mut marks, origin)?;
@@ -228,7 +230,7 @@ async fn receive(
                     syncing = Some(Box::pin(writer.sync()));
                 }
                 answers.now.visible = visible.borrow().get(origin);
-                recent.node.board.set_awaited(origin, answers.hurry());
+                recent.node.activity.set_awaited(origin, answers.hurry());
                 tick.looked(!dirty && syncing.is_none() && answers.now == answers.sent);
                 answers.send(&mut stream).await?;
                 if let Some(corrupt) = recent.spools.take_corruption(origin) {
@@ -240,7 +242,7 @@ async fn receive(
                     return Err(BetterSource { best }.into());
                 }
                 if silent_since.elapsed() > timeout {
-                    bail!("node {source} has been silent for {} ms", timeout.as_millis());
+                    bail!("no data received from node {source} for {} ms", timeout.as_millis());
                 }
             }
         }
@@ -251,15 +253,15 @@ async fn receive(
     }
 }
 
-/// What is acknowledged to the sender, and how fast it wants to hear it.
+/// The acknowledgments for the sender, and how urgently the sender needs them.
 #[derive(Default)]
-struct Answers {
+struct AckState {
     now: Ack,
     sent: Ack,
     wanted: Option<(Class, Instant)>,
 }
 
-impl Answers {
+impl AckState {
     fn hurried(&mut self, hurry: Option<Class>) {
         if let Some(class) = hurry {
             self.wanted = Some((class, Instant::now()));
@@ -281,8 +283,8 @@ impl Answers {
     }
 }
 
-/// What a buffer held.
-struct Taken {
+/// The contents of a receive buffer that has been processed.
+struct BufferSummary {
     frames: bool,
     hurry: Option<Class>,
 }
@@ -298,14 +300,14 @@ fn readable(frame: &Frame) -> Result<(), SpoolError> {
 
 /// Appends every whole frame of the buffer.
 fn append(
-    recent: &Recent,
+    recent: &RecentWrites,
     writer: &mut Writer,
     buffer: &mut BytesMut,
-    marks: &mut Vec<(Id, Promise)>,
+    marks: &mut Vec<(Id, CommitDurability)>,
     origin: NodeId,
-) -> Result<Taken> {
-    let refused = || format!("append a frame of node {origin} to the spool");
-    let mut taken = Taken { frames: false, hurry: None };
+) -> Result<BufferSummary> {
+    let refused = || format!("could not append a frame of node {origin} to the spool");
+    let mut taken = BufferSummary { frames: false, hurry: None };
     while let Some(prefix) = buffer.first_chunk::<4>() {
         let prefix = u32::from_le_bytes(*prefix);
         if prefix == serve::CONFIRMED {
@@ -330,7 +332,7 @@ fn append(
         let rest = prefix as usize;
         let limit = usize::try_from(recent.node.config.spool.frame_bytes_max).unwrap_or(usize::MAX);
         if rest > limit {
-            return Err(anyhow!("a frame of {rest} bytes is longer than {limit}: refused"));
+            return Err(anyhow!("frame size of {rest} bytes exceeds the limit of {limit} bytes"));
         }
         if buffer.len() < 4 + rest {
             buffer.reserve((4 + rest - buffer.len()).max(READ_BYTES_MIN));

@@ -1,4 +1,4 @@
-//! Spools on their way between agents: handed out to peers, and received from them.
+//! Transfers spools between agents: serves them to peers and fetches them from peers.
 
 pub(crate) mod fetch;
 pub(crate) mod serve;

@@ -1,18 +1,18 @@
-//! Hands the spools to the peers: any origin that is here, from any position.
+//! Serves spools to peers: any origin that this node has, from any position.
 //!
-//! A stream begins with a [`SpoolRequest`] and a [`SpoolAnswer`]. Then frames go one way, each with its length in
-//! front, and now and then a length that is none: [`ALIVE`], [`HURRY_DURABLE`], [`HURRY_VISIBLE`] or [`CONFIRMED`].
-//! The other way go acknowledgements: two LSNs, the last commit on the receiver's disk, and the last one that its
-//! readers see.
+//! A stream starts with a [`SpoolRequest`] and a [`SpoolResponse`]. The sender then sends length-prefixed frames,
+//! interspersed with control codes in place of a length: [`ALIVE`], [`HURRY_DURABLE`], [`HURRY_VISIBLE`] or
+//! [`CONFIRMED`]. The receiver sends acknowledgments of two LSNs each: the last commit on its disk, and the last commit
+//! that is visible to its readers.
 //!
-//! A large transaction is passed on while it is still written here. Should it be undone, the stream ends.
+//! A large transaction is forwarded while it is still being written. If it is rolled back, the stream ends.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
-use synapsedb_cluster::peers::PeerStream;
+use synapsedb_cluster::peers::{PeerStream, messages};
 use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
 use tokio::time::Instant;
 
 use crate::durability::{Ack, AckStream, Durability};
-use crate::recent::Recent;
+use crate::recent::RecentWrites;
 use crate::spool::{Piece, Reader, Spool, SpoolError};
 use crate::terms::TermTracker;
 
@@ -58,10 +58,10 @@ pub(crate) struct SpoolRequest {
     pub(crate) confirmations: bool,
 }
 
-/// What it is told before the frames.
+/// The response to a [`SpoolRequest`], sent before any frames.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "answer")]
-pub(crate) enum SpoolAnswer {
+pub(crate) enum SpoolResponse {
     /// The frames follow; an empty one now and then says that the stream is alive.
     Frames,
     /// The position is no longer here: the asking node must be re-seeded.
@@ -71,7 +71,7 @@ pub(crate) enum SpoolAnswer {
 }
 
 /// Answers the peers from now on.
-pub(crate) fn offer(recent: &Arc<Recent>, durability: &Arc<Durability>) {
+pub(crate) fn offer(recent: &Arc<RecentWrites>, durability: &Arc<Durability>) {
     let (serving, acknowledged) = (recent.clone(), durability.clone());
     recent.node.peers.serve_stream(SERVICE, move |stream| {
         let (recent, durability) = (serving.clone(), acknowledged.clone());
@@ -80,7 +80,7 @@ pub(crate) fn offer(recent: &Arc<Recent>, durability: &Arc<Durability>) {
 }
 
 /// Serves one stream until the peer leaves.
-async fn run(recent: &Recent, durability: &Durability, stream: PeerStream) {
+async fn run(recent: &RecentWrites, durability: &Durability, stream: PeerStream) {
     let peer = stream.peer;
     match serve(recent, durability, stream).await {
         Ok(()) => {}
@@ -88,17 +88,19 @@ async fn run(recent: &Recent, durability: &Durability, stream: PeerStream) {
     }
 }
 
-async fn serve(recent: &Recent, durability: &Durability, stream: PeerStream) -> Result<()> {
+async fn serve(recent: &RecentWrites, durability: &Durability, stream: PeerStream) -> Result<()> {
     let (peer, incarnation) = (stream.peer, stream.peer_incarnation);
     let (mut from, to) = tokio::io::split(stream.io);
     let mut io = BufWriter::with_capacity(256 << 10, to);
-    let request: SpoolRequest = read_greeting(&mut from).await.context("read the request")?;
+    let request: SpoolRequest = messages::read_json(&mut from, GREETING_BYTES_MAX)
+        .await
+        .context("could not read the spool request")?;
     let reader = match find(recent, &request) {
         Ok(reader) => {
-            write_greeting(&mut io, &SpoolAnswer::Frames).await?;
+            messages::write_json(&mut io, &SpoolResponse::Frames).await?;
             reader
         }
-        Err(answer) => return write_greeting(&mut io, &answer).await,
+        Err(answer) => return messages::write_json(&mut io, &answer).await,
     };
     // Only what this node committed waits for acknowledgements.
     let own = request.origin == recent.node.identity.node;
@@ -114,7 +116,7 @@ async fn serve(recent: &Recent, durability: &Durability, stream: PeerStream) -> 
 
 /// Sends what a peer asked for; `durability` is given if commits may wait for its acknowledgments.
 async fn send<W>(
-    recent: &Recent,
+    recent: &RecentWrites,
     io: &mut W,
     mut reader: Reader,
     (peer, request): (NodeId, &SpoolRequest),
@@ -172,7 +174,7 @@ where
     }
 }
 
-async fn write_piece<W>(recent: &Recent, io: &mut W, piece: Piece) -> Result<()>
+async fn write_piece<W>(recent: &RecentWrites, io: &mut W, piece: Piece) -> Result<()>
 where
     W: tokio::io::AsyncWrite + Unpin,
 {
@@ -204,14 +206,14 @@ where
     loop {
         let durable = match from.read_u64_le().await {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(()),
-            read => Lsn(read.context("read an acknowledgement")?),
+            read => Lsn(read.context("could not read an acknowledgment")?),
         };
-        let visible = Lsn(from.read_u64_le().await.context("read an acknowledgement")?);
+        let visible = Lsn(from.read_u64_le().await.context("could not read an acknowledgment")?);
         // Commits wait for these: nobody can have more than there is.
         if let Some(last) = spool.map(|spool| *spool.tail_watch().borrow())
             && durable.max(visible) > last
         {
-            bail!("it acknowledges {}, though all ends with {last}", durable.max(visible));
+            bail!("the peer acknowledged {}, but the spool ends at {last}", durable.max(visible));
         }
         if let Some(stream) = &to {
             stream.acknowledged(Ack { durable, visible });
@@ -232,52 +234,25 @@ where
     Ok(io.flush().await?)
 }
 
-fn find(recent: &Recent, request: &SpoolRequest) -> Result<Reader, SpoolAnswer> {
-    let unavailable = |reason: String| SpoolAnswer::Unavailable { reason };
+fn find(recent: &RecentWrites, request: &SpoolRequest) -> Result<Reader, SpoolResponse> {
+    let unavailable = |reason: String| SpoolResponse::Unavailable { reason };
     if request.format != FORMAT {
         return Err(unavailable(format!(
-            "spool format {} is asked for, this node speaks {FORMAT}: update the older agent",
+            "spool format {} was requested, but this node supports format {FORMAT}: update the older agent",
             request.format
         )));
     }
-    let (incarnation, spool) = recent
-        .spools
-        .get(request.origin)
-        .ok_or_else(|| unavailable(format!("nothing of node {} is here yet", request.origin)))?;
+    let (incarnation, spool) = recent.spools.get(request.origin).ok_or_else(|| {
+        unavailable(format!("the spool of node {} does not exist yet", request.origin))
+    })?;
     if incarnation != request.incarnation {
         return Err(unavailable(format!(
-            "node {} is in incarnation {incarnation} here, {} is asked for",
+            "the spool of node {} has incarnation {incarnation}, but incarnation {} was requested",
             request.origin, request.incarnation
         )));
     }
     spool.reader_after(request.after).map_err(|error| match error {
-        SpoolError::Gone { first_available } => SpoolAnswer::Gone { first_available },
+        SpoolError::Gone { first_available } => SpoolResponse::Gone { first_available },
         other => unavailable(other.to_string()),
     })
-}
-
-/// Writes a length and a JSON document, and flushes.
-pub(crate) async fn write_greeting<W>(io: &mut W, greeting: &impl Serialize) -> Result<()>
-where
-    W: tokio::io::AsyncWrite + Unpin,
-{
-    let json = serde_json::to_vec(greeting)?;
-    io.write_u32_le(u32::try_from(json.len())?).await?;
-    io.write_all(&json).await?;
-    Ok(io.flush().await?)
-}
-
-/// Reads what [`write_greeting`] wrote.
-pub(crate) async fn read_greeting<R, T>(io: &mut R) -> Result<T>
-where
-    R: tokio::io::AsyncRead + Unpin,
-    T: for<'de> Deserialize<'de>,
-{
-    let length = io.read_u32_le().await?;
-    if length > GREETING_BYTES_MAX {
-        bail!("a greeting of {length} bytes is longer than {GREETING_BYTES_MAX}");
-    }
-    let mut json = vec![0; length as usize];
-    io.read_exact(&mut json).await?;
-    Ok(serde_json::from_slice(&json)?)
 }

@@ -20,12 +20,12 @@ pub(crate) struct ChangeReader {
     messages: std::vec::IntoIter<Bytes>,
     /// Whether the current transaction has further frames.
     continues: bool,
-    relations: HashMap<u32, Described>,
+    relations: HashMap<u32, RelationMessage>,
     bytes: usize,
 }
 
 /// A relation message, decoded when it is first needed.
-struct Described {
+struct RelationMessage {
     raw: Bytes,
     decoded: Option<Arc<Relation>>,
 }
@@ -84,7 +84,7 @@ impl ChangeReader {
     /// # Errors
     /// The current transaction has not described it.
     pub(crate) fn relation(&mut self, id: u32) -> Result<Arc<Relation>> {
-        let unknown = || format!("relation {id} is changed without having been described");
+        let unknown = || format!("the spool contains a change of unknown relation {id}");
         let described = self.relations.get_mut(&id).with_context(unknown)?;
         if described.decoded.is_none()
             && let Message::Relation(relation) = pgoutput::decode(&described.raw)?
@@ -99,7 +99,7 @@ impl ChangeReader {
         let id = u32::from_be_bytes(*id);
         if self.relations.get(&id).is_none_or(|known| known.raw != raw) {
             let raw = Bytes::copy_from_slice(raw);
-            self.relations.insert(id, Described { raw, decoded: None });
+            self.relations.insert(id, RelationMessage { raw, decoded: None });
         }
         Ok(())
     }

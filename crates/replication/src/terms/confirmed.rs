@@ -1,4 +1,4 @@
-//! How far the open term's transactions are certain to lie within it.
+//! Tracks the position up to which the open term's transactions are certain to lie within the term.
 //!
 //! A takeover collects positions from a majority, and only after every member's permit has ended. So a transaction
 //! that a majority had while some member's permit was valid is covered by every end that can be recorded.
@@ -11,14 +11,14 @@ use tokio::sync::watch;
 
 /// The confirmed position, and this member's part of the lease.
 #[derive(Default)]
-pub(super) struct Confirmed {
+pub(super) struct ConfirmedPosition {
     /// The id of a term, and the position in its primary's stream.
     position: watch::Sender<(Epoch, Lsn)>,
     /// The epoch whose writes may pass, and until when on [`tick::lease_clock_ms`].
     permit: watch::Sender<(Epoch, u64)>,
 }
 
-impl Confirmed {
+impl ConfirmedPosition {
     pub(super) fn set_permit(&self, epoch: Epoch, until_ms: u64) {
         self.permit.send_replace((epoch, until_ms));
     }

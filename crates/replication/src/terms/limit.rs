@@ -1,7 +1,6 @@
 //! Stops the apply workers at exact positions, so that this node can be compared with a snapshot of the primary.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::Mutex;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
@@ -23,7 +22,7 @@ pub(crate) struct Pause<'a>(&'a ApplyLimit);
 impl ApplyLimit {
     /// Whether the transaction may be started now.
     pub(super) fn try_start(&self, origin: NodeId, lsn: Lsn) -> bool {
-        let mut positions = self.lock();
+        let mut positions = self.0.lock();
         if !positions.is_paused {
             positions.allowed.advance(origin, lsn);
         }
@@ -32,19 +31,15 @@ impl ApplyLimit {
 
     /// Lets the workers finish what they have started, and start nothing else.
     pub(crate) fn pause(&self) -> Pause<'_> {
-        self.lock().is_paused = true;
+        self.0.lock().is_paused = true;
         Pause(self)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Positions> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Pause<'_> {
     /// Lets the workers continue through `positions`, and returns where they will stop.
     pub(crate) fn allow(&self, positions: &VersionVector) -> VersionVector {
-        let mut limit = self.0.lock();
+        let mut limit = self.0.0.lock();
         limit.allowed.merge(positions);
         limit.allowed.clone()
     }
@@ -52,6 +47,6 @@ impl Pause<'_> {
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {
-        self.0.lock().is_paused = false;
+        self.0.0.lock().is_paused = false;
     }
 }

@@ -1,11 +1,12 @@
-//! What this node knows of terms and orphans; shared by the publisher, the streams and the apply workers.
+//! This node's state of terms and orphans, shared by the publisher, the streams and the apply workers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use parking_lot::Mutex;
 use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
@@ -13,7 +14,7 @@ use synapsedb_core::term::Placement;
 use synapsedb_core::version::VersionVector;
 use tokio::sync::{OwnedMutexGuard, watch};
 
-use super::confirmed::Confirmed;
+use super::confirmed::ConfirmedPosition;
 use super::limit::ApplyLimit;
 use super::marker::Marker;
 use super::scan::Scan;
@@ -51,7 +52,7 @@ pub enum OwnState {
 pub struct TermTracker {
     node: Arc<ThisNode>,
     spools: Arc<Spools>,
-    confirmed: Confirmed,
+    confirmed: ConfirmedPosition,
     /// Up to where a majority has acknowledged this node's own stream.
     replicated: AtomicU64,
     /// The latest epoch for which this member has had a valid permit.
@@ -68,7 +69,7 @@ impl TermTracker {
         Self {
             node,
             spools,
-            confirmed: Confirmed::default(),
+            confirmed: ConfirmedPosition::default(),
             replicated: AtomicU64::new(0),
             taken_over: AtomicU64::new(0),
             scans: Mutex::default(),
@@ -231,7 +232,7 @@ impl TermTracker {
     pub(crate) async fn scan(&self, spool: &Spool, through: Lsn) -> Result<OwnedMutexGuard<Scan>> {
         let id = spool.id();
         let shared = {
-            let mut scans = self.scans.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut scans = self.scans.lock();
             scans.entry((id.origin, id.incarnation)).or_default().clone()
         };
         let mut scan = shared.lock_owned().await;
@@ -243,7 +244,7 @@ impl TermTracker {
     /// Whether the spools must be kept complete, because orphans may still have to be replayed or reverted.
     pub(crate) fn retains_spools(&self) -> bool {
         let (state, own) = (self.node.raft.state(), &self.node.identity);
-        let scans = self.scans.lock().unwrap_or_else(PoisonError::into_inner);
+        let scans = self.scans.lock();
         state.terms.ended().any(|term| {
             let is_own = (term.node, term.incarnation) == (own.node, own.incarnation);
             match scans.get(&(term.node, term.incarnation)).map(|scan| scan.try_lock()) {

@@ -1,5 +1,5 @@
-//! This node's clock, and whether it was set back behind what has been committed by it: what is written then carries an
-//! earlier time than what it may have seen.
+//! This node's clock. Detects that the clock was set back before the latest local commit, in which case a new write can
+//! have an earlier timestamp than a write that it has seen.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -75,8 +75,9 @@ impl OwnClock {
         let told = self.told.swap(behind.is_some(), Ordering::Relaxed);
         if behind.is_some() && !told {
             tracing::error!(
-                "the clock of this node was set back: it is {ms} ms behind what was committed here. Another node \
-                 becomes the primary until it has caught up; do not write to this one meanwhile. Let NTP slew the clock"
+                "the clock of this node was set back: it is {ms} ms behind the latest local commit. Another node \
+                 becomes the primary until the clock has caught up; do not write to this node until then. \
+                 Configure NTP to slew the clock"
             );
         }
         behind.is_some()

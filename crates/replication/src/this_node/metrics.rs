@@ -1,4 +1,4 @@
-//! What replication counts.
+//! The metrics of replication.
 
 use std::sync::atomic::AtomicU64;
 
@@ -8,7 +8,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::board::NotReplicated;
+use super::activity::UnreplicatedObjects;
 
 /// What a conflict is counted by.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -144,7 +144,7 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn not_replicated(&self, found: &NotReplicated) {
+    pub(crate) fn not_replicated(&self, found: &UnreplicatedObjects) {
         let value = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         self.large_objects.set(value(found.large_objects));
         self.unlogged_tables.set(value(found.unlogged_tables));

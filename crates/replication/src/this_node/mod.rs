@@ -1,14 +1,14 @@
-//! This node: who it is, its server, the other members, and what its loops tell of themselves.
+//! The local node: its identity, its server, the other members, and the activity of its replication tasks.
 
-pub(crate) mod board;
+pub(crate) mod activity;
 pub(crate) mod clock;
+pub(crate) mod disk_space;
 pub(crate) mod metrics;
 pub(crate) mod origin;
-pub(crate) mod pace;
 pub(crate) mod progress;
-pub(crate) mod scratch;
-pub(crate) mod space;
 pub(crate) mod tablespace;
+pub(crate) mod temporary_files;
+pub(crate) mod timing;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use synapsedb_pg::client;
 use tokio::sync::watch;
 
 use super::config::Config;
-use board::Board;
+use activity::ActivityTracker;
 use clock::OwnClock;
+use disk_space::DiskSpace;
 use metrics::Metrics;
 use origin::origin_name;
-use progress::Applied;
-use space::Space;
+use progress::AppliedPositions;
 
 /// What every loop of replication may ask of its node.
 pub(crate) struct ThisNode {
@@ -37,10 +37,10 @@ pub(crate) struct ThisNode {
     pub(crate) gossip: gossip::Handle,
     pub(crate) raft: raft::Handle,
     pub(crate) postgres: postgres::Handle,
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedPositions,
     pub(crate) clock: OwnClock,
-    pub(crate) space: Space,
-    pub(crate) board: Board,
+    pub(crate) space: DiskSpace,
+    pub(crate) activity: ActivityTracker,
     pub(crate) metrics: Metrics,
     /// Another one at every start of the agent; written into the probe row.
     pub(crate) boot: uuid::Uuid,

@@ -1,4 +1,4 @@
-//! Replication origins: how they are named, and how a session takes one.
+//! Replication origins: their names, and how a session acquires an origin.
 
 use std::time::Duration;
 
@@ -44,7 +44,8 @@ pub(crate) async fn take(client: &Client, name: &str, tries_max: u32) -> Result<
             Err(error) if error.code().is_some_and(|code| code.code() == IN_USE) => {
                 tries += 1;
                 if tries > tries_max {
-                    return Err(error).with_context(|| format!("take replication origin {name}"));
+                    return Err(error)
+                        .with_context(|| format!("could not acquire replication origin {name}"));
                 }
                 tokio::time::sleep(TRY_INTERVAL).await;
             }

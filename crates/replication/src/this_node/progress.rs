@@ -1,4 +1,4 @@
-//! What has been applied here of every origin: what causal delivery waits for and what the peers may forget.
+//! The applied position of every origin. Causal ordering waits for these positions, and peers prune up to them.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use tokio::sync::watch;
 use super::ThisNode;
 use super::origin::parse_origin_name;
 
-/// The applied version vectors, shared by the lanes. Entries are commit LSNs of the origin.
+/// The applied version vectors, shared by the apply workers. Entries are commit LSNs of the origin.
 #[derive(Clone)]
-pub struct Applied {
+pub struct AppliedPositions {
     visible: Arc<watch::Sender<VersionVector>>,
     durable: Arc<watch::Sender<Option<VersionVector>>>,
 }
 
-impl Default for Applied {
+impl Default for AppliedPositions {
     fn default() -> Self {
         Self {
             visible: Arc::new(watch::Sender::new(VersionVector::new())),
@@ -28,14 +28,14 @@ impl Default for Applied {
     }
 }
 
-impl Applied {
+impl AppliedPositions {
     /// What readers on this node can see of every origin. A crash of the server may take the last of it back, which
     /// ends all lanes and resets this.
     pub fn visible(&self) -> VersionVector {
         self.visible.borrow().clone()
     }
 
-    /// Looks at [`Applied::visible`] without a copy.
+    /// Looks at [`AppliedPositions::visible`] without a copy.
     pub(crate) fn with_visible<T>(&self, look: impl FnOnce(&VersionVector) -> T) -> T {
         look(&self.visible.borrow())
     }
@@ -47,7 +47,7 @@ impl Applied {
         })
     }
 
-    /// Told at every change of [`Applied::visible`].
+    /// Told at every change of [`AppliedPositions::visible`].
     pub fn watch_visible(&self) -> watch::Receiver<VersionVector> {
         self.visible.subscribe()
     }
@@ -57,7 +57,7 @@ impl Applied {
         self.durable.borrow().clone().unwrap_or_default()
     }
 
-    /// Told at every change of [`Applied::durable`]; `None` until the server was asked for the first time.
+    /// Told at every change of [`AppliedPositions::durable`]; `None` until the server was asked for the first time.
     pub(crate) fn watch_durable(&self) -> watch::Receiver<Option<VersionVector>> {
         self.durable.subscribe()
     }

@@ -1,12 +1,13 @@
-//! Tablespaces, which PostgreSQL makes in no transaction and no function.
+//! Creates and drops tablespaces, which PostgreSQL does not allow inside a transaction block or a function.
 
+use anyhow::{Result, anyhow};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 
-/// Makes or drops a tablespace. Where its folder cannot be used, its tables are kept in the data directory.
-pub(crate) async fn run(client: &Client, name: &str, statement: &str) -> Result<(), String> {
+/// Creates or drops a tablespace. If its location cannot be used, it is created in the data directory.
+pub(crate) async fn run(client: &Client, name: &str, statement: &str) -> Result<()> {
     let text = |error: tokio_postgres::Error| {
-        error.as_db_error().map_or_else(|| error.to_string(), |told| told.message().to_owned())
+        anyhow!(error.as_db_error().map_or_else(|| error.to_string(), |db| db.message().to_owned()))
     };
     client.batch_execute("set allow_in_place_tablespaces = on").await.map_err(text)?;
     if let Err(error) = client.batch_execute(statement).await {
@@ -14,7 +15,7 @@ pub(crate) async fn run(client: &Client, name: &str, statement: &str) -> Result<
             return Err(text(error));
         }
         tracing::warn!(
-            "tablespace {name} is in the data directory on this node, since its folder cannot be used: {}",
+            "could not use the location of tablespace {name}; creating it in the data directory on this node: {}",
             text(error)
         );
         let create = format!("create tablespace {} location ''", quote::ident(name));

@@ -1,4 +1,4 @@
-//! What the section `[router]` of the agent's file says: limits, addresses, and how clients are served.
+//! The `[router]` section of the agent's configuration file: limits, addresses and client handling.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -221,7 +221,7 @@ fn networks<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<IpNet>, D::Error> 
         let text = text.trim();
         let single = || text.parse::<IpAddr>().map(IpNet::from);
         text.parse().or_else(|_| single()).map_err(|_| {
-            let why = format!("\"{text}\" is no address and no network such as 10.0.0.0/8");
+            let why = format!("\"{text}\" is not an IP address or a network such as 10.0.0.0/8");
             serde::de::Error::custom(why)
         })
     };

@@ -1,4 +1,4 @@
-//! How the clients of a role in a database are pooled: as all are, or as a rule of the configuration says.
+//! The pooling settings for a role in a database: the defaults, or those of a matching rule.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,5 @@
-//! `RELOAD`: what the agent's file says now of the router takes the place of what it said before, as far as that can be
-//! while clients are served.
+//! `RELOAD`: rereads the configuration file and applies the router settings that can change while clients are
+//! connected.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,15 +11,15 @@ use synapsedb_cluster::config_section::keys;
 
 use super::Config;
 
-/// Reads the agent's file again: what it says of the router, and which of the other sections say something else than
-/// when the agent was started.
+/// Rereads the agent's configuration file. Returns the router's section and the names of the other sections that have
+/// changed since the agent started.
 ///
 /// # Errors
-/// What is wrong with the file.
-pub type ReadAgain = Box<dyn Fn() -> Result<(Config, Vec<String>)> + Send + Sync>;
+/// The file is unreadable or invalid.
+pub type ConfigLoader = Box<dyn Fn() -> Result<(Config, Vec<String>)> + Send + Sync>;
 
-/// What is in force, as one thread has seen it last.
-pub(crate) type Followed = Cache<Arc<ArcSwap<Config>>, Arc<Config>>;
+/// One thread's cached copy of the active configuration.
+pub(crate) type CachedConfig = Cache<Arc<ArcSwap<Config>>, Arc<Config>>;
 
 /// What was used when the router was made: for another value the agent must be started anew.
 const FIXED: [&str; 12] = [
@@ -42,9 +42,9 @@ pub(crate) fn is_fixed(key: &str) -> bool {
     FIXED.contains(&key)
 }
 
-/// What reading the file again has come to.
+/// The result of reloading the configuration file.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reloaded {
+pub(crate) struct ReloadOutcome {
     /// The keys of the section that have another value now.
     pub(crate) changed: Vec<String>,
     /// The keys and sections whose new values need the agent to be started anew.
@@ -52,9 +52,9 @@ pub(crate) struct Reloaded {
 }
 
 /// `now`, with what `read` says otherwise and may be changed.
-fn merge(now: &Config, read: &Config) -> Result<(Config, Reloaded)> {
+fn merge(now: &Config, read: &Config) -> Result<(Config, ReloadOutcome)> {
     let (before, mut merged) = (keys(now), keys(read));
-    let mut reloaded = Reloaded::default();
+    let mut reloaded = ReloadOutcome::default();
     let names: BTreeSet<String> = before.keys().chain(merged.keys()).cloned().collect();
     for name in names {
         if before.get(&name) == merged.get(&name) {
@@ -71,14 +71,14 @@ fn merge(now: &Config, read: &Config) -> Result<(Config, Reloaded)> {
         reloaded.waiting.push(format!("router.{name}"));
     }
     let config = serde_json::from_value(Value::Object(merged));
-    Ok((config.context("put the configuration of the router together")?, reloaded))
+    Ok((config.context("could not merge the router configuration")?, reloaded))
 }
 
-/// The configuration that is in force; a reload puts another one in its place.
+/// The active configuration, which a reload replaces.
 #[derive(Clone)]
-pub(crate) struct Current(Arc<ArcSwap<Config>>);
+pub(crate) struct ActiveConfig(Arc<ArcSwap<Config>>);
 
-impl Current {
+impl ActiveConfig {
     pub(crate) fn new(config: Config) -> Self {
         Self(Arc::new(ArcSwap::from_pointee(config)))
     }
@@ -89,21 +89,21 @@ impl Current {
     }
 
     /// The same for one thread, which finds out faster that nothing has changed.
-    pub(crate) fn follow(&self) -> Followed {
+    pub(crate) fn follow(&self) -> CachedConfig {
         Cache::new(Arc::clone(&self.0))
     }
 }
 
 /// Reads the configuration again.
 pub(crate) struct Reloader {
-    pub(crate) config: Current,
-    read_again: Arc<ReadAgain>,
+    pub(crate) config: ActiveConfig,
+    read_again: Arc<ConfigLoader>,
     /// Held while it is read.
     turn: tokio::sync::Mutex<()>,
 }
 
 impl Reloader {
-    pub(crate) fn new(config: Current, read_again: ReadAgain) -> Self {
+    pub(crate) fn new(config: ActiveConfig, read_again: ConfigLoader) -> Self {
         Self { config, read_again: Arc::new(read_again), turn: tokio::sync::Mutex::default() }
     }
 
@@ -112,16 +112,16 @@ impl Reloader {
     ///
     /// # Errors
     /// The file cannot be read, or something in it is wrong: then nothing is changed.
-    pub(crate) async fn reload(&self) -> Result<Reloaded> {
+    pub(crate) async fn reload(&self) -> Result<ReloadOutcome> {
         let _turn = self.turn.lock().await;
         let read_again = Arc::clone(&self.read_again);
         let read = tokio::task::spawn_blocking(move || read_again());
-        let (read, others) = read.await.context("read the file again")??;
+        let (read, others) = read.await.context("could not reload the configuration file")??;
         let (config, mut reloaded) = merge(&self.config.load(), &read)?;
         reloaded.waiting.extend(others);
         self.config.0.store(Arc::new(config));
         let (changed, waiting) = (reloaded.changed.join(", "), reloaded.waiting.join(", "));
-        tracing::info!(changed, waiting, "router: the configuration was read again");
+        tracing::info!(changed, waiting, "router: configuration reloaded");
         Ok(reloaded)
     }
 }
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(reloaded.changed, ["clients_max", "pool_size"]);
         assert_eq!(reloaded.waiting, ["router.split_listen", "router.workers"]);
         let (config, reloaded) = merge(&read, &read).unwrap();
-        assert_eq!((config, reloaded), (read, Reloaded::default()));
+        assert_eq!((config, reloaded), (read, ReloadOutcome::default()));
     }
 
     #[test]

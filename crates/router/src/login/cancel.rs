@@ -1,4 +1,4 @@
-//! Cancel requests: they come on a connection of their own, to whichever agent and worker the kernel gave it.
+//! Cancel requests. Each arrives on its own connection, at whichever agent and worker the kernel selects.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(crate) async fn pass_on(worker: &Rc<Worker>, pid: u32, key: Bytes) {
             body.put_u32(pid);
             body.put_slice(&key);
             if let Err(error) = peers.call(node, SERVICE, body.into()).await {
-                tracing::debug!(%node, "a cancel request was not passed on: {error}");
+                tracing::debug!(%node, "could not forward a cancel request: {error}");
             }
         }
         None => every_server(servers, cluster, pid, &key).await,
@@ -64,7 +64,7 @@ async fn every_server(servers: &Servers, cluster: &Cluster, pid: u32, key: &[u8]
         let key = CancelKey::new(Rc::new(address), data.clone());
         async move {
             if let Err(error) = key.send(servers).await {
-                tracing::debug!("a cancel request did not reach {}: {error}", key.address.tcp);
+                tracing::debug!("could not send a cancel request to {}: {error}", key.address.tcp);
             }
         }
     });
@@ -77,7 +77,7 @@ pub(crate) fn serve(workers: &Arc<Workers>, peers: &peers::Handle) {
     peers.serve(SERVICE, move |_, body| {
         let workers = workers.clone();
         Box::pin(async move {
-            let (pid, key) = body.split_first_chunk().ok_or("a cancel request is cut off")?;
+            let (pid, key) = body.split_first_chunk().ok_or("incomplete cancel request")?;
             let (pid, key) = (u32::from_be_bytes(*pid), Bytes::copy_from_slice(key));
             if let (Some(workers), Some(owner)) = (workers.upgrade(), pid::owner(pid)) {
                 workers.cancel(owner.worker, pid, key).await;

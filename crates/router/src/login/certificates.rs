@@ -1,19 +1,20 @@
-//! The certificate that clients are shown, as its files say it: they may change while the agent runs.
+//! The certificate that is presented to clients. It is reloaded when its files change.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::runtime::tasks::Shutdown;
-use synapsedb_cluster::tls::clients::{Files, Served, Stamp};
+use synapsedb_cluster::tls::clients::{Files, LoadedCertificate, Stamp};
 
 /// What clients are shown now, and where it comes from.
 pub(crate) struct Certificates {
     files: Files,
-    now: RwLock<Arc<Served>>,
+    now: RwLock<Arc<LoadedCertificate>>,
     /// The files, as they were when they were read last.
     read: RwLock<Vec<Stamp>>,
     expires: Gauge,
@@ -34,17 +35,13 @@ impl Certificates {
         let name = "synapsedb_router_certificate_expires_timestamp_seconds";
         registry.register(
             name,
-            "When the certificate expires that clients are shown",
+            "Expiry time of the certificate that is presented to clients",
             expires.clone(),
         );
         let name = "synapsedb_router_certificate_reloads";
-        registry.register(
-            name,
-            "How often changed files of certificates were taken",
-            reloads.clone(),
-        );
+        registry.register(name, "Successful reloads of changed certificate files", reloads.clone());
         let name = "synapsedb_router_certificate_reload_failures";
-        let help = "How often changed files of certificates could not be used";
+        let help = "Failed reloads of changed certificate files";
         registry.register(name, help, failures.clone());
         let certificates = Self { files, now, read, expires, reloads, failures };
         certificates.tell_expiry();
@@ -52,8 +49,8 @@ impl Certificates {
     }
 
     /// What clients are shown now.
-    pub(crate) fn now(&self) -> Arc<Served> {
-        Arc::clone(&self.now.read().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn now(&self) -> Arc<LoadedCertificate> {
+        Arc::clone(&self.now.read())
     }
 
     fn tell_expiry(&self) {
@@ -74,23 +71,23 @@ impl Certificates {
     /// Takes what the files hold, if they have changed and can be used; else everything stays as it was.
     fn look(&self) {
         let stamps = self.files.stamps();
-        if *self.read.read().unwrap_or_else(PoisonError::into_inner) == stamps {
+        if *self.read.read() == stamps {
             return;
         }
         // Those that change while they are read are read again at the next look.
-        *self.read.write().unwrap_or_else(PoisonError::into_inner) = stamps;
+        *self.read.write() = stamps;
         let file = self.files.certificate.display();
         match self.files.load() {
             Ok(served) => {
-                *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(served);
+                *self.now.write() = Arc::new(served);
                 self.reloads.inc();
                 self.tell_expiry();
-                tracing::info!("router: new clients are shown the new certificate of {file}");
+                tracing::info!("router: reloaded the certificate from {file} for new connections");
             }
             Err(error) => {
                 self.failures.inc();
                 tracing::error!(
-                    "router: changed files of certificates cannot be used, clients are shown the old certificate: \
+                    "router: could not reload the changed certificate files; the old certificate remains in use: \
                      {error:#}"
                 );
             }

@@ -1,7 +1,7 @@
-//! A client's first server connection: what its startup packet comes to there.
+//! A client's first server connection, which determines the effect of the client's startup packet.
 //!
-//! The first client with a packet gets a server connection of its own, opened with just that packet, so that the
-//! server judges it; the answer is remembered for the clients that come with the same packet.
+//! The first client with a given packet gets a server connection that is opened with exactly that packet, so that the
+//! server validates it. The result is cached for later clients with the same packet.
 
 use std::rc::Rc;
 
@@ -9,25 +9,25 @@ use synapsedb_core::ids::NodeId;
 
 use super::Refusal;
 use crate::config::{Endpoint, PoolMode};
-use crate::metrics::Refused;
+use crate::metrics::RefusalReason;
 use crate::route::Routes;
-use crate::route::choose::Why;
-use crate::route::reach::{Seeker, Unreached, other_verifier, reach};
-use crate::route::token::Reading;
+use crate::route::choose::RouteError;
+use crate::route::connect::{ConnectFailure, Requester, other_verifier, reach};
+use crate::route::token::ReadState;
 use crate::servers::account::Account;
 use crate::servers::baseline::{Baseline, Parameters};
 use crate::servers::connect_error::ConnectError;
-use crate::servers::connection::{self, AskError, Connection, Opened};
+use crate::servers::connection::{self, Connection, NewConnection, QueryError};
 use crate::servers::dial::Address;
-use crate::servers::pool::NoConnection;
+use crate::servers::pool::CheckoutError;
 use crate::servers::session_entry::{Route, draining};
 use crate::servers::settings::Settings;
 use crate::session::Greeting;
 use crate::session::startup_settings::{self, StartupSettings, unescaped, words};
 
-/// What a client wants of a server.
+/// The server connection that a client requests.
 #[derive(Clone, Copy)]
-pub(crate) struct Wish<'a> {
+pub(crate) struct ConnectionRequest<'a> {
     pub(crate) endpoint: Endpoint,
     /// What its startup packet has set of the router's own settings.
     pub(crate) startup_settings: &'a StartupSettings,
@@ -37,7 +37,7 @@ pub(crate) struct Wish<'a> {
     pub(crate) replicates: bool,
 }
 
-impl Wish<'_> {
+impl ConnectionRequest<'_> {
     /// Whether it keeps its first connection, whatever its packet says.
     fn keeps(self, account: &Account) -> bool {
         self.replicates || account.pooling.get().mode == PoolMode::Session
@@ -52,7 +52,7 @@ pub(crate) async fn find(
     routes: &Rc<Routes>,
     account: &Rc<Account>,
     parameters: &Parameters,
-    wish: Wish<'_>,
+    wish: ConnectionRequest<'_>,
 ) -> Result<(Rc<Baseline>, Greeting), Refusal> {
     let pooled = !wish.keeps(account);
     if pooled
@@ -69,7 +69,7 @@ pub(crate) async fn find(
         place = kept;
         first = open(routes, account, parameters, wish, pooled, place).await?;
     }
-    let First { opened, unlike, address } = first;
+    let FirstConnection { opened, unlike, address } = first;
     let (mut server, notices) = (Box::new(opened.server), opened.notices);
     let dedicated = match (wish.replicates, pooled) {
         (true, _) => Some("replication"),
@@ -95,9 +95,9 @@ pub(crate) async fn find(
     Ok((baseline, Greeting::default()))
 }
 
-/// A connection that was opened with a client's own startup packet.
-struct First {
-    opened: Opened,
+/// A server connection that was opened with a client's own startup packet.
+struct FirstConnection {
+    opened: NewConnection,
     /// Why no other connection can be made like it.
     unlike: Option<&'static str>,
     address: Rc<Address>,
@@ -108,19 +108,19 @@ async fn open(
     routes: &Rc<Routes>,
     account: &Account,
     parameters: &Parameters,
-    wish: Wish<'_>,
+    wish: ConnectionRequest<'_>,
     pooled: bool,
     (to, only): (Endpoint, Option<NodeId>),
-) -> Result<First, Refusal> {
-    let reading = Reading { only, ..Reading::default() };
-    let patience = (Seeker::Newcomer, routes.servers.config().node_wait(to));
+) -> Result<FirstConnection, Refusal> {
+    let reading = ReadState { only, ..ReadState::default() };
+    let patience = (Requester::Newcomer, routes.servers.config().node_wait(to));
     let first = reach(routes, to, &reading, patience, async |address| {
         let begun = async {
             let begun = begin(routes, account, &address, parameters, pooled).await;
-            begun.map_err(NoConnection::Connect)
+            begun.map_err(CheckoutError::Connect)
         };
         let (opened, unlike) = routes.while_it_serves(to, &address, begun).await?;
-        Ok(First { opened, unlike, address })
+        Ok(FirstConnection { opened, unlike, address })
     });
     first.await.map_err(|unreached| refusal(routes, wish, to, unreached))
 }
@@ -133,7 +133,7 @@ async fn begin(
     address: &Rc<Address>,
     parameters: &Parameters,
     pooled: bool,
-) -> Result<(Opened, Option<&'static str>), ConnectError> {
+) -> Result<(NewConnection, Option<&'static str>), ConnectError> {
     let keys = account.keys();
     let opened = connection::open(address, parameters, keys.as_ref(), &routes.servers).await;
     match &opened {
@@ -150,7 +150,7 @@ async fn begin(
     let unlike = understand(routes, &mut opened.server, parameters).await;
     // Its client has been told nothing yet, and may as well have another one.
     let address = address.tcp.clone();
-    let lost = |error: AskError| ConnectError::Unreachable { address, why: error.to_string() };
+    let lost = |error: QueryError| ConnectError::Unreachable { address, why: error.to_string() };
     unlike.map(|unlike| (opened, unlike)).map_err(lost)
 }
 
@@ -162,13 +162,13 @@ async fn understand(
     routes: &Routes,
     server: &mut Connection,
     parameters: &[(String, String)],
-) -> Result<Option<&'static str>, AskError> {
+) -> Result<Option<&'static str>, QueryError> {
     let rows = match server.ask(include_str!("first_connection.sql")).await {
         Ok(rows) => rows,
-        Err(AskError::Refused(_)) => {
+        Err(QueryError::Refused(_)) => {
             return Ok(Some("the settings of the startup packet are unknown"));
         }
-        Err(broken @ AskError::Broken(_)) => return Err(broken),
+        Err(broken @ QueryError::Broken(_)) => return Err(broken),
     };
     let mut settings = Settings::new();
     let mut dedicated = None;
@@ -202,23 +202,30 @@ fn custom(parameters: &[(String, String)]) -> Settings {
     found
 }
 
-fn refusal(routes: &Routes, wish: Wish<'_>, to: Endpoint, unreached: Unreached) -> Refusal {
+fn refusal(
+    routes: &Routes,
+    wish: ConnectionRequest<'_>,
+    to: Endpoint,
+    unreached: ConnectFailure,
+) -> Refusal {
     match unreached {
-        Unreached::Connect(node, ConnectError::Refused { sqlstate, .. })
+        ConnectFailure::Connect(node, ConnectError::Refused { sqlstate, .. })
             if sqlstate == "28P01" && wish.known && node != routes.cluster.own =>
         {
-            Refusal::new(Refused::Password, &other_verifier(node))
+            Refusal::new(RefusalReason::Password, &other_verifier(node))
         }
-        Unreached::Connect(_, ConnectError::Refused { raw, sqlstate, .. }) => {
+        ConnectFailure::Connect(_, ConnectError::Refused { raw, sqlstate, .. }) => {
             let why = match sqlstate.as_str() {
-                "57P03" | "53300" => Refused::ServerNotNow,
-                _ => Refused::Server,
+                "57P03" | "53300" => RefusalReason::ServerNotNow,
+                _ => RefusalReason::Server,
             };
             // The server's own words end the session as they would have without the router.
             Refusal { why, last: raw }
         }
-        Unreached::Nobody(Why::Draining) => Refusal::new(Refused::Draining, &draining()),
-        other => Refusal::new(Refused::NoNode, &other.failure(to)),
+        ConnectFailure::Nobody(RouteError::Draining) => {
+            Refusal::new(RefusalReason::Draining, &draining())
+        }
+        other => Refusal::new(RefusalReason::NoNode, &other.failure(to)),
     }
 }
 

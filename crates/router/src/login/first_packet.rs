@@ -1,4 +1,4 @@
-//! The first packet that a client sends, read with limits.
+//! Reads a client's first packet, subject to limits.
 
 use bytes::BytesMut;
 use synapsedb_pg::wire::startup as wire;
@@ -20,7 +20,7 @@ pub(crate) enum StartupError {
     #[error("the client closed the connection before it sent a packet")]
     Closed,
     /// The connection broke within the packet.
-    #[error("the connection broke within the startup packet: {0}")]
+    #[error("could not read the startup packet: {0}")]
     Broken(std::io::Error),
     /// The length cannot be that of a first packet.
     #[error(
@@ -33,9 +33,7 @@ pub(crate) enum StartupError {
         max: usize,
     },
     /// The code is neither a request that PostgreSQL knows nor protocol 3.
-    #[error(
-        "unsupported frontend protocol {major}.{minor}: this endpoint speaks 3.0 and later of 3"
-    )]
+    #[error("unsupported frontend protocol {major}.{minor}: this endpoint supports 3.x")]
     Protocol {
         /// Major version.
         major: u16,
@@ -85,7 +83,7 @@ pub(crate) async fn read(
     from.read_exact(&mut raw[4..]).await.map_err(StartupError::Broken)?;
     match FirstPacket::take(&mut raw) {
         Ok(Some(packet)) => Ok(packet),
-        Ok(None) => Err(StartupError::Layout("it is cut off")),
+        Ok(None) => Err(StartupError::Layout("the packet is incomplete")),
         Err(wire::StartupError::Length { length }) => {
             Err(StartupError::Length { length, max: wire::PACKET_BYTES_MAX })
         }

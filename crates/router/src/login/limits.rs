@@ -1,8 +1,10 @@
-//! How many clients there may be at this agent, all its workers together: in all, of a role, and in a database.
+//! Client limits across all workers of this agent: in total, per role and per database.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::roles::Role;
 use crate::config::Config;
@@ -36,9 +38,9 @@ impl Drop for Slot {
     }
 }
 
-/// How many clients there may be; `None` for any number.
+/// The maximum numbers of clients; `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Maxima {
+struct ClientLimits {
     /// `router.user_clients_max`.
     configured: Option<usize>,
     /// `ALTER ROLE … CONNECTION LIMIT`.
@@ -47,7 +49,7 @@ struct Maxima {
     database: Option<usize>,
 }
 
-impl Maxima {
+impl ClientLimits {
     /// A superuser is bound by no limit of PostgreSQL's.
     fn of(config: &Config, role: Option<&Role>) -> Self {
         let limit = |limit: i32| usize::try_from(limit).ok();
@@ -60,15 +62,15 @@ impl Maxima {
     }
 }
 
-/// Which limit is reached.
+/// The client limit that has been reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Full {
+enum ReachedLimit {
     Configured(usize),
     Role,
     Database,
 }
 
-impl Full {
+impl ReachedLimit {
     /// In PostgreSQL's words.
     fn failure(self, user: &str, database: &str) -> Failure {
         let message = match self {
@@ -79,7 +81,7 @@ impl Full {
         };
         let hint = match self {
             Self::Configured(max) => {
-                format!("router.user_clients_max allows {max} clients of one role at an agent.")
+                format!("router.user_clients_max allows {max} clients per role on each agent.")
             }
             Self::Role | Self::Database => String::new(),
         };
@@ -87,27 +89,32 @@ impl Full {
     }
 }
 
-/// The clients that are there.
+/// The numbers of connected clients.
 #[derive(Debug, Default)]
-struct Present {
+struct ConnectedClients {
     by_user: HashMap<String, usize>,
     by_database: HashMap<String, usize>,
 }
 
-impl Present {
+impl ConnectedClients {
     /// Counts one more, if there is room.
-    fn enter(&mut self, user: &str, database: &str, maxima: Maxima) -> Result<(), Full> {
+    fn enter(
+        &mut self,
+        user: &str,
+        database: &str,
+        maxima: ClientLimits,
+    ) -> Result<(), ReachedLimit> {
         let of_user = self.by_user.get(user).copied().unwrap_or(0);
         let of_database = self.by_database.get(database).copied().unwrap_or(0);
         let reached = |max: Option<usize>, count: usize| max.filter(|max| count >= *max);
         if let Some(max) = reached(maxima.configured, of_user) {
-            return Err(Full::Configured(max));
+            return Err(ReachedLimit::Configured(max));
         }
         if reached(maxima.role, of_user).is_some() {
-            return Err(Full::Role);
+            return Err(ReachedLimit::Role);
         }
         if reached(maxima.database, of_database).is_some() {
-            return Err(Full::Database);
+            return Err(ReachedLimit::Database);
         }
         *self.by_user.entry(user.to_owned()).or_default() += 1;
         *self.by_database.entry(database.to_owned()).or_default() += 1;
@@ -128,7 +135,7 @@ impl Present {
 
 /// Counts the clients of an agent; only logins and ends of sessions come here.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClientCounts(Arc<Mutex<Present>>);
+pub(crate) struct ClientCounts(Arc<Mutex<ConnectedClients>>);
 
 impl ClientCounts {
     /// Takes a client in.
@@ -143,9 +150,9 @@ impl ClientCounts {
         database: &str,
         permit: Slot,
     ) -> Result<ClientSlot, Failure> {
-        let mut present = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut present = self.0.lock();
         present
-            .enter(user, database, Maxima::of(config, role))
+            .enter(user, database, ClientLimits::of(config, role))
             .map_err(|full| full.failure(user, database))?;
         Ok(ClientSlot {
             counted: self.clone(),
@@ -167,7 +174,7 @@ pub(crate) struct ClientSlot {
 
 impl Drop for ClientSlot {
     fn drop(&mut self) {
-        let mut present = self.counted.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut present = self.counted.0.lock();
         present.leave(&self.user, &self.database);
     }
 }
@@ -191,8 +198,8 @@ mod tests {
             role in proptest::option::of(0..6_usize),
             database in proptest::option::of(0..6_usize),
         ) {
-            let maxima = Maxima { configured, role, database };
-            let mut present = Present::default();
+            let maxima = ClientLimits { configured, role, database };
+            let mut present = ConnectedClients::default();
             let mut there: Vec<(usize, usize)> = Vec::new();
             for (user, db, leaves) in steps {
                 if leaves {
@@ -205,11 +212,11 @@ mod tests {
                 let of_database = there.iter().filter(|(_, other)| *other == db).count();
                 let room = |max: Option<usize>, count| max.is_none_or(|max| count < max);
                 let expected = if !room(configured, of_user) {
-                    Err(Full::Configured(of_user))
+                    Err(ReachedLimit::Configured(of_user))
                 } else if !room(role, of_user) {
-                    Err(Full::Role)
+                    Err(ReachedLimit::Role)
                 } else if !room(database, of_database) {
-                    Err(Full::Database)
+                    Err(ReachedLimit::Database)
                 } else {
                     Ok(())
                 };

@@ -1,12 +1,12 @@
-//! A client from its first byte to the moment in which it is a session: encryption, who it is, and what it may expect.
+//! Client login, from the first byte to an established session: encryption, authentication and admission.
 
 pub(crate) mod cancel;
 pub(crate) mod certificates;
 mod first_connection;
 mod first_packet;
-mod forwarded;
 pub(crate) mod limits;
 mod permission;
+mod proxy_protocol;
 pub(crate) mod roles;
 mod tls;
 
@@ -17,18 +17,18 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use synapsedb_cluster::postgres::DEFAULT_PASSWORD;
-use synapsedb_cluster::tls::clients::Served;
+use synapsedb_cluster::tls::clients::LoadedCertificate;
 use synapsedb_pg::scram::{Keys, ScramError, ServerExchange, Verifier};
 use synapsedb_pg::wire::startup as wire;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use crate::config::{CONSOLE_DATABASE, Endpoint, WithoutMajority};
-use crate::metrics::Refused;
+use crate::metrics::RefusalReason;
 use crate::servers::account::Account;
 use crate::servers::baseline::Baseline;
 use crate::servers::session_entry::{Client, SessionEntry, draining};
-use crate::session::moving::Packed;
+use crate::session::handover::HandoverState;
 use crate::session::startup_settings;
 use crate::session::worker::Worker;
 use crate::session::{Greeting, Session};
@@ -73,14 +73,14 @@ impl Admission {
     }
 }
 
-/// Where clients come in to a worker.
-pub(crate) struct Entrance {
+/// Performs the logins of one worker's clients.
+pub(crate) struct Acceptor {
     pub(crate) worker: Rc<Worker>,
     pub(crate) admission: Arc<Admission>,
     roles: Roles,
 }
 
-impl Entrance {
+impl Acceptor {
     pub(crate) fn new(worker: Rc<Worker>, admission: Arc<Admission>) -> Self {
         let local = worker.routes.cluster.local.as_ref();
         let roles = Roles::new(local.map(|local| local.control.clone()));
@@ -91,40 +91,41 @@ impl Entrance {
 /// Finds out what a client wants and whether it may have it; `None` when that was all. `starting` is its place among
 /// those that have not said who they are.
 pub(crate) async fn come_in(
-    entrance: Rc<Entrance>,
+    acceptor: Rc<Acceptor>,
     endpoint: Endpoint,
     stream: Tcp,
     starting: Slot,
-) -> Option<Welcome> {
-    let worker = &entrance.worker;
+) -> Option<LoginOutcome> {
+    let worker = &acceptor.worker;
     if let Err(error) = listen::tune(&stream, worker.config().keepalive_ms) {
-        tracing::debug!(endpoint = endpoint.name(), "a client vanished at once: {error}");
+        tracing::debug!(endpoint = endpoint.name(), "client disconnected immediately: {error}");
         return None;
     }
     let patience = Duration::from_millis(worker.config().startup_timeout_ms);
     let greeted = async {
         let (stream, from) = identify(worker, endpoint, stream).await?;
-        Some((greet(&entrance, endpoint, stream).await?, from))
+        Some((greet(&acceptor, endpoint, stream).await?, from))
     };
     let Ok(greeted) = timeout(patience, greeted).await else {
         // As PostgreSQL does: a client that takes so long to say who it is is told nothing.
-        worker.servers.metrics.refused(endpoint, Refused::Slow);
+        worker.servers.metrics.refused(endpoint, RefusalReason::Slow);
         return None;
     };
     let (((client, shown), first), from) = greeted?;
     match first {
-        First::Cancel { pid, key } => {
+        InitialRequest::Cancel { pid, key } => {
             drop(starting);
             cancel::pass_on(worker, pid, key).await;
             client.part(b"", worker.farewell()).await;
             None
         }
-        First::Session(startup) => {
-            let arrival = Arrival { entrance: Rc::clone(&entrance), endpoint, client, shown, from };
+        InitialRequest::Session(startup) => {
+            let arrival =
+                PendingClient { acceptor: Rc::clone(&acceptor), endpoint, client, shown, from };
             let welcomed = timeout(patience, arrival.welcome(startup)).await;
             drop(starting);
             welcomed.unwrap_or_else(|_| {
-                worker.servers.metrics.refused(endpoint, Refused::Slow);
+                worker.servers.metrics.refused(endpoint, RefusalReason::Slow);
                 None
             })
         }
@@ -133,12 +134,12 @@ pub(crate) async fn come_in(
 
 /// Lets in a client that has logged in at the former agent.
 pub(crate) fn move_in(
-    entrance: &Entrance,
+    acceptor: &Acceptor,
     io: Socket,
-    packed: Packed,
+    packed: HandoverState,
 ) -> Option<(Box<Session>, ClientSlot)> {
-    let (Entrance { worker, admission, .. }, Client { user, database, .. }) =
-        (entrance, &packed.client);
+    let (Acceptor { worker, admission, .. }, Client { user, database, .. }) =
+        (acceptor, &packed.client);
     let slot = admission.clients.take(usize::MAX)?;
     let slot = admission.counts.enter(&worker.config(), None, user, database, slot).ok()?;
     Some((Session::move_in(Rc::clone(worker), io, packed), slot))
@@ -151,52 +152,52 @@ async fn identify(
     mut stream: Tcp,
 ) -> Option<(Tcp, Option<SocketAddr>)> {
     let peer = stream.peer_addr().ok();
-    match forwarded::client(&mut stream, peer, &worker.config().proxy_protocol_from).await {
+    match proxy_protocol::client(&mut stream, peer, &worker.config().proxy_protocol_from).await {
         Ok(from) => Some((stream, from)),
         Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-            worker.servers.metrics.refused(endpoint, Refused::Malformed);
-            tracing::warn!(?peer, "router: a connection is refused: {error}");
+            worker.servers.metrics.refused(endpoint, RefusalReason::Malformed);
+            tracing::warn!(?peer, "router: connection rejected: {error}");
             None
         }
         Err(_) => None,
     }
 }
 
-/// What a client wants once encryption is settled.
-enum First {
+/// A client's first request after encryption has been negotiated.
+enum InitialRequest {
     Cancel { pid: u32, key: Bytes },
     Session(StartupPacket),
 }
 
 /// Settles encryption and reads what the client wants; `None` if it was refused (and told so) or has gone.
 async fn greet(
-    entrance: &Entrance,
+    acceptor: &Acceptor,
     endpoint: Endpoint,
     stream: Tcp,
-) -> Option<(tls::Greeted, First)> {
-    let worker = &entrance.worker;
-    let (mut client, mut shown) = tls::begin(entrance, endpoint, stream).await?;
+) -> Option<(tls::NegotiatedSocket, InitialRequest)> {
+    let worker = &acceptor.worker;
+    let (mut client, mut shown) = tls::begin(acceptor, endpoint, stream).await?;
     for _ in 0..FIRST_PACKETS_MAX {
         let packet = first_packet::read(&mut client, worker.config().startup_bytes_max).await;
         match (packet, client) {
             (Ok(FirstPacket::Startup { minor, parameters, .. }), client) => {
                 return Some((
                     (client, shown),
-                    First::Session(StartupPacket::new(minor, parameters)),
+                    InitialRequest::Session(StartupPacket::new(minor, parameters)),
                 ));
             }
             (Ok(FirstPacket::Cancel { pid, key }), client) => {
-                return Some(((client, shown), First::Cancel { pid, key }));
+                return Some(((client, shown), InitialRequest::Cancel { pid, key }));
             }
             (Ok(FirstPacket::Ssl), Socket::Tcp(stream)) => {
-                (client, shown) = encrypt(entrance, endpoint, stream).await?;
+                (client, shown) = encrypt(acceptor, endpoint, stream).await?;
             }
             (Ok(FirstPacket::Gss), Socket::Tcp(mut stream)) => {
                 stream.write_all(b"N").await.ok()?;
                 client = Socket::Tcp(stream);
             }
             (Ok(FirstPacket::Ssl | FirstPacket::Gss), client) => {
-                let error = StartupError::Layout("the connection is encrypted already");
+                let error = StartupError::Layout("the connection is already encrypted");
                 refuse_startup(worker, endpoint, client, &error).await;
                 return None;
             }
@@ -206,18 +207,22 @@ async fn greet(
             }
         }
     }
-    let error = StartupError::Layout("encryption was asked for again and again");
+    let error = StartupError::Layout("too many encryption requests");
     refuse_startup(worker, endpoint, client, &error).await;
     None
 }
 
-async fn encrypt(entrance: &Entrance, endpoint: Endpoint, mut stream: Tcp) -> Option<tls::Greeted> {
-    if entrance.admission.tls.is_none() {
+async fn encrypt(
+    acceptor: &Acceptor,
+    endpoint: Endpoint,
+    mut stream: Tcp,
+) -> Option<tls::NegotiatedSocket> {
+    if acceptor.admission.tls.is_none() {
         stream.write_all(b"N").await.ok()?;
         return Some((Socket::Tcp(stream), None));
     }
     stream.write_all(b"S").await.ok()?;
-    tls::encrypt(entrance, endpoint, stream).await
+    tls::encrypt(acceptor, endpoint, stream).await
 }
 
 async fn refuse_startup(worker: &Worker, endpoint: Endpoint, client: Socket, error: &StartupError) {
@@ -226,30 +231,30 @@ async fn refuse_startup(worker: &Worker, endpoint: Endpoint, client: Socket, err
     let failure = Failure {
         sqlstate,
         message: error.to_string(),
-        hint: "This port speaks PostgreSQL's protocol, version 3.".to_owned(),
+        hint: "This port expects version 3 of the PostgreSQL protocol.".to_owned(),
     };
-    worker.servers.metrics.refused(endpoint, Refused::Malformed);
+    worker.servers.metrics.refused(endpoint, RefusalReason::Malformed);
     client.part(&failure.fatal(), worker.farewell()).await;
 }
 
 /// Why a client does not become a session, and what it is told; empty when it has gone.
 pub(crate) struct Refusal {
-    pub(crate) why: Refused,
+    pub(crate) why: RefusalReason,
     pub(crate) last: Bytes,
 }
 
 impl Refusal {
-    pub(crate) fn new(why: Refused, failure: &Failure) -> Self {
+    pub(crate) fn new(why: RefusalReason, failure: &Failure) -> Self {
         Self { why, last: failure.fatal() }
     }
 }
 
 fn gone(_: std::io::Error) -> Refusal {
-    Refusal { why: Refused::Gone, last: Bytes::new() }
+    Refusal { why: RefusalReason::Gone, last: Bytes::new() }
 }
 
-/// What a client has become.
-pub(crate) enum Welcome {
+/// The kind of session that results from a successful login.
+pub(crate) enum LoginOutcome {
     /// A session, and the slot that it takes.
     Session(Box<Session>, ClientSlot),
     Operator(Box<Operator>),
@@ -264,23 +269,23 @@ pub(crate) struct Operator {
     pub(crate) slot: Slot,
 }
 
-/// A client that has said what it wants.
-struct Arrival {
-    entrance: Rc<Entrance>,
+/// A client that has sent its startup packet.
+struct PendingClient {
+    acceptor: Rc<Acceptor>,
     endpoint: Endpoint,
     client: Socket,
     /// The certificate that it was shown.
-    shown: Option<Arc<Served>>,
+    shown: Option<Arc<LoadedCertificate>>,
     from: Option<SocketAddr>,
 }
 
-impl Arrival {
+impl PendingClient {
     /// Makes it a session, or tells it why not.
-    async fn welcome(mut self, startup: StartupPacket) -> Option<Welcome> {
+    async fn welcome(mut self, startup: StartupPacket) -> Option<LoginOutcome> {
         match self.admit(&startup).await {
             Ok(admitted) => Some(self.begin(&startup, admitted)),
             Err(refusal) => {
-                let worker = &self.entrance.worker;
+                let worker = &self.acceptor.worker;
                 worker.servers.metrics.refused(self.endpoint, refusal.why);
                 self.client.part(&refusal.last, worker.farewell()).await;
                 None
@@ -288,21 +293,21 @@ impl Arrival {
         }
     }
 
-    async fn admit(&mut self, startup: &StartupPacket) -> Result<Admitted, Refusal> {
+    async fn admit(&mut self, startup: &StartupPacket) -> Result<AdmittedClient, Refusal> {
         let user = startup.parameter("user").ok_or_else(|| {
             let message = "no PostgreSQL user name specified in startup packet".to_owned();
             let failure = Failure { sqlstate: "28000", message, hint: String::new() };
-            Refusal::new(Refused::Malformed, &failure)
+            Refusal::new(RefusalReason::Malformed, &failure)
         })?;
         let database = startup.parameter("database").unwrap_or(user);
         let slot = self.slot(startup)?;
         self.refuse_the_agents_role(user)?;
-        let worker = Rc::clone(&self.entrance.worker);
+        let worker = Rc::clone(&self.acceptor.worker);
         tls::check(&worker.config(), &self.client, user)
-            .map_err(|failure| Refusal::new(Refused::Password, &failure))?;
+            .map_err(|failure| Refusal::new(RefusalReason::Password, &failure))?;
         let until = tokio::time::Instant::now() + worker.config().node_wait(self.endpoint);
         let role = loop {
-            match self.entrance.roles.look_up(&worker.routes.cluster, user, database).await {
+            match self.acceptor.roles.look_up(&worker.routes.cluster, user, database).await {
                 // The server of a drained node is expected back.
                 Err(_)
                     if worker.routes.cluster.is_in_maintenance()
@@ -316,28 +321,28 @@ impl Arrival {
         let role = role.map_err(|why| {
             let failure = Failure {
                 sqlstate: "57P03",
-                message: format!("the password of role \"{user}\" cannot be checked: {why}"),
-                hint: "Try again in a moment: the PostgreSQL server beside this agent does not answer."
+                message: format!("could not verify the password of role \"{user}\": {why}"),
+                hint: "The local PostgreSQL server of this agent is not responding. Try again shortly."
                     .to_owned(),
             };
-            Refusal::new(Refused::NoNode, &failure)
+            Refusal::new(RefusalReason::NoNode, &failure)
         })?;
         let keys = self.authenticate(startup, user, role.as_ref()).await?;
         startup_settings::check(&startup.settings, self.endpoint)
-            .map_err(|failure| Refusal::new(Refused::Malformed, &failure))?;
+            .map_err(|failure| Refusal::new(RefusalReason::Malformed, &failure))?;
         if database == CONSOLE_DATABASE {
             let may_change =
                 permission::may_use_console(&worker.routes.cluster, user, role.as_ref())?;
-            return Ok(Admitted::Operator { user: user.to_owned(), may_change, slot });
+            return Ok(AdmittedClient::Operator { user: user.to_owned(), may_change, slot });
         }
         if worker.servers.refuses(database) {
-            return Err(Refusal::new(Refused::Server, &permission::disabled(database)));
+            return Err(Refusal::new(RefusalReason::Server, &permission::disabled(database)));
         }
         let account = worker.servers.account(user, database);
         account.proved(keys);
-        let counts = &self.entrance.admission.counts;
+        let counts = &self.acceptor.admission.counts;
         let slot = counts.enter(&worker.config(), role.as_ref(), user, database, slot);
-        let slot = slot.map_err(|failure| Refusal::new(Refused::TooManyClients, &failure))?;
+        let slot = slot.map_err(|failure| Refusal::new(RefusalReason::TooManyClients, &failure))?;
         if let Some(role) = &role {
             account.begins_with(&role.defaults);
         }
@@ -346,7 +351,7 @@ impl Arrival {
         if account.is_held() && account.baseline(&parameters).is_none() {
             permission::wait_for_resume(&worker, &account).await?;
         }
-        let wish = first_connection::Wish {
+        let wish = first_connection::ConnectionRequest {
             endpoint: self.endpoint,
             startup_settings: &startup.settings,
             known,
@@ -354,7 +359,7 @@ impl Arrival {
         };
         let (baseline, greeting) =
             first_connection::find(&worker.routes, &account, &parameters, wish).await?;
-        Ok(Admitted::Client(Box::new(NewClient { account, baseline, greeting, slot })))
+        Ok(AdmittedClient::Client(Box::new(NewClient { account, baseline, greeting, slot })))
     }
 
     /// The startup parameters with the endpoint's default durability class, unless the client, its role or its database
@@ -366,7 +371,7 @@ impl Arrival {
         role: Option<&Role>,
     ) -> Vec<(String, String)> {
         const SETTING: &str = "synchronous_commit";
-        let worker = &self.entrance.worker;
+        let worker = &self.acceptor.worker;
         let (cluster, mut parameters) = (&worker.routes.cluster, startup.parameters.clone());
         let sets = |text: &str| {
             text.to_ascii_lowercase().replace('-', "_").contains("synchronous_commit=")
@@ -386,38 +391,38 @@ impl Arrival {
 
     /// One of the `clients_max` slots.
     fn slot(&self, startup: &StartupPacket) -> Result<Slot, Refusal> {
-        let worker = &self.entrance.worker;
+        let worker = &self.acceptor.worker;
         if worker.routes.cluster.draining.is_cancelled() {
-            return Err(Refusal::new(Refused::Draining, &draining()));
+            return Err(Refusal::new(RefusalReason::Draining, &draining()));
         }
         let max = worker.config().clients_max;
-        self.entrance.admission.clients.take(max).ok_or_else(|| {
-            tracing::debug!(user = startup.parameter("user"), "no place for a client");
+        self.acceptor.admission.clients.take(max).ok_or_else(|| {
+            tracing::debug!(user = startup.parameter("user"), "client limit reached");
             let failure = Failure {
                 sqlstate: "53300",
                 message: format!(
-                    "sorry, too many clients already: this agent serves {max} at once"
+                    "sorry, too many clients already: this agent allows at most {max}"
                 ),
                 hint: "Close sessions that are not in use, or raise router.clients_max.".to_owned(),
             };
-            Refusal::new(Refused::TooManyClients, &failure)
+            Refusal::new(RefusalReason::TooManyClients, &failure)
         })
     }
 
     /// The agent's superuser comes from this machine and past the router only, as pg_hba.conf says.
     fn refuse_the_agents_role(&self, user: &str) -> Result<(), Refusal> {
-        let local = self.entrance.worker.routes.cluster.local.as_ref();
+        let local = self.acceptor.worker.routes.cluster.local.as_ref();
         if local.is_none_or(|local| local.reserved.as_deref() != Some(user)) {
             return Ok(());
         }
         let failure = Failure {
             sqlstate: "28000",
             message: format!(
-                "role \"{user}\" is the agent's own and may not connect through the router"
+                "role \"{user}\" is reserved for the agent and cannot connect through the router"
             ),
-            hint: "Use a role of your own.".to_owned(),
+            hint: "Connect as a different role.".to_owned(),
         };
-        Err(Refusal::new(Refused::Password, &failure))
+        Err(Refusal::new(RefusalReason::Password, &failure))
     }
 
     /// Has the client prove that it is the role, by SCRAM-SHA-256.
@@ -428,7 +433,7 @@ impl Arrival {
         role: Option<&Role>,
     ) -> Result<Keys, Refusal> {
         let verifier = role.and_then(|role| Verifier::parse(role.verifier.as_deref()?));
-        if self.entrance.admission.development
+        if self.acceptor.admission.development
             && let Some(keys) = verifier.as_ref().and_then(|known| known.keys_of(DEFAULT_PASSWORD))
         {
             let mut out = startup.negotiation();
@@ -437,7 +442,7 @@ impl Arrival {
             return Ok(keys);
         }
         let verifier =
-            verifier.unwrap_or_else(|| Verifier::mock(user, &self.entrance.admission.mock_secret));
+            verifier.unwrap_or_else(|| Verifier::mock(user, &self.acceptor.admission.mock_secret));
         let end_point = match &self.client {
             Socket::Tls(_) => self.shown.as_ref().and_then(|shown| shown.end_point.clone()),
             Socket::Tcp(_) | Socket::Unix(_) => None,
@@ -448,10 +453,10 @@ impl Arrival {
         self.client.say(&out).await.map_err(gone)?;
 
         let first = self.sasl_message().await?;
-        let refused = |error: ScramError| Wrong::of(error, user);
+        let refused = |error: ScramError| LoginFailure::of(error, user);
         let outcome = match sasl_initial(&first) {
             Some((mechanism, data)) => exchange.first(mechanism, data).map_err(refused),
-            None => Err(Wrong::malformed("malformed SASLInitialResponse")),
+            None => Err(LoginFailure::malformed("malformed SASLInitialResponse")),
         };
         let reply = self.or_slowly(outcome).await?;
         out.clear();
@@ -469,15 +474,15 @@ impl Arrival {
     }
 
     /// A failed login is answered late, so that guessing takes time.
-    async fn or_slowly<T>(&self, outcome: Result<T, Wrong>) -> Result<T, Refusal> {
+    async fn or_slowly<T>(&self, outcome: Result<T, LoginFailure>) -> Result<T, Refusal> {
         match outcome {
             Ok(done) => Ok(done),
-            Err(Wrong { failure, guess }) => {
+            Err(LoginFailure { failure, guess }) => {
                 if guess {
-                    let delay = self.entrance.worker.config().failed_login_delay_ms;
+                    let delay = self.acceptor.worker.config().failed_login_delay_ms;
                     tokio::time::sleep(Duration::from_millis(delay)).await;
                 }
-                let why = if guess { Refused::Password } else { Refused::Malformed };
+                let why = if guess { RefusalReason::Password } else { RefusalReason::Malformed };
                 Err(Refusal::new(why, &failure))
             }
         }
@@ -490,20 +495,22 @@ impl Arrival {
         let [tag, length @ ..] = header;
         let length = u32::from_be_bytes(length) as usize;
         if tag != b'p' || !(4..=SASL_BYTES_MAX).contains(&length) {
-            let wrong = Wrong::malformed("expected SASL response");
-            return Err(Refusal::new(Refused::Malformed, &wrong.failure));
+            let wrong = LoginFailure::malformed("expected SASL response");
+            return Err(Refusal::new(RefusalReason::Malformed, &wrong.failure));
         }
         let mut body = vec![0; length - 4];
         self.client.read_exact(&mut body).await.map_err(gone)?;
         Ok(body)
     }
 
-    fn begin(self, startup: &StartupPacket, admitted: Admitted) -> Welcome {
-        let worker = Rc::clone(&self.entrance.worker);
+    fn begin(self, startup: &StartupPacket, admitted: AdmittedClient) -> LoginOutcome {
+        let worker = Rc::clone(&self.acceptor.worker);
         let pid = worker.next_pid();
         let (user, database) = match &admitted {
-            Admitted::Client(client) => (&client.account.user, client.account.database.as_str()),
-            Admitted::Operator { user, .. } => (user, CONSOLE_DATABASE),
+            AdmittedClient::Client(client) => {
+                (&client.account.user, client.account.database.as_str())
+            }
+            AdmittedClient::Operator { user, .. } => (user, CONSOLE_DATABASE),
         };
         let client = Client {
             pid,
@@ -519,23 +526,28 @@ impl Arrival {
         worker.sessions.borrow_mut().insert(pid, Rc::clone(&entry));
         worker.servers.metrics.opened(self.endpoint);
         match admitted {
-            Admitted::Client(client) => {
+            AdmittedClient::Client(client) => {
                 let NewClient { account, baseline, greeting, slot } = *client;
                 entry.dedicated.set(baseline.dedicated.is_some());
                 let mut session =
                     Session::new(worker, self.client, account, baseline, entry, greeting);
                 session.begin_with(startup.settings.clone());
-                Welcome::Session(Box::new(session), slot)
+                LoginOutcome::Session(Box::new(session), slot)
             }
-            Admitted::Operator { may_change, slot, .. } => {
-                Welcome::Operator(Box::new(Operator { io: self.client, entry, may_change, slot }))
+            AdmittedClient::Operator { may_change, slot, .. } => {
+                LoginOutcome::Operator(Box::new(Operator {
+                    io: self.client,
+                    entry,
+                    may_change,
+                    slot,
+                }))
             }
         }
     }
 }
 
-/// A client that may come in.
-enum Admitted {
+/// A client that is permitted to log in.
+enum AdmittedClient {
     Client(Box<NewClient>),
     /// Somebody who asks for the console.
     Operator {
@@ -553,14 +565,14 @@ struct NewClient {
     slot: ClientSlot,
 }
 
-/// A login that failed.
-struct Wrong {
+/// A failed authentication.
+struct LoginFailure {
     failure: Failure,
     /// It may be somebody who guesses passwords.
     guess: bool,
 }
 
-impl Wrong {
+impl LoginFailure {
     fn of(error: ScramError, user: &str) -> Self {
         if error.sqlstate() != "28P01" {
             return Self::malformed(&error.to_string());

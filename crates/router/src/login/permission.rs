@@ -1,11 +1,11 @@
-//! What operators have a say in at a login: who may use the console, and which databases are open to clients.
+//! Login checks that operators control: access to the admin console, and which databases accept clients.
 
 use std::time::Duration;
 
 use super::Refusal;
 use super::roles::Role;
 use crate::config::CONSOLE_DATABASE as DATABASE;
-use crate::metrics::Refused;
+use crate::metrics::RefusalReason;
 use crate::route::cluster::Cluster;
 use crate::servers::account::Account;
 use crate::session::worker::Worker;
@@ -22,7 +22,7 @@ pub(crate) fn may_use_console(
 ) -> Result<bool, Refusal> {
     let refused = |message: String, hint: &str| {
         let failure = Failure { sqlstate: "42501", message, hint: hint.to_owned() };
-        Refusal::new(Refused::Password, &failure)
+        Refusal::new(RefusalReason::Password, &failure)
     };
     let may_login = role.is_some_and(|role| role.may_login);
     if !may_login {
@@ -35,7 +35,8 @@ pub(crate) fn may_use_console(
     if role.is_some_and(|role| role.may_monitor) {
         return Ok(false);
     }
-    let hint = "The console is for superusers and the owner of the cluster's database; members of pg_monitor may look.";
+    let hint = "Only superusers and the owner of the cluster's database can use the admin console. Members of \
+         pg_monitor have read-only access.";
     Err(refused(format!("permission denied for database \"{DATABASE}\""), hint))
 }
 
@@ -45,7 +46,7 @@ pub(crate) fn disabled(database: &str) -> Failure {
         sqlstate: "55000",
         message: format!("database \"{database}\" is not currently accepting connections"),
         hint: format!(
-            "An operator has disabled it: `ENABLE` in database {DATABASE} opens it again."
+            "An operator has disabled the database. Run `ENABLE` in database {DATABASE} to allow connections."
         ),
     }
 }
@@ -61,8 +62,8 @@ pub(crate) async fn wait_for_resume(worker: &Worker, account: &Account) -> Resul
         let failure = Failure {
             sqlstate: "57P03",
             message: format!("database \"{}\" is paused", account.database),
-            hint: format!("An operator has paused it: `RESUME` in database {DATABASE} goes on."),
+            hint: format!("An operator has paused the database. Run `RESUME` in database {DATABASE} to resume it."),
         };
-        Refusal::new(Refused::NoNode, &failure)
+        Refusal::new(RefusalReason::NoNode, &failure)
     })
 }

@@ -1,4 +1,4 @@
-//! What the server says of a role that wants to log in: its password's verifier, and whether it may.
+//! Looks up a role's password verifier and login privileges.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -44,6 +44,15 @@ pub(crate) struct Role {
     pub(crate) database_connections_max: i32,
 }
 
+/// Why a role could not be looked up on the local server.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LookupError {
+    #[error("the server is not responding")]
+    Unresponsive,
+    #[error(transparent)]
+    Query(#[from] synapsedb_pg::Error),
+}
+
 /// Looks up roles on the local server, or on another node while the local server is down.
 pub(crate) struct Roles {
     catalog: Catalog,
@@ -62,7 +71,7 @@ pub(crate) fn serve(cluster: &Cluster) {
     let Some(peers) = &cluster.peers else { return };
     let catalog = Arc::new(Catalog::new(cluster.local.as_ref().map(|local| local.control.clone())));
     peers.serve_json(SERVICE, &catalog, |catalog, _, names: (String, String)| async move {
-        catalog.read(&names.0, &names.1).await
+        catalog.read(&names.0, &names.1).await.map_err(|error| error.to_string())
     });
 }
 
@@ -81,7 +90,7 @@ impl Roles {
         cluster: &Cluster,
         user: &str,
         database: &str,
-    ) -> Result<Option<Role>, String> {
+    ) -> Result<Option<Role>, LookupError> {
         let key = (user.to_owned(), database.to_owned());
         let mut asked = pin!(self.catalog.read(user, database));
         let outcome = loop {
@@ -89,7 +98,7 @@ impl Roles {
                 Ok(outcome) => break outcome,
                 Err(_) if cluster.server_has_failed(cluster.own) => {
                     self.catalog.client.store(None);
-                    break Err("the server does not answer".to_owned());
+                    break Err(LookupError::Unresponsive);
                 }
                 Err(_) => {}
             }
@@ -122,23 +131,22 @@ impl Catalog {
         Self { control, client: ArcSwapOption::empty() }
     }
 
-    async fn read(&self, user: &str, database: &str) -> Result<Option<Role>, String> {
-        let outcome = self.ask(user, database).await;
+    async fn read(&self, user: &str, database: &str) -> Result<Option<Role>, LookupError> {
+        let outcome = self.query(user, database).await;
         if outcome.is_ok() {
             return outcome;
         }
         // The session may have ended with a restart of the server.
         self.client.store(None);
-        self.ask(user, database).await
+        self.query(user, database).await
     }
 
-    async fn ask(&self, user: &str, database: &str) -> Result<Option<Role>, String> {
-        let text = |error: synapsedb_pg::Error| error.to_string();
-        let client = self.client().await.map_err(text)?;
+    async fn query(&self, user: &str, database: &str) -> Result<Option<Role>, LookupError> {
+        let client = self.client().await?;
         let row = client
             .query_opt(include_str!("roles.sql"), &[&user, &database])
             .await
-            .map_err(|error| text(error.into()))?;
+            .map_err(synapsedb_pg::Error::from)?;
         Ok(row.map(|row| Role {
             verifier: row.get(0),
             may_login: row.get(1),
@@ -156,7 +164,7 @@ impl Catalog {
             return Ok(client);
         }
         let Some(control) = &self.control else {
-            let text = "this agent knows no server to ask for roles";
+            let text = "this agent has no local server for role lookups";
             return Err(synapsedb_pg::Error::new(synapsedb_pg::ErrorKind::Unreachable, text));
         };
         let client = Arc::new(client::connect(control).await?);

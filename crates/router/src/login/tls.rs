@@ -1,13 +1,13 @@
-//! TLS with clients: asked for in PostgreSQL's protocol or begun at once, and what a client's certificate must say.
+//! TLS for client connections, negotiated or direct, and the checks on client certificates.
 
 use std::sync::Arc;
 
-use synapsedb_cluster::tls::{self, clients::Served};
+use synapsedb_cluster::tls::{self, clients::LoadedCertificate};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::Entrance;
+use super::Acceptor;
 use crate::config::{CertificateRole, ClientCertificates, Config, Endpoint};
-use crate::metrics::Refused;
+use crate::metrics::RefusalReason;
 use crate::wire::event_loop::Tcp;
 use crate::wire::messages::Failure;
 use crate::wire::socket::Socket;
@@ -15,36 +15,40 @@ use crate::wire::socket::Socket;
 /// The first byte of a TLS handshake; the first of a startup packet's length is zero.
 const HANDSHAKE: u8 = 0x16;
 
-/// A connection of a client, and the certificate that it was shown.
-pub(crate) type Greeted = (Socket, Option<Arc<Served>>);
+/// A client connection and the certificate that was presented to the client.
+pub(crate) type NegotiatedSocket = (Socket, Option<Arc<LoadedCertificate>>);
 
 /// A new connection, in TLS if the client begins with that instead of asking for it (`sslnegotiation=direct`); `None`
 /// if it is refused, which it is not told, as PostgreSQL does not.
-pub(crate) async fn begin(entrance: &Entrance, endpoint: Endpoint, stream: Tcp) -> Option<Greeted> {
+pub(crate) async fn begin(
+    acceptor: &Acceptor,
+    endpoint: Endpoint,
+    stream: Tcp,
+) -> Option<NegotiatedSocket> {
     let mut first = [0];
     if stream.peek(&mut first).await.ok()? == 0 || first[0] != HANDSHAKE {
         return Some((Socket::Tcp(stream), None));
     }
-    let (socket, shown) = encrypt(entrance, endpoint, stream).await?;
+    let (socket, shown) = encrypt(acceptor, endpoint, stream).await?;
     // Else what is meant for another protocol could be sent here.
     let Socket::Tls(stream) = &socket else { return None };
     if stream.get_ref().1.alpn_protocol() == Some(tls::ALPN) {
         return Some((socket, shown));
     }
-    entrance.worker.servers.metrics.refused(endpoint, Refused::Tls);
-    tracing::debug!("a client began TLS at once without naming the protocol \"postgresql\" (ALPN)");
-    socket.part(b"", entrance.worker.farewell()).await;
+    acceptor.worker.servers.metrics.refused(endpoint, RefusalReason::Tls);
+    tracing::debug!("client started direct TLS without the ALPN protocol \"postgresql\"");
+    socket.part(b"", acceptor.worker.farewell()).await;
     None
 }
 
 /// Does the handshake of TLS; `None` if that fails.
 pub(crate) async fn encrypt(
-    entrance: &Entrance,
+    acceptor: &Acceptor,
     endpoint: Endpoint,
     stream: Tcp,
-) -> Option<Greeted> {
-    let why = match &entrance.admission.tls {
-        None => "there is no TLS here".to_owned(),
+) -> Option<NegotiatedSocket> {
+    let why = match &acceptor.admission.tls {
+        None => "TLS is not configured".to_owned(),
         Some(tls) => {
             let shown = tls.now();
             match shown.acceptor.accept(stream).await {
@@ -53,8 +57,8 @@ pub(crate) async fn encrypt(
             }
         }
     };
-    entrance.worker.servers.metrics.refused(endpoint, Refused::Tls);
-    tracing::debug!("a client's TLS handshake failed: {why}");
+    acceptor.worker.servers.metrics.refused(endpoint, RefusalReason::Tls);
+    tracing::debug!("could not complete the TLS handshake with a client: {why}");
     None
 }
 
@@ -70,20 +74,21 @@ pub(crate) fn check(config: &Config, client: &Socket, role: &str) -> Result<(), 
         (ClientCertificates::Off, _) | (ClientCertificates::Allow, None) => Ok(()),
         (ClientCertificates::Require, None) => refused(
             "connection requires a valid client certificate".to_owned(),
-            "Connect by TLS and show one of the authority that router.tls_client_ca_file names.",
+            "Connect with TLS and present a certificate signed by a CA in router.tls_client_ca_file.",
         ),
         (ClientCertificates::Allow | ClientCertificates::Require, Some(certificate)) => {
             let name = common_name(certificate);
             if name.as_deref().is_some_and(|name| is_for(name, role, &config.certificate_roles)) {
                 return Ok(());
             }
-            let named = name.map_or("has not exactly one common name".to_owned(), |name| {
+            let named = name.map_or("does not have exactly one common name".to_owned(), |name| {
                 format!("names \"{name}\"")
             });
             refused(
                 format!("certificate authentication failed for user \"{role}\""),
                 &format!(
-                    "The certificate {named}: it must be the role's, or router.certificate_roles must pair the two."
+                    "The certificate {named}. The common name must match the role, or router.certificate_roles must \
+                     map it to the role."
                 ),
             )
         }

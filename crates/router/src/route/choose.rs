@@ -1,4 +1,4 @@
-//! Decides which node a new session goes to: a pure function of what the cluster has agreed on and what gossip sees.
+//! Selects the nodes for a new session, as a pure function of the cluster state and the gossip view.
 
 use std::fmt;
 
@@ -6,6 +6,7 @@ use synapsedb_cluster::gossip::{MemberState, View};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, Member, MemberStatus};
 
+use super::visibility::PollError;
 use crate::config::Endpoint;
 
 /// A node that may serve the session.
@@ -23,37 +24,37 @@ pub enum Choice {
     /// These nodes, best first; never empty.
     Try(Vec<Target>),
     /// No node at this moment.
-    Nobody(Why),
+    Nobody(RouteError),
 }
 
 /// Why no node can serve a session now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum RouteError {
     /// The cluster has agreed on no primary yet.
     NoPrimary,
     /// The primary has left the cluster, or has not said where its server is.
     PrimaryUnusable(NodeId),
     /// No member is fit to read from; each with the reason.
-    NobodyReady(Vec<(NodeId, Unfit)>),
+    NoneReady(Vec<(NodeId, ExclusionReason)>),
     /// This node, which the session wants to read from and no other, is not fit for it.
     NotReadable(NodeId),
     /// No ready node has all that the session must see (a token); each with what it lacks.
     Stale(String, Vec<(NodeId, String)>),
     /// These members do not say what they have acknowledged; each with the reason.
-    Unheard(Vec<(NodeId, String)>),
+    PositionsUnknown(Vec<(NodeId, PollError)>),
     /// This agent hears less than half of the nodes: the others may have another primary.
     NoMajority,
     /// The primary has not begun to take writes, or has not renewed its lease.
     NoLease(NodeId),
     /// Another node is about to be the primary.
-    Changing,
+    Switchover,
     /// The agent is stopping.
     Draining,
 }
 
-/// Why a member is not read from.
+/// Why a member is excluded from reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unfit {
+pub enum ExclusionReason {
     /// Gossip has not seen it yet.
     Unseen,
     /// It does not answer heartbeats.
@@ -70,21 +71,21 @@ pub enum Unfit {
     Fenced,
 }
 
-impl fmt::Display for Unfit {
+impl fmt::Display for ExclusionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Unseen => "not heard of yet",
-            Self::Suspect => "does not answer heartbeats",
+            Self::Unseen => "has not been seen yet",
+            Self::Suspect => "does not respond to heartbeats",
             Self::Down => "is down",
             Self::Left => "has left",
             Self::Fenced => "is fenced",
-            Self::ServerNotReady => "its PostgreSQL server takes no sessions",
-            Self::NoAddress => "the address of its PostgreSQL server is unknown",
+            Self::ServerNotReady => "does not accept PostgreSQL connections",
+            Self::NoAddress => "has no known PostgreSQL address",
         })
     }
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for RouteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoPrimary => f.write_str("the cluster has no primary yet"),
@@ -94,45 +95,44 @@ impl fmt::Display for Why {
             Self::Stale(token, lacking) => {
                 write!(
                     f,
-                    "no node that is ready has applied all that this session must see: {token}"
+                    "no ready node has applied the changes that this session must see: {token}"
                 )?;
-                each(f, "; ", lacking)
+                lacking.iter().try_for_each(|(node, why)| write!(f, "; node {node}: {why}"))
             }
-            Self::Unheard(silent) => {
-                f.write_str("what was acknowledged is not known everywhere")?;
-                each(f, ": ", silent)
+            Self::PositionsUnknown(silent) => {
+                f.write_str("could not determine the latest acknowledged commits")?;
+                each(f, silent)
             }
             Self::NotReadable(node) => {
-                write!(f, "node {node}, which synapsedb.route names, is no member or not ready")
+                write!(f, "node {node}, requested by synapsedb.route, is not a member or is not ready")
             }
             Self::NoMajority => f.write_str(
-                "this side of the cluster has no majority, and the other one may have another primary \
+                "this agent cannot reach a majority of nodes, which may have chosen another primary \
                  (router.without_majority)",
             ),
             Self::NoLease(node) => write!(
                 f,
-                "the primary, node {node}, has no lease here: it is still catching up, or out of touch with this agent \
-                 or with the majority"
+                "this agent has no lease for the primary, node {node}: the primary is still catching up, or cannot \
+                 reach this agent or a majority of nodes"
             ),
-            Self::Changing => f.write_str("another node is about to be the primary"),
+            Self::Switchover => f.write_str("a switchover is in progress"),
             Self::Draining => f.write_str("this agent is stopping"),
-            Self::NobodyReady(members) if members.is_empty() => {
+            Self::NoneReady(members) if members.is_empty() => {
                 f.write_str("the cluster has no members yet")
             }
-            Self::NobodyReady(members) => {
+            Self::NoneReady(members) => {
                 f.write_str("no node is ready")?;
-                each(f, ": ", members)
+                each(f, members)
             }
         }
     }
 }
 
+impl std::error::Error for RouteError {}
+
 /// The nodes with what is said of each.
-fn each(
-    f: &mut fmt::Formatter<'_>,
-    mut between: &str,
-    nodes: &[(NodeId, impl fmt::Display)],
-) -> fmt::Result {
+fn each(f: &mut fmt::Formatter<'_>, nodes: &[(NodeId, impl fmt::Display)]) -> fmt::Result {
+    let mut between = ": ";
     for (node, what) in nodes {
         write!(f, "{between}node {node} {what}")?;
         between = ", ";
@@ -165,9 +165,15 @@ pub fn behind(targets: &[Target], view: &View, lag_max_ms: u64) -> Vec<(NodeId, 
 }
 
 /// Why a member cannot be read from now; `None` if it can.
-pub fn unfit(node: NodeId, state: &ClusterState, view: &View, own: NodeId) -> Option<Unfit> {
+pub fn unfit(
+    node: NodeId,
+    state: &ClusterState,
+    view: &View,
+    own: NodeId,
+) -> Option<ExclusionReason> {
     let member = state.members.get(&node).filter(|member| is_active(member));
-    member.map_or(Some(Unfit::Left), |member| fitness(node, member, state, view, own).err())
+    member
+        .map_or(Some(ExclusionReason::Left), |member| fitness(node, member, state, view, own).err())
 }
 
 /// Whether `own` hears a majority of the members, none of them longer ago than `age_max_ms`. Of two nodes neither would
@@ -186,12 +192,12 @@ pub fn hears_majority(state: &ClusterState, view: &View, own: NodeId, age_max_ms
 }
 
 fn choose_primary(state: &ClusterState) -> Choice {
-    let Some(node) = state.primary else { return Choice::Nobody(Why::NoPrimary) };
+    let Some(node) = state.primary else { return Choice::Nobody(RouteError::NoPrimary) };
     match state.members.get(&node) {
         Some(member) if is_active(member) && !member.addresses.postgres.is_empty() => {
             Choice::Try(vec![Target { node, address: member.addresses.postgres.clone() }])
         }
-        Some(_) | None => Choice::Nobody(Why::PrimaryUnusable(node)),
+        Some(_) | None => Choice::Nobody(RouteError::PrimaryUnusable(node)),
     }
 }
 
@@ -205,7 +211,7 @@ fn choose_ready(state: &ClusterState, view: &View, own: NodeId) -> Choice {
         }
     }
     if fit.is_empty() {
-        return Choice::Nobody(Why::NobodyReady(unfit));
+        return Choice::Nobody(RouteError::NoneReady(unfit));
     }
     // A node that is drained or has a fault is still better than none.
     let is_wanted = |Target { node, .. }: &Target| {
@@ -225,25 +231,25 @@ fn fitness(
     state: &ClusterState,
     view: &View,
     own: NodeId,
-) -> Result<(), Unfit> {
+) -> Result<(), ExclusionReason> {
     if state.is_fenced(node) {
-        return Err(Unfit::Fenced);
+        return Err(ExclusionReason::Fenced);
     }
     if member.addresses.postgres.is_empty() {
-        return Err(Unfit::NoAddress);
+        return Err(ExclusionReason::NoAddress);
     }
-    let seen = view.members.get(&node).ok_or(Unfit::Unseen)?;
+    let seen = view.members.get(&node).ok_or(ExclusionReason::Unseen)?;
     if node != own {
         // What gossip believes of this very agent says nothing: it runs, or nobody would ask.
         match seen.state {
             MemberState::Alive => {}
-            MemberState::Suspect => return Err(Unfit::Suspect),
-            MemberState::Down => return Err(Unfit::Down),
-            MemberState::Left => return Err(Unfit::Left),
+            MemberState::Suspect => return Err(ExclusionReason::Suspect),
+            MemberState::Down => return Err(ExclusionReason::Down),
+            MemberState::Left => return Err(ExclusionReason::Left),
         }
     }
     let ready = seen.facts.as_ref().is_some_and(|facts| facts.postgres_ready);
-    if ready { Ok(()) } else { Err(Unfit::ServerNotReady) }
+    if ready { Ok(()) } else { Err(ExclusionReason::ServerNotReady) }
 }
 
 fn is_active(member: &Member) -> bool {
@@ -257,7 +263,7 @@ fn is_active(member: &Member) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::testing::{Seen, node, state, view};
+    use crate::testing::{GossipStatus, node, state, view};
 
     fn order(choice: Choice) -> Vec<u16> {
         match choice {
@@ -267,11 +273,11 @@ mod tests {
     }
 
     /// Nodes 1 to 3 as gossip sees them, own node → the order in which they are tried.
-    type Case = ([Seen; 3], u16, &'static [u16]);
+    type Case = ([GossipStatus; 3], u16, &'static [u16]);
 
     #[test]
     fn reads_go_to_ready_nodes_own_first() {
-        use Seen::{Down, Missing, NotReady, Ready, Suspect};
+        use GossipStatus::{Down, Missing, NotReady, Ready, Suspect};
         let table: &[Case] = &[
             ([Ready, Ready, Ready], 1, &[1, 2, 3]),
             ([Ready, Ready, Ready], 3, &[3, 1, 2]),
@@ -291,17 +297,17 @@ mod tests {
 
     #[test]
     fn writes_go_to_the_primary_and_nowhere_else() {
-        let unseen = view(&[Seen::Down, Seen::Down, Seen::Down]);
+        let unseen = view(&[GossipStatus::Down, GossipStatus::Down, GossipStatus::Down]);
         let primary = choose(Endpoint::Write, &state(3, Some(2)), &unseen, node(1));
         assert_eq!(order(primary), [2], "gossip does not decide who the primary is");
         let nobody = choose(Endpoint::Write, &state(3, None), &unseen, node(1));
-        assert_eq!(nobody, Choice::Nobody(Why::NoPrimary));
+        assert_eq!(nobody, Choice::Nobody(RouteError::NoPrimary));
         let mut removed = state(3, Some(2));
         removed.members.get_mut(&node(2)).unwrap().status = MemberStatus::Removed;
         let nobody = choose(Endpoint::Write, &removed, &unseen, node(1));
-        assert_eq!(nobody, Choice::Nobody(Why::PrimaryUnusable(node(2))));
+        assert_eq!(nobody, Choice::Nobody(RouteError::PrimaryUnusable(node(2))));
         let stranger = choose(Endpoint::Write, &state(3, Some(9)), &unseen, node(1));
-        assert_eq!(stranger, Choice::Nobody(Why::PrimaryUnusable(node(9))));
+        assert_eq!(stranger, Choice::Nobody(RouteError::PrimaryUnusable(node(9))));
     }
 
     #[test]
@@ -309,7 +315,7 @@ mod tests {
         let mut state = state(3, None);
         state.members.get_mut(&node(1)).unwrap().status = MemberStatus::Removed;
         state.members.get_mut(&node(2)).unwrap().addresses.postgres.clear();
-        let all = view(&[Seen::Ready, Seen::Ready, Seen::Ready]);
+        let all = view(&[GossipStatus::Ready, GossipStatus::Ready, GossipStatus::Ready]);
         let choice = choose(Endpoint::Read, &state, &all, node(1));
         assert_eq!(order(choice), [3]);
     }
@@ -324,7 +330,7 @@ mod tests {
             ([500, 600, 100], &[1, 2]),
             ([500, 600, 101], &[]),
         ] {
-            let mut view = view(&[Seen::Ready, Seen::Ready, Seen::Ready]);
+            let mut view = view(&[GossipStatus::Ready, GossipStatus::Ready, GossipStatus::Ready]);
             for (member, lag_ms) in view.members.values_mut().zip(lags) {
                 member.facts.as_mut().unwrap().lag_ms = lag_ms;
             }
@@ -343,13 +349,12 @@ mod tests {
 
     #[test]
     fn the_reason_names_every_node() {
-        let seen = view(&[Seen::NotReady, Seen::Suspect]);
+        let seen = view(&[GossipStatus::NotReady, GossipStatus::Suspect]);
         let choice = choose(Endpoint::Read, &state(2, None), &seen, node(1));
         let Choice::Nobody(why) = choice else { panic!("{choice:?}") };
         assert_eq!(
             why.to_string(),
-            "no node is ready: node 1 its PostgreSQL server takes no sessions, \
-             node 2 does not answer heartbeats"
+            "no node is ready: node 1 does not accept PostgreSQL connections, node 2 does not respond to heartbeats"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster as this agent sees it, and what of it is here.
+//! This agent's view of the cluster, and its local server.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use synapsedb_core::state::ClusterState;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::held::Held;
 use super::permit::Permit;
+use super::write_pause::WritePause;
 use crate::wire::handover::Handover;
 
-/// The server beside this agent.
+/// The PostgreSQL server of this agent's node.
 #[derive(Clone, Debug)]
-pub struct Local {
+pub struct LocalServer {
     /// How the agent's superuser reaches it.
     pub control: synapsedb_pg::Config,
     /// The file of its unix socket, by which clients' sessions reach it.
@@ -27,7 +27,7 @@ pub struct Local {
     pub admin: Option<String>,
 }
 
-impl Local {
+impl LocalServer {
     /// Of the component that runs or watches the server. A managed one is reached by its unix socket, and then the
     /// agent's superuser, who is kept out by pg_hba.conf on every other way, must not come in.
     pub fn new(postgres: &postgres::Handle) -> Self {
@@ -52,13 +52,13 @@ pub(crate) struct Cluster {
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
     /// What gossip sees.
     pub(crate) view: watch::Receiver<Arc<gossip::View>>,
-    pub(crate) local: Option<Local>,
+    pub(crate) local: Option<LocalServer>,
     pub(crate) peers: Option<peers::Handle>,
     pub(crate) replication: Option<Arc<dyn ReplicationService>>,
     /// This agent is stopping: no new session.
     pub(crate) draining: CancellationToken,
-    /// Whether another node is about to be the primary.
-    pub(crate) held: Held,
+    /// Active during a switchover.
+    pub(crate) write_pause: WritePause,
     pub(crate) permit: Permit,
     pub(crate) handover: Handover,
 }

@@ -1,4 +1,4 @@
-//! To which node a transaction goes, and what that node must show by then.
+//! Decides which node serves a transaction, and which changes that node must have applied first.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -11,24 +11,24 @@ use tokio::sync::Semaphore;
 
 use crate::config::{Endpoint, WithoutMajority};
 use crate::servers::Servers;
-use crate::servers::breaker::Passage;
+use crate::servers::breaker::BreakerState;
 use crate::servers::connect_error::ConnectError;
 use crate::servers::dial::Address;
-use crate::servers::pool::NoConnection;
-use choose::{Choice, Target, Why, behind, choose, hears_majority};
+use crate::servers::pool::CheckoutError;
+use choose::{Choice, RouteError, Target, behind, choose, hears_majority};
 use cluster::Cluster;
-use survey::Surveys;
-use token::Reading;
+use positions::PositionPoller;
+use token::ReadState;
 
+pub(crate) mod catch_up;
 pub(crate) mod choose;
 pub(crate) mod cluster;
-pub(crate) mod held;
-pub(crate) mod must_see;
+pub(crate) mod connect;
 pub(crate) mod permit;
-pub(crate) mod reach;
-pub(crate) mod survey;
+pub(crate) mod positions;
 pub(crate) mod token;
-pub(crate) mod up_to_date;
+pub(crate) mod visibility;
+pub(crate) mod write_pause;
 
 /// A node that was not heard for so long counts as silent.
 const HEARD_WITHIN_MS: u64 = 500;
@@ -37,18 +37,18 @@ const HEARD_WITHIN_MS: u64 = 500;
 pub(crate) struct Routes {
     pub(crate) servers: Rc<Servers>,
     pub(crate) cluster: Arc<Cluster>,
-    table: RefCell<Table>,
+    table: RefCell<RoutingTable>,
     /// This worker's sessions by the node that is their home.
     homed: RefCell<HashMap<NodeId, Rc<Cell<u64>>>>,
-    surveys: Surveys,
+    poller: PositionPoller,
     /// For sessions that wait at other nodes.
     waits: Semaphore,
 }
 
-/// Where transactions may go at this moment.
-struct Table {
-    primary: Result<Rc<Address>, Why>,
-    readers: Result<Vec<Reader>, Why>,
+/// The nodes that can currently serve transactions.
+struct RoutingTable {
+    primary: Result<Rc<Address>, RouteError>,
+    readers: Result<Vec<Reader>, RouteError>,
 }
 
 struct Reader {
@@ -61,14 +61,17 @@ struct Reader {
 
 impl Routes {
     pub(crate) fn new(servers: Rc<Servers>, cluster: Arc<Cluster>) -> Self {
-        let nowhere = Table { primary: Err(Why::NoPrimary), readers: Err(Why::NoPrimary) };
+        let nowhere = RoutingTable {
+            primary: Err(RouteError::NoPrimary),
+            readers: Err(RouteError::NoPrimary),
+        };
         let routes = Self {
             servers,
             cluster,
             table: RefCell::new(nowhere),
             homed: RefCell::default(),
-            surveys: Surveys::default(),
-            waits: Semaphore::new(up_to_date::WAITS_MAX),
+            poller: PositionPoller::default(),
+            waits: Semaphore::new(catch_up::WAITS_MAX),
         };
         routes.reroute();
         routes
@@ -89,11 +92,15 @@ impl Routes {
     /// The node for a transaction that begins now. A session stays where it has read before, if that may be; others
     /// go to the node with the fewest transactions of this worker, and on a tie to that with the fewest sessions. The
     /// agent's own is nearer: another one must have less than half as many.
-    pub(crate) fn pick(&self, endpoint: Endpoint, reading: &Reading) -> Result<Rc<Address>, Why> {
+    pub(crate) fn pick(
+        &self,
+        endpoint: Endpoint,
+        reading: &ReadState,
+    ) -> Result<Rc<Address>, RouteError> {
         let table = self.table.borrow();
         let readers = match endpoint {
-            Endpoint::Write | Endpoint::Split if self.cluster.held.is_on() => {
-                return Err(Why::Changing);
+            Endpoint::Write | Endpoint::Split if self.cluster.write_pause.is_on() => {
+                return Err(RouteError::Switchover);
             }
             Endpoint::Write | Endpoint::Split => {
                 let primary = table.primary.clone()?;
@@ -103,13 +110,16 @@ impl Routes {
                     .permit
                     .allows(node)
                     .then_some(primary)
-                    .ok_or(Why::NoLease(node));
+                    .ok_or(RouteError::NoLease(node));
             }
-            Endpoint::Read => table.readers.as_ref().map_err(Why::clone)?,
+            Endpoint::Read => table.readers.as_ref().map_err(RouteError::clone)?,
         };
         if let Some(only) = reading.only {
             let mut named = readers.iter().filter(|reader| reader.address.node == only);
-            return named.next().map(|one| Rc::clone(&one.address)).ok_or(Why::NotReadable(only));
+            return named
+                .next()
+                .map(|one| Rc::clone(&one.address))
+                .ok_or(RouteError::NotReadable(only));
         }
         let is_home = |reader: &Reader| Some(reader.address.node) == reading.home;
         if (reading.consistency.keeps_home() || reading.listens)
@@ -118,7 +128,7 @@ impl Routes {
             && let Some(home) = readers.iter().find(|reader| is_home(reader))
             // What it listens to is heard there and nowhere else.
             && (home.behind_ms.is_none() || reading.listens)
-            && self.servers.passage(home.address.node) == Passage::Closed
+            && self.servers.passage(home.address.node) == BreakerState::Closed
         {
             return Ok(Rc::clone(&home.address));
         }
@@ -134,8 +144,8 @@ impl Routes {
                 reader.homed.get() / nearness,
             )
         };
-        let best = readers.iter().min_by_key(rank).ok_or(Why::NobodyReady(Vec::new()))?;
-        if self.servers.passage(best.address.node) == Passage::HalfOpen {
+        let best = readers.iter().min_by_key(rank).ok_or(RouteError::NoneReady(Vec::new()))?;
+        if self.servers.passage(best.address.node) == BreakerState::HalfOpen {
             self.servers.try_out(best.address.node);
         }
         Ok(Rc::clone(&best.address))
@@ -156,7 +166,7 @@ impl Routes {
             readers.iter().filter(|reader| reader.address.node != node).collect();
         others.retain(|reader| {
             reader.behind_ms.is_none()
-                && self.servers.passage(reader.address.node) == Passage::Closed
+                && self.servers.passage(reader.address.node) == BreakerState::Closed
         });
         others.sort_by_key(|reader| (reader.lent.get(), reader.homed.get()));
         others.into_iter().map(|reader| Rc::clone(&reader.address)).collect()
@@ -171,7 +181,7 @@ impl Routes {
     pub(crate) fn may_serve(&self, endpoint: Endpoint, node: NodeId) -> bool {
         match endpoint {
             Endpoint::Write | Endpoint::Split => {
-                !self.cluster.held.is_on()
+                !self.cluster.write_pause.is_on()
                     && self.cluster.permit.allows(node)
                     && matches!(&self.table.borrow().primary, Ok(primary) if primary.node == node)
             }
@@ -227,8 +237,8 @@ impl Routes {
         &self,
         endpoint: Endpoint,
         address: &Address,
-        connecting: impl Future<Output = Result<T, NoConnection>>,
-    ) -> Result<T, NoConnection> {
+        connecting: impl Future<Output = Result<T, CheckoutError>>,
+    ) -> Result<T, CheckoutError> {
         let mut state = self.cluster.state.clone();
         let replaced = async {
             while endpoint == Endpoint::Read
@@ -244,8 +254,8 @@ impl Routes {
             connected = connecting => connected,
             () = replaced => {
                 self.reroute();
-                let (address, why) = (address.tcp.clone(), "another node is the primary now".to_owned());
-                Err(NoConnection::Connect(ConnectError::Unreachable { address, why }))
+                let (address, why) = (address.tcp.clone(), "the primary has changed".to_owned());
+                Err(CheckoutError::Connect(ConnectError::Unreachable { address, why }))
             }
         }
     }
@@ -273,7 +283,7 @@ impl Routes {
         };
         let waits = self.servers.config().without_majority == WithoutMajority::Read;
         let primary = match waits && !hears_majority(&state, &view, cluster.own, HEARD_WITHIN_MS) {
-            true => Err(Why::NoMajority),
+            true => Err(RouteError::NoMajority),
             false => targets(Endpoint::Write).map(|targets| address(&targets[0])),
         };
         let readers = targets(Endpoint::Read).map(|targets| {
@@ -287,7 +297,7 @@ impl Routes {
             };
             targets.iter().map(reader).collect()
         });
-        *self.table.borrow_mut() = Table { primary, readers };
+        *self.table.borrow_mut() = RoutingTable { primary, readers };
         let others = view.members.keys().copied().filter(|node| Some(*node) != state.primary);
         self.servers.give_up(others.filter(|node| self.has_failed(*node)).collect());
     }

@@ -1,4 +1,4 @@
-//! To which node this agent's router may pass writes, and until when: its part of the primary's lease.
+//! The router's share of the primary's lease: the node to which it may forward writes, and until when.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

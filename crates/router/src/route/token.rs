@@ -1,4 +1,4 @@
-//! What a session must see: how consistent its reads are, and the token of what it has written. Pure.
+//! The changes that a session must see: its consistency level and its consistency token. Performs no I/O.
 
 use std::fmt::Write as _;
 
@@ -11,9 +11,9 @@ use crate::config::Consistency;
 /// In a token: as far as the origin is when it is asked. So it stands for a write whose place is not known.
 pub(crate) const ALL: Lsn = Lsn(u64::MAX);
 
-/// What decides where a session may read.
+/// The session state that determines where a session may read.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Reading {
+pub(crate) struct ReadState {
     pub(crate) consistency: Consistency,
     /// The node of its last transaction: what it has seen, it has seen there.
     pub(crate) home: Option<NodeId>,
@@ -33,7 +33,7 @@ pub(crate) struct Reading {
     pub(crate) excused: bool,
 }
 
-impl Reading {
+impl ReadState {
     /// Whether a transaction on the node must wait until it is known that the node shows what it must.
     pub(crate) fn must_settle(&self, node: NodeId) -> bool {
         if self.excused {
@@ -120,13 +120,13 @@ mod tests {
         ] {
             let home = home.map(node);
             let token = token(text);
-            let reading = Reading { consistency, home, token, settled, ..Reading::default() };
+            let reading = ReadState { consistency, home, token, settled, ..ReadState::default() };
             let must = (reading.must_settle(node(1)), reading.must_settle(node(2)));
             assert_eq!(must, (here, elsewhere), "{reading:?}");
-            let excused = Reading { excused: true, ..reading };
+            let excused = ReadState { excused: true, ..reading };
             assert!(!excused.must_settle(node(1)) && !excused.must_settle(node(2)));
         }
-        let mut reading = Reading { settled: true, ..Reading::default() };
+        let mut reading = ReadState { settled: true, ..ReadState::default() };
         reading.must_see(&token("1=0/5"));
         assert!(!reading.settled && reading.token == token("1=0/5"));
         for (lsn, expected) in [(None, ALL), (Some(Lsn(7)), Lsn(7)), (Some(Lsn(6)), Lsn(7))] {

@@ -1,4 +1,4 @@
-//! A role in a database, as its clients have proved to be it: the keys to log in with, and its pools.
+//! An authenticated role in a database: its SCRAM keys and its pools.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

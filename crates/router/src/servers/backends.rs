@@ -1,4 +1,4 @@
-//! The sessions that this agent's router has on servers, for the agents beside those to hear of them.
+//! The registry of this router's server sessions, which is reported to the agents of those servers.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -21,14 +21,14 @@ pub struct Backend {
 #[derive(Clone, Default)]
 pub struct Backends(watch::Sender<BTreeSet<Backend>>);
 
-/// Keeps one among them until it is dropped.
-pub(super) struct Listed(Backends, Backend);
+/// Keeps a backend in the registry until dropped.
+pub(super) struct BackendRegistration(Backends, Backend);
 
 impl Backends {
-    pub(super) fn list(&self, node: NodeId, pid: u32) -> Listed {
+    pub(super) fn list(&self, node: NodeId, pid: u32) -> BackendRegistration {
         let backend = Backend { opened: Instant::now(), node, pid };
         self.0.send_if_modified(|all| all.insert(backend));
-        Listed(self.clone(), backend)
+        BackendRegistration(self.clone(), backend)
     }
 
     /// Subscribes to changes of the set.
@@ -37,7 +37,7 @@ impl Backends {
     }
 }
 
-impl Drop for Listed {
+impl Drop for BackendRegistration {
     fn drop(&mut self) {
         let Self(Backends(all), backend) = self;
         all.send_if_modified(|all| all.remove(backend));

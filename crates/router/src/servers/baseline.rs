@@ -1,5 +1,5 @@
-//! What a startup packet comes to on a server: the settings that a session begins with, to which RESET goes back, and
-//! what the server says.
+//! The effect of a startup packet on a server: the session's initial settings, which RESET restores, and the server's
+//! response.
 
 use std::rc::Rc;
 

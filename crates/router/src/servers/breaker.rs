@@ -1,4 +1,4 @@
-//! Circuit breakers: a node whose server could not be reached is left alone for a while, then tried by one. Pure.
+//! Circuit breakers: a node whose server is unreachable is skipped for a while, then probed by one attempt. No I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,19 +11,19 @@ const REST_MAX_FACTOR: u32 = 64;
 /// The nodes that could not be reached lately. A node without an entry is closed: it is used.
 #[derive(Debug, Default)]
 pub(crate) struct Breakers {
-    open: BTreeMap<NodeId, Open>,
+    open: BTreeMap<NodeId, OpenBreaker>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenBreaker {
     failures: u32,
     /// Until then nobody tries; after it, one does.
     until: Instant,
 }
 
-/// What a breaker lets through.
+/// The state of a circuit breaker, which determines the connection attempts that it allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Passage {
+pub(crate) enum BreakerState {
     /// Everybody.
     Closed,
     /// One, to find out.
@@ -39,11 +39,11 @@ impl Breakers {
     }
 
     /// What the node's breaker lets through at `now`.
-    pub(crate) fn passage(&self, node: NodeId, now: Instant) -> Passage {
+    pub(crate) fn passage(&self, node: NodeId, now: Instant) -> BreakerState {
         match self.open.get(&node) {
-            None => Passage::Closed,
-            Some(open) if open.until <= now => Passage::HalfOpen,
-            Some(_) => Passage::Open,
+            None => BreakerState::Closed,
+            Some(open) if open.until <= now => BreakerState::HalfOpen,
+            Some(_) => BreakerState::Open,
         }
     }
 
@@ -56,7 +56,7 @@ impl Breakers {
 
     /// The node could not be reached.
     pub(crate) fn failed(&mut self, node: NodeId, now: Instant, rest: Duration) {
-        let open = self.open.entry(node).or_insert(Open { failures: 0, until: now });
+        let open = self.open.entry(node).or_insert(OpenBreaker { failures: 0, until: now });
         let factor = 1_u32.checked_shl(open.failures).unwrap_or(REST_MAX_FACTOR);
         open.failures += 1;
         open.until = now + rest * factor.min(REST_MAX_FACTOR);
@@ -78,23 +78,23 @@ mod tests {
         let (node, rest) = (NodeId::new(1).unwrap(), Duration::from_secs(1));
         let start = Instant::now();
         let mut breakers = Breakers::default();
-        assert_eq!(breakers.passage(node, start), Passage::Closed);
+        assert_eq!(breakers.passage(node, start), BreakerState::Closed);
         breakers.failed(node, start, rest);
-        assert_eq!(breakers.passage(node, start), Passage::Open);
-        assert_eq!(breakers.passage(node, start + rest), Passage::HalfOpen);
+        assert_eq!(breakers.passage(node, start), BreakerState::Open);
+        assert_eq!(breakers.passage(node, start + rest), BreakerState::HalfOpen);
         breakers.tried(node, start + rest, rest);
-        assert_eq!(breakers.passage(node, start + rest), Passage::Open);
+        assert_eq!(breakers.passage(node, start + rest), BreakerState::Open);
         // Each failure doubles the rest, up to a limit.
         breakers.failed(node, start, rest);
-        assert_eq!(breakers.passage(node, start + rest), Passage::Open);
-        assert_eq!(breakers.passage(node, start + rest * 2), Passage::HalfOpen);
+        assert_eq!(breakers.passage(node, start + rest), BreakerState::Open);
+        assert_eq!(breakers.passage(node, start + rest * 2), BreakerState::HalfOpen);
         for _ in 0..100 {
             breakers.failed(node, start, rest);
         }
-        assert_eq!(breakers.passage(node, start + rest * 64), Passage::HalfOpen);
+        assert_eq!(breakers.passage(node, start + rest * 64), BreakerState::HalfOpen);
         assert!(!breakers.are_closed());
         breakers.reached(node);
         assert!(breakers.are_closed());
-        assert_eq!(breakers.passage(node, start), Passage::Closed);
+        assert_eq!(breakers.passage(node, start), BreakerState::Closed);
     }
 }

@@ -1,7 +1,7 @@
-//! What a cancel request to a server needs, and whether one is on its way.
+//! The cancel key of a server connection, and tracking of cancel requests in flight.
 //!
-//! A request that arrives stops whatever the connection works on then. So nobody else is lent a connection, nor is the
-//! same client again, before the requests have arrived that were meant for what it did before.
+//! A cancel request interrupts whatever the connection is running when the request arrives. A connection is therefore
+//! not reassigned, even to the same client, until all cancel requests for its earlier work have arrived.
 
 use std::cell::Cell;
 use std::io;
@@ -66,7 +66,7 @@ impl CancelKey {
     /// # Errors
     /// The server was not reached, or has not answered in time.
     pub(crate) async fn send(&self, servers: &Servers) -> io::Result<()> {
-        let way = Way::begin(self);
+        let way = InFlightGuard::begin(self);
         let patience = Duration::from_millis(servers.config().connect_timeout_ms);
         let sent = timeout(patience, async {
             let mut io = servers.connect(&self.address).await?;
@@ -84,21 +84,21 @@ impl CancelKey {
     }
 }
 
-/// A request on its way, until it ends.
-struct Way<'a> {
+/// Marks a cancel request as in flight until dropped.
+struct InFlightGuard<'a> {
     key: &'a CancelKey,
     /// It may be with the server, which has not said so.
     is_sent: Cell<bool>,
 }
 
-impl<'a> Way<'a> {
+impl<'a> InFlightGuard<'a> {
     fn begin(key: &'a CancelKey) -> Self {
         key.pending.set(key.pending.get() + 1);
         Self { key, is_sent: Cell::new(false) }
     }
 }
 
-impl Drop for Way<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         if self.is_sent.get() {
             self.key.is_lost.set(true);

@@ -1,9 +1,9 @@
-//! Who listens to what on one shared connection, and how a client's channels come to it and leave it so that the
-//! client misses no notification and gets none twice. Pure.
+//! The channel subscriptions of one shared connection, and a handover protocol that neither loses nor duplicates
+//! notifications. No I/O.
 //!
-//! All sessions of one database read the same queue of notifications, in the order of the commits. To hand a client's
-//! channels from one connection to another, a *token* is notified on a channel that both listen to: whatever stands in
-//! front of it in the queue is the first one's to deliver, whatever stands behind it the other's.
+//! All sessions of a database read the same notification queue, in commit order. To move a client's channels between
+//! two connections, a *token* is sent on a channel that both listen on. The first connection delivers the notifications
+//! before the token, and the second delivers those after it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -19,9 +19,9 @@ struct Member {
     until: Option<Token>,
 }
 
-/// What a token has brought about.
+/// The effect of receiving a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Passed<K> {
+pub(crate) enum TokenEffect<K> {
     /// From here on the client gets what its channels bring.
     Begins(K),
     /// The client has got what was in front of the token, and is not a member any more.
@@ -86,12 +86,12 @@ impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
     }
 
     /// The connection has read a token.
-    pub(crate) fn token(&mut self, token: Token) -> Option<Passed<K>> {
+    pub(crate) fn token(&mut self, token: Token) -> Option<TokenEffect<K>> {
         let ends = |member: &Member| member.until == Some(token);
         if let Some(ended) = self.members.iter().find(|(_, member)| ends(member)) {
             let key = *ended.0;
             self.leave(key, None);
-            return Some(Passed::Ended(key));
+            return Some(TokenEffect::Ended(key));
         }
         let mut begun = None;
         for (key, member) in &mut self.members {
@@ -100,7 +100,7 @@ impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
                 begun = Some(*key);
             }
         }
-        begun.map(Passed::Begins)
+        begun.map(TokenEffect::Begins)
     }
 
     /// The clients that get what this channel brings now.

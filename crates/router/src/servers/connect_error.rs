@@ -1,4 +1,4 @@
-//! Why no connection to a server could be had.
+//! The error for a failed attempt to connect to a server.
 
 use std::io;
 
@@ -8,12 +8,12 @@ use rustix::io::Errno;
 /// Why a node's server cannot be used now.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
-    #[error("{address} cannot be reached: {why}")]
+    #[error("could not connect to {address}: {why}")]
     Unreachable { address: String, why: String },
     /// That says nothing of the server.
-    #[error("this agent has nothing left to connect to {address} with: {why}")]
+    #[error("this agent has insufficient resources to connect to {address}: {why}")]
     Exhausted { address: String, why: String },
-    #[error("{address} answered: {text}")]
+    #[error("{address} rejected the connection: {text}")]
     Refused { address: String, text: String, sqlstate: String, raw: Bytes },
 }
 

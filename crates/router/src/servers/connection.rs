@@ -1,4 +1,4 @@
-//! A connection to a node's PostgreSQL server: opening it as a client's role, and what is known of its session.
+//! A connection to a node's PostgreSQL server: logging in as a client's role, and the known state of the session.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use bytes::{Buf as _, Bytes, BytesMut};
 use postgres_protocol::message::frontend as sasl;
 use synapsedb_core::ids::NodeId;
-use synapsedb_pg::scram::{Channel, ClientExchange, Keys};
+use synapsedb_pg::scram::{Channel, ClientExchange, Keys, ScramError};
 use synapsedb_pg::wire::{backend, frontend};
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
 
 use super::Servers;
-use super::backends::Listed;
+use super::backends::BackendRegistration;
 use super::cancel_key::CancelKey;
 use super::connect_error::ConnectError;
 use super::dial::Address;
-use super::expected::Expected;
-use super::prepared::Prepared;
+use super::pending_responses::PendingResponses;
+use super::prepared::PreparedStatements;
 use super::settings::Settings;
 use crate::wire::messages;
 use crate::wire::socket::Socket;
@@ -45,11 +45,11 @@ pub(crate) struct Connection {
     pub(crate) reported: Rc<Settings>,
     /// What it had reported when it was opened: the values that RESET goes back to.
     pub(crate) reported_first: Rc<Settings>,
-    pub(crate) prepared: Prepared,
+    pub(crate) prepared: PreparedStatements,
     /// Whose unnamed statement it has (the client's number, and its count of unnamed statements), and the request that
     /// has prepared it.
     pub(crate) unnamed: Option<((u64, u64), u64)>,
-    pub(crate) expected: Expected,
+    pub(crate) expected: PendingResponses,
     /// Its session has opened an endpoint bracket in the WAL, which the router must close.
     pub(crate) is_bracketed: bool,
     /// As in the last ReadyForQuery.
@@ -70,7 +70,7 @@ pub(crate) struct Connection {
     /// A question of the router's own was given up: the answer must reach no client.
     pub(super) is_cut: bool,
     failed: watch::Receiver<BTreeSet<NodeId>>,
-    _listed: Listed,
+    _listed: BackendRegistration,
 }
 
 impl Connection {
@@ -106,7 +106,7 @@ impl Connection {
     ///
     /// # Errors
     /// The connection broke, or the server's error.
-    pub(crate) async fn ask(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, AskError> {
+    pub(crate) async fn ask(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, QueryError> {
         let (node, mut failed, until) =
             (self.node(), self.failed.clone(), Instant::now() + FAILED_ASKED_FOR);
         let given_up = async {
@@ -125,22 +125,22 @@ impl Connection {
         }
         self.io.cut();
         self.is_cut = true;
-        Err(AskError::Broken(io::Error::other(format!("node {node} does not answer"))))
+        Err(QueryError::Broken(io::Error::other(format!("node {node} is not responding"))))
     }
 
-    async fn exchange(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, AskError> {
+    async fn exchange(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, QueryError> {
         let mut request = BytesMut::new();
         frontend::query(&mut request, sql)
-            .map_err(|error| AskError::Broken(io::Error::other(error.to_string())))?;
-        self.io.say(&request).await.map_err(AskError::Broken)?;
+            .map_err(|error| QueryError::Broken(io::Error::other(error.to_string())))?;
+        self.io.say(&request).await.map_err(QueryError::Broken)?;
         let (mut rows, mut failed) = (Vec::new(), None);
         let mut buffer = BytesMut::from(std::mem::take(&mut self.inbox).as_slice());
         loop {
             let (tag, body) = next_message(&mut self.io, &mut buffer, usize::MAX)
                 .await
-                .map_err(AskError::Broken)?;
+                .map_err(QueryError::Broken)?;
             match tag {
-                backend::DATA_ROW => rows.push(row(&body).map_err(AskError::Broken)?),
+                backend::DATA_ROW => rows.push(row(&body).map_err(QueryError::Broken)?),
                 backend::ERROR_RESPONSE => {
                     failed = messages::error_field(&body, b'M').map(str::to_owned);
                     self.note_last_words(&body);
@@ -150,7 +150,7 @@ impl Connection {
                 backend::READY_FOR_QUERY => {
                     self.status = body.first().copied().unwrap_or(b'I');
                     self.hear(&mut buffer);
-                    return failed.map_or(Ok(rows), |text| Err(AskError::Refused(text)));
+                    return failed.map_or(Ok(rows), |text| Err(QueryError::Refused(text)));
                 }
                 _ => {}
             }
@@ -186,13 +186,39 @@ impl Connection {
     }
 }
 
-/// Why a statement of the router's own did not run.
+/// Why one of the router's own statements failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AskError {
-    #[error("the connection broke: {0}")]
+pub(crate) enum QueryError {
+    #[error("the connection was lost: {0}")]
     Broken(io::Error),
     #[error("{0}")]
     Refused(String),
+}
+
+/// Why the router could not authenticate to a server.
+#[derive(Debug, thiserror::Error)]
+enum AuthenticationError {
+    #[error("the server sent an empty authentication request")]
+    EmptyRequest,
+    #[error(
+        "the server requested a password, but no client of the role has authenticated with one"
+    )]
+    NoKeys,
+    #[error("the server does not offer SCRAM-SHA-256, the only mechanism that the router supports")]
+    NoScram,
+    #[error("the server sent a SASL message before the exchange had started")]
+    OutOfSequence,
+    #[error(
+        "the server requested a cleartext or MD5 password, but the router supports only scram-sha-256: set \
+         password_encryption, then set the role's password again"
+    )]
+    WeakMethod,
+    #[error("the server requested unsupported authentication method {0}")]
+    UnsupportedMethod(u32),
+    #[error(transparent)]
+    Scram(#[from] ScramError),
+    #[error(transparent)]
+    Encode(#[from] io::Error),
 }
 
 /// The fields of a DataRow in text.
@@ -203,8 +229,8 @@ fn row(body: &Bytes) -> io::Result<Vec<Option<String>>> {
     Ok(row.values().iter().map(|value| value.as_ref().map(text)).collect())
 }
 
-/// A login's outcome: the session, and what the server said that a client should see.
-pub(crate) struct Opened {
+/// A newly opened server connection, with the server's notices for the client.
+pub(crate) struct NewConnection {
     pub(crate) server: Connection,
     /// NoticeResponses, as they came.
     pub(crate) notices: Vec<u8>,
@@ -219,12 +245,12 @@ pub(crate) async fn open(
     parameters: &[(String, String)],
     keys: Option<&Arc<Keys>>,
     servers: &Servers,
-) -> Result<Opened, ConnectError> {
+) -> Result<NewConnection, ConnectError> {
     let patience = Duration::from_millis(servers.config().connect_timeout_ms);
     match timeout(patience, login(address, parameters, keys, servers)).await {
         Ok(outcome) => outcome,
         Err(_) => {
-            let why = format!("no answer within {patience:?}");
+            let why = format!("no response within {patience:?}");
             Err(ConnectError::Unreachable { address: address.tcp.clone(), why })
         }
     }
@@ -235,7 +261,7 @@ async fn login(
     parameters: &[(String, String)],
     keys: Option<&Arc<Keys>>,
     servers: &Servers,
-) -> Result<Opened, ConnectError> {
+) -> Result<NewConnection, ConnectError> {
     let unreachable = |why: String| ConnectError::Unreachable { address: address.tcp.clone(), why };
     let broken = |error: io::Error| unreachable(error.to_string());
     let connected = servers.connect(address).await;
@@ -255,7 +281,8 @@ async fn login(
         match tag {
             backend::AUTHENTICATION => {
                 out.clear();
-                answer(&body, keys, &end_point, &mut exchange, &mut out).map_err(unreachable)?;
+                authenticate(&body, keys, &end_point, &mut exchange, &mut out)
+                    .map_err(|error| unreachable(error.to_string()))?;
                 io.say(&out).await.map_err(broken)?;
             }
             backend::PARAMETER_STATUS => {
@@ -275,7 +302,7 @@ async fn login(
                 let mut server = new(io, cancel, reported, servers);
                 // A session that is ended at once says so right behind.
                 server.inbox = buffer.to_vec();
-                return Ok(Opened { server, notices });
+                return Ok(NewConnection { server, notices });
             }
             _ => {}
         }
@@ -294,9 +321,9 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         guarded: false,
         reported_first: Rc::clone(&reported),
         reported,
-        prepared: Prepared::default(),
+        prepared: PreparedStatements::default(),
         unnamed: None,
-        expected: Expected::default(),
+        expected: PendingResponses::default(),
         is_bracketed: false,
         status: b'I',
         inbox: Vec::new(),
@@ -318,8 +345,8 @@ fn not_the_server(address: &Address, body: &[u8]) -> Option<ConnectError> {
     (messages::error_field(body, b'C') == Some("28000")).then(|| {
         let text = messages::error_field(body, b'M').unwrap_or_default();
         let why = format!(
-            "what answers there by TLS is not the server that knows the password (\"{text}\"): a proxy that ends TLS \
-             stands in between, or an attacker; router.server_tls = \"off\" would not notice"
+            "the TLS peer is not the server that knows the password (\"{text}\"): a TLS-terminating proxy or an \
+             attacker is intercepting the connection; router.server_tls = \"off\" would not detect this"
         );
         ConnectError::Unreachable { address: address.tcp.clone(), why }
     })
@@ -337,49 +364,35 @@ fn refused(address: &Address, body: &[u8]) -> ConnectError {
     }
 }
 
-/// Answers a request for authentication.
-fn answer(
+/// Writes the response to an authentication request into `out`.
+fn authenticate(
     mut body: &[u8],
     keys: Option<&Arc<Keys>>,
     end_point: &Option<Vec<u8>>,
     exchange: &mut Option<ClientExchange>,
     out: &mut BytesMut,
-) -> Result<(), String> {
-    let kind = body.try_get_u32().map_err(|_| "it asked for nothing".to_owned())?;
-    match kind {
-        0 => {
-            *exchange = None;
-            Ok(())
-        }
+) -> Result<(), AuthenticationError> {
+    let method = body.try_get_u32().map_err(|_| AuthenticationError::EmptyRequest)?;
+    match method {
+        0 => *exchange = None,
         10 => {
-            let keys = keys.ok_or("it asks for a password, and the role has proved none")?;
+            let keys = keys.ok_or(AuthenticationError::NoKeys)?;
             let offered: Vec<&[u8]> = body.split(|byte| *byte == 0).collect();
-            let channel = Channel::choose(end_point.clone(), &offered)
-                .ok_or("it offers no SCRAM-SHA-256, and nothing else is passed on")?;
-            let begun = ClientExchange::new(Arc::clone(keys), channel, rand::random());
-            sasl::sasl_initial_response(begun.mechanism(), &begun.first(), out)
-                .map_err(|error| error.to_string())?;
-            *exchange = Some(begun);
-            Ok(())
+            let channel =
+                Channel::choose(end_point.clone(), &offered).ok_or(AuthenticationError::NoScram)?;
+            let started = ClientExchange::new(Arc::clone(keys), channel, rand::random());
+            sasl::sasl_initial_response(started.mechanism(), &started.first(), out)?;
+            *exchange = Some(started);
         }
         11 => {
-            let begun = exchange.as_mut().ok_or("it continued what had not begun")?;
-            let reply = begun.reply(body).map_err(|error| error.to_string())?;
-            sasl::sasl_response(&reply, out).map_err(|error| error.to_string())
+            let started = exchange.as_mut().ok_or(AuthenticationError::OutOfSequence)?;
+            sasl::sasl_response(&started.reply(body)?, out)?;
         }
-        12 => {
-            let begun = exchange.as_ref().ok_or("it ended what had not begun")?;
-            begun.verify(body).map_err(|error| error.to_string())
-        }
-        3 | 5 => {
-            Err("it asks for a password in clear or by MD5; only scram-sha-256 is passed on: set \
-                      password_encryption and the role's password anew"
-                .to_owned())
-        }
-        other => {
-            Err(format!("it asks for authentication by method {other}, which is not passed on"))
-        }
+        12 => exchange.as_ref().ok_or(AuthenticationError::OutOfSequence)?.verify(body)?,
+        3 | 5 => return Err(AuthenticationError::WeakMethod),
+        other => return Err(AuthenticationError::UnsupportedMethod(other)),
     }
+    Ok(())
 }
 
 /// Reads one whole message: tag and body.
@@ -392,7 +405,7 @@ pub(crate) async fn next_message(
         if let Some(&[tag, a, b, c, d]) = buffer.first_chunk() {
             let length = u32::from_be_bytes([a, b, c, d]) as usize;
             if length < 4 || length > bytes_max {
-                let text = format!("a message of {length} bytes");
+                let text = format!("invalid message length {length}");
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
             if buffer.len() > length {
@@ -402,7 +415,7 @@ pub(crate) async fn next_message(
             }
         }
         if io.read_buf(buffer).await? == 0 {
-            let text = "it closed the connection instead of answering";
+            let text = "the server closed the connection unexpectedly";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
         }
     }

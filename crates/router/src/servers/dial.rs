@@ -1,4 +1,4 @@
-//! The way to a node's PostgreSQL server: its unix socket beside this agent, or TCP, by TLS or in clear.
+//! Opens a socket to a node's PostgreSQL server: the local Unix socket, or TCP with or without TLS.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use synapsedb_cluster::tls;
-use synapsedb_cluster::tls::version_one::{Signatures, Verifier};
+use synapsedb_cluster::tls::x509_v1::{Signatures, Verifier};
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::scram::tls_server_end_point;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -104,13 +104,14 @@ impl Dialer {
             b'S' => self.encrypt(&address.tcp, stream).await,
             b'N' if self.mode == ServerTls::Prefer => Ok(Socket::Tcp(stream)),
             b'N' => Err(io::Error::other(format!(
-                "the server offers no TLS, and router.server_tls is \"{}\": switch `ssl` on in that server, or set \
-                 the key to \"prefer\"",
+                "the server offers no TLS, and router.server_tls is \"{}\": enable `ssl` on that server, or set \
+                 router.server_tls to \"prefer\"",
                 self.mode.name()
             ))),
             other => {
                 let other = char::from(other).escape_default();
-                let text = format!("it answers a request for TLS with '{other}', not with S or N");
+                let text =
+                    format!("invalid response '{other}' to the TLS request, expected S or N");
                 Err(io::Error::new(io::ErrorKind::InvalidData, text))
             }
         }
@@ -118,9 +119,8 @@ impl Dialer {
 
     async fn encrypt(&self, address: &str, stream: Tcp) -> io::Result<Socket> {
         let host = host_of(address);
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            io::Error::other(format!("\"{host}\" can be in no certificate, as TLS with it needs"))
-        })?;
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|_| io::Error::other(format!("\"{host}\" is not a valid TLS server name")))?;
         match self.connector.connect(name, stream).await {
             Ok(stream) => Ok(Socket::Tls(Box::new(stream.into()))),
             Err(error) => Err(io::Error::new(error.kind(), self.failed(&error))),
@@ -131,9 +131,9 @@ impl Dialer {
         let inner = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
         match inner {
             Some(rustls::Error::InvalidCertificate(why)) => format!(
-                "its certificate is not accepted: {why}; router.server_tls is \"{}\": the certificate must be of an \
-                 authority in router.server_tls_ca_file (the cluster's own if that is empty), valid now, and have the \
-                 host of the server's address among its alternative names",
+                "could not verify the server certificate: {why}; router.server_tls is \"{}\": the certificate must \
+                 be signed by a CA in router.server_tls_ca_file (the cluster CA if that is empty), be currently \
+                 valid, and list the server's host among its subject alternative names",
                 self.mode.name()
             ),
             _ => format!("the TLS handshake failed: {error}"),

@@ -1,8 +1,8 @@
-//! What operators hold back: the databases that are paused, and those that are disabled.
+//! The databases that operators have paused or disabled.
 
 use std::collections::BTreeSet;
 
-use super::workers::Order;
+use super::workers::AdminCommand;
 
 /// The databases that are paused and disabled, on one worker; those of one agent agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,34 +39,34 @@ impl Holds {
     }
 
     /// Takes note of an order.
-    pub(crate) fn change(&mut self, order: &Order) {
+    pub(crate) fn change(&mut self, order: &AdminCommand) {
         match order {
-            Order::Pause(Some(name)) | Order::Kill(Some(name)) => {
+            AdminCommand::Pause(Some(name)) | AdminCommand::Kill(Some(name)) => {
                 self.paused.insert(name.clone());
             }
-            Order::Pause(None) | Order::Kill(None) => self.all = true,
-            Order::Resume(Some(name)) => {
+            AdminCommand::Pause(None) | AdminCommand::Kill(None) => self.all = true,
+            AdminCommand::Resume(Some(name)) => {
                 self.paused.remove(name);
             }
-            Order::Resume(None) => {
+            AdminCommand::Resume(None) => {
                 self.all = false;
                 self.paused.clear();
             }
-            Order::Disable(name) => {
+            AdminCommand::Disable(name) => {
                 self.disabled.insert(name.clone());
             }
-            Order::Enable(name) => {
+            AdminCommand::Enable(name) => {
                 self.disabled.remove(name);
             }
-            Order::Reload
-            | Order::Writing(_)
-            | Order::Working(_)
-            | Order::Lasting(_)
-            | Order::Reconnect(_)
-            | Order::Count(_)
-            | Order::KillClient(_)
-            | Order::CloseIdle(_)
-            | Order::CloseIdleOf(_) => {}
+            AdminCommand::Reload
+            | AdminCommand::Writing(_)
+            | AdminCommand::Working(_)
+            | AdminCommand::Lasting(_)
+            | AdminCommand::Reconnect(_)
+            | AdminCommand::Count(_)
+            | AdminCommand::KillClient(_)
+            | AdminCommand::CloseIdle(_)
+            | AdminCommand::CloseIdleOf(_) => {}
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Server connections: how they are opened, pooled by role and database, and lent to clients.
+//! Server connections: opening them, pooling them by role and database, and assigning them to clients.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
@@ -12,17 +12,17 @@ use synapsedb_core::ids::NodeId;
 use tokio::sync::watch;
 
 use crate::config::Config;
-use crate::config::reload::Current;
+use crate::config::reload::ActiveConfig;
 use crate::metrics::Metrics;
 use crate::wire::event_loop::EventLoop;
 use crate::wire::socket::Socket;
 use account::Account;
-use breaker::{Breakers, Passage};
+use breaker::{BreakerState, Breakers};
 use connect_error::ConnectError;
 use dial::{Address, Dialer};
 use holds::Holds;
 use settings::Interner;
-use workers::{Order, Workers};
+use workers::{AdminCommand, Workers};
 
 pub(crate) mod account;
 pub(crate) mod backends;
@@ -33,14 +33,14 @@ pub(crate) mod channels;
 pub(crate) mod connect_error;
 pub(crate) mod connection;
 pub(crate) mod dial;
-pub(crate) mod expected;
 pub(crate) mod holds;
-pub(crate) mod leftovers;
 mod outages;
+pub(crate) mod pending_responses;
 pub(crate) mod pool;
 pub(crate) mod prepared;
 pub(crate) mod queue;
 pub(crate) mod session_entry;
+pub(crate) mod session_state;
 pub(crate) mod settings;
 pub(crate) mod shared_listener;
 pub(crate) mod subscriber;
@@ -49,7 +49,7 @@ pub(crate) mod workers;
 
 /// The server connections of one worker, and what they need: the accounts with their pools, and the way to the servers.
 pub(crate) struct Servers {
-    config: Current,
+    config: ActiveConfig,
     pub(crate) events: Rc<EventLoop>,
     pub(crate) metrics: Arc<Metrics>,
     /// Settings of sessions: equal ones are one value.
@@ -69,7 +69,7 @@ pub(crate) struct Servers {
 
 impl Servers {
     pub(crate) fn new(
-        config: Current,
+        config: ActiveConfig,
         events: Rc<EventLoop>,
         metrics: Arc<Metrics>,
         workers: Arc<Workers>,
@@ -136,7 +136,7 @@ impl Servers {
 
     /// Carries out what an order says of accounts and pools; how many server connections are open in the databases that
     /// it is about.
-    pub(crate) fn carry_out(&self, order: &Order) -> u64 {
+    pub(crate) fn carry_out(&self, order: &AdminCommand) -> u64 {
         self.holds.borrow_mut().change(order);
         let mut open = 0;
         for account in self.accounts() {
@@ -144,27 +144,29 @@ impl Servers {
             if !order.is_about(&account.database) {
                 continue;
             }
-            if matches!(order, Order::Reload) {
+            if matches!(order, AdminCommand::Reload) {
                 account.pooling.set(self.config().pooling(&account.user, &account.database));
             }
             for pool in account.pools() {
                 match order {
-                    Order::Reload => pool.fit(),
-                    Order::Pause(_) | Order::Kill(_) | Order::Reconnect(_) => pool.renew(),
-                    Order::CloseIdle(_) => {
+                    AdminCommand::Reload => pool.fit(),
+                    AdminCommand::Pause(_) | AdminCommand::Kill(_) | AdminCommand::Reconnect(_) => {
+                        pool.renew()
+                    }
+                    AdminCommand::CloseIdle(_) => {
                         account.cool();
                         pool.close_idle();
                     }
-                    Order::CloseIdleOf(user) if account.user == *user => pool.close_idle(),
-                    Order::Writing(_)
-                    | Order::Working(_)
-                    | Order::Lasting(_)
-                    | Order::Resume(_)
-                    | Order::Count(_)
-                    | Order::Disable(_)
-                    | Order::Enable(_)
-                    | Order::KillClient(_)
-                    | Order::CloseIdleOf(_) => {}
+                    AdminCommand::CloseIdleOf(user) if account.user == *user => pool.close_idle(),
+                    AdminCommand::Writing(_)
+                    | AdminCommand::Working(_)
+                    | AdminCommand::Lasting(_)
+                    | AdminCommand::Resume(_)
+                    | AdminCommand::Count(_)
+                    | AdminCommand::Disable(_)
+                    | AdminCommand::Enable(_)
+                    | AdminCommand::KillClient(_)
+                    | AdminCommand::CloseIdleOf(_) => {}
                 }
                 open += pool.counts().open as u64;
             }
@@ -185,11 +187,11 @@ impl Servers {
     }
 
     /// What the node's breaker lets through.
-    pub(crate) fn passage(&self, node: NodeId) -> Passage {
+    pub(crate) fn passage(&self, node: NodeId) -> BreakerState {
         let breakers = self.breakers.borrow();
         // Every transaction asks, and the clock would cost more than the answer.
         if breakers.are_closed() {
-            return Passage::Closed;
+            return BreakerState::Closed;
         }
         breakers.passage(node, Instant::now())
     }
@@ -207,7 +209,7 @@ impl Servers {
     /// Only a server that cannot be reached opens the breaker: one that refuses is there.
     pub(crate) fn failed_to_reach(&self, node: NodeId, error: &ConnectError) {
         self.metrics.connect_failure(node.get());
-        tracing::debug!(%node, "a server connection could not be opened: {error}");
+        tracing::debug!(%node, "could not open a server connection: {error}");
         if matches!(error, ConnectError::Unreachable { .. }) {
             self.breakers.borrow_mut().failed(node, Instant::now(), self.rest());
             self.workers.outages.failed(node);
@@ -223,7 +225,8 @@ impl Servers {
         if !error.is_too_many() {
             return;
         }
-        let (workers, order) = (Arc::clone(&self.workers), Order::CloseIdleOf(user.to_owned()));
+        let (workers, order) =
+            (Arc::clone(&self.workers), AdminCommand::CloseIdleOf(user.to_owned()));
         self.events.spawn(async move { _ = workers.order(&order).await });
     }
 }

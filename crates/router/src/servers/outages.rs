@@ -1,9 +1,9 @@
-//! Which servers this agent's router gets no connection to, for the primary to hear of it.
+//! Tracks the servers that this router cannot connect to, so that they can be reported to the primary.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use synapsedb_core::ids::NodeId;
 
 /// For so long all attempts must have failed.
@@ -30,7 +30,7 @@ impl Outages {
     }
 
     fn recent(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, Instant)>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, (_, last)| last.elapsed() < REMEMBERED_FOR);
         all
     }

@@ -1,4 +1,4 @@
-//! The server connections of one role in one database of one node: lent to clients, in the order in which they ask.
+//! The pool of server connections for one role, database and node. Clients are served in order of arrival.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -64,9 +64,9 @@ enum Purpose {
     Ahead,
 }
 
-/// Why a client got no connection.
+/// Why a client could not get a connection from a pool.
 #[derive(Debug)]
-pub(crate) enum NoConnection {
+pub(crate) enum CheckoutError {
     /// The server could not be reached, or refused.
     Connect(ConnectError),
     /// All connections were in use for too long.
@@ -127,10 +127,10 @@ impl Pool {
         baseline: &Rc<Baseline>,
         wanted: (&Rc<Settings>, bool),
         patience: Duration,
-    ) -> Result<Box<Connection>, NoConnection> {
+    ) -> Result<Box<Connection>, CheckoutError> {
         let waiter = Waiter::new(baseline, wanted, patience);
         self.waiting.push(&waiter);
-        let _place = Queued { pool: self, waiter: &waiter };
+        let _place = QueueGuard { pool: self, waiter: &waiter };
         self.serve_waiting();
         self.watch();
         poll_fn(|cx| waiter.poll_got(cx)).await
@@ -202,7 +202,7 @@ impl Pool {
             && waited >= first.patience
         {
             self.waiting.pop();
-            first.give(Err(NoConnection::Timeout { waited, size: self.size_max() }));
+            first.give(Err(CheckoutError::Timeout { waited, size: self.size_max() }));
         }
     }
 
@@ -311,7 +311,7 @@ impl Pool {
             return;
         }
         for waiter in self.waiting.take() {
-            waiter.give(Err(NoConnection::Connect(error.clone())));
+            waiter.give(Err(CheckoutError::Connect(error.clone())));
         }
     }
 
@@ -428,13 +428,13 @@ impl Pool {
     }
 }
 
-/// A client's place in the queue; dropped, it is given up, and a connection that was just handed over goes back.
-struct Queued<'a> {
+/// A client's position in the queue. Dropping it leaves the queue and releases a connection that was just assigned.
+struct QueueGuard<'a> {
     pool: &'a Rc<Pool>,
     waiter: &'a Rc<Waiter>,
 }
 
-impl Drop for Queued<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         if let Some(Ok(server)) = self.pool.waiting.leave(self.waiter) {
             self.pool.give_back(server);

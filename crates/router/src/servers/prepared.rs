@@ -1,25 +1,25 @@
-//! The router's prepared statements on one server connection: which are there by the answers that have come, and which
-//! will be when all is done that was sent. Pure.
+//! The router's prepared statements on one server connection: those that responses have confirmed, and those that will
+//! exist once all sent messages are processed. No I/O.
 //!
-//! A server passes over what follows an error, up to the next Sync. So a request may rely on what an earlier one was to
-//! prepare only when the answer to that has come; until then it has the statement prepared once more.
+//! After an error, a server skips messages up to the next Sync. A request can therefore rely on a statement that an
+//! earlier request prepares only after the response has arrived; until then, it prepares the statement again.
 
 use std::collections::HashMap;
 
-use super::expected::StatementId;
+use super::pending_responses::StatementId;
 
-/// The statements that one server connection has, or is to have.
+/// The statements that are prepared, or being prepared, on one server connection.
 #[derive(Debug, Default)]
-pub(crate) struct Prepared {
-    known: HashMap<StatementId, Known>,
+pub(crate) struct PreparedStatements {
+    known: HashMap<StatementId, StatementState>,
     clock: u64,
     /// How many of them will be there.
     count: usize,
 }
 
-/// Without messages on their way it is there.
+/// The state of one statement. The statement exists on the server if no messages for it are in flight.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct StatementState {
     /// The time of its last use.
     used: u64,
     is_there: bool,
@@ -31,25 +31,25 @@ struct Known {
     request: u64,
 }
 
-/// What must be sent before a statement can be used.
+/// The messages that must be sent before a statement can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum PrepareAction {
     Nothing,
     Parse,
     /// A Close in front of the Parse: whether the statement is there will be known too late.
     CloseAndParse,
 }
 
-impl Prepared {
+impl PreparedStatements {
     /// A request uses a statement.
-    pub(crate) fn need(&mut self, id: StatementId, request: u64) -> Need {
+    pub(crate) fn need(&mut self, id: StatementId, request: u64) -> PrepareAction {
         self.clock += 1;
         match self.known.get_mut(&id) {
-            None => Need::Parse,
+            None => PrepareAction::Parse,
             Some(known) => {
                 known.used = self.clock;
                 let is_sure = known.due == 0 || known.will_be && known.request == request;
-                if is_sure { Need::Nothing } else { Need::CloseAndParse }
+                if is_sure { PrepareAction::Nothing } else { PrepareAction::CloseAndParse }
             }
         }
     }
@@ -60,11 +60,11 @@ impl Prepared {
     }
 
     /// What was needed is sent; `Nothing` changes nothing.
-    pub(crate) fn send(&mut self, id: StatementId, request: u64, need: Need) {
+    pub(crate) fn send(&mut self, id: StatementId, request: u64, need: PrepareAction) {
         let messages = match need {
-            Need::Nothing => return,
-            Need::Parse => 1,
-            Need::CloseAndParse => 2,
+            PrepareAction::Nothing => return,
+            PrepareAction::Parse => 1,
+            PrepareAction::CloseAndParse => 2,
         };
         let known = self.known.entry(id).or_default();
         self.count += usize::from(!known.will_be);
@@ -139,9 +139,9 @@ mod tests {
         Answer,
     }
 
-    /// What was sent.
+    /// A message that was sent to the server.
     #[derive(Clone, Copy, Debug)]
-    enum Sent {
+    enum SentMessage {
         Parse(StatementId),
         Close(StatementId),
         Use(StatementId),
@@ -163,7 +163,7 @@ mod tests {
         #[test]
         fn what_is_used_is_there(steps in prop::collection::vec(step(), 0..200)) {
             const MAX: usize = 3;
-            let (mut prepared, mut request) = (Prepared::default(), 0);
+            let (mut prepared, mut request) = (PreparedStatements::default(), 0);
             let mut way = std::collections::VecDeque::new();
             let (mut server, mut skips) = (BTreeSet::new(), false);
             for step in steps.into_iter().chain([Step::Sync]).chain([Step::Answer; 2_000]) {
@@ -171,36 +171,36 @@ mod tests {
                     Step::Use(id) => {
                         let need = prepared.need(id, request);
                         prepared.send(id, request, need);
-                        if need == Need::CloseAndParse {
-                            way.push_back(Sent::Close(id));
+                        if need == PrepareAction::CloseAndParse {
+                            way.push_back(SentMessage::Close(id));
                         }
-                        if need != Need::Nothing {
+                        if need != PrepareAction::Nothing {
                             while let Some(evicted) = prepared.evict(MAX, request) {
                                 prop_assert_ne!(evicted, id);
-                                way.push_back(Sent::Close(evicted));
+                                way.push_back(SentMessage::Close(evicted));
                             }
-                            way.push_back(Sent::Parse(id));
+                            way.push_back(SentMessage::Parse(id));
                         }
-                        way.push_back(Sent::Use(id));
+                        way.push_back(SentMessage::Use(id));
                     }
-                    Step::Fail => way.push_back(Sent::Fail),
+                    Step::Fail => way.push_back(SentMessage::Fail),
                     Step::Sync => {
-                        way.push_back(Sent::Sync);
+                        way.push_back(SentMessage::Sync);
                         request += 1;
                     }
                     Step::Answer => match way.pop_front() {
-                        Some(Sent::Sync) => skips = false,
-                        Some(Sent::Parse(id) | Sent::Close(id)) if skips => prepared.skipped(id),
-                        Some(Sent::Parse(id)) => {
+                        Some(SentMessage::Sync) => skips = false,
+                        Some(SentMessage::Parse(id) | SentMessage::Close(id)) if skips => prepared.skipped(id),
+                        Some(SentMessage::Parse(id)) => {
                             prop_assert!(server.insert(id), "{} is there already", id);
                             prepared.answered(id, true);
                         }
-                        Some(Sent::Close(id)) => {
+                        Some(SentMessage::Close(id)) => {
                             server.remove(&id);
                             prepared.answered(id, false);
                         }
-                        Some(Sent::Use(id)) => prop_assert!(skips || server.contains(&id), "{}", id),
-                        Some(Sent::Fail) => skips = true,
+                        Some(SentMessage::Use(id)) => prop_assert!(skips || server.contains(&id), "{}", id),
+                        Some(SentMessage::Fail) => skips = true,
                         None => {}
                     },
                 }
@@ -213,17 +213,17 @@ mod tests {
 
     #[test]
     fn the_statement_that_went_unused_for_longest_goes() {
-        let mut prepared = Prepared::default();
+        let mut prepared = PreparedStatements::default();
         for id in [1, 2] {
             let need = prepared.need(id, 0);
             prepared.send(id, 0, need);
             prepared.answered(id, true);
         }
-        assert_eq!((prepared.need(1, 1), prepared.evict(2, 1)), (Need::Nothing, None));
+        assert_eq!((prepared.need(1, 1), prepared.evict(2, 1)), (PrepareAction::Nothing, None));
         assert_eq!(prepared.evict(1, 1), Some(2));
         prepared.answered(2, false);
-        assert_eq!((prepared.count(), prepared.need(2, 2)), (1, Need::Parse));
+        assert_eq!((prepared.count(), prepared.need(2, 2)), (1, PrepareAction::Parse));
         prepared.all_dropped();
-        assert_eq!((prepared.count(), prepared.need(1, 2)), (0, Need::Parse));
+        assert_eq!((prepared.count(), prepared.need(1, 2)), (0, PrepareAction::Parse));
     }
 }

@@ -1,4 +1,4 @@
-//! Clients that wait for a connection of a pool, in the order in which they ask.
+//! The FIFO queue of clients that are waiting for a connection from a pool.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use super::baseline::Baseline;
 use super::connection::Connection;
-use super::pool::NoConnection;
+use super::pool::CheckoutError;
 use super::settings::Settings;
 
-/// What a client gets that has waited.
-pub(crate) type Got = Result<Box<Connection>, NoConnection>;
+/// What a waiting client receives from the pool.
+pub(crate) type Grant = Result<Box<Connection>, CheckoutError>;
 
 /// A client that waits.
 pub(crate) struct Waiter {
@@ -22,13 +22,13 @@ pub(crate) struct Waiter {
     pub(crate) since: Instant,
     /// So long it waits.
     pub(crate) patience: Duration,
-    got: RefCell<Option<Got>>,
+    got: RefCell<Option<Grant>>,
     waker: RefCell<Option<Waker>>,
-    standing: Cell<Standing>,
+    standing: Cell<WaitState>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum WaitState {
     Waits,
     /// It waits no more, and its place in the queue is still there.
     Gone,
@@ -50,18 +50,18 @@ impl Waiter {
             patience,
             got: RefCell::default(),
             waker: RefCell::default(),
-            standing: Cell::new(Standing::Out),
+            standing: Cell::new(WaitState::Out),
         })
     }
 
-    pub(crate) fn give(&self, got: Got) {
+    pub(crate) fn give(&self, got: Grant) {
         *self.got.borrow_mut() = Some(got);
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
         }
     }
 
-    pub(crate) fn poll_got(&self, cx: &mut Context<'_>) -> Poll<Got> {
+    pub(crate) fn poll_got(&self, cx: &mut Context<'_>) -> Poll<Grant> {
         match self.got.borrow_mut().take() {
             Some(got) => Poll::Ready(got),
             None => {
@@ -91,7 +91,7 @@ impl Queue {
     }
 
     pub(crate) fn push(&self, waiter: &Rc<Waiter>) {
-        waiter.standing.set(Standing::Waits);
+        waiter.standing.set(WaitState::Waits);
         self.places.borrow_mut().push_back(Rc::clone(waiter));
     }
 
@@ -99,7 +99,7 @@ impl Queue {
     pub(crate) fn first(&self) -> Option<Rc<Waiter>> {
         loop {
             let first = self.places.borrow().front().cloned()?;
-            if first.standing.get() == Standing::Waits {
+            if first.standing.get() == WaitState::Waits {
                 return Some(first);
             }
             self.pop();
@@ -121,15 +121,15 @@ impl Queue {
     }
 
     fn is_out(&self, waiter: &Waiter) {
-        if waiter.standing.replace(Standing::Out) == Standing::Gone {
+        if waiter.standing.replace(WaitState::Out) == WaitState::Gone {
             self.gone.set(self.gone.get() - 1);
         }
     }
 
     /// This one waits no more. What it was given and has not taken.
-    pub(crate) fn leave(&self, waiter: &Waiter) -> Option<Got> {
-        if waiter.standing.get() == Standing::Waits {
-            waiter.standing.set(Standing::Gone);
+    pub(crate) fn leave(&self, waiter: &Waiter) -> Option<Grant> {
+        if waiter.standing.get() == WaitState::Waits {
+            waiter.standing.set(WaitState::Gone);
             self.gone.set(self.gone.get() + 1);
         }
         waiter.got.borrow_mut().take()

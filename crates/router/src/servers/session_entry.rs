@@ -1,4 +1,4 @@
-//! A client's session as the rest of its worker sees it: who it is, what it does, and how it is told to end.
+//! A client session as the rest of its worker sees it: its identity, its activity, and requests to end it.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::net::SocketAddr;
@@ -15,9 +15,9 @@ use crate::config::{CONSOLE_DATABASE, Endpoint};
 use crate::metrics::EndedBy;
 use crate::wire::messages::Failure;
 
-/// Why a session is told to end, or to let go of its server.
+/// Why a session is requested to end or to release its server connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum EndRequest {
     /// The primary is another node now, or none: the transaction on the old one must end.
     PrimaryChanged(Option<NodeId>),
     /// The agent stops.
@@ -32,7 +32,7 @@ pub(crate) enum End {
 }
 
 /// How a session ended.
-pub(crate) struct Ended {
+pub(crate) struct Termination {
     pub(crate) by: EndedBy,
     /// The client is told this last.
     pub(crate) last: bytes::Bytes,
@@ -40,7 +40,7 @@ pub(crate) struct Ended {
     pub(crate) moves: bool,
 }
 
-impl Ended {
+impl Termination {
     pub(crate) fn quietly(by: EndedBy) -> Self {
         Self { by, last: bytes::Bytes::new(), moves: false }
     }
@@ -81,7 +81,7 @@ pub(crate) fn primary_changed(primary: Option<NodeId>) -> Failure {
 
 /// What a client is told whose transaction may have ended or not.
 pub(crate) const LOOK: &str = "Connect again. A transaction in progress was rolled back, unless its COMMIT had been \
-                               sent: then look whether it took effect.";
+     sent: in that case, check whether it took effect.";
 
 /// What a client is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -152,7 +152,7 @@ pub(crate) struct SessionEntry {
     pub(crate) prepared: Cell<usize>,
     /// Its part in shared listeners, if it has ever listened.
     pub(crate) subscriber: OnceCell<Rc<Subscriber>>,
-    end: Cell<Option<End>>,
+    end: Cell<Option<EndRequest>>,
     missed: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
@@ -180,11 +180,13 @@ impl SessionEntry {
     }
 
     /// Tells the session; what ends it for good stands before what ends its transaction.
-    pub(crate) fn tell(&self, end: End) {
+    pub(crate) fn tell(&self, end: EndRequest) {
         match self.end.get() {
-            Some(End::Draining | End::Killed | End::Deaf) => {}
-            _ if end == End::Missed => self.missed.set(true),
-            Some(End::PrimaryChanged(_) | End::Missed) | None => self.end.set(Some(end)),
+            Some(EndRequest::Draining | EndRequest::Killed | EndRequest::Deaf) => {}
+            _ if end == EndRequest::Missed => self.missed.set(true),
+            Some(EndRequest::PrimaryChanged(_) | EndRequest::Missed) | None => {
+                self.end.set(Some(end))
+            }
         }
         self.wake();
     }
@@ -228,7 +230,7 @@ impl SessionEntry {
         let node = self.node();
         let writes = self.route.get().to == Endpoint::Write;
         if writes && node.is_some_and(|node| Some(node) != primary) {
-            self.tell(End::PrimaryChanged(primary));
+            self.tell(EndRequest::PrimaryChanged(primary));
         }
         let listener =
             self.subscriber.get().and_then(|subscriber| Some((subscriber, subscriber.listener()?)));
@@ -242,17 +244,17 @@ impl SessionEntry {
     }
 
     /// What the session was told; it is woken when it is told more.
-    pub(crate) fn told(&self, cx: &mut Context<'_>) -> Option<End> {
+    pub(crate) fn told(&self, cx: &mut Context<'_>) -> Option<EndRequest> {
         let mut waker = self.waker.borrow_mut();
         if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             *waker = Some(cx.waker().clone());
         }
-        self.end.get().or(self.missed.get().then_some(End::Missed))
+        self.end.get().or(self.missed.get().then_some(EndRequest::Missed))
     }
 
     /// The session has let go of the old primary.
     pub(crate) fn settled(&self) {
-        if let Some(End::PrimaryChanged(_)) = self.end.get() {
+        if let Some(EndRequest::PrimaryChanged(_)) = self.end.get() {
             self.end.set(None);
         }
     }

@@ -1,5 +1,5 @@
-//! The settings of a session as values: what a client wants, what a server connection has, and the SQL that leads from
-//! one to the other.
+//! Session settings as values: the client's desired settings, a server connection's actual settings, and the SQL that
+//! reconciles them.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};

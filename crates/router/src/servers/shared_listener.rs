@@ -1,5 +1,5 @@
-//! A shared listener: one server connection of a role in a database of a node, which listens to the channels of all of
-//! its clients on this worker. What it hears goes to each of them, in the order in which it was committed.
+//! A shared listener: one server connection per role, database and node that listens on the channels of all its clients
+//! on this worker. It delivers notifications to those clients in commit order.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap};
@@ -15,7 +15,7 @@ use super::Servers;
 use super::account::Account;
 use super::baseline::Baseline;
 use super::cancel_key::CancelKey;
-use super::channels::{self, Passed, Registry, Token};
+use super::channels::{self, Registry, Token, TokenEffect};
 use super::connect_error::ConnectError;
 use super::connection::{self, Connection};
 use super::pool::Pool;
@@ -27,15 +27,15 @@ const STEP_MAX: usize = 100;
 /// The longest message that a listener is sent; a notification has less than 8,000 bytes.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
-/// What a listener is to do.
-enum Order {
+/// A command for the task of a shared listener.
+enum ListenerCommand {
     /// Make the server's session listen to what the registry says, and answer when it does.
     Follow(oneshot::Sender<()>),
 }
 
-/// Why channels cannot be listened to through a shared connection.
+/// Why a shared listener cannot take over a client's channels.
 #[derive(Debug)]
-pub(crate) enum NotShared {
+pub(crate) enum SubscribeError {
     /// The listener would have too many.
     Full,
     /// It was lost.
@@ -52,7 +52,7 @@ pub(crate) struct SharedListener {
     registry: RefCell<Registry<u32>>,
     subscribers: RefCell<HashMap<u32, Rc<Subscriber>>>,
     ends: RefCell<HashMap<Token, oneshot::Sender<()>>>,
-    orders: mpsc::UnboundedSender<Order>,
+    orders: mpsc::UnboundedSender<ListenerCommand>,
     tokens: Cell<Token>,
     channels_max: usize,
     lost: Cell<bool>,
@@ -152,24 +152,24 @@ impl SharedListener {
         subscriber: &Rc<Subscriber>,
         channels: &BTreeSet<String>,
         from: Token,
-    ) -> Result<(), NotShared> {
+    ) -> Result<(), SubscribeError> {
         if self.lost.get() {
-            return Err(NotShared::Lost);
+            return Err(SubscribeError::Lost);
         }
         let member = subscriber.pid();
         self.registry.borrow_mut().join(member, channels, from);
         self.subscribers.borrow_mut().insert(member, Rc::clone(subscriber));
         if self.registry.borrow().channels() > self.channels_max {
             self.give_up(member, from);
-            return Err(NotShared::Full);
+            return Err(SubscribeError::Full);
         }
         let (done, listens) = oneshot::channel();
-        let told = self.orders.send(Order::Follow(done)).is_ok();
+        let told = self.orders.send(ListenerCommand::Follow(done)).is_ok();
         if told && listens.await.is_ok() {
             return Ok(());
         }
         self.give_up(member, from);
-        Err(NotShared::Lost)
+        Err(SubscribeError::Lost)
     }
 
     /// Undoes what a client has joined from this token on.
@@ -185,7 +185,7 @@ impl SharedListener {
         self.registry.borrow_mut().leave(member, None);
         self.subscribers.borrow_mut().remove(&member);
         // What nobody listens to is not heard; nobody waits for that.
-        let _ = self.orders.send(Order::Follow(oneshot::channel().0));
+        let _ = self.orders.send(ListenerCommand::Follow(oneshot::channel().0));
     }
 
     /// A client's delivery ends with this token; the answer comes when everything in front of it is delivered.
@@ -241,9 +241,9 @@ impl SharedListener {
 
     fn passed(&self, token: Token) {
         let passed = self.registry.borrow_mut().token(token);
-        if let Some(Passed::Ended(member)) = passed {
+        if let Some(TokenEffect::Ended(member)) = passed {
             self.subscribers.borrow_mut().remove(&member);
-            let _ = self.orders.send(Order::Follow(oneshot::channel().0));
+            let _ = self.orders.send(ListenerCommand::Follow(oneshot::channel().0));
         }
         if let Some(ended) = self.ends.borrow_mut().remove(&token) {
             let _ = ended.send(());
@@ -265,7 +265,7 @@ impl SharedListener {
 async fn run(
     listener: Weak<SharedListener>,
     mut server: Connection,
-    mut todo: mpsc::UnboundedReceiver<Order>,
+    mut todo: mpsc::UnboundedReceiver<ListenerCommand>,
 ) {
     let mut buffer = BytesMut::new();
     let mut step = Step::default();
@@ -282,20 +282,20 @@ async fn run(
         };
         let gone = match event {
             Event::Order(None) => return,
-            Event::Order(Some(Order::Follow(done))) => {
+            Event::Order(Some(ListenerCommand::Follow(done))) => {
                 step.waiting.push(done);
-                while let Ok(Order::Follow(done)) = todo.try_recv() {
+                while let Ok(ListenerCommand::Follow(done)) = todo.try_recv() {
                     step.waiting.push(done);
                 }
-                step.go_on(&listener, &mut server).await
+                step.advance(&listener, &mut server).await
             }
             Event::Message(Ok((tag, body))) => {
                 step.message(&listener, &mut server, tag, &body).await
             }
-            Event::Message(Err(error)) => Err(error.to_string()),
+            Event::Message(Err(error)) => Err(error.into()),
         };
         if let Err(why) = gone {
-            listener.is_gone(&why);
+            listener.is_gone(&why.to_string());
             return;
         }
     }
@@ -303,29 +303,29 @@ async fn run(
 
 enum Event {
     /// `None` when the listener was dropped.
-    Order(Option<Order>),
+    Order(Option<ListenerCommand>),
     Message(std::io::Result<(u8, Bytes)>),
 }
 
 /// What is being changed in the server's session.
 #[derive(Default)]
 struct Step {
-    under_way: Option<(Vec<String>, Vec<String>)>,
+    in_progress: Option<(Vec<String>, Vec<String>)>,
     failed: Option<String>,
     waiting: Vec<oneshot::Sender<()>>,
 }
 
 impl Step {
     fn is_done(&self) -> bool {
-        self.under_way.is_none()
+        self.in_progress.is_none()
     }
 
     /// Begins the next step, or answers those who wait.
-    async fn go_on(
+    async fn advance(
         &mut self,
         listener: &SharedListener,
         server: &mut Connection,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let (begins, ends) = listener.registry.borrow().difference(STEP_MAX);
         if begins.is_empty() && ends.is_empty() {
             for waiting in self.waiting.drain(..) {
@@ -338,9 +338,9 @@ impl Step {
         };
         let sql = of("listen", &begins) + &of("unlisten", &ends);
         let mut request = BytesMut::new();
-        frontend::query(&mut request, &sql).map_err(|error| error.to_string())?;
-        self.under_way = Some((begins, ends));
-        server.io.say(&request).await.map_err(|error| error.to_string())
+        frontend::query(&mut request, &sql)?;
+        self.in_progress = Some((begins, ends));
+        Ok(server.io.say(&request).await?)
     }
 
     async fn message(
@@ -349,7 +349,7 @@ impl Step {
         server: &mut Connection,
         tag: u8,
         body: &[u8],
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         match tag {
             backend::NOTIFICATION_RESPONSE => listener.heard(body),
             backend::ERROR_RESPONSE => {
@@ -358,19 +358,19 @@ impl Step {
             }
             backend::READY_FOR_QUERY => {
                 if let Some(failed) = self.failed.take() {
-                    return Err(failed);
+                    return Err(anyhow::Error::msg(failed));
                 }
-                if let Some(done) = self.under_way.take() {
+                if let Some(done) = self.in_progress.take() {
                     listener.registry.borrow_mut().listens(done);
-                    return self.go_on(listener, server).await;
+                    return self.advance(listener, server).await;
                 }
             }
             _ => {}
         }
         // What it says last, before it closes.
         match self.failed.take() {
-            Some(failed) if tag == backend::ERROR_RESPONSE && self.under_way.is_none() => {
-                Err(failed)
+            Some(failed) if tag == backend::ERROR_RESPONSE && self.in_progress.is_none() => {
+                Err(anyhow::Error::msg(failed))
             }
             failed => {
                 self.failed = failed;

@@ -1,4 +1,4 @@
-//! What a client hears through a shared listener, until it can be told.
+//! Buffers a client's notifications from a shared listener until they can be sent.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 
 use synapsedb_core::ids::NodeId;
 
-use super::session_entry::{End, Ended, SessionEntry};
+use super::session_entry::{EndRequest, SessionEntry, Termination};
 use super::shared_listener::SharedListener;
 use crate::metrics::EndedBy;
 use crate::wire::messages::Failure;
@@ -118,15 +118,15 @@ impl Subscriber {
 
     /// The session must end, for it does not hear any more, or not what it should.
     pub(crate) fn end(&self, by: EndedBy, failure: Failure) {
-        self.tell_end(End::Deaf, by, failure);
+        self.tell_end(EndRequest::Deaf, by, failure);
     }
 
     /// The shared connection is gone.
     pub(crate) fn has_lost(&self, node: NodeId, why: &str) {
-        self.tell_end(End::Missed, EndedBy::Deaf, lost(node, why));
+        self.tell_end(EndRequest::Missed, EndedBy::Deaf, lost(node, why));
     }
 
-    fn tell_end(&self, end: End, by: EndedBy, failure: Failure) {
+    fn tell_end(&self, end: EndRequest, by: EndedBy, failure: Failure) {
         self.deaf.borrow_mut().get_or_insert((by, failure));
         if let Some(entry) = self.entry.upgrade() {
             entry.tell(end);
@@ -134,10 +134,10 @@ impl Subscriber {
     }
 
     /// How the session ends.
-    pub(crate) fn ended(&self) -> Ended {
+    pub(crate) fn ended(&self) -> Termination {
         match &*self.deaf.borrow() {
-            Some((by, failure)) => Ended::telling(*by, failure),
-            None => Ended::quietly(EndedBy::Deaf),
+            Some((by, failure)) => Termination::telling(*by, failure),
+            None => Termination::quietly(EndedBy::Deaf),
         }
     }
 
@@ -150,14 +150,14 @@ impl Subscriber {
 }
 
 const MISSED: &str =
-    "Connect again, LISTEN again, and then look at what may have been notified meanwhile.";
+    "Connect again, LISTEN again, and then check for changes that might have been missed.";
 
 /// The connection that listened is gone.
 pub(crate) fn lost(node: NodeId, why: &str) -> Failure {
     Failure {
         sqlstate: "57P01",
         message: format!(
-            "terminating connection because the server connection to node {node} that listens for it was lost: {why}"
+            "terminating connection because its shared LISTEN connection to node {node} was lost: {why}"
         ),
         hint: MISSED.to_owned(),
     }
@@ -168,7 +168,8 @@ pub(crate) fn elsewhere(from: NodeId, to: NodeId) -> Failure {
     Failure {
         sqlstate: "57P01",
         message: format!(
-            "terminating connection because it listens on node {from} and has begun to listen on node {to}"
+            "terminating connection because the session was listening on node {from} and has started to listen on \
+             node {to}"
         ),
         hint: MISSED.to_owned(),
     }
@@ -178,7 +179,7 @@ fn overrun(bytes_max: usize) -> Failure {
     Failure {
         sqlstate: "53400",
         message: format!(
-            "terminating connection because more than {bytes_max} bytes of notifications wait for it"
+            "terminating connection because more than {bytes_max} bytes of notifications are queued for the client"
         ),
         hint: format!(
             "Read notifications faster, end transactions sooner, or raise router.notifications_bytes_max. {MISSED}"

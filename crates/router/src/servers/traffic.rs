@@ -1,6 +1,6 @@
-//! What passes between clients and nodes, by endpoint and node: counted by one worker, read by those who look.
+//! Traffic counters by endpoint and node, updated by one worker and read for monitoring.
 //!
-//! Plain cells in plain arrays, and no clock of its own: counting costs a transaction a few additions.
+//! The counters are plain cells in arrays and never read the clock, so a transaction costs only a few additions.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! The way to the workers of this agent: what each of them can be told, by operators, by the others and by the peers.
+//! Command channels to this agent's workers, used by operators, other workers and peers.
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -18,19 +18,19 @@ pub(crate) enum Command {
     /// Publish what goes on; answers when that is done.
     Look(oneshot::Sender<()>),
     /// Carry out an order; answers when it is done.
-    Order(Order, oneshot::Sender<u64>),
+    Order(AdminCommand, oneshot::Sender<u64>),
     /// Look at what has been idle for too long, and publish what goes on.
     Sweep,
     /// Serve a client of the former agent.
     Adopt(Ticket, OwnedFd),
 }
 
-/// What is done about databases, roles and sessions on every worker; `None` for all databases.
+/// An operation on databases, roles or sessions that every worker performs; `None` means all databases.
 #[derive(Clone, Debug)]
-pub(crate) enum Order {
+pub(crate) enum AdminCommand {
     /// Lets no transaction begin, and closes server connections as they become free.
     Pause(Option<String>),
-    /// As [`Order::Pause`], and ends the clients' sessions at once.
+    /// As [`AdminCommand::Pause`], and ends the clients' sessions at once.
     Kill(Option<String>),
     Resume(Option<String>),
     /// Closes server connections as they become free; new ones take their place.
@@ -55,7 +55,7 @@ pub(crate) enum Order {
     Reload,
 }
 
-impl Order {
+impl AdminCommand {
     /// Whether it is about a database.
     pub(crate) fn is_about(&self, database: &str) -> bool {
         let name = match self {
@@ -95,7 +95,7 @@ impl Workers {
     }
 
     /// Has every worker carry out an order; the sum of what they answer.
-    pub(crate) async fn order(&self, order: &Order) -> u64 {
+    pub(crate) async fn order(&self, order: &AdminCommand) -> u64 {
         self.ask(|done| Command::Order(order.clone(), done)).await.into_iter().sum()
     }
 

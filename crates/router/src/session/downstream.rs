@@ -1,31 +1,32 @@
-//! What a server says, on its way to the client: answers to the router's own messages are kept back, and the state of
-//! the session is followed.
+//! Forwards a server's messages to the client, hides the responses to the router's own messages, and tracks the session
+//! state.
 
-use std::rc::Rc;
-
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes};
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
 use super::Session;
-use super::statements::NAME_PREFIX;
-use super::unconfirmed::CommitWarnings;
+use super::commit_warnings::CommitWarnings;
 use crate::servers::connection::Connection;
-use crate::servers::expected::Verdict;
-use crate::servers::settings::Settings;
+use crate::servers::pending_responses::{SkippedMessage, Verdict};
 use crate::wire::messages::{self, HEADER_BYTES};
 use crate::wire::splice::Splice;
 
 /// Longer messages of the kinds that are looked at pass unseen.
 const LOOKED_AT_BYTES_MAX: usize = 64 * 1024;
 
-/// What became of a server's bytes.
-pub(super) struct Taken<'a> {
+/// The result of processing server input.
+pub(super) struct Output<'a> {
     /// What goes to the client.
     pub(super) onward: &'a [u8],
     /// How many bytes were used up; the rest is the beginning of a message.
     pub(super) used: usize,
 }
+
+/// A server has sent a message whose length field is too small.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid message length {0}")]
+pub(super) struct InvalidLength(usize);
 
 /// Looks at `data`, the server's bytes from a place where a message begins or goes on.
 ///
@@ -36,7 +37,7 @@ pub(super) fn take<'a>(
     server: &mut Connection,
     data: &'a [u8],
     out: &'a mut Vec<u8>,
-) -> Result<Taken<'a>, String> {
+) -> Result<Output<'a>, InvalidLength> {
     let mut splice = Splice::new(data, out);
     let mut at = 0;
     while at < data.len() {
@@ -53,7 +54,7 @@ pub(super) fn take<'a>(
         let length = u32::from_be_bytes([a, b, c, d]) as usize;
         let whole = length + 1;
         if length < 4 {
-            return Err(format!("it sent a message of length {length}"));
+            return Err(InvalidLength(length));
         }
         if let Some(withheld) = session.wrapper.releases(tag, data.get(at + HEADER_BYTES).copied())
         {
@@ -76,21 +77,21 @@ pub(super) fn take<'a>(
         }
         let Some(message) = data.get(at..at + whole) else { break };
         let fate = look(session, server, tag, &message[HEADER_BYTES..]);
-        match (if is_dropped { Fate::Drop } else { fate }, session.wrapper.withholds(tag)) {
-            (Fate::Pass, None) => {}
-            (Fate::Drop, _) => splice.drop(at, at + whole),
-            (Fate::Pass, Some(withheld)) => {
+        match (if is_dropped { Action::Drop } else { fate }, session.wrapper.withholds(tag)) {
+            (Action::Pass, None) => {}
+            (Action::Drop, _) => splice.drop(at, at + whole),
+            (Action::Pass, Some(withheld)) => {
                 splice.drop(at, at + whole);
                 withheld.put_slice(message);
             }
-            (Fate::Replace(other), withheld) => {
+            (Action::Replace(other), withheld) => {
                 splice.drop(at, at + whole);
                 withheld.unwrap_or(splice.output()).put_slice(&other);
             }
         }
         at += whole;
     }
-    Ok(Taken { onward: splice.finish(at), used: at })
+    Ok(Output { onward: splice.finish(at), used: at })
 }
 
 /// The messages whose content matters here; all others pass by their length.
@@ -110,27 +111,28 @@ fn is_looked_at(tag: u8) -> bool {
     )
 }
 
-enum Fate {
+/// What to do with a server message.
+pub(super) enum Action {
     Pass,
     Drop,
     Replace(Bytes),
 }
 
-fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) -> Fate {
+fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) -> Action {
     if server.expected.is_prelude() && answers_prelude(server, tag, body)
         || answers_marker(session, server, tag, body)
     {
-        return Fate::Drop;
+        return Action::Drop;
     }
     match tag {
         backend::READY_FOR_QUERY => ready(session, server, body.first().copied().unwrap_or(b'I')),
         backend::NOTICE_RESPONSE => match session.warnings.error_for(body) {
             Some(error) => {
                 session.wrapper.fail();
-                Fate::Replace(error)
+                Action::Replace(error)
             }
-            None if session.warnings.is_unwanted(body) => Fate::Drop,
-            None => Fate::Pass,
+            None if session.warnings.is_unwanted(body) => Action::Drop,
+            None => Action::Pass,
         },
         backend::COMMAND_COMPLETE => completed(session, server, body),
         backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE => {
@@ -142,8 +144,8 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
                 server.prepared.answered(id, is_there);
             }
             match done.verdict {
-                Verdict::Pass => Fate::Pass,
-                Verdict::Swallow => Fate::Drop,
+                Verdict::Pass => Action::Pass,
+                Verdict::Swallow => Action::Drop,
             }
         }
         backend::ERROR_RESPONSE => {
@@ -158,49 +160,49 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
             fate
         }
         backend::PARAMETER_STATUS => {
-            backend::parameter_status(body).map_or(Fate::Pass, |(name, value)| {
+            backend::parameter_status(body).map_or(Action::Pass, |(name, value)| {
                 server.reported =
                     session.worker.servers.settings.with(&server.reported, name, value);
-                session.hears_of_parameter(server, name, value)
+                session.reported.update(&session.worker, &session.baseline, server, name, value)
             })
         }
         // A client that listens keeps its connection; to all others it is the leftover of somebody else's.
-        backend::NOTIFICATION_RESPONSE if !session.may_listen() => Fate::Drop,
-        backend::NOTIFICATION_RESPONSE if session.is_delivered_elsewhere(body) => Fate::Drop,
+        backend::NOTIFICATION_RESPONSE if !may_listen(session) => Action::Drop,
+        backend::NOTIFICATION_RESPONSE if session.is_delivered_elsewhere(body) => Action::Drop,
         backend::NOTIFICATION_RESPONSE => own_notification(session, server, body),
         backend::COPY_IN_RESPONSE | backend::COPY_BOTH_RESPONSE => {
             server.expected.copy_begins();
             session.may_go_on(server);
-            Fate::Pass
+            Action::Pass
         }
-        _ => Fate::Pass,
+        _ => Action::Pass,
     }
 }
 
-fn ready(session: &mut Session, server: &mut Connection, status: u8) -> Fate {
+fn ready(session: &mut Session, server: &mut Connection, status: u8) -> Action {
     if !server.expected.is_hidden() && session.wrapper.continues_after(status) {
-        return Fate::Drop;
+        return Action::Drop;
     }
     server.status = status;
     let mut lost = Vec::new();
     let clients = server.expected.ready(|one| lost.push(one));
     if !lost.is_empty() {
-        session.skipped(server, &lost);
+        skipped(session, server, &lost);
     }
     if !clients {
-        return Fate::Drop;
+        return Action::Drop;
     }
     session.warnings = CommitWarnings::default();
-    if session.pacing.is_misjudged {
+    if session.pacing.must_rerun() {
         session.forget_parsed();
     }
     session.cycle_ended(server);
-    if session.pacing.is_misjudged {
-        return Fate::Drop;
+    if session.pacing.must_rerun() {
+        return Action::Drop;
     }
     // What the client is told instead follows.
     let kept = session.leaves_open(server) || session.keeps_back_ready(server);
-    if kept { Fate::Drop } else { Fate::Pass }
+    if kept { Action::Drop } else { Action::Pass }
 }
 
 /// Whether a message belongs to the hidden response to the router's own Query.
@@ -236,140 +238,110 @@ fn answers_marker(session: &mut Session, server: &mut Connection, tag: u8, body:
 }
 
 /// A client knows its own notifications by its process id, which is not the server's.
-fn own_notification(session: &Session, server: &Connection, body: &[u8]) -> Fate {
+fn own_notification(session: &Session, server: &Connection, body: &[u8]) -> Action {
     let pid = body.first_chunk::<4>();
     if session.baseline.dedicated.is_some() || pid != server.cancel.data.first_chunk() {
-        return Fate::Pass;
+        return Action::Pass;
     }
     let mut own = session.entry.client.pid.to_be_bytes().to_vec();
     own.extend_from_slice(&body[4..]);
     let mut message = Vec::new();
     messages::put_message(&mut message, backend::NOTIFICATION_RESPONSE, &[&own]);
-    Fate::Replace(message.into())
+    Action::Replace(message.into())
 }
 
-fn completed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Fate {
-    if session.swallow_tags > 0 {
-        session.swallow_tags -= 1;
-        return Fate::Drop;
+fn completed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Action {
+    if std::mem::take(&mut session.hides_next_tag) {
+        return Action::Drop;
     }
-    session.under_way.complete();
+    session.requests.complete();
     session.warnings.statement_ended();
     match body {
-        b"DISCARD ALL\0" | b"DEALLOCATE ALL\0" => session.all_dropped(server),
+        b"DISCARD ALL\0" | b"DEALLOCATE ALL\0" => all_dropped(session, server),
         b"DEALLOCATE\0" => session.prepared.deallocated(),
         _ => {}
     }
-    Fate::Pass
+    Action::Pass
 }
 
-fn failed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Fate {
+fn failed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Action {
     let severity = messages::error_field(body, b'V').unwrap_or_default();
     if matches!(severity, "FATAL" | "PANIC") && !session.keeps_server() {
         // The server ends its session, not ours: what the client is told depends on what it had under way.
         let mut message = Vec::new();
         messages::put_message(&mut message, backend::ERROR_RESPONSE, &[body]);
         server.fatal = Some(message.into());
-        return Fate::Drop;
+        return Action::Drop;
     }
     // "cached plan must not change result type": who prepares the text again gets a new plan.
     let is_stale = messages::error_field(body, b'C') == Some("0A000")
         && messages::error_field(body, b'R') == Some("RevalidateCachedQuery");
     if is_stale {
-        session.plans_are_stale();
+        session.prepared.invalidate_used_plans();
     }
     if is_stale && session.prepares_again(server) || session.takes_back(server, body) {
         server.expected.failed();
-        return Fate::Drop;
+        return Action::Drop;
     }
     let hidden = server.expected.is_hidden();
     server.expected.failed();
     if hidden && messages::error_field(body, b'C') == Some("25P02") {
         // The transaction had failed before: its COMMIT will say so.
-        return Fate::Drop;
+        return Action::Drop;
     }
     // A COMMIT in front of which a marker fails is answered with that error, not with a ROLLBACK behind it.
-    session.swallow_tags = usize::from(hidden);
-    match session.with_own_names(body) {
+    session.hides_next_tag = hidden;
+    match session.prepared.with_client_names(body) {
         Some(body) => {
             let mut message = Vec::new();
             messages::put_message(&mut message, backend::ERROR_RESPONSE, &[&body]);
-            Fate::Replace(message.into())
+            Action::Replace(message.into())
         }
-        None => Fate::Pass,
+        None => Action::Pass,
     }
 }
 
-impl Session {
-    /// Whether it listens, or has just asked to.
-    fn may_listen(&self) -> bool {
-        self.keeps_server() || self.traits.has(Flags::MAY_HOLD)
-    }
-
-    /// A parameter has another value on the connection: the client is told if it has for the client, too.
-    fn hears_of_parameter(&mut self, server: &Connection, name: &str, value: &str) -> Fate {
-        let theirs = self.own_start(server, name, value).unwrap_or(value);
-        if self.reported.get(name).is_some_and(|told| told == theirs) {
-            return Fate::Drop;
-        }
-        let fate = if theirs == value {
-            Fate::Pass
-        } else {
-            let mut message = BytesMut::new();
-            synapsedb_pg::wire::startup::parameter_status(&mut message, name, theirs);
-            Fate::Replace(message.freeze())
-        };
-        self.reported = self.worker.servers.settings.with(&self.reported, name, theirs);
-        fate
-    }
-
-    /// RESET and SET TO DEFAULT go back to what the connection began with: what the client began with in its place, if
-    /// that is another value. It gets that on the next connection.
-    fn own_start<'a>(&'a self, server: &Connection, name: &str, value: &str) -> Option<&'a str> {
-        let began_otherwise = self.baseline.settings.get(name) != server.startup.get(name);
-        let is_first = || server.reported_first.get(name).is_some_and(|first| first == value);
-        let own = self.baseline.reported.get(name).filter(|_| began_otherwise && is_first());
-        own.map(String::as_str)
-    }
-
-    /// Tells the client of what it has set to just what its connection began with, which was taken for a RESET.
-    pub(super) fn report_set(&mut self, server: &Connection, set: &Settings) {
-        if Rc::ptr_eq(&server.reported, &self.reported) {
-            return;
-        }
-        for name in set.keys() {
-            let (now, told) = (server.reported.get(name), self.reported.get(name));
-            if let Some(now) = now.filter(|now| told != Some(now)) {
-                let mut message = BytesMut::new();
-                synapsedb_pg::wire::startup::parameter_status(&mut message, name, now);
-                self.unsent.extend_from_slice(&message);
-                self.reported = self.worker.servers.settings.with(&self.reported, name, now);
-            }
-        }
-    }
-
-    /// Passes on what was heard while the router asked something of its own.
-    pub(super) fn pass_on_heard(&mut self, server: &mut Connection) {
-        for body in std::mem::take(&mut server.heard) {
-            match own_notification(self, server, &body) {
-                Fate::Replace(message) => self.unsent.extend_from_slice(&message),
-                Fate::Pass | Fate::Drop => {
-                    let tag = backend::NOTIFICATION_RESPONSE;
-                    messages::put_message(&mut self.unsent, tag, &[&body]);
+/// Reverts the bookkeeping for messages that the server has skipped after an error.
+fn skipped(session: &mut Session, server: &mut Connection, lost: &[SkippedMessage]) {
+    session.prepared.skipped(lost.iter().filter(|lost| **lost == SkippedMessage::Name).count());
+    for lost in lost {
+        match lost {
+            SkippedMessage::Statement(id) => server.prepared.skipped(*id),
+            SkippedMessage::Taken => session.prepared.refused(),
+            SkippedMessage::Unnamed { by_client } if server.expected.unnamed() == 0 => {
+                server.unnamed = None;
+                if *by_client {
+                    session.unnamed.clear();
                 }
             }
+            SkippedMessage::Name | SkippedMessage::Unnamed { .. } => {}
         }
     }
+}
 
-    /// An error's body with the client's names of its statements in place of ours; `None` if there are none in it.
-    fn with_own_names(&self, body: &[u8]) -> Option<Vec<u8>> {
-        let text = std::str::from_utf8(body).ok().filter(|text| text.contains(NAME_PREFIX))?;
-        let mut text = text.to_owned();
-        for (name, statement) in self.prepared.in_errors() {
-            let ours = format!("\"{}\"", String::from_utf8_lossy(&statement.name));
-            let theirs = format!("\"{}\"", String::from_utf8_lossy(name));
-            text = text.replace(&ours, &theirs);
+/// DISCARD ALL or DEALLOCATE ALL has completed.
+fn all_dropped(session: &mut Session, server: &mut Connection) {
+    session.prepared.clear();
+    server.prepared.all_dropped();
+    if server.expected.unnamed() == 0 {
+        server.unnamed = None;
+    }
+}
+
+/// Whether the session listens, or has just sent LISTEN.
+fn may_listen(session: &Session) -> bool {
+    session.keeps_server() || session.traits.has(Flags::MAY_HOLD)
+}
+
+/// Forwards the notifications that arrived during a query of the router's own.
+pub(super) fn forward_notifications(session: &mut Session, server: &mut Connection) {
+    for body in std::mem::take(&mut server.heard) {
+        match own_notification(session, server, &body) {
+            Action::Replace(message) => session.unsent.extend_from_slice(&message),
+            Action::Pass | Action::Drop => {
+                let tag = backend::NOTIFICATION_RESPONSE;
+                messages::put_message(&mut session.unsent, tag, &[&body]);
+            }
         }
-        Some(text.into_bytes())
     }
 }

@@ -1,4 +1,4 @@
-//! While a client drops a database, nobody's idle connection may keep it: they are closed on every agent.
+//! Closes the idle connections to a database on every agent when a client drops it, so that they do not block the drop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use synapsedb_cluster::peers;
 
 use super::worker::Worker;
 use crate::route::cluster::Cluster;
-use crate::servers::workers::{Order, Workers};
+use crate::servers::workers::{AdminCommand, Workers};
 
 /// The service under which an agent closes its idle connections to a database.
 const SERVICE: &str = "router.close_idle";
@@ -24,13 +24,13 @@ pub(crate) fn begin(worker: &Worker, database: String) {
 
 /// Closes the idle connections to a database, here and at the other agents that answer.
 async fn close_idle(workers: &Workers, cluster: &Cluster, database: &str) {
-    let order = Order::CloseIdle(database.to_owned());
+    let order = AdminCommand::CloseIdle(database.to_owned());
     let others = async {
         let Some(peers) = &cluster.peers else { return };
         let calls = peers.others().into_iter().map(|node| async move {
             let body = Bytes::copy_from_slice(database.as_bytes());
             if let Err(error) = peers.call_within(node, SERVICE, body, PATIENCE).await {
-                tracing::debug!(%node, "its idle connections to {database} may be left: {error}");
+                tracing::debug!(%node, "could not close idle connections to \"{database}\": {error}");
             }
         });
         futures_util::future::join_all(calls).await;
@@ -44,9 +44,10 @@ pub(crate) fn serve(workers: &Arc<Workers>, peers: &peers::Handle) {
     peers.serve(SERVICE, move |_, body| {
         let workers = workers.clone();
         Box::pin(async move {
-            let name = std::str::from_utf8(&body).map_err(|_| "a name that is not UTF-8")?;
+            let name =
+                std::str::from_utf8(&body).map_err(|_| "database name is not valid UTF-8")?;
             if let Some(workers) = workers.upgrade() {
-                workers.order(&Order::CloseIdle(name.to_owned())).await;
+                workers.order(&AdminCommand::CloseIdle(name.to_owned())).await;
             }
             Ok(Bytes::new())
         })

@@ -1,31 +1,33 @@
-//! One client's session: it waits for a request, is lent a server connection, passes both sides' bytes on, and gives
-//! the connection back when the transaction has ended.
+//! A client session: waits for a request, checks out a server connection, relays bytes in both directions, and releases
+//! the connection when the transaction ends.
 
-mod by_database;
-mod client_names;
+mod checkout;
+mod client_statements;
+mod commit_warnings;
+mod connection_loss;
+mod custom_settings;
 mod downstream;
 pub(crate) mod drop_database;
-mod ending;
-mod exchange;
-mod incoming;
-mod lend;
-mod listening;
-mod lost;
-mod meaning;
-pub(crate) mod moving;
+pub(crate) mod handover;
+mod input_buffer;
+mod listen;
+mod local_response;
 mod outcome;
+mod pacing;
+mod parameters;
+mod parse_context;
+mod per_database;
 pub(crate) mod pid;
-mod repeat;
+mod relay;
+mod retry;
 mod router_settings;
-mod setters;
 mod split;
 pub(crate) mod startup_settings;
 mod statement_pooling;
 pub(crate) mod statements;
+mod termination;
 mod token_report;
-mod unconfirmed;
 mod unnamed;
-mod unserved;
 mod upstream;
 pub(crate) mod worker;
 mod wrapper;
@@ -42,36 +44,38 @@ use synapsedb_pg::sql::traits::Flags;
 
 use crate::config::Endpoint;
 use crate::metrics::EndedBy;
-use crate::route::token::Reading;
+use crate::route::token::ReadState;
 use crate::servers::account::{Account, add};
 use crate::servers::baseline::Baseline;
 use crate::servers::connection::Connection;
-use crate::servers::leftovers;
 use crate::servers::pool::Pool;
-use crate::servers::session_entry::{Activity, End, Ended, Route, SessionEntry, draining, killed};
+use crate::servers::session_entry::{
+    Activity, EndRequest, Route, SessionEntry, Termination, draining, killed,
+};
+use crate::servers::session_state;
 use crate::servers::settings::Settings;
 use crate::servers::traffic::Flow;
+use crate::wire::messages::Failure;
+use crate::wire::request::{Extent, extent};
 use crate::wire::socket::Socket;
-use client_names::ClientNames;
-use exchange::{Pacing, Stop};
-use incoming::Incoming;
-use meaning::Changed;
-use outcome::UnderWay;
-use repeat::Repeat;
-use setters::Setters;
-use split::Split;
+use client_statements::ClientStatements;
+use commit_warnings::CommitWarnings;
+use custom_settings::CustomSettings;
+use input_buffer::InputBuffer;
+use local_response::LocalResponder;
+use outcome::RequestTracker;
+use pacing::Pacing;
+use parameters::ReportedParameters;
+use parse_context::ParseState;
+use relay::StopReason;
+use retry::RetryBuffer;
+use split::SplitState;
 use startup_settings::StartupSettings;
-use statements::{Meaning, Statement};
 use token_report::TokenReport;
-use unconfirmed::CommitWarnings;
-use unnamed::Unnamed;
-use unserved::Unserved;
-use upstream::Marking;
+use unnamed::UnnamedStatement;
+use upstream::MarkerState;
 use worker::Worker;
 use wrapper::Wrapper;
-
-/// Settings of two-part names that are followed for one client.
-const CUSTOM_MAX: usize = 1_000;
 
 /// A client's session.
 pub(crate) struct Session {
@@ -83,43 +87,32 @@ pub(crate) struct Session {
     greeting: Option<Greeting>,
     /// The settings that its server connections must have.
     wanted: Rc<Settings>,
-    /// By which of them its texts are understood.
-    meaning: Rc<Meaning>,
-    /// What the transaction at hand has changed of that.
-    changed: Option<Changed>,
-    /// What its servers have reported to it.
-    reported: Rc<Settings>,
+    parse_state: ParseState,
+    reported: ReportedParameters,
     /// Its prepared statements, by its names.
-    prepared: ClientNames,
-    unnamed: Unnamed,
-    /// The prepared statements it has used since the last ReadyForQuery.
-    used: Vec<Rc<Statement>>,
-    /// Names of two-part settings that it may have set.
-    custom: BTreeSet<String>,
-    /// What changes settings in its database.
-    setters: Rc<Setters>,
-    /// It has used what may change settings of any name.
-    has_set_any: bool,
+    prepared: ClientStatements,
+    unnamed: UnnamedStatement,
+    custom: CustomSettings,
     /// Read and not passed on: the beginning of a message, or requests that wait for a connection.
-    inbox: Incoming,
+    inbox: InputBuffer,
     /// For the client, and not taken by it yet.
     unsent: Vec<u8>,
-    under_way: UnderWay,
-    marking: Marking,
+    requests: RequestTracker,
+    marking: MarkerState,
     wrapper: Wrapper,
     warnings: CommitWarnings,
     /// Something was said on the lent connection since the last look at what it has left there.
     active: bool,
     /// What the statements since then may have done.
     traits: Flags,
-    /// CommandCompletes of statements that were put in for it, which it must not see.
-    swallow_tags: usize,
+    /// The next CommandComplete belongs to an inserted statement, so the client must not see it.
+    hides_next_tag: bool,
     /// What it is told when it has no server.
-    unserved: Unserved,
+    responder: LocalResponder,
     /// The session ends as soon as nothing is under way.
     ending: bool,
     /// Where it may read.
-    reading: Reading,
+    reading: ReadState,
     /// The transaction at hand, or the next one, may begin on the connection that it has.
     cleared: bool,
     /// What its startup packet has set of the router's own settings.
@@ -128,12 +121,18 @@ pub(crate) struct Session {
     /// Counts it at its home.
     home: Option<Rc<Cell<u64>>>,
     /// The request at hand, while it may be repeated on another node.
-    repeat: Repeat,
+    retry: RetryBuffer,
     /// What is known of it when not all of its requests go where its endpoint leads.
-    split: Option<Box<Split>>,
+    split: Option<Box<SplitState>>,
     pacing: Pacing,
-    /// Bytes that it has sent and got since it was lent its connection.
-    moved: (u64, u64),
+    transferred: ByteCounts,
+}
+
+/// The bytes received from and sent to a client since its server connection was checked out.
+#[derive(Default)]
+struct ByteCounts {
+    received: u64,
+    sent: u64,
 }
 
 /// What is sent to a client that has come in.
@@ -143,8 +142,8 @@ pub(crate) struct Greeting {
     pub(crate) server: Option<(Box<Connection>, Endpoint)>,
 }
 
-/// A connection that a session has, and where it came from.
-struct Lent {
+/// A server connection that is assigned to a session, and the pool that it came from.
+struct Checkout {
     server: Box<Connection>,
     /// `None` for one that was opened for this session alone.
     pool: Option<Rc<Pool>>,
@@ -163,16 +162,16 @@ impl Session {
     ) -> Self {
         account.clients.set(account.clients.get() + 1);
         let consistency = worker.config().consistency;
-        let unnamed = Unnamed::of(entry.client.pid);
-        let split = Split::at(entry.client.endpoint, &worker.catalogs, &account.database);
+        let unnamed = UnnamedStatement::of(entry.client.pid);
+        let split = SplitState::at(entry.client.endpoint, &worker.catalogs, &account.database);
         let (wanted, reported) = (Rc::clone(&baseline.settings), Rc::clone(&baseline.reported));
         if let Some((server, to)) = &greeting.server {
             // From here on it is told when its node is the primary no more.
             entry.route.set(Route { to: *to, guarded: false });
             *entry.current.borrow_mut() = Some(server.cancel.clone());
         }
-        let setters = worker.setters.of(&account.database);
-        let meaning = worker.statements.meaning(meaning::decisive(&wanted));
+        let custom = CustomSettings::new(worker.setters.of(&account.database));
+        let parse_state = ParseState::new(&worker.statements, &wanted);
         Self {
             worker,
             io,
@@ -181,35 +180,31 @@ impl Session {
             entry,
             greeting: Some(greeting),
             wanted,
-            meaning,
-            changed: None,
-            reported,
-            prepared: ClientNames::default(),
+            parse_state,
+            reported: ReportedParameters::new(reported),
+            prepared: ClientStatements::default(),
             unnamed,
-            used: Vec::new(),
-            custom: BTreeSet::new(),
-            setters,
-            has_set_any: false,
-            inbox: Incoming::default(),
+            custom,
+            inbox: InputBuffer::default(),
             unsent: Vec::new(),
-            under_way: UnderWay::default(),
-            marking: Marking::default(),
+            requests: RequestTracker::default(),
+            marking: MarkerState::default(),
             wrapper: Wrapper::default(),
             warnings: CommitWarnings::default(),
             active: false,
             traits: Flags::default(),
-            swallow_tags: 0,
-            unserved: Unserved::default(),
+            hides_next_tag: false,
+            responder: LocalResponder::default(),
             ending: false,
-            reading: Reading { consistency, ..Reading::default() },
+            reading: ReadState { consistency, ..ReadState::default() },
             cleared: false,
             startup_settings: StartupSettings::new(),
             token_report: TokenReport::default(),
             home: None,
-            repeat: Repeat::default(),
+            retry: RetryBuffer::default(),
             split,
             pacing: Pacing::default(),
-            moved: (0, 0),
+            transferred: ByteCounts::default(),
         }
     }
 
@@ -234,39 +229,39 @@ impl Session {
             subscriber.leave();
         }
         if ended.moves {
-            return self
-                .move_out()
-                .unwrap_or_else(|error| tracing::warn!("a session is not handed over: {error:#}"));
+            return self.hand_over().unwrap_or_else(|error| {
+                tracing::warn!("could not hand over a session: {error:#}")
+            });
         }
         let mut last = std::mem::take(&mut self.unsent);
         last.extend_from_slice(&ended.last);
         self.io.part(&last, self.worker.farewell()).await;
     }
 
-    async fn live(&mut self) -> Ended {
-        let mut lent = match Box::pin(self.greet()).await {
-            Ok(lent) => lent,
-            Err(_) => return Ended::quietly(EndedBy::ClientLost),
+    async fn live(&mut self) -> Termination {
+        let mut kept = match Box::pin(self.greet()).await {
+            Ok(checkout) => checkout,
+            Err(_) => return Termination::quietly(EndedBy::ClientLost),
         };
         loop {
-            let mut held = match lent.take() {
-                Some(held) => held,
+            let mut checkout = match kept.take() {
+                Some(checkout) => checkout,
                 None => {
                     if let Some(ended) = std::future::poll_fn(|cx| self.poll_request(cx)).await {
                         return ended;
                     }
                     // Of one whose server was lost no answer comes.
-                    self.pacing.waits = false;
+                    self.pacing.resume();
                     if self.split.is_some()
                         && let Err(failure) = self.find_route().await
                     {
                         self.refuse(failure);
                         continue;
                     }
-                    match self.lend_now() {
-                        Ok(held) => held,
-                        Err(pool) => match self.lend_in_turn(pool).await {
-                            Ok(held) => held,
+                    match self.try_check_out() {
+                        Ok(checkout) => checkout,
+                        Err(pool) => match self.check_out(pool).await {
+                            Ok(checkout) => checkout,
                             Err(failure) => {
                                 self.refuse(failure);
                                 continue;
@@ -277,31 +272,32 @@ impl Session {
             };
             self.entry.activity.set(Activity::Active);
             if self.must_take_channels() {
-                held = match Box::pin(self.take_channels(held)).await {
-                    Ok(held) => held,
+                checkout = match Box::pin(self.take_channels(checkout)).await {
+                    Ok(checkout) => checkout,
                     Err(ended) => return ended,
                 };
             }
-            let turn = std::future::poll_fn(|cx| self.poll_exchange(cx, &mut held)).await;
-            if held.server.is_bracketed && matches!(turn, Stop::Quiet | Stop::Misjudged) {
-                Box::pin(self.close_bracket(&mut held.server)).await;
+            let turn = std::future::poll_fn(|cx| self.poll_relay(cx, &mut checkout)).await;
+            if checkout.server.is_bracketed && matches!(turn, StopReason::Quiet | StopReason::Rerun)
+            {
+                Box::pin(self.close_bracket(&mut checkout.server)).await;
             }
-            lent = match turn {
-                Stop::Quiet if !self.lets_go() && !self.ending => {
-                    self.pass_on_heard(&mut held.server);
-                    Some(held)
+            kept = match turn {
+                StopReason::Quiet if !self.lets_go() && !self.ending => {
+                    downstream::forward_notifications(self, &mut checkout.server);
+                    Some(checkout)
                 }
-                Stop::Quiet
+                StopReason::Quiet
                     if self.leaves_nothing()
                         && !self.must_sample()
-                        && !self.must_learn_setters(held.since) =>
+                        && !self.custom.must_load_setters(&self.worker, checkout.since) =>
                 {
-                    self.give_back(held);
+                    self.give_back(checkout);
                     None
                 }
-                Stop::Quiet if !self.ending => Box::pin(self.settle(held)).await,
-                other => match Box::pin(self.stopped(other, held)).await {
-                    Ok(lent) => lent,
+                StopReason::Quiet if !self.ending => Box::pin(self.settle(checkout)).await,
+                other => match Box::pin(self.stopped(other, checkout)).await {
+                    Ok(checkout) => checkout,
                     Err(ended) => return ended,
                 },
             };
@@ -309,7 +305,7 @@ impl Session {
     }
 
     /// The last messages of the login.
-    async fn greet(&mut self) -> io::Result<Option<Lent>> {
+    async fn greet(&mut self) -> io::Result<Option<Checkout>> {
         let Some(greeting) = self.greeting.take() else { return Ok(None) };
         let (pid, secret) = (self.entry.client.pid.to_be_bytes(), self.entry.secret);
         let own = [pid, secret].concat();
@@ -321,32 +317,34 @@ impl Session {
         self.entry.pin.set(self.baseline.dedicated);
         Ok(greeting.server.map(|(server, _)| {
             let (flow, since) = self.flow(&server);
-            Lent { server, pool: None, flow, since }
+            Checkout { server, pool: None, flow, since }
         }))
     }
 
     /// Waits for a request that needs a server, and answers those that need none.
-    fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<Ended>> {
+    fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<Termination>> {
         self.entry.activity.set(Activity::Idle);
         // Its server was lost before the token was known.
-        self.release_ready();
+        self.token_report.release_ready(&mut self.unsent);
         match self.entry.told(cx) {
-            Some(End::Draining) => {
-                return Poll::Ready(Some(Ended::telling(EndedBy::Draining, &draining())));
+            Some(EndRequest::Draining) => {
+                return Poll::Ready(Some(Termination::telling(EndedBy::Draining, &draining())));
             }
-            Some(End::Killed) => {
-                return Poll::Ready(Some(Ended::telling(EndedBy::Killed, &killed())));
+            Some(EndRequest::Killed) => {
+                return Poll::Ready(Some(Termination::telling(EndedBy::Killed, &killed())));
             }
-            Some(End::Deaf | End::Missed) => return Poll::Ready(Some(self.deafened())),
-            Some(End::PrimaryChanged(_)) => self.entry.settled(),
+            Some(EndRequest::Deaf | EndRequest::Missed) => {
+                return Poll::Ready(Some(self.deafened()));
+            }
+            Some(EndRequest::PrimaryChanged(_)) => self.entry.settled(),
             None => {}
         }
         let worker = Rc::clone(&self.worker);
         loop {
-            if self.must_move() {
-                return Poll::Ready(Some(Ended {
+            if self.must_hand_over() {
+                return Poll::Ready(Some(Termination {
                     moves: true,
-                    ..Ended::quietly(EndedBy::Draining)
+                    ..Termination::quietly(EndedBy::Draining)
                 }));
             }
             match self.needs_server() {
@@ -363,7 +361,7 @@ impl Session {
                     Poll::Ready(Ok(())) if self.has_mail() => continue,
                     Poll::Ready(Ok(())) => {}
                     Poll::Ready(Err(_)) => {
-                        return Poll::Ready(Some(Ended::quietly(EndedBy::ClientLost)));
+                        return Poll::Ready(Some(Termination::quietly(EndedBy::ClientLost)));
                     }
                     Poll::Pending => return Poll::Pending,
                 }
@@ -371,79 +369,110 @@ impl Session {
             let mut scratch = worker.scratch.borrow_mut();
             match self.io.poll_take(cx, &mut scratch) {
                 Poll::Ready(Ok(0)) => {
-                    return Poll::Ready(Some(Ended::quietly(EndedBy::Client)));
+                    return Poll::Ready(Some(Termination::quietly(EndedBy::Client)));
                 }
                 Poll::Ready(Ok(read)) => {
                     add(&self.account.counters.received, read as u64);
-                    self.moved.0 += read as u64;
+                    self.transferred.received += read as u64;
                     self.inbox.push(&scratch[..read]);
                 }
                 Poll::Ready(Err(error)) => {
-                    tracing::debug!("a client was lost: {error}");
-                    return Poll::Ready(Some(Ended::quietly(EndedBy::ClientLost)));
+                    tracing::debug!("lost the client connection: {error}");
+                    return Poll::Ready(Some(Termination::quietly(EndedBy::ClientLost)));
                 }
                 Poll::Pending => return Poll::Pending,
             }
         }
     }
 
+    /// Whether a request is waiting that needs a server. Responds to those that need none.
+    fn needs_server(&mut self) -> Result<bool, Termination> {
+        let (worker, is_classified) = (&self.worker, self.is_classified());
+        // Half a request must not occupy a server connection.
+        let has_arrived = |input: &[u8], message_bytes: usize| {
+            let max = worker.query_bytes_max();
+            input.len() >= message_bytes.min(max)
+                && (!is_classified || extent(input, max) != Extent::Partial)
+        };
+        self.responder.needs_server(
+            &mut self.inbox,
+            &mut self.prepared,
+            &mut self.unsent,
+            has_arrived,
+        )
+    }
+
+    /// No server is available for the current request: it fails with this error, and the session continues.
+    fn refuse(&mut self, failure: Failure) {
+        self.inbox.set_fresh(false);
+        self.responder.fail_next(failure);
+    }
+
     /// A transaction has ended, and nothing is left of it on the connection.
-    fn give_back(&mut self, lent: Lent) {
+    fn give_back(&mut self, checkout: Checkout) {
         self.prepared.forget_gone();
-        self.repeat.done();
-        let now = self.account_for(lent.pool.as_ref(), &lent.flow, lent.since);
+        self.retry.done();
+        let now = self.account_for(checkout.pool.as_ref(), &checkout.flow, checkout.since);
         self.token_report.forget_write();
         self.active = false;
         self.traits = Flags::default();
-        self.changed = None;
+        self.parse_state.end_transaction();
         self.entry.settled();
         self.entry.current.borrow_mut().take();
-        match lent.pool {
-            Some(pool) => pool.give_back_at(lent.server, now),
-            None => drop(lent.server),
+        match checkout.pool {
+            Some(pool) => pool.give_back_at(checkout.server, now),
+            None => drop(checkout.server),
         }
     }
 
     /// Looks at what the transaction may have left on the connection: settings go with the client, everything else
     /// keeps the connection with it.
-    async fn settle(&mut self, mut lent: Lent) -> Option<Lent> {
-        if self.must_learn_setters(lent.since) {
-            self.learn_setters(&mut lent.server).await;
+    async fn settle(&mut self, mut checkout: Checkout) -> Option<Checkout> {
+        if self.custom.must_load_setters(&self.worker, checkout.since) {
+            self.custom
+                .load_setters(&self.worker, &self.account.database, &mut checkout.server)
+                .await;
         }
         if self.must_sample() {
-            self.sample(&mut lent.server).await;
+            self.sample(&mut checkout.server).await;
             if self.leaves_nothing() {
-                self.give_back(lent);
+                self.give_back(checkout);
                 return None;
             }
         }
         let names: BTreeSet<String> = {
             let of_two = |name: &&String| name.contains('.');
-            let known = self.wanted.keys().chain(lent.server.applied.keys()).filter(of_two);
-            self.custom.iter().chain(known).cloned().collect()
+            let known = self.wanted.keys().chain(checkout.server.applied.keys()).filter(of_two);
+            self.custom.names().iter().chain(known).cloned().collect()
         };
         let interner = &self.worker.servers.settings;
-        let found = leftovers::look(&mut lent.server, &self.account.user, &names, interner).await;
+        let found =
+            session_state::look(&mut checkout.server, &self.account.user, &names, interner).await;
         self.traits = Flags::default();
-        self.changed = None;
+        self.parse_state.end_transaction();
         self.active = false;
         match found {
             Ok(found) => {
-                self.report_set(&lent.server, &found.session);
-                if std::mem::take(&mut self.has_set_any) {
+                self.reported.report_set(
+                    &self.worker,
+                    &checkout.server,
+                    &found.session,
+                    &mut self.unsent,
+                );
+                if self.custom.take_has_unknown() {
                     // Nobody knows their names: they are gone, and nobody else meets them.
                     let interner = &self.worker.servers.settings;
-                    let _ = leftovers::reset(&mut lent.server, interner).await;
+                    let _ = session_state::reset(&mut checkout.server, interner).await;
                 }
                 let wanted = found.wanted(&self.baseline.settings);
                 self.wanted = self.worker.servers.settings.intern(wanted);
-                self.meaning = self.worker.statements.meaning(meaning::decisive(&self.wanted));
-                let placed = self.place_channels(&mut lent, found.channels, found.pin);
+                self.parse_state.set_settings(&self.worker.statements, &self.wanted);
+                let placed = self.place_channels(&mut checkout, found.channels, found.pin);
                 match Box::pin(placed).await {
                     Ok(pin) => self.entry.pin.set(pin),
                     Err(_) => {
                         // The session was told, and ends before anything else.
-                        self.end_lent(lent);
+                        self.close_checkout(checkout);
                         return None;
                     }
                 }
@@ -452,38 +481,42 @@ impl Session {
             Err(error) => {
                 tracing::debug!(
                     pid = self.entry.client.pid,
-                    "the state of a session is unknown: {error}"
+                    "could not determine the session state: {error}"
                 );
-                self.entry.pin.set(Some("its state on the server is unknown"));
-                self.must_hear(lent.server.node(), &error.to_string());
+                self.entry.pin.set(Some("unknown session state on the server"));
+                self.must_hear(checkout.server.node(), &error.to_string());
             }
         }
         if self.keeps_server() {
-            let server = &mut lent.server;
-            if !Rc::ptr_eq(&server.applied, &self.wanted) {
-                // RESET goes back to what this client began with, not to what the connection's first one did.
-                let (guarded, interner) = (server.guarded, &self.worker.servers.settings);
-                let _ = leftovers::restore(server, &self.wanted, guarded, interner).await;
-            }
-            self.report(&lent.server);
-            self.pass_on_heard(&mut lent.server);
-            // What has waited for an answer goes to the same server now.
-            self.pacing = Pacing { left: self.pacing.left, ..Pacing::default() };
-            return Some(lent);
+            self.resume_pinned(&mut checkout.server).await;
+            return Some(checkout);
         }
-        self.give_back(lent);
+        self.give_back(checkout);
         None
+    }
+
+    /// Prepares a connection that stays with the client for its next transaction.
+    async fn resume_pinned(&mut self, server: &mut Connection) {
+        if !Rc::ptr_eq(&server.applied, &self.wanted) {
+            // RESET goes back to what this client began with, not to what the connection's first one did.
+            let (guarded, interner) = (server.guarded, &self.worker.servers.settings);
+            let _ = session_state::restore(server, &self.wanted, guarded, interner).await;
+        }
+        self.reported.synchronize(server, &mut self.unsent);
+        downstream::forward_notifications(self, server);
+        // What has waited for an answer goes to the same server now.
+        self.pacing.reset_keeping_backlog();
     }
 
     /// A ReadyForQuery came.
     fn cycle_ended(&mut self, server: &Connection) {
         let (status, is_last) = (server.status, server.expected.cycles() == 0);
         if is_last {
-            self.used.clear();
+            self.prepared.clear_used();
             self.marking.responded(status, self.inbox.is_batch_open());
         }
         self.prepared.settle();
-        self.is_answered();
+        self.requests.responded(&self.worker.markers, &mut self.unsent);
         add(&self.account.counters.cycles, 1);
         if status == b'I' {
             add(&self.account.counters.transactions, 1);
@@ -493,23 +526,23 @@ impl Session {
             self.note_definitions();
         }
         if is_last {
-            self.answered();
+            self.pacing.responded(!self.inbox.is_empty());
         }
     }
 
     /// A statement's text passes.
     fn note_text(&mut self, text: &[u8], seen: Flags) {
-        let seen = seen.with(self.sets_by_calls(text));
+        let seen = seen.with(self.custom.note_calls(&self.worker, text));
         self.traits = self.traits.with(seen);
-        self.note_change(text, seen);
+        self.parse_state.note_change(&self.worker.statements, text, seen);
         let may_repeat = self.entry.route.get().to == Endpoint::Read;
         // What the router has taken for a read calls nothing that would not be undone.
-        if may_repeat && !self.pacing.is_guess && seen.has(Flags::CALLS) {
-            self.repeat.forbid();
+        if may_repeat && !self.pacing.is_guess() && seen.has(Flags::CALLS) {
+            self.retry.forbid();
         }
         if self.reads_differently(seen) {
             self.traits = self.traits.with(upstream::ANYTHING);
-            self.repeat.forbid();
+            self.retry.forbid();
         }
         if seen.has(Flags::OTHER_DATABASE_DROP)
             && let Some(name) = statement::drop_database(text)
@@ -519,30 +552,34 @@ impl Session {
         if seen.has(Flags::WRITES)
             && let Some(name) = statement::create_database(text)
         {
-            self.tell_of_database(&name);
+            self.warn_unreplicated_database(&name);
         }
-        if seen.has(Flags::MAY_SET) && self.custom.len() < CUSTOM_MAX {
-            self.custom.extend(statement::custom_names(text));
+        if seen.has(Flags::MAY_SET) {
+            self.custom.note_names(text);
         }
     }
 
     /// Whether the server may read a text with these traits differently, because backslashes escape in plain strings.
     fn reads_differently(&self, seen: Flags) -> bool {
         seen.has(Flags::BACKSLASH)
-            && self.reported.get("standard_conforming_strings").is_some_and(|value| value == "off")
+            && self
+                .reported
+                .values()
+                .get("standard_conforming_strings")
+                .is_some_and(|value| value == "off")
     }
 
     /// A new database is on one node alone, which nobody would expect of a cluster.
-    fn tell_of_database(&mut self, name: &str) {
+    fn warn_unreplicated_database(&mut self, name: &str) {
         let mut out = bytes::BytesMut::new();
         synapsedb_pg::wire::startup::notice(
             &mut out,
             "NOTICE",
             "00000",
-            &format!("CREATE DATABASE makes \"{name}\" on one node only; it is not replicated"),
+            &format!("database \"{name}\" is created on one node only and is not replicated"),
             None,
             Some(
-                "Use schemas of the replicated database instead. `synapsedb status` lists such databases.",
+                "Use schemas in the replicated database instead. `synapsedb status` lists unreplicated databases.",
             ),
         );
         self.unsent.extend_from_slice(&out);

@@ -1,5 +1,5 @@
-//! What became of a COMMIT, or of a write outside a transaction block, whose server connection was lost: what is kept
-//! of it while it is under way, and whom to ask then.
+//! Resolves the outcome of a COMMIT or an autocommit write whose server connection was lost: records the request while
+//! it is in progress, and queries the nodes afterwards.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
@@ -10,14 +10,15 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use synapsedb_cluster::replication_service::{OutcomeQuery, ReplicationService};
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::outcome::{Answer, Id};
+use synapsedb_core::outcome::{CommitStatus, Id};
 use synapsedb_pg::sql::traits::Flags;
 
-use super::Session;
-use super::lost::LostConnection;
-use super::statements::{Facts, Statement, Statements};
+use super::connection_loss::LostConnection;
+use super::statements::{Statement, StatementInfo, Statements};
+use super::worker::Worker;
 use crate::config::Consistency;
 use crate::route::cluster::Cluster;
+use crate::route::token::ReadState;
 
 /// The answer to a write is kept back up to this size until it has committed, in bytes.
 const HELD_BYTES_MAX: usize = 16 * 1024;
@@ -41,7 +42,7 @@ pub(super) struct Markers {
     pub(super) resolves: bool,
     /// Room for what is under way.
     #[allow(clippy::vec_box, reason = "the boxes are what is used again")]
-    spare: RefCell<Vec<Box<Pending>>>,
+    spare: RefCell<Vec<Box<PendingCommit>>>,
     /// The database whose WAL is read, and its rules for markers; nothing if none are written.
     written: Option<(String, Arc<dyn ReplicationService>)>,
 }
@@ -79,11 +80,11 @@ impl Markers {
     }
 
     /// Gives it a place, a used one if there is any.
-    pub(super) fn keep(&self, pending: Pending) -> Box<Pending> {
+    pub(super) fn keep(&self, pending: PendingCommit) -> Box<PendingCommit> {
         match self.spare.borrow_mut().pop() {
             Some(mut place) => {
                 let held = std::mem::take(&mut place.held);
-                *place = Pending { held, ..pending };
+                *place = PendingCommit { held, ..pending };
                 place
             }
             None => Box::new(pending),
@@ -91,7 +92,7 @@ impl Markers {
     }
 
     /// Takes a place back.
-    fn give_back(&self, mut place: Box<Pending>) {
+    fn give_back(&self, mut place: Box<PendingCommit>) {
         let mut spare = self.spare.borrow_mut();
         if spare.len() < SPARE_MAX {
             place.held.clear();
@@ -104,8 +105,8 @@ impl Markers {
         let made = self.statement.get_or_init(|| {
             // Two parameters, of types text and boolean.
             let types = b"\0\0\x02\0\0\0\x19\0\0\0\x10";
-            let body = [include_str!("marker.sql").as_bytes(), types].concat();
-            statements.of_one(&body, Facts::default())
+            let body = [include_str!("outcome_marker.sql").as_bytes(), types].concat();
+            statements.of_one(&body, StatementInfo::default())
         });
         Rc::clone(made)
     }
@@ -113,13 +114,16 @@ impl Markers {
     /// The statement that writes the endpoint marker alone.
     pub(super) fn endpoint_statement(&self, statements: &Statements) -> Rc<Statement> {
         let body = concat!(include_str!("endpoint_marker.sql"), "\0\0\0").as_bytes();
-        Rc::clone(self.endpoint_statement.get_or_init(|| statements.of_one(body, Facts::default())))
+        Rc::clone(
+            self.endpoint_statement
+                .get_or_init(|| statements.of_one(body, StatementInfo::default())),
+        )
     }
 }
 
-/// What carries a marker.
+/// The kind of request that carries an outcome marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum CommitKind {
     /// COMMIT as a Query; AND CHAIN if it `chains`.
     CommitByQuery { chains: bool },
     /// COMMIT by Bind and Execute.
@@ -176,12 +180,12 @@ impl Batch {
 
 const COMMITTED: &[u8] = b"C\0\0\0\x0bCOMMIT\0";
 
-/// What was sent with a marker and is not answered.
+/// A request with an outcome marker whose response is outstanding.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingCommit {
     id: Id,
     sent: Instant,
-    kind: Kind,
+    kind: CommitKind,
     /// Whether it is known to write: then it was not committed if its marker is nowhere.
     is_proof: bool,
     /// Whether all that is under way with it is in the transaction of the marker.
@@ -196,8 +200,8 @@ pub(super) struct Pending {
     ahead: usize,
 }
 
-impl Pending {
-    pub(super) fn new(id: Id, kind: Kind, is_proof: bool, ahead: usize) -> Self {
+impl PendingCommit {
+    pub(super) fn new(id: Id, kind: CommitKind, is_proof: bool, ahead: usize) -> Self {
         let (sent, held) = (Instant::now(), Vec::new());
         Self { id, sent, kind, is_proof, is_all: true, batch: None, held, given: Some(0), ahead }
     }
@@ -205,8 +209,8 @@ impl Pending {
     /// Whether the client goes on with the messages that it was sent with.
     fn is_in_batch(&self) -> bool {
         match self.kind {
-            Kind::CommitByQuery { .. } => false,
-            Kind::Commit { .. } | Kind::Write => self.batch.is_none(),
+            CommitKind::CommitByQuery { .. } => false,
+            CommitKind::Commit { .. } | CommitKind::Write => self.batch.is_none(),
         }
     }
 
@@ -219,8 +223,8 @@ impl Pending {
     /// Whether it was COMMIT AND CHAIN.
     pub(super) fn chains(&self) -> bool {
         match self.kind {
-            Kind::CommitByQuery { chains } | Kind::Commit { chains } => chains,
-            Kind::Write => false,
+            CommitKind::CommitByQuery { chains } | CommitKind::Commit { chains } => chains,
+            CommitKind::Write => false,
         }
     }
 
@@ -231,18 +235,28 @@ impl Pending {
             return None;
         }
         match self.kind {
-            Kind::CommitByQuery { .. } => self.rest(&[COMMITTED]),
-            Kind::Commit { .. } => self.rest(&self.batch?.committed()?),
-            Kind::Write => {
+            CommitKind::CommitByQuery { .. } => self.rest(&[COMMITTED]),
+            CommitKind::Commit { .. } => self.rest(&self.batch?.committed()?),
+            CommitKind::Write => {
                 self.batch.filter(|batch| batch.executes == completed).map(|_| self.held)
             }
         }
     }
+
+    /// What of an answer was not given yet.
+    fn rest(&self, answer: &[&[u8]]) -> Option<Vec<u8>> {
+        answer.get(self.given?..).map(<[_]>::concat)
+    }
+
+    /// Messages were given to the client.
+    fn give(&mut self, messages: &[u8], whole: bool) {
+        self.given = self.given.filter(|_| whole).map(|before| answers(before, messages));
+    }
 }
 
-/// What of a session is under way, as far as that must be known when its server connection is lost.
+/// The state of a session's requests in progress that is needed if the server connection is lost.
 #[derive(Debug, Default)]
-pub(super) struct UnderWay {
+pub(super) struct RequestTracker {
     /// Its messages since the last Sync.
     batch: Batch,
     /// So many of its statements have been completed since the last ReadyForQuery.
@@ -250,10 +264,10 @@ pub(super) struct UnderWay {
     /// All of it begins a transaction block and does not end it.
     opens: bool,
     /// What was sent with a marker and is not answered.
-    pending: Option<Box<Pending>>,
+    pending: Option<Box<PendingCommit>>,
 }
 
-impl UnderWay {
+impl RequestTracker {
     /// A message of the extended protocol passes; `of` is the first byte of its body.
     pub(super) fn message(&mut self, tag: u8, of: Option<u8>) {
         self.batch.note(tag, of);
@@ -306,7 +320,7 @@ impl UnderWay {
     }
 
     /// This was sent with a marker.
-    pub(super) fn mark(&mut self, pending: Box<Pending>) {
+    pub(super) fn mark(&mut self, pending: Box<PendingCommit>) {
         self.pending = Some(pending);
     }
 
@@ -326,9 +340,83 @@ impl UnderWay {
     }
 
     /// The server connection is lost: what had a marker, and how many statements were completed.
-    pub(super) fn lose(&mut self) -> (Option<Box<Pending>>, u32) {
+    pub(super) fn lose(&mut self) -> (Option<Box<PendingCommit>>, u32) {
         self.batch = Batch::default();
         (self.pending.take(), std::mem::take(&mut self.completed))
+    }
+
+    /// Keeps back what is for the client, while it answers a write that has not committed yet; whether it did. If it is
+    /// `whole`, it begins with a message.
+    pub(super) fn keeps_back(&mut self, onward: &[u8], whole: bool, out: &mut Vec<u8>) -> bool {
+        let Some(pending) = self.pending.as_deref_mut() else { return false };
+        let room = pending.held.len() + onward.len() <= HELD_BYTES_MAX;
+        if pending.kind == CommitKind::Write && room && pending.given == Some(0) {
+            pending.held.extend_from_slice(onward);
+            return true;
+        }
+        if pending.ahead == 0 && !onward.is_empty() {
+            pending.give(onward, whole);
+        }
+        out.append(&mut pending.held);
+        false
+    }
+
+    /// A ReadyForQuery came.
+    pub(super) fn responded(&mut self, markers: &Markers, out: &mut Vec<u8>) {
+        (self.completed, self.opens) = (0, false);
+        if let Some(pending) = self.pending.as_deref_mut().filter(|pending| pending.ahead > 0) {
+            pending.ahead -= 1;
+        } else if let Some(pending) = self.pending.take() {
+            out.extend_from_slice(&pending.held);
+            markers.give_back(pending);
+        }
+    }
+
+    /// Finds out what became of what was lost, if it carried a marker.
+    pub(super) async fn resolve(
+        &self,
+        worker: &Worker,
+        lost: &LostConnection,
+        reading: &mut ReadState,
+    ) -> CommitStatus {
+        let cluster = Arc::clone(&worker.routes.cluster);
+        let pending = self.pending.as_deref().filter(|pending| pending.is_all);
+        let (Some(pending), Some(replication)) = (pending, &cluster.replication) else {
+            return CommitStatus::Unknown;
+        };
+        let state = Arc::clone(&cluster.state.borrow());
+        let Some(member) = state.members.get(&lost.node) else { return CommitStatus::Unknown };
+        let (origin, incarnation, is_proof) = (lost.node, member.incarnation, pending.is_proof);
+        let question =
+            OutcomeQuery { id: pending.id, origin, incarnation, pid: lost.pid, age_ms: 0 };
+        let ask = |node| ask(&**replication, node, question.clone(), pending.sent);
+        let mut answers: FuturesUnordered<_> = state.active_nodes().map(ask).collect();
+        let answer = tokio::select! {
+            answer = answers.next() => answer.unwrap_or(CommitStatus::Unknown),
+            () = tokio::time::sleep(Duration::from_millis(worker.config().resolve_wait_ms)) => {
+                CommitStatus::Unknown
+            }
+            // Only its own node could say that it has not committed. The others are asked for a moment longer.
+            () = async {
+                if !lost.hangs {
+                    worker.routes.given_up(origin).await;
+                }
+                tokio::time::sleep(LAST_ASKED_FOR).await;
+            } => CommitStatus::Unknown,
+            () = cluster.draining.cancelled() => CommitStatus::Unknown,
+        };
+        drop(answers);
+        match answer {
+            CommitStatus::Aborted if !is_proof => CommitStatus::Unknown,
+            CommitStatus::Committed(seen) => {
+                // What the session reads next, it reads where this is.
+                if reading.consistency == Consistency::Session {
+                    reading.token.advance(origin, seen.lsn);
+                }
+                answer
+            }
+            CommitStatus::Aborted | CommitStatus::Unknown => answer,
+        }
     }
 }
 
@@ -348,105 +436,20 @@ fn answers(before: usize, mut messages: &[u8]) -> usize {
     given
 }
 
-impl Pending {
-    /// What of an answer was not given yet.
-    fn rest(&self, answer: &[&[u8]]) -> Option<Vec<u8>> {
-        answer.get(self.given?..).map(<[_]>::concat)
-    }
-
-    /// Messages were given to the client.
-    fn give(&mut self, messages: &[u8], whole: bool) {
-        self.given = self.given.filter(|_| whole).map(|before| answers(before, messages));
-    }
-}
-
-impl Session {
-    /// Keeps back what is for the client, while it answers a write that has not committed yet; whether it did. If it is
-    /// `whole`, it begins with a message.
-    pub(super) fn keeps_back(&mut self, onward: &[u8], whole: bool) -> bool {
-        let Some(pending) = self.under_way.pending.as_deref_mut() else { return false };
-        let room = pending.held.len() + onward.len() <= HELD_BYTES_MAX;
-        if pending.kind == Kind::Write && room && pending.given == Some(0) {
-            pending.held.extend_from_slice(onward);
-            return true;
-        }
-        if pending.ahead == 0 && !onward.is_empty() {
-            pending.give(onward, whole);
-        }
-        self.unsent.append(&mut pending.held);
-        false
-    }
-
-    /// A ReadyForQuery came.
-    pub(super) fn is_answered(&mut self) {
-        (self.under_way.completed, self.under_way.opens) = (0, false);
-        if let Some(pending) =
-            self.under_way.pending.as_deref_mut().filter(|pending| pending.ahead > 0)
-        {
-            pending.ahead -= 1;
-        } else if let Some(pending) = self.under_way.pending.take() {
-            self.unsent.extend_from_slice(&pending.held);
-            self.worker.markers.give_back(pending);
-        }
-    }
-
-    /// Finds out what became of what was lost, if it carried a marker.
-    pub(super) async fn resolve(&mut self, lost: &LostConnection) -> Answer {
-        let cluster = Arc::clone(&self.worker.routes.cluster);
-        let pending = self.under_way.pending.as_deref().filter(|pending| pending.is_all);
-        let (Some(pending), Some(replication)) = (pending, &cluster.replication) else {
-            return Answer::Unknown;
-        };
-        let state = Arc::clone(&cluster.state.borrow());
-        let Some(member) = state.members.get(&lost.node) else { return Answer::Unknown };
-        let (origin, incarnation, is_proof) = (lost.node, member.incarnation, pending.is_proof);
-        let question =
-            OutcomeQuery { id: pending.id, origin, incarnation, pid: lost.pid, age_ms: 0 };
-        let ask = |node| ask(&**replication, node, question.clone(), pending.sent);
-        let mut answers: FuturesUnordered<_> = state.active_nodes().map(ask).collect();
-        let answer = tokio::select! {
-            answer = answers.next() => answer.unwrap_or(Answer::Unknown),
-            () = tokio::time::sleep(Duration::from_millis(self.worker.config().resolve_wait_ms)) => {
-                Answer::Unknown
-            }
-            // Only its own node could say that it has not committed. The others are asked for a moment longer.
-            () = async {
-                if !lost.hangs {
-                    self.worker.routes.given_up(origin).await;
-                }
-                tokio::time::sleep(LAST_ASKED_FOR).await;
-            } => Answer::Unknown,
-            () = cluster.draining.cancelled() => Answer::Unknown,
-        };
-        drop(answers);
-        match answer {
-            Answer::Aborted if !is_proof => Answer::Unknown,
-            Answer::Committed(seen) => {
-                // What the session reads next, it reads where this is.
-                if self.reading.consistency == Consistency::Session {
-                    self.reading.token.advance(origin, seen.lsn);
-                }
-                answer
-            }
-            Answer::Aborted | Answer::Unknown => answer,
-        }
-    }
-}
-
 /// Asks a node until it knows what became of a transaction whose marker was sent at this instant.
 async fn ask(
     replication: &dyn ReplicationService,
     node: NodeId,
     mut question: OutcomeQuery,
     sent: Instant,
-) -> Answer {
+) -> CommitStatus {
     let mut pause = PAUSE_MIN;
     loop {
         question.age_ms = sent.elapsed().as_millis() as u64;
         match replication.outcome(node, &question).await {
-            Ok(known @ (Answer::Committed(_) | Answer::Aborted)) => return known,
-            Ok(Answer::Unknown) => {}
-            Err(error) => tracing::debug!(%node, "cannot ask for an outcome: {error}"),
+            Ok(known @ (CommitStatus::Committed(_) | CommitStatus::Aborted)) => return known,
+            Ok(CommitStatus::Unknown) => {}
+            Err(error) => tracing::debug!(%node, "could not query a commit outcome: {error}"),
         }
         tokio::time::sleep(pause).await;
         pause = (2 * pause).min(PAUSE_MAX);
@@ -464,8 +467,8 @@ mod tests {
         batch
     }
 
-    fn pending(kind: Kind) -> Pending {
-        Pending::new(Id::new(NodeId::new(1).unwrap(), 1, 1), kind, true, 0)
+    fn pending(kind: CommitKind) -> PendingCommit {
+        PendingCommit::new(Id::new(NodeId::new(1).unwrap(), 1, 1), kind, true, 0)
     }
 
     #[test]
@@ -482,31 +485,31 @@ mod tests {
         let messages = [(b'P', 0), (b'B', 0), (b'E', 0)];
         let parts = [&b"1\0\0\0\x04"[..], b"2\0\0\0\x04", COMMITTED];
         for given in 0..=parts.len() {
-            let mut commit = pending(Kind::Commit { chains: false });
+            let mut commit = pending(CommitKind::Commit { chains: false });
             commit.synced(batch(&messages));
             commit.give(&parts[..given].concat(), true);
             assert_eq!(commit.answer(0), Some(parts[given..].concat()));
         }
-        let mut too_much = pending(Kind::CommitByQuery { chains: false });
+        let mut too_much = pending(CommitKind::CommitByQuery { chains: false });
         too_much.give(&parts.concat(), true);
         assert_eq!(too_much.answer(0), None);
-        let mut cut = pending(Kind::CommitByQuery { chains: false });
+        let mut cut = pending(CommitKind::CommitByQuery { chains: false });
         cut.give(b"", false);
         assert_eq!(cut.answer(0), None);
     }
 
     #[test]
     fn a_commit_is_answered_as_the_server_would() {
-        let by_query = pending(Kind::CommitByQuery { chains: false });
+        let by_query = pending(CommitKind::CommitByQuery { chains: false });
         assert!(!by_query.is_in_batch());
         assert_eq!(by_query.answer(0).unwrap(), COMMITTED);
-        let mut as_jdbc = pending(Kind::Commit { chains: false });
+        let mut as_jdbc = pending(CommitKind::Commit { chains: false });
         assert!(as_jdbc.is_in_batch());
         as_jdbc.synced(batch(&[(b'P', 0), (b'B', 0), (b'D', b'P'), (b'E', 0)]));
         assert!(!as_jdbc.is_in_batch());
         let expected = [&b"1\0\0\0\x04"[..], b"2\0\0\0\x04", b"n\0\0\0\x04"].concat();
         assert_eq!(as_jdbc.answer(0).unwrap(), [&expected[..], COMMITTED].concat());
-        let mut described = pending(Kind::Commit { chains: false });
+        let mut described = pending(CommitKind::Commit { chains: false });
         described.synced(batch(&[(b'D', b'S'), (b'B', 0), (b'E', 0), (b'C', b'S')]));
         let expected = [b"t\0\0\0\x06\0\0n\0\0\0\x04".as_slice(), b"2\0\0\0\x04", COMMITTED];
         assert_eq!(described.answer(0).unwrap(), [&expected.concat()[..], b"3\0\0\0\x04"].concat());
@@ -517,15 +520,16 @@ mod tests {
         let two = [(b'B', 0), (b'E', 0), (b'B', 0), (b'E', 0)];
         let long = [(b'H', 0); 9];
         for messages in [&two[..], &two[..1], &long[..]] {
-            let mut commit = pending(Kind::Commit { chains: false });
+            let mut commit = pending(CommitKind::Commit { chains: false });
             commit.synced(batch(messages));
             assert_eq!(commit.answer(0), None, "{messages:?}");
         }
-        assert_eq!(pending(Kind::Commit { chains: false }).answer(0), None, "no Sync yet");
-        let behind = Pending { ahead: 1, ..pending(Kind::CommitByQuery { chains: false }) };
+        assert_eq!(pending(CommitKind::Commit { chains: false }).answer(0), None, "no Sync yet");
+        let behind =
+            PendingCommit { ahead: 1, ..pending(CommitKind::CommitByQuery { chains: false }) };
         assert_eq!(behind.answer(0), None);
         for (completed, expected) in [(0, None), (1, None), (2, Some(b"x".to_vec()))] {
-            let mut write = Pending { held: b"x".to_vec(), ..pending(Kind::Write) };
+            let mut write = PendingCommit { held: b"x".to_vec(), ..pending(CommitKind::Write) };
             write.synced(batch(&two));
             assert_eq!(write.answer(completed), expected);
         }

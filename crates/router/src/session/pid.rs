@@ -1,6 +1,6 @@
-//! The process ids that clients are told: they say which agent and which worker has the session.
+//! The process IDs that are reported to clients, which encode the agent and the worker that own the session.
 //!
-//! Those of PostgreSQL's own processes are below 2²² (Linux' highest `pid_max`), these are above.
+//! The IDs of PostgreSQL's own processes are below 2²² (the highest `pid_max` of Linux), and these are above.
 
 use synapsedb_core::ids::NodeId;
 

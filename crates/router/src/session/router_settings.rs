@@ -1,23 +1,25 @@
-//! The settings of a session that are the router's own: `synapsedb.consistency`, `.token`, `.report_token`,
-//! `.route`, `.last_route`, and the statements about them, as a client says them by either protocol.
+//! The session settings that the router implements (`synapsedb.consistency`, `.token`, `.report_token`, `.route` and
+//! `.last_route`), and the statements about them in the simple and the extended query protocol.
 //!
-//! SET and RESET go on, so that the server judges them as it does all others. SHOW becomes a query that answers with
-//! our value: of a prepared one the server gets a stand-in of the same columns, and what is bound is the answer of
-//! that moment, under a name of its own.
+//! SET and RESET are forwarded, so that the server checks them like any other. SHOW is rewritten to a query that
+//! returns the router's value. For a prepared SHOW the server receives a placeholder with the same columns, and each
+//! Bind uses a separately named statement that returns the current value.
 
 use std::collections::HashMap;
 use std::rc::Rc;
 
 use bytes::BufMut as _;
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::quote;
-use synapsedb_pg::sql::statement::{self, Own, OwnSetting};
+use synapsedb_pg::sql::statement::{self, OwnSetting, OwnStatement};
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use super::Session;
 use super::split::Hint;
-use super::statements::{Facts, Statement};
-use super::upstream::Up;
+use super::startup_settings::StartupSettings;
+use super::statements::{Statement, StatementInfo};
+use super::upstream::Forwarder;
 use crate::config::{Consistency, Endpoint};
 use crate::route::token;
 use crate::servers::connection::Connection;
@@ -26,35 +28,61 @@ use crate::wire::messages::{HEADER_BYTES, header, put_message, split_text};
 /// What an answer is prepared as, for the moment in which it is bound.
 const ANSWER: &[u8] = b"__synapsedb_answer";
 
-/// A value that such a setting can take.
-pub(super) enum Value {
+/// A parsed value of one of the router's settings.
+pub(super) enum SettingValue {
     Consistency(Consistency),
     Token(VersionVector),
     ReportToken(bool),
     Route(Hint),
 }
 
-/// Understands a value.
+/// Why one of the router's settings cannot take a value. Clients receive it with SQLSTATE 22023.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SettingError {
+    #[error(
+        "invalid value for parameter \"synapsedb.consistency\": \"{0}\" (expected eventual, session or global)"
+    )]
+    Consistency(String),
+    #[error(
+        "invalid value for parameter \"synapsedb.token\": \"{0}\" (expected the form 1=0/16B3748,2=0/2000028)"
+    )]
+    Token(String),
+    #[error("invalid value for parameter \"synapsedb.report_token\": \"{0}\" (expected on or off)")]
+    ReportToken(String),
+    #[error("parameter \"synapsedb.last_route\" cannot be changed")]
+    LastRoute,
+    #[error(
+        "invalid value for parameter \"synapsedb.route\": \"{0}\" (expected read, write, primary or \"node N\", \
+         with N from 1 to {max})",
+        max = NodeId::MAX
+    )]
+    Route(String),
+    #[error(
+        "cannot set synapsedb.route to \"{0}\" on the write endpoint, which routes only to the primary; connect to \
+         the read endpoint or the split endpoint"
+    )]
+    RouteOnWriteEndpoint(Hint),
+}
+
+/// Parses the value of a setting.
 ///
 /// # Errors
-/// It is none: why.
-pub(super) fn understood(setting: OwnSetting, value: &str) -> Result<Value, String> {
+/// The value is invalid, or the setting is read-only.
+pub(super) fn parse_value(setting: OwnSetting, value: &str) -> Result<SettingValue, SettingError> {
     match setting {
-        OwnSetting::Consistency => {
-            Consistency::parse(value).map(Value::Consistency).ok_or_else(|| {
-                format!("synapsedb.consistency is eventual, session or global, not \"{value}\"")
-            })
-        }
-        OwnSetting::Token => token::from_text(value).map(Value::Token).ok_or_else(|| {
-            format!("synapsedb.token is of the form 1=0/16B3748,2=0/2000028, not \"{value}\"")
-        }),
+        OwnSetting::Consistency => Consistency::parse(value)
+            .map(SettingValue::Consistency)
+            .ok_or_else(|| SettingError::Consistency(value.to_owned())),
+        OwnSetting::Token => token::from_text(value)
+            .map(SettingValue::Token)
+            .ok_or_else(|| SettingError::Token(value.to_owned())),
         OwnSetting::ReportToken => match value.to_ascii_lowercase().as_str() {
-            "on" | "true" | "yes" | "1" => Ok(Value::ReportToken(true)),
-            "off" | "false" | "no" | "0" => Ok(Value::ReportToken(false)),
-            _ => Err(format!("synapsedb.report_token is on or off, not \"{value}\"")),
+            "on" | "true" | "yes" | "1" => Ok(SettingValue::ReportToken(true)),
+            "off" | "false" | "no" | "0" => Ok(SettingValue::ReportToken(false)),
+            _ => Err(SettingError::ReportToken(value.to_owned())),
         },
-        OwnSetting::LastRoute => Err("synapsedb.last_route can only be shown".to_owned()),
-        OwnSetting::Route => Hint::parse(value).map(Value::Route),
+        OwnSetting::LastRoute => Err(SettingError::LastRoute),
+        OwnSetting::Route => Hint::parse(value).map(SettingValue::Route),
     }
 }
 
@@ -64,7 +92,7 @@ impl Session {
         match setting {
             OwnSetting::Consistency => quote::literal(self.reading.consistency.name()) + "::text",
             OwnSetting::ReportToken => {
-                quote::literal(if self.token_report.wanted { "on" } else { "off" }) + "::text"
+                quote::literal(if self.token_report.is_enabled() { "on" } else { "off" }) + "::text"
             }
             OwnSetting::Token => {
                 // The server's own position is the newest there is, and covers whatever was committed on it.
@@ -93,16 +121,16 @@ impl Session {
         }
         let why = match (self.entry.route.get().to, self.reading.consistency) {
             _ if self.baseline.dedicated.is_some() => "the session keeps its connection",
-            _ if self.hint().is_some() => "synapsedb.route says so",
-            (Endpoint::Write | Endpoint::Split, _) => "it is the primary (write endpoint)",
+            _ if self.hint().is_some() => "requested by synapsedb.route",
+            (Endpoint::Write | Endpoint::Split, _) => "primary (write endpoint)",
             (Endpoint::Read, Consistency::Session) => {
-                "the session reads there, and sees what it has written (read endpoint, session)"
+                "the session's node, which has its writes (read endpoint, session)"
             }
             (Endpoint::Read, Consistency::Global) => {
-                "it shows all that was acknowledged before (read endpoint, global)"
+                "has all acknowledged commits (read endpoint, global)"
             }
             (Endpoint::Read, Consistency::Eventual) => {
-                "it had the fewest transactions (read endpoint, eventual)"
+                "fewest active transactions (read endpoint, eventual)"
             }
         };
         self.with_those_behind(format!("node {}: {why}", server.node()))
@@ -112,7 +140,7 @@ impl Session {
     fn with_those_behind(&self, mut text: String) -> String {
         if self.entry.client.endpoint != Endpoint::Write {
             for (node, ms) in self.worker.routes.behind() {
-                text.push_str(&format!("; node {node} is {ms} ms behind and not read from"));
+                text.push_str(&format!("; node {node} is {ms} ms behind and excluded from reads"));
             }
         }
         text
@@ -122,7 +150,7 @@ impl Session {
     ///
     /// # Errors
     /// It cannot be set so: why.
-    pub(super) fn set_own(&mut self, setting: OwnSetting, value: &str) -> Result<(), String> {
+    pub(super) fn set_own(&mut self, setting: OwnSetting, value: &str) -> Result<(), SettingError> {
         let mut startup_settings = self.startup_settings.iter().filter(|(one, _)| *one == setting);
         let startup_settings =
             startup_settings.next_back().map(|(_, value)| value.clone()).unwrap_or_default();
@@ -131,75 +159,50 @@ impl Session {
             (OwnSetting::Consistency, "") => {
                 self.reading.consistency = self.worker.config().consistency;
             }
-            (OwnSetting::ReportToken, "") => self.token_report.wanted = false,
+            (OwnSetting::ReportToken, "") => self.token_report.set_enabled(false),
             (OwnSetting::Route, "") => self.set_hint(None)?,
-            (setting, value) => match understood(setting, value)? {
-                Value::Consistency(consistency) => self.reading.consistency = consistency,
+            (setting, value) => match parse_value(setting, value)? {
+                SettingValue::Consistency(consistency) => self.reading.consistency = consistency,
                 // What was seen is not forgotten.
-                Value::Token(token) => self.reading.must_see(&token),
-                Value::ReportToken(reports) => self.token_report.wanted = reports,
-                Value::Route(hint) => self.set_hint(Some(hint))?,
+                SettingValue::Token(token) => self.reading.must_see(&token),
+                SettingValue::ReportToken(reports) => self.token_report.set_enabled(reports),
+                SettingValue::Route(hint) => self.set_hint(Some(hint))?,
             },
         }
         Ok(())
     }
-}
 
-/// What is to be known of a text that a client prepares.
-pub(super) fn facts(text: &[u8]) -> Facts {
-    let traits = Traits::of(text).flags;
-    let own = if traits.has(Flags::OWN) { statement::own(text) } else { None };
-    let sent = own.as_ref().and_then(stand_in);
-    Facts { traits, own, sent }
-}
-
-/// The Parse body that the server gets in place of a statement that it would refuse.
-fn stand_in(own: &Own) -> Option<Vec<u8>> {
-    match own {
-        Own::Show(setting) => {
-            let column = quote::ident(setting.name());
-            Some(format!("SELECT NULL::pg_catalog.text AS {column}\0\0\0").into_bytes())
+    /// Begins with these values, which were checked.
+    pub(crate) fn begin_with(&mut self, startup_settings: StartupSettings) {
+        for (setting, value) in &startup_settings {
+            let set = self.set_own(*setting, value);
+            debug_assert!(set.is_ok(), "startup settings were validated: {set:?}");
         }
-        Own::Set(..) | Own::Reset(_) | Own::Refused(..) => None,
+        self.startup_settings = startup_settings;
     }
-}
 
-/// A statement by which a server says an error of ours.
-pub(super) fn raise(sqlstate: &str, message: &str, hint: &str) -> String {
-    let literal = |text: &str| quote::literal(&text.replace('$', ""));
-    let hint = match hint.is_empty() {
-        true => String::new(),
-        false => format!(", HINT = {}", literal(hint)),
-    };
-    format!(
-        "DO $synapsedb$ BEGIN RAISE EXCEPTION USING ERRCODE = {}, MESSAGE = {}{hint}; END $synapsedb$",
-        literal(sqlstate),
-        literal(message),
-    )
-}
-
-impl Session {
     /// The statement that the server runs in place of one about our own settings; `None` when it runs that itself.
     /// What is set takes effect.
-    pub(super) fn own_sql(&mut self, own: &Own, server: &Connection) -> Option<String> {
+    pub(super) fn own_sql(&mut self, own: &OwnStatement, server: &Connection) -> Option<String> {
         let (setting, value): (OwnSetting, &str) = match own {
-            Own::Show(setting) => {
+            OwnStatement::Show(setting) => {
                 let shown = self.shown(*setting, server);
                 return Some(format!("SELECT {shown} AS {}", quote::ident(setting.name())));
             }
-            Own::Set(setting, value) => (*setting, value),
-            Own::Reset(setting) => (*setting, ""),
-            Own::Refused(..) => return None,
+            OwnStatement::Set(setting, value) => (*setting, value),
+            OwnStatement::Reset(setting) => (*setting, ""),
+            OwnStatement::Refused(..) => return None,
         };
         let why = self.set_own(setting, value).err()?;
-        Some(raise("22023", &why, ""))
+        Some(raise("22023", &why.to_string(), "", ""))
     }
 
     /// Whether the request at hand is about our own settings and nothing else: it reads nothing that could be stale.
     /// Who may not read may still say that he wants to read otherwise.
     pub(super) fn asks_only_own(&self) -> bool {
         let (mut rest, mut is_over) = (&self.inbox[..], false);
-        let mut asked = Asked { unnamed: self.unnamed.own().is_some(), ..Asked::default() };
+        let mut asked =
+            RequestScan { unnamed: self.unnamed.own().is_some(), ..RequestScan::default() };
         while !rest.is_empty() {
             let Ok(Some((tag, length))) = header(rest) else { return false };
             let Some(body) = rest.get(HEADER_BYTES..HEADER_BYTES + length) else { return false };
@@ -213,15 +216,50 @@ impl Session {
     }
 }
 
-/// What a request has prepared and bound so far.
+/// What is to be known of a text that a client prepares.
+pub(super) fn facts(text: &[u8]) -> StatementInfo {
+    let traits = Traits::of(text).flags;
+    let own = if traits.has(Flags::OWN) { statement::own(text) } else { None };
+    let sent = own.as_ref().and_then(stand_in);
+    StatementInfo { traits, own, sent }
+}
+
+/// The Parse body that the server gets in place of a statement that it would refuse.
+fn stand_in(own: &OwnStatement) -> Option<Vec<u8>> {
+    match own {
+        OwnStatement::Show(setting) => {
+            let column = quote::ident(setting.name());
+            Some(format!("SELECT NULL::pg_catalog.text AS {column}\0\0\0").into_bytes())
+        }
+        OwnStatement::Set(..) | OwnStatement::Reset(_) | OwnStatement::Refused(..) => None,
+    }
+}
+
+/// A statement that makes the server raise one of the router's errors. `detail` and `hint` may be empty.
+pub(super) fn raise(sqlstate: &str, message: &str, detail: &str, hint: &str) -> String {
+    let literal = |text: &str| quote::literal(&text.replace('$', ""));
+    let option = |name: &str, text: &str| match text.is_empty() {
+        true => String::new(),
+        false => format!(", {name} = {}", literal(text)),
+    };
+    format!(
+        "DO $synapsedb$ BEGIN RAISE EXCEPTION USING ERRCODE = {}, MESSAGE = {}{}{}; END $synapsedb$",
+        literal(sqlstate),
+        literal(message),
+        option("DETAIL", detail),
+        option("HINT", hint),
+    )
+}
+
+/// The statements and portals that a request has created so far.
 #[derive(Default)]
-struct Asked<'a> {
+struct RequestScan<'a> {
     unnamed: bool,
     named: Vec<&'a [u8]>,
     portals: Vec<&'a [u8]>,
 }
 
-impl<'a> Asked<'a> {
+impl<'a> RequestScan<'a> {
     /// Takes a message if it is only about our own settings.
     fn takes(
         &mut self,
@@ -254,7 +292,7 @@ impl<'a> Asked<'a> {
     }
 }
 
-impl Up<'_, '_> {
+impl Forwarder<'_, '_> {
     /// Takes such a statement of the simple protocol. Whether something else goes on in its place.
     pub(super) fn own(&mut self, text: &[u8], length: usize) -> bool {
         let Some(own) = statement::own(text) else { return false };
@@ -277,7 +315,7 @@ impl Up<'_, '_> {
 
     /// Takes a Parse of the unnamed statement. Whether a stand-in goes on in its place.
     pub(super) fn parse_own_unnamed(&mut self, text: &[u8], length: usize) -> bool {
-        let Facts { own, sent, .. } = facts(text);
+        let StatementInfo { own, sent, .. } = facts(text);
         self.session.unnamed.is_own(own, sent.as_deref());
         let Some(body) = sent else { return false };
         self.server.takes_unnamed(self.session.unnamed.number());

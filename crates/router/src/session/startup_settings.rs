@@ -1,11 +1,10 @@
-//! What a startup packet sets of the settings that are the router's own: it is taken out, since servers need not know
-//! it, and packets that differ in nothing else come to the same.
+//! Extracts the router's own settings from a startup packet. Servers do not need them, and packets that differ only in
+//! these settings become equal.
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::statement::OwnSetting;
 
-use super::Session;
-use super::router_settings::{Value, understood};
+use super::router_settings::{SettingValue, parse_value};
 use super::split::Hint;
 use crate::config::Endpoint;
 use crate::servers::baseline::Parameters;
@@ -103,12 +102,18 @@ pub(crate) fn unescaped(value: &str) -> String {
 /// What the client is told.
 pub(crate) fn check(startup_settings: &StartupSettings, endpoint: Endpoint) -> Result<(), Failure> {
     let wrong =
-        startup_settings.iter().find_map(|(setting, value)| match understood(*setting, value) {
-            Ok(Value::Route(hint)) => hint.check_at(endpoint).err(),
-            Ok(Value::Consistency(_) | Value::Token(_) | Value::ReportToken(_)) => None,
+        startup_settings.iter().find_map(|(setting, value)| match parse_value(*setting, value) {
+            Ok(SettingValue::Route(hint)) => hint.check_at(endpoint).err(),
+            Ok(
+                SettingValue::Consistency(_)
+                | SettingValue::Token(_)
+                | SettingValue::ReportToken(_),
+            ) => None,
             Err(why) => Some(why),
         });
-    wrong.map_or(Ok(()), |message| Err(Failure { sqlstate: "22023", message, hint: String::new() }))
+    wrong.map_or(Ok(()), |error| {
+        Err(Failure { sqlstate: "22023", message: error.to_string(), hint: String::new() })
+    })
 }
 
 /// Where a session goes that keeps its first connection for all its life: to the primary or to a reader, and if
@@ -124,23 +129,17 @@ pub(crate) fn place(
     let follows = endpoint == Endpoint::Read || endpoint == Endpoint::Split && replicates;
     // Of two values the last one counts.
     let hint = startup_settings.iter().rev().find_map(|(setting, value)| {
-        match understood(*setting, value) {
-            Ok(Value::Route(hint)) => Some(hint),
-            Ok(Value::Consistency(_) | Value::Token(_) | Value::ReportToken(_)) | Err(_) => None,
+        match parse_value(*setting, value) {
+            Ok(SettingValue::Route(hint)) => Some(hint),
+            Ok(
+                SettingValue::Consistency(_)
+                | SettingValue::Token(_)
+                | SettingValue::ReportToken(_),
+            )
+            | Err(_) => None,
         }
     });
     hint.filter(|_| follows).map_or((Route::at(endpoint).to, None), Hint::place)
-}
-
-impl Session {
-    /// Begins with these values, which were checked.
-    pub(crate) fn begin_with(&mut self, startup_settings: StartupSettings) {
-        for (setting, value) in &startup_settings {
-            let set = self.set_own(*setting, value);
-            debug_assert!(set.is_ok(), "it was checked: {set:?}");
-        }
-        self.startup_settings = startup_settings;
-    }
 }
 
 #[cfg(test)]

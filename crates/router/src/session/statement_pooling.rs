@@ -1,19 +1,19 @@
-//! Pooling by statement: a server connection is lent for one request, which must not leave a transaction open.
+//! Statement pooling: a server connection is checked out for one request, which must not leave a transaction open.
 
-use super::ending::cancel_if_busy;
-use super::{Lent, Session};
+use super::termination::cancel_if_busy;
+use super::{Checkout, Session};
 use crate::config::PoolMode;
 use crate::metrics::EndedBy;
 use crate::servers::connection::Connection;
-use crate::servers::session_entry::Ended;
+use crate::servers::session_entry::Termination;
 use crate::wire::messages::Failure;
 
 fn not_allowed() -> Failure {
     Failure {
         sqlstate: "0A000",
         message: "transaction blocks are not allowed in statement pooling mode".to_owned(),
-        hint: "The transaction was rolled back. Send all of it in one request, from BEGIN to COMMIT, or set \
-               router.pool_mode, or the mode of a [[router.pools]] for this client, to \"transaction\"."
+        hint: "The transaction was rolled back. Send the whole transaction in one request, from BEGIN to COMMIT, or \
+               set router.pool_mode, or the mode of this client's [[router.pools]] entry, to \"transaction\"."
             .to_owned(),
     }
 }
@@ -31,18 +31,22 @@ impl Session {
     /// The server does not answer: the session has ended.
     pub(super) async fn refuse_transaction(
         &mut self,
-        mut lent: Lent,
-    ) -> Result<Option<Lent>, Ended> {
+        mut checkout: Checkout,
+    ) -> Result<Option<Checkout>, Termination> {
         let failure = not_allowed();
-        if lent.server.ask("rollback").await.is_err() {
-            cancel_if_busy(&lent.server, &self.worker.servers).await;
-            let cut = lent.server.passing > 0;
-            self.end_lent(lent);
+        if checkout.server.ask("rollback").await.is_err() {
+            cancel_if_busy(&checkout.server, &self.worker.servers).await;
+            let cut = checkout.server.passing > 0;
+            self.close_checkout(checkout);
             let by = EndedBy::Client;
-            return Err(if cut { Ended::quietly(by) } else { Ended::telling(by, &failure) });
+            return Err(if cut {
+                Termination::quietly(by)
+            } else {
+                Termination::telling(by, &failure)
+            });
         }
         self.unsent.extend_from_slice(&failure.error());
         self.unsent.extend_from_slice(b"Z\0\0\0\x05I");
-        Ok(Some(lent))
+        Ok(Some(checkout))
     }
 }

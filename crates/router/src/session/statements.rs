@@ -1,18 +1,16 @@
-//! The prepared statements of all clients of a worker: the same text and types are one statement, under one name on
-//! the servers.
+//! The prepared statements of all clients of a worker. Statements with the same text and parameter types are shared
+//! under one name on the servers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::rc::{Rc, Weak};
 
-use synapsedb_pg::sql::statement::Own;
+use synapsedb_pg::sql::statement::OwnStatement;
 use synapsedb_pg::sql::traits::Flags;
 
-use super::Session;
-use super::split::Judged;
-use crate::servers::connection::Connection;
-use crate::servers::expected::{Skipped, StatementId};
+use super::split::Classification;
+use crate::servers::pending_responses::StatementId;
 use crate::servers::settings::Settings;
 use crate::wire::messages::split_text;
 
@@ -52,29 +50,29 @@ pub(crate) struct Statement {
     /// The same as servers get it.
     pub(crate) body: Rc<[u8]>,
     /// By which settings it is understood; `None` if nobody else may use it.
-    pub(crate) meaning: Option<Rc<Meaning>>,
+    pub(crate) meaning: Option<Rc<ParseContext>>,
     /// It is about a setting of the router's own.
-    pub(crate) own: Option<Own>,
+    pub(crate) own: Option<OwnStatement>,
     /// What the text may do ([`synapsedb_pg::sql::Traits`]).
     pub(crate) traits: Flags,
     /// How the split endpoint has judged it, and the stamp of what it was judged by.
-    pub(crate) judged: RefCell<Option<(u64, Rc<Judged>)>>,
+    pub(crate) classification: RefCell<Option<(u64, Rc<Classification>)>>,
     /// Its plan no longer fits the schema: whoever prepares the text again gets another statement.
     pub(crate) stale: Cell<bool>,
 }
 
-/// What is to be known of a new statement.
+/// The properties of a new statement.
 #[derive(Default)]
-pub(crate) struct Facts {
+pub(crate) struct StatementInfo {
     pub(crate) traits: Flags,
-    pub(crate) own: Option<Own>,
+    pub(crate) own: Option<OwnStatement>,
     /// What servers get in place of the client's body.
     pub(crate) sent: Option<Vec<u8>>,
 }
 
-/// Settings that decide what a text means, and the statements that are understood by them.
+/// The settings that affect parsing, and the statements that were prepared with them.
 #[derive(Debug, Default)]
-pub(crate) struct Meaning {
+pub(crate) struct ParseContext {
     pub(super) settings: Settings,
     /// By the bodies of the clients' Parse messages.
     known: RefCell<HashMap<Rc<[u8]>, Weak<Statement>>>,
@@ -84,7 +82,7 @@ pub(crate) struct Meaning {
 /// The statements that are known.
 #[derive(Debug, Default)]
 pub(crate) struct Statements {
-    meanings: RefCell<HashMap<Settings, Weak<Meaning>>>,
+    meanings: RefCell<HashMap<Settings, Weak<ParseContext>>>,
     next: Cell<StatementId>,
     sweep_at: Cell<usize>,
 }
@@ -94,13 +92,14 @@ const SWEEP_MIN: usize = 256;
 
 impl Statements {
     /// The meaning that texts have by these settings, of which all count.
-    pub(crate) fn meaning(&self, settings: Settings) -> Rc<Meaning> {
+    pub(crate) fn meaning(&self, settings: Settings) -> Rc<ParseContext> {
         let mut meanings = self.meanings.borrow_mut();
         if let Some(same) = meanings.get(&settings).and_then(Weak::upgrade) {
             return same;
         }
         sweep(&mut meanings, &self.sweep_at);
-        let meaning = Rc::new(Meaning { settings: settings.clone(), ..Meaning::default() });
+        let meaning =
+            Rc::new(ParseContext { settings: settings.clone(), ..ParseContext::default() });
         meanings.insert(settings, Rc::downgrade(&meaning));
         meaning
     }
@@ -108,9 +107,9 @@ impl Statements {
     /// The statement of a Parse body (without the name); `facts` are those of its text, if it is new.
     pub(crate) fn intern(
         &self,
-        meaning: &Rc<Meaning>,
+        meaning: &Rc<ParseContext>,
         body: &[u8],
-        facts: impl FnOnce() -> Facts,
+        facts: impl FnOnce() -> StatementInfo,
     ) -> Rc<Statement> {
         let mut known = meaning.known.borrow_mut();
         let same = known.get(body).and_then(Weak::upgrade);
@@ -124,7 +123,7 @@ impl Statements {
     }
 
     /// A statement that no other client gets.
-    pub(crate) fn of_one(&self, body: &[u8], facts: Facts) -> Rc<Statement> {
+    pub(crate) fn of_one(&self, body: &[u8], facts: StatementInfo) -> Rc<Statement> {
         self.new_statement(None, body, facts)
     }
 
@@ -132,9 +131,9 @@ impl Statements {
     pub(crate) fn again(
         &self,
         statement: &Statement,
-        meaning: Option<&Rc<Meaning>>,
+        meaning: Option<&Rc<ParseContext>>,
     ) -> Rc<Statement> {
-        let facts = || Facts { traits: statement.traits, ..Facts::default() };
+        let facts = || StatementInfo { traits: statement.traits, ..StatementInfo::default() };
         match meaning {
             Some(meaning) => self.intern(meaning, &statement.said, facts),
             None => self.of_one(&statement.said, facts()),
@@ -143,14 +142,14 @@ impl Statements {
 
     fn new_statement(
         &self,
-        meaning: Option<&Rc<Meaning>>,
+        meaning: Option<&Rc<ParseContext>>,
         body: &[u8],
-        facts: Facts,
+        facts: StatementInfo,
     ) -> Rc<Statement> {
         let id = self.next.get() + 1;
         self.next.set(id);
         let said: Rc<[u8]> = body.into();
-        let Facts { traits, own, sent } = facts;
+        let StatementInfo { traits, own, sent } = facts;
         Rc::new(Statement {
             id,
             name: name(id),
@@ -159,7 +158,7 @@ impl Statements {
             meaning: meaning.cloned(),
             own,
             traits,
-            judged: RefCell::default(),
+            classification: RefCell::default(),
             stale: Cell::new(false),
         })
     }
@@ -180,47 +179,6 @@ fn sweep<K: Eq + Hash, V>(known: &mut HashMap<K, Weak<V>>, at: &Cell<usize>) {
     }
 }
 
-impl Session {
-    /// The server has not done all that it was sent.
-    pub(crate) fn skipped(&mut self, server: &mut Connection, lost: &[Skipped]) {
-        self.prepared.skipped(lost.iter().filter(|lost| **lost == Skipped::Name).count());
-        for lost in lost {
-            match lost {
-                Skipped::Statement(id) => server.prepared.skipped(*id),
-                Skipped::Taken => self.prepared.refused(),
-                Skipped::Unnamed { by_client } if server.expected.unnamed() == 0 => {
-                    server.unnamed = None;
-                    if *by_client {
-                        self.unnamed.clear();
-                    }
-                }
-                Skipped::Name | Skipped::Unnamed { .. } => {}
-            }
-        }
-    }
-
-    /// DISCARD ALL or DEALLOCATE ALL is done.
-    pub(crate) fn all_dropped(&mut self, server: &mut Connection) {
-        self.prepared.clear();
-        server.prepared.all_dropped();
-        if server.expected.unnamed() == 0 {
-            server.unnamed = None;
-        }
-    }
-
-    /// A prepared statement is used.
-    pub(crate) fn bound(&mut self, statement: Rc<Statement>) {
-        self.used.push(statement);
-    }
-
-    /// The plans of the statements in use no longer fit the schema.
-    pub(crate) fn plans_are_stale(&mut self) {
-        for statement in &self.used {
-            statement.stale.set(true);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -229,13 +187,13 @@ mod tests {
     fn the_same_text_is_the_same_statement_until_it_is_stale() {
         let statements = Statements::default();
         let meaning = statements.meaning(Settings::new());
-        let writes = || Facts { traits: Flags::WRITES, ..Facts::default() };
+        let writes = || StatementInfo { traits: Flags::WRITES, ..StatementInfo::default() };
         let first = statements.intern(&meaning, b"select 1\0\0\0", writes);
-        let again = statements.intern(&meaning, b"select 1\0\0\0", Facts::default);
+        let again = statements.intern(&meaning, b"select 1\0\0\0", StatementInfo::default);
         assert!(Rc::ptr_eq(&first, &again));
         assert_eq!((again.traits, &*again.name), (Flags::WRITES, b"__synapsedb_1".as_slice()));
         first.stale.set(true);
-        let newer = statements.intern(&meaning, b"select 1\0\0\0", Facts::default);
+        let newer = statements.intern(&meaning, b"select 1\0\0\0", StatementInfo::default);
         assert_eq!((newer.id, newer.traits), (2, Flags::default()));
     }
 
@@ -243,23 +201,23 @@ mod tests {
     fn servers_may_get_another_text_than_the_clients() {
         let statements = Statements::default();
         let meaning = statements.meaning(Settings::new());
-        let sent = || Facts { sent: Some(b"other".to_vec()), ..Facts::default() };
+        let sent = || StatementInfo { sent: Some(b"other".to_vec()), ..StatementInfo::default() };
         let first = statements.intern(&meaning, b"text", sent);
         assert_eq!(&*first.body, b"other");
-        assert!(Rc::ptr_eq(&first, &statements.intern(&meaning, b"text", Facts::default)));
-        assert_eq!(&*statements.intern(&meaning, b"other", Facts::default).body, b"other");
+        assert!(Rc::ptr_eq(&first, &statements.intern(&meaning, b"text", StatementInfo::default)));
+        assert_eq!(&*statements.intern(&meaning, b"other", StatementInfo::default).body, b"other");
     }
 
     #[test]
     fn what_nobody_holds_is_forgotten() {
         let statements = Statements::default();
         let meaning = statements.meaning(Settings::new());
-        let held = statements.intern(&meaning, b"held", Facts::default);
+        let held = statements.intern(&meaning, b"held", StatementInfo::default);
         for n in 0..10_000 {
-            statements.intern(&meaning, format!("{n}").as_bytes(), Facts::default);
+            statements.intern(&meaning, format!("{n}").as_bytes(), StatementInfo::default);
         }
         assert!(statements.len() <= SWEEP_MIN + 1);
-        assert!(Rc::ptr_eq(&held, &statements.intern(&meaning, b"held", Facts::default)));
+        assert!(Rc::ptr_eq(&held, &statements.intern(&meaning, b"held", StatementInfo::default)));
     }
 
     #[test]
@@ -268,11 +226,11 @@ mod tests {
         let zone = |zone: &str| Settings::from([("TimeZone".to_owned(), zone.to_owned())]);
         let (rome, tokyo) = (statements.meaning(zone("Rome")), statements.meaning(zone("Tokyo")));
         assert!(Rc::ptr_eq(&rome, &statements.meaning(zone("Rome"))));
-        let first = statements.intern(&rome, b"now", Facts::default);
-        assert_ne!(statements.intern(&tokyo, b"now", Facts::default).id, first.id);
+        let first = statements.intern(&rome, b"now", StatementInfo::default);
+        assert_ne!(statements.intern(&tokyo, b"now", StatementInfo::default).id, first.id);
         assert_eq!(statements.again(&first, Some(&rome)).id, first.id);
         let own = statements.again(&first, None);
         assert!(own.id != first.id && own.meaning.is_none());
-        assert_eq!(statements.intern(&rome, b"now", Facts::default).id, first.id);
+        assert_eq!(statements.intern(&rome, b"now", StatementInfo::default).id, first.id);
     }
 }

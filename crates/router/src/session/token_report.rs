@@ -1,7 +1,8 @@
-//! What a client that asks for it is told after each write: its token, as the ParameterStatus `synapsedb.token`, in
-//! front of the ReadyForQuery that ends the write. That one is kept back until the token is known.
+//! Reports the consistency token after each write to clients that request it. The token is sent as the ParameterStatus
+//! `synapsedb.token` before the write's ReadyForQuery, which is withheld until the token is known.
 
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::version::VersionVector;
 use synapsedb_pg::sql::statement::OwnSetting;
 use synapsedb_pg::sql::traits::Flags;
 
@@ -16,7 +17,7 @@ const READY: [u8; 6] = [b'Z', 0, 0, 0, 5, b'I'];
 #[derive(Debug, Default)]
 pub(super) struct TokenReport {
     /// The client is told its token after each write.
-    pub(super) wanted: bool,
+    is_enabled: bool,
     /// A write was acknowledged whose place is not known yet.
     has_written: bool,
     /// A ReadyForQuery waits for the token.
@@ -24,6 +25,15 @@ pub(super) struct TokenReport {
 }
 
 impl TokenReport {
+    /// The value of `synapsedb.report_token`.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    pub(super) fn set_enabled(&mut self, enabled: bool) {
+        self.is_enabled = enabled;
+    }
+
     /// A transaction has ended that may have written.
     pub(super) fn note_write(&mut self, has_written: bool) {
         self.has_written |= has_written;
@@ -38,6 +48,26 @@ impl TokenReport {
     pub(super) fn keeps_ready(&self) -> bool {
         self.kept_ready
     }
+
+    /// Tells the client its token, and that the server is ready.
+    fn send(&mut self, token: &VersionVector, out: &mut Vec<u8>) {
+        if !self.kept_ready {
+            return;
+        }
+        let text = token::to_text(token);
+        let mut message = bytes::BytesMut::new();
+        let name = OwnSetting::Token.name();
+        synapsedb_pg::wire::startup::parameter_status(&mut message, name, &text);
+        out.extend_from_slice(&message);
+        self.release_ready(out);
+    }
+
+    /// Passes a ReadyForQuery on that was kept back.
+    pub(super) fn release_ready(&mut self, out: &mut Vec<u8>) {
+        if std::mem::take(&mut self.kept_ready) {
+            out.extend_from_slice(&READY);
+        }
+    }
 }
 
 impl Session {
@@ -45,7 +75,7 @@ impl Session {
     pub(super) fn keeps_back_ready(&mut self, server: &Connection) -> bool {
         // What a function does is not known.
         let wrote = Flags::WRITES.with(Flags::CALLS);
-        self.token_report.kept_ready = self.token_report.wanted
+        self.token_report.kept_ready = self.token_report.is_enabled
             && server.status == b'I'
             && self.traits.has(wrote)
             && server.expected.is_settled()
@@ -86,28 +116,8 @@ impl Session {
         let position = rows.ok().and_then(|rows| rows.first()?.first()?.clone());
         let position = position.and_then(|text| text.parse().ok());
         self.reading.has_written(server.node(), position);
-        self.token_report.has_written = false;
+        self.token_report.forget_write();
         self.traits.remove(Flags::WRITES);
-        self.report_token();
-    }
-
-    /// Tells the client its token, and that the server is ready.
-    fn report_token(&mut self) {
-        if !self.token_report.kept_ready {
-            return;
-        }
-        let text = token::to_text(&self.reading.token);
-        let mut out = bytes::BytesMut::new();
-        let name = OwnSetting::Token.name();
-        synapsedb_pg::wire::startup::parameter_status(&mut out, name, &text);
-        self.unsent.extend_from_slice(&out);
-        self.release_ready();
-    }
-
-    /// Passes a ReadyForQuery on that was kept back.
-    pub(super) fn release_ready(&mut self) {
-        if std::mem::take(&mut self.token_report.kept_ready) {
-            self.unsent.extend_from_slice(&READY);
-        }
+        self.token_report.send(&self.reading.token, &mut self.unsent);
     }
 }

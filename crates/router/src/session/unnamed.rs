@@ -1,24 +1,24 @@
-//! A client's unnamed prepared statement, which servers may have to prepare anew for it.
+//! A client's unnamed prepared statement, which may have to be prepared again on another server connection.
 
-use synapsedb_pg::sql::statement::Own;
+use synapsedb_pg::sql::statement::OwnStatement;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::statements;
 
-/// The last one that the client has prepared.
-pub(super) struct Unnamed {
+/// The unnamed statement that the client prepared last.
+pub(super) struct UnnamedStatement {
     client: u32,
     /// How often it has prepared one.
     count: u64,
     /// As the Parse message has it behind the name; empty if there is none.
     body: Vec<u8>,
     /// It is about a setting of the router's own.
-    own: Option<Own>,
+    own: Option<OwnStatement>,
     /// What its text may do.
     traits: Flags,
 }
 
-impl Unnamed {
+impl UnnamedStatement {
     /// Of the client with this process id.
     pub(super) fn of(client: u32) -> Self {
         Self { client, count: 0, body: Vec::new(), own: None, traits: Flags::default() }
@@ -38,7 +38,7 @@ impl Unnamed {
     }
 
     /// It is about a setting of the router's own, and servers may get another one in its place.
-    pub(super) fn is_own(&mut self, own: Option<Own>, sent: Option<&[u8]>) {
+    pub(super) fn is_own(&mut self, own: Option<OwnStatement>, sent: Option<&[u8]>) {
         self.own = own;
         if let Some(sent) = sent {
             self.body.clear();
@@ -72,7 +72,7 @@ impl Unnamed {
     }
 
     /// What it says of a setting of the router's own, if it is about one.
-    pub(super) fn own(&self) -> Option<&Own> {
+    pub(super) fn own(&self) -> Option<&OwnStatement> {
         self.own.as_ref().filter(|_| !self.body.is_empty())
     }
 }

@@ -1,4 +1,5 @@
-//! What a worker has for its sessions: each is served by one thread, and nothing here is shared with another.
+//! The state that the sessions of one worker share. A worker runs on one thread and does not share this state with
+//! others.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -8,17 +9,17 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use arc_swap::Guard;
-use synapsedb_pg::sql::texts::Texts;
 use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::traits_cache::TraitsCache;
 
-use super::by_database::ByDatabase;
+use super::custom_settings::SetterCache;
 use super::outcome::Markers;
+use super::per_database::PerDatabase;
 use super::pid;
-use super::setters::Setters;
 use super::split::Catalogs;
 use super::statements::Statements;
 use crate::config::Config;
-use crate::config::reload::{Current, Followed};
+use crate::config::reload::{ActiveConfig, CachedConfig};
 use crate::route::Routes;
 use crate::servers::Servers;
 use crate::servers::session_entry::SessionEntry;
@@ -34,12 +35,12 @@ pub(crate) struct Worker {
     pub(crate) servers: Rc<Servers>,
     pub(crate) routes: Rc<Routes>,
     /// Asked for each query.
-    config: RefCell<Followed>,
+    config: RefCell<CachedConfig>,
     /// Its place among the workers of this agent.
     index: u16,
     pub(crate) statements: Statements,
     /// What the clients' texts may do.
-    texts: RefCell<Texts>,
+    texts: RefCell<TraitsCache>,
     pub(super) markers: Markers,
     pub(crate) sessions: RefCell<HashMap<u32, Rc<SessionEntry>>>,
     pub(crate) traffic: Traffic,
@@ -50,7 +51,7 @@ pub(crate) struct Worker {
     /// What is known of the databases' functions.
     pub(super) catalogs: Catalogs,
     /// Those that change settings.
-    pub(super) setters: ByDatabase<Setters>,
+    pub(super) setters: PerDatabase<SetterCache>,
     /// How often statements passed at this agent that may have changed which functions and views there are.
     pub(super) definitions: Arc<AtomicU64>,
     next_session: Cell<u32>,
@@ -59,7 +60,7 @@ pub(crate) struct Worker {
 impl Worker {
     pub(crate) fn new(
         index: u16,
-        config: &Current,
+        config: &ActiveConfig,
         routes: Rc<Routes>,
         definitions: Arc<AtomicU64>,
     ) -> Self {
@@ -76,7 +77,7 @@ impl Worker {
             scratch: RefCell::new(vec![0; READ_BYTES].into()),
             spliced: RefCell::default(),
             catalogs: Catalogs::default(),
-            setters: ByDatabase::default(),
+            setters: PerDatabase::default(),
             definitions,
             // Not where those of the agent before began, which may be handed over.
             next_session: Cell::new(rand::random()),

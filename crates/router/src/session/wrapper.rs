@@ -5,7 +5,7 @@
 
 use synapsedb_pg::wire::backend;
 
-use super::Session;
+use super::input_buffer::InputBuffer;
 use crate::servers::connection::Connection;
 use crate::wire::messages::put_message;
 
@@ -79,12 +79,10 @@ impl Wrapper {
     pub(super) fn fail(&mut self) {
         self.withheld.clear();
     }
-}
 
-impl Session {
     /// Queues the end of the hidden block once it is due and the client is between two messages.
-    pub(super) fn end_wrapper(&mut self, server: &mut Connection) {
-        if let Some(sql) = self.wrapper.unsent_end.take_if(|_| !self.inbox.is_passing()) {
+    pub(super) fn send_end(&mut self, inbox: &InputBuffer, server: &mut Connection) {
+        if let Some(sql) = self.unsent_end.take_if(|_| !inbox.is_passing()) {
             put_message(&mut server.unsent, b'Q', &[sql.as_bytes(), b"\0"]);
         }
     }

@@ -1,4 +1,4 @@
-//! When a node is left alone for a while, and when not.
+//! Tests when a node's circuit breaker opens.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,7 +12,7 @@ use super::*;
 const REST_MS: u64 = 3_000;
 
 /// A client that reads from this node by itself.
-async fn at_home(running: &Running, node: u16) -> Client {
+async fn at_home(running: &TestRouter, node: u16) -> Client {
     let client = running.connect(Endpoint::Read).await;
     client.batch_execute(&format!("set synapsedb.route = 'node {node}'")).await.unwrap();
     client.batch_execute("select 1").await.unwrap();
@@ -42,15 +42,15 @@ async fn sessions_that_are_killed_are_no_reason_to_leave_a_node() {
     running.end().await;
 }
 
-/// A way to a server that can be barred: what goes through it ends then, and what comes ends at once.
-struct Door {
+/// A TCP proxy to a server. While it is blocked, it closes existing and new connections immediately.
+struct Proxy {
     address: String,
     bar: watch::Sender<bool>,
     /// How many came while it was barred.
     refused: Arc<AtomicU64>,
 }
 
-async fn door(to: u16) -> Door {
+async fn door(to: u16) -> Proxy {
     let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = door.local_addr().unwrap().to_string();
     let (bar, barred) = watch::channel(false);
@@ -69,7 +69,7 @@ async fn door(to: u16) -> Door {
             });
         }
     });
-    Door { address, bar, refused }
+    Proxy { address, bar, refused }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +157,7 @@ async fn without_a_free_descriptor() {
     let told = other.batch_execute("select 1").await.unwrap_err();
     setrlimit(Resource::Nofile, before).unwrap();
     let message = told.as_db_error().unwrap().message();
-    assert!(message.contains("this agent has nothing left to connect"), "{message}");
+    assert!(message.contains("this agent has insufficient resources to connect"), "{message}");
     assert_eq!(server_port(&other).await, two);
     running.end().await;
 }

@@ -1,4 +1,5 @@
-//! Statement pooling and COPY: what is sent behind it, in however many packets, is answered once and in order.
+//! Statement pooling and COPY: messages pipelined after COPY get exactly one response each, in order, however they are
+//! split into packets.
 
 use super::garbage::{message, raw_config};
 use super::*;

@@ -1,4 +1,4 @@
-//! A cancel request stops what it was meant for and nothing else, however long it is on its way.
+//! A cancel request cancels only its intended statement, however long the request is delayed.
 
 use tokio::net::TcpListener;
 

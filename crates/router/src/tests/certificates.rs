@@ -1,5 +1,6 @@
-//! Certificates made for one test.
+//! Generates certificates for tests.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
@@ -7,7 +8,7 @@ use rcgen::{
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use x509_parser::asn1_rs::{Any, FromDer as _};
+use x509_parser::asn1_rs::{Any, FromDer as _, Tag, ToDer as _};
 
 /// An authority of the test's own.
 pub(super) struct Authority {
@@ -83,8 +84,8 @@ impl Authority {
         let signed = sequence(&elements(&signed)[1..7].concat());
         let mut signature = vec![0];
         signature.extend(self.issuer.key().sign(&signed).unwrap());
-        let certificate = sequence(&[signed, how, value(3, &signature)].concat());
-        let certificate = base64(&certificate);
+        let certificate = sequence(&[signed, how, value(Tag::BitString, &signature)].concat());
+        let certificate = BASE64_STANDARD.encode(certificate);
         let certificate =
             format!("-----BEGIN CERTIFICATE-----\n{certificate}\n-----END CERTIFICATE-----\n");
         Pair { certificate, ..pair }
@@ -136,32 +137,10 @@ fn expire(params: &mut CertificateParams) {
 }
 
 fn sequence(contents: &[u8]) -> Vec<u8> {
-    value(0x30, contents)
+    value(Tag::Sequence, contents)
 }
 
-/// A value in DER.
-fn value(tag: u8, contents: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(contents.len()).unwrap().to_be_bytes();
-    let mut value = vec![tag];
-    match length {
-        [0, short @ 0..128] => value.push(short),
-        [0, long] => value.extend([0x81, long]),
-        both => value.extend([0x82, both[0], both[1]]),
-    }
-    value.extend(contents);
-    value
-}
-
-fn base64(bytes: &[u8]) -> String {
-    let digit = |number: usize| {
-        char::from(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"[number])
-    };
-    let mut text = String::new();
-    for chunk in bytes.chunks(3) {
-        let number = (0..3).fold(0, |all, at| all << 8 | usize::from(*chunk.get(at).unwrap_or(&0)));
-        let digits = [18, 12, 6, 0].map(|bits| digit(number >> bits & 63));
-        text.extend(&digits[..=chunk.len()]);
-        text.extend(std::iter::repeat_n('=', 3 - chunk.len()));
-    }
-    text
+/// Encodes a value in DER.
+fn value(tag: Tag, contents: &[u8]) -> Vec<u8> {
+    Any::from_tag_and_data(tag, contents).to_der_vec().unwrap()
 }

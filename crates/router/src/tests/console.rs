@@ -1,8 +1,8 @@
-//! The console and the statistics, as operators and their programs see them.
+//! Tests the admin console and the statistics as operators and their tools use them.
 
 use super::*;
 
-async fn console_as(running: &Running, user: &str) -> Result<Client, tokio_postgres::Error> {
+async fn console_as(running: &TestRouter, user: &str) -> Result<Client, tokio_postgres::Error> {
     let mut config = tokio_postgres::Config::new();
     config.host("127.0.0.1").port(running.port(Endpoint::Write)).user(user).password(PASSWORD);
     let (client, connection) = config.dbname("synapsedb_admin").connect(NoTls).await?;
@@ -10,7 +10,7 @@ async fn console_as(running: &Running, user: &str) -> Result<Client, tokio_postg
     Ok(client)
 }
 
-pub(super) async fn console(running: &Running) -> Client {
+pub(super) async fn console(running: &TestRouter) -> Client {
     console_as(running, USER).await.unwrap()
 }
 
@@ -155,7 +155,7 @@ async fn refuses_what_it_does_not_know(admin: &Client) {
     }
 }
 
-async fn rights(client: &Client, running: &Running) {
+async fn rights(client: &Client, running: &TestRouter) {
     let verifier = synapsedb_pg::scram::verifier(PASSWORD, [9; 16], 4096);
     for sql in [
         format!("create role watcher login password '{verifier}' in role pg_monitor"),
@@ -179,7 +179,7 @@ fn line<'a>(body: &'a str, endpoint: &str, name: &str) -> Vec<&'a str> {
 }
 
 /// `/stats`, `/stats;csv` and the metrics.
-async fn statistics(running: &Running) {
+async fn statistics(running: &TestRouter) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let routes = stats::routes(running.handle.clone());
@@ -272,7 +272,7 @@ async fn operators_hold_transactions_back_and_end_sessions() {
 }
 
 /// RECONNECT, DISABLE, KILL_CLIENT and KILL.
-async fn ends_sessions(running: &Running, admin: &Client, a: Client, b: Client) {
+async fn ends_sessions(running: &TestRouter, admin: &Client, a: Client, b: Client) {
     let pid = backend_pid(&a).await;
     assert_eq!(backend_pid(&a).await, pid);
     admin.batch_execute("reconnect postgres").await.unwrap();

@@ -1,4 +1,4 @@
-//! Clients that come by way of a load balancer, which says who they are.
+//! Tests clients that connect through a load balancer with the PROXY protocol.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -8,7 +8,7 @@ use super::console::console;
 use super::*;
 
 /// The address from which the router has a client whose connection begins with `header`; `None` if it is refused.
-async fn seen_as(running: &Running, header: &[u8]) -> Option<String> {
+async fn seen_as(running: &TestRouter, header: &[u8]) -> Option<String> {
     let address = ("127.0.0.1", running.port(Endpoint::Write));
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(header).await.unwrap();

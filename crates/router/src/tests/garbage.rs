@@ -1,4 +1,4 @@
-//! Clients that have logged in and then break the protocol, beside one that does not.
+//! Tests authenticated clients that violate the protocol while a well-behaved client is connected.
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -59,7 +59,7 @@ fn piece(rng: &mut StdRng) -> Vec<u8> {
 }
 
 /// For a client that says what it likes.
-pub(super) fn raw_config(running: &Running, endpoint: Endpoint) -> synapsedb_pg::Config {
+pub(super) fn raw_config(running: &TestRouter, endpoint: Endpoint) -> synapsedb_pg::Config {
     synapsedb_pg::Config {
         host: synapsedb_pg::Host::Tcp("127.0.0.1".to_owned()),
         port: running.port(endpoint),

@@ -1,6 +1,6 @@
-//! Connections whose other end has vanished without a word: a machine without power, a firewall that forgot.
+//! Tests half-open connections, as caused by a power failure or a firewall that has lost its state.
 //!
-//! Packets are dropped really, which needs root and nftables; without them these tests say so and prove nothing.
+//! The tests drop real packets, which requires root and nftables. Without those, they print a note and check nothing.
 
 use synapsedb_dev::firewall::{self, Cut};
 use synapsedb_dev::reaper::Reaper;
@@ -10,14 +10,14 @@ use super::*;
 /// How long it may take at most until the router gives up such a connection, with probes after one second.
 const NOTICED: Duration = Duration::from_secs(10);
 
-/// Cuts off TCP ports until it is dropped, or this process ends.
-struct Scissors {
+/// Blocks TCP ports until it is dropped or the process exits.
+struct Firewall {
     reaper: Reaper,
     _folder: tempfile::TempDir,
     cuts: Vec<Cut>,
 }
 
-impl Scissors {
+impl Firewall {
     /// Nothing where packets cannot be dropped.
     fn take() -> Option<Self> {
         if let Err(error) = firewall::available() {
@@ -36,7 +36,7 @@ impl Scissors {
     }
 }
 
-impl Drop for Scissors {
+impl Drop for Firewall {
     fn drop(&mut self) {
         self.cuts.clear();
         self.reaper.finish();
@@ -48,7 +48,7 @@ fn impatient() -> Config {
 }
 
 /// A session, and the port from which it comes.
-async fn from_port(running: &Running, endpoint: Endpoint) -> (Client, u16) {
+async fn from_port(running: &TestRouter, endpoint: Endpoint) -> (Client, u16) {
     let stream = TcpStream::connect(("127.0.0.1", running.port(endpoint))).await.unwrap();
     let port = stream.local_addr().unwrap().port();
     let mut config = tokio_postgres::Config::new();
@@ -60,7 +60,7 @@ async fn from_port(running: &Running, endpoint: Endpoint) -> (Client, u16) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_vanished_client_held_is_given_back() {
-    let Some(mut scissors) = Scissors::take() else { return };
+    let Some(mut firewall) = Firewall::take() else { return };
     let server = Server::start();
     let running = start(impatient(), &[server.address()], Some(1));
     let other = running.connect(Endpoint::Write).await;
@@ -76,8 +76,8 @@ async fn what_a_vanished_client_held_is_given_back() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(running.handle.status().clients, 3);
 
-    scissors.cut(idle_port);
-    scissors.cut(reading_port);
+    firewall.cut(idle_port);
+    firewall.cut(reading_port);
     let begun = Instant::now();
     other.batch_execute("begin; lock table held; commit").await.unwrap();
     running.eventually("only the living one is left", |status| status.clients == 1).await;
@@ -88,7 +88,7 @@ async fn what_a_vanished_client_held_is_given_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_client_of_a_vanished_server_is_told_and_goes_on() {
-    let Some(mut scissors) = Scissors::take() else { return };
+    let Some(mut firewall) = Firewall::take() else { return };
     let servers = [Server::start(), Server::start()];
     let running = start(impatient(), &servers.each_ref().map(Server::address), Some(2));
     let client = running.connect(Endpoint::Write).await;
@@ -97,7 +97,7 @@ async fn the_client_of_a_vanished_server_is_told_and_goes_on() {
     let asked = async { client.batch_execute("select pg_sleep(60)").await };
     let cut = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        scissors.cut(servers[1].port);
+        firewall.cut(servers[1].port);
         Instant::now()
     };
     let (told, begun) = tokio::join!(asked, cut);
@@ -107,7 +107,7 @@ async fn the_client_of_a_vanished_server_is_told_and_goes_on() {
     assert!(format!("{told:?}").contains("node 2 was lost"), "{told:?}");
     // The others are served all the same.
     assert_eq!(server_port(&running.connect(Endpoint::Read).await).await, servers[0].port);
-    drop(scissors);
+    drop(firewall);
     client.batch_execute("rollback").await.unwrap();
     assert_eq!(server_port(&client).await, servers[1].port);
     running.end().await;

@@ -1,4 +1,4 @@
-//! What is refused before it is a session.
+//! Tests connections that are rejected before a session starts.
 
 use super::*;
 use crate::wire::messages::error_field;

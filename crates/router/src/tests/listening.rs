@@ -1,4 +1,4 @@
-//! LISTEN through a shared listener: every client hears what it would hear on a connection of its own.
+//! LISTEN through a shared listener: every client receives what it would receive on a dedicated connection.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ struct Listener {
     ended: tokio::task::JoinHandle<Option<tokio_postgres::Error>>,
 }
 
-async fn listener(running: &Running, endpoint: Endpoint) -> Listener {
+async fn listener(running: &TestRouter, endpoint: Endpoint) -> Listener {
     let mut config = tokio_postgres::Config::new();
     config.host("127.0.0.1").port(running.port(endpoint)).user(USER).password(PASSWORD);
     let (client, mut connection) = config.dbname("postgres").connect(NoTls).await.unwrap();
@@ -301,7 +301,7 @@ async fn who_may_have_missed_something_is_told() {
         let error = listener.end().await;
         assert_eq!(code(&error), Some(&SqlState::ADMIN_SHUTDOWN), "{error:?}");
         let said = error.as_db_error().unwrap();
-        assert!(said.message().contains("that listens for it was lost"), "{said:?}");
+        assert!(said.message().contains("its shared LISTEN connection to node"), "{said:?}");
         assert!(said.hint().unwrap().contains("LISTEN again"), "{said:?}");
     }
     bystander.run("select 1").await;
@@ -333,7 +333,7 @@ async fn what_is_under_way_beside_a_lost_listener_ends_with_its_primary_and_by_a
                     .handle
                     .overview
                     .workers
-                    .order(&crate::servers::workers::Order::Kill(None))
+                    .order(&crate::servers::workers::AdminCommand::Kill(None))
                     .await;
             } else {
                 running.appoint(Some(2));
@@ -376,7 +376,7 @@ async fn listeners_of_the_write_endpoint_end_with_their_primary() {
     running.end().await;
 }
 
-async fn new_notifier(running: &Running) -> Client {
+async fn new_notifier(running: &TestRouter) -> Client {
     running.connect(Endpoint::Write).await
 }
 

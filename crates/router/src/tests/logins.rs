@@ -1,4 +1,4 @@
-//! Logins that must not succeed: proofs that are none, and settings that would mislead whoever looks roles up.
+//! Logins that must fail: invalid proofs, and settings that could mislead the role lookup.
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

@@ -2,16 +2,16 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
 use super::*;
-use crate::testing::{Seen, node, state_at, view};
+use crate::testing::{GossipStatus, node, state_at, view};
 use server::{PASSWORD, Server, USER};
 
 mod breakers;
@@ -35,11 +35,11 @@ mod server_tls;
 mod split;
 mod tls_clients;
 
-/// A router of node 1 whose world the test decides.
-struct Running {
+/// A router on node 1 whose environment the test controls.
+struct TestRouter {
     handle: Handle,
     /// What its configuration is read again from.
-    file: Arc<Mutex<Result<Config, String>>>,
+    file: Arc<Mutex<Result<Config, &'static str>>>,
     /// What its clients are shown.
     files: tls::clients::Files,
     _directory: tempfile::TempDir,
@@ -65,14 +65,19 @@ fn config() -> Config {
 }
 
 /// A router whose own server is the first of `servers`.
-fn start(config: Config, servers: &[String], primary: Option<u16>) -> Running {
+fn start(config: Config, servers: &[String], primary: Option<u16>) -> TestRouter {
     start_with(config, servers, primary, &servers[0])
 }
 
 /// A router that asks `control` for roles.
-fn start_with(config: Config, servers: &[String], primary: Option<u16>, control: &str) -> Running {
+fn start_with(
+    config: Config,
+    servers: &[String],
+    primary: Option<u16>,
+    control: &str,
+) -> TestRouter {
     let (state, watch_state) = watch::channel(Arc::new(state_at(servers, primary)));
-    let all_ready = vec![Seen::Ready; servers.len()];
+    let all_ready = vec![GossipStatus::Ready; servers.len()];
     let (view, watch_view) = watch::channel(Arc::new(view(&all_ready)));
     let (host, port) = control.split_once(':').unwrap();
     let control = synapsedb_pg::Config {
@@ -86,25 +91,25 @@ fn start_with(config: Config, servers: &[String], primary: Option<u16>, control:
     let cluster = certificates::Authority::new("cluster");
     let file = Arc::new(Mutex::new(Ok(config.clone())));
     let read = Arc::clone(&file);
-    let world = World {
+    let environment = Environment {
         development: false,
         own: node(1),
         state: watch_state,
         view: watch_view,
-        local: Some(Local { control, socket: None, reserved: None, admin: None }),
+        local: Some(LocalServer { control, socket: None, reserved: None, admin: None }),
         peers: None,
         replication: None,
         tls: Some(files.clone()),
         authorities: tls::authorities(cluster.file.path()).unwrap(),
         read_again: Box::new(move || {
-            let read = read.lock().unwrap().clone().map_err(anyhow::Error::msg)?;
+            let read = read.lock().clone().map_err(anyhow::Error::msg)?;
             Ok((read, Vec::new()))
         }),
     };
     let stop = CancellationToken::new();
-    let (handle, registry, task) = new(config, world).unwrap().alone(stop.clone());
+    let (handle, registry, task) = new(config, environment).unwrap().alone(stop.clone());
     let task = tokio::spawn(task);
-    Running { handle, file, files, _directory: directory, state, view, registry, stop, task }
+    TestRouter { handle, file, files, _directory: directory, state, view, registry, stop, task }
 }
 
 /// A certificate for this test alone.
@@ -122,7 +127,7 @@ fn tls_files(config: &Config) -> (tempfile::TempDir, tls::clients::Files) {
     (directory, tls::clients::Files { certificate, key, authority, revoked })
 }
 
-impl Running {
+impl TestRouter {
     fn port(&self, endpoint: Endpoint) -> u16 {
         match endpoint {
             Endpoint::Read => self.handle.read_address().port(),

@@ -1,9 +1,9 @@
-//! Few server connections for many clients, and none of them notices.
+//! Tests that sharing a few server connections among many clients is transparent to the clients.
 
 use super::*;
 
 /// A router with a single server connection, and so many clients.
-async fn crowd<const N: usize>(server: &Server) -> (Running, [Client; N]) {
+async fn crowd<const N: usize>(server: &Server) -> (TestRouter, [Client; N]) {
     let running = start(Config { pool_size: 1, ..config() }, &[server.address()], Some(1));
     let mut clients = Vec::new();
     for _ in 0..N {

@@ -1,4 +1,4 @@
-//! How many clients and server connections there may be, for whom, and for how long.
+//! Tests the limits and timeouts of clients and server connections.
 
 use futures_util::SinkExt as _;
 
@@ -11,7 +11,7 @@ fn role(name: &str, options: &str) -> String {
 }
 
 async fn try_as(
-    running: &Running,
+    running: &TestRouter,
     user: &str,
     database: &str,
     application: &str,
@@ -24,12 +24,12 @@ async fn try_as(
     Ok(client)
 }
 
-async fn connect_as(running: &Running, user: &str, database: &str) -> Client {
+async fn connect_as(running: &TestRouter, user: &str, database: &str) -> Client {
     try_as(running, user, database, "").await.unwrap()
 }
 
 /// That one more client is refused, and what it is told.
-async fn too_many(running: &Running, user: &str, database: &str) -> String {
+async fn too_many(running: &TestRouter, user: &str, database: &str) -> String {
     let error = try_as(running, user, database, "").await.err().unwrap();
     assert_eq!(code(&error), Some(&SqlState::TOO_MANY_CONNECTIONS), "{error:?}");
     error.as_db_error().unwrap().message().to_owned()

@@ -1,10 +1,10 @@
-//! RELOAD: what the agent's file says now is in force for those who are there and those who come.
+//! RELOAD applies the changed configuration to existing and new clients.
 
 use super::console::{console, error_code, field};
 use super::*;
 
-async fn reload(running: &Running, admin: &Client, config: &Config) {
-    *running.file.lock().unwrap() = Ok(config.clone());
+async fn reload(running: &TestRouter, admin: &Client, config: &Config) {
+    *running.file.lock() = Ok(config.clone());
     admin.batch_execute("reload").await.unwrap();
 }
 
@@ -87,7 +87,7 @@ async fn a_file_with_a_mistake_changes_nothing() {
     let server = Server::start();
     let running = start(Config { pool_size: 4, ..config() }, &[server.address()], Some(1));
     let admin = console(&running).await;
-    *running.file.lock().unwrap() = Err("agent.toml:7: pool_size".to_owned());
+    *running.file.lock() = Err("agent.toml:7: pool_size");
     let error = admin.batch_execute("reload").await.unwrap_err();
     let said = error.as_db_error().unwrap();
     assert_eq!((said.code().code(), said.message()), ("F0000", "agent.toml:7: pool_size"));

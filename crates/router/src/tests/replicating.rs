@@ -1,4 +1,4 @@
-//! Replication connections: they pass through to the node that they name.
+//! Replication connections are passed through to the node that they specify.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn wants(route: &str) -> String {
 }
 
 /// The servers of nodes 1 and 2, the second of them primary, with their system identifiers.
-async fn pair(config: Config) -> ([(Server, String); 2], Running) {
+async fn pair(config: Config) -> ([(Server, String); 2], TestRouter) {
     let servers = [Server::start(), Server::start()];
     let running = start(config, &servers.each_ref().map(Server::address), Some(2));
     let servers = servers.map(|server| {
@@ -49,7 +49,7 @@ async fn a_replication_connection_goes_to_the_node_that_it_names() {
 
     for (endpoint, route, why) in [
         (Endpoint::Write, "node:1", "connect to the read endpoint"),
-        (Endpoint::Read, "node:3", "node 3, which synapsedb.route names, is no member"),
+        (Endpoint::Read, "node:3", "node 3, requested by synapsedb.route, is not a member"),
     ] {
         let extra = format!("{} replication=database", wants(route));
         let (done, said) = running.psql(endpoint, &extra, "IDENTIFY_SYSTEM").await;

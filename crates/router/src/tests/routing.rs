@@ -1,4 +1,4 @@
-//! Where sessions go, what passes through, and how they end.
+//! Tests how sessions are routed, forwarded and terminated.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -240,7 +240,7 @@ async fn nobody_to_serve_is_said_with_the_reasons() {
     assert!(refused.as_db_error().unwrap().message().contains("no primary"), "{refused:?}");
     let refused = running.try_connect(Endpoint::Read).await.err().unwrap();
     assert_eq!(code(&refused), Some(&SqlState::CONNECTION_FAILURE), "{refused:?}");
-    running.view.send_replace(Arc::new(view(&[Seen::NotReady, Seen::Down])));
+    running.view.send_replace(Arc::new(view(&[GossipStatus::NotReady, GossipStatus::Down])));
     let refused = running.try_connect(Endpoint::Read).await.err().unwrap();
     assert_eq!(code(&refused), Some(&SqlState::CANNOT_CONNECT_NOW));
     let message = refused.as_db_error().unwrap().message().to_owned();
@@ -337,7 +337,7 @@ async fn reads_leave_a_node_that_is_too_far_behind() {
     let client = running.connect(Endpoint::Read).await;
     assert_eq!(server_port(&client).await, servers[0].port);
     let lag = |lags: [u64; 2]| {
-        let mut view = view(&[Seen::Ready, Seen::Ready]);
+        let mut view = view(&[GossipStatus::Ready, GossipStatus::Ready]);
         for (member, lag_ms) in view.members.values_mut().zip(lags) {
             member.facts.as_mut().unwrap().lag_ms = lag_ms;
         }

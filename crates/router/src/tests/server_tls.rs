@@ -1,7 +1,6 @@
-//! Server connections by TLS: what is encrypted, whom the router believes, and who is noticed in between.
+//! TLS for server connections: encryption, certificate verification and detection of interception.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
@@ -58,7 +57,7 @@ async fn listen_in(port: u16) -> (String, Arc<Mutex<Vec<Vec<u8>>>>) {
                 let answer = server.read_u8().await.unwrap();
                 client.write_all(&[answer]).await.unwrap();
                 client.read_exact(&mut first[8..]).await.unwrap();
-                all.lock().unwrap().push(first.to_vec());
+                all.lock().push(first.to_vec());
                 server.write_all(&first[8..]).await.unwrap();
                 let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             });
@@ -116,7 +115,7 @@ async fn what_goes_to_a_server_that_offers_tls_is_encrypted() {
     let (slept, ()) = tokio::join!(client.batch_execute("select pg_sleep(60)"), cancelling);
     assert_eq!(code(&slept.unwrap_err()), Some(&SqlState::QUERY_CANCELED));
     // A login and a cancel request at the least, and not one in clear.
-    let heard = heard.lock().unwrap().clone();
+    let heard = heard.lock().clone();
     assert!(heard.len() >= 2 && heard.iter().all(|first| *first == ENCRYPTED), "{heard:?}");
     running.end().await;
 
@@ -135,7 +134,7 @@ async fn a_server_without_tls_is_used_or_refused_as_configured() {
         let (code, text) = refusal(with(mode, None), &server, &server.address()).await;
         assert_eq!(code, "08006");
         let expected =
-            format!("node 1: {} cannot be reached: the server offers no", server.address());
+            format!("node 1: could not connect to {}: the server offers no", server.address());
         assert!(text.contains(&expected) && text.contains("`ssl`"), "{text}");
     }
 }
@@ -151,7 +150,7 @@ async fn a_certificate_is_believed_from_the_right_authority_for_the_right_name_i
     running.end().await;
 
     let refused = refusal(with(ServerTls::VerifyFull, Some(&other)), &server, &address).await;
-    assert!(refused.1.contains("certificate is not accepted"), "{refused:?}");
+    assert!(refused.1.contains("could not verify the server certificate"), "{refused:?}");
     assert!(refused.1.contains(&format!("node 1: {address}")), "{refused:?}");
     // Without verification any certificate will do.
     let running = start(with(ServerTls::Require, Some(&other)), &[address], Some(1));
@@ -163,7 +162,7 @@ async fn a_certificate_is_believed_from_the_right_authority_for_the_right_name_i
         let strict = with(ServerTls::VerifyFull, Some(&ours));
         let refused = refusal(strict, &server, &wrong.address()).await;
         assert_eq!(refused.0, "08006");
-        assert!(refused.1.contains("certificate is not accepted"), "{refused:?}");
+        assert!(refused.1.contains("could not verify the server certificate"), "{refused:?}");
     }
     let missing = Config { server_tls_ca_file: "/nowhere/ca.crt".into(), ..config() };
     let strict = Config { server_tls: ServerTls::VerifyFull, ..missing };
@@ -202,7 +201,7 @@ async fn a_server_may_have_a_certificate_of_version_1() {
     for (authority, address) in [(&other, &address), (&ours, &elsewhere.address())] {
         let strict = with(ServerTls::VerifyFull, Some(authority));
         let refused = refusal(strict, &server, address).await;
-        assert!(refused.1.contains("certificate is not accepted"), "{refused:?}");
+        assert!(refused.1.contains("could not verify the server certificate"), "{refused:?}");
     }
 }
 

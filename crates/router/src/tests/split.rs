@@ -1,5 +1,5 @@
-//! The split endpoint: what goes to the reader (node 1) and what to the primary (node 2), each a server of its own that
-//! knows nothing of the other, so that a row shows where it was written.
+//! The split endpoint: which statements go to the reader (node 1) and which to the primary (node 2). The servers do not
+//! replicate, so a row's location shows where it was written.
 
 use futures_util::future::join_all;
 use tokio_postgres::SimpleQueryMessage;
@@ -15,7 +15,7 @@ const TABLES: &str = "\
     create view watched as select hidden(1, 1) as a";
 
 /// Two servers with the same tables, and a router whose reads go to the first and whose writes to the second.
-async fn pair(config: Config) -> ([Server; 2], Running) {
+async fn pair(config: Config) -> ([Server; 2], TestRouter) {
     let servers = [Server::start(), Server::start()];
     for server in &servers {
         let extra = format!("dbname=postgres password='{PASSWORD}'");
@@ -25,7 +25,7 @@ async fn pair(config: Config) -> ([Server; 2], Running) {
     let config = Config { consistency: Consistency::Eventual, ..config };
     let running = start(config, &addresses, Some(2));
     // The primary may be read from as well, were it not so far behind.
-    let mut view = view(&[Seen::Ready, Seen::Ready]);
+    let mut view = view(&[GossipStatus::Ready, GossipStatus::Ready]);
     let lagging = view.members.get_mut(&node(2)).and_then(|member| member.facts.as_mut());
     lagging.unwrap().lag_ms = 20_000;
     running.view.send_replace(Arc::new(view));
@@ -70,24 +70,24 @@ async fn each_statement_goes_where_it_belongs() {
     let port = "select inet_server_port()";
     let route = async || value(&client, "show synapsedb.last_route").await;
     for (sql, at, why) in [
-        (port, &reader, "node 1: read: the words only read"),
-        ("select plain(), inet_server_port()", &reader, "node 1: read: the words only read"),
+        (port, &reader, "node 1: read: the statement only reads"),
+        ("select plain(), inet_server_port()", &reader, "node 1: read: the statement only reads"),
         (
             "with x as (insert into t values (1)) select inet_server_port()",
             &primary,
-            "node 2: write: its words write, lock rows or are of the session",
+            "node 2: write: the statement writes, locks rows or uses session state",
         ),
         ("select nextval('s'), inet_server_port()", &primary, "node 2: write: calls nextval()"),
         ("select hidden(1, 1), inet_server_port()", &primary, "node 2: write: calls hidden()"),
         (
             "select a, inet_server_port() from watched",
             &primary,
-            "node 2: write: names watched, which may write",
+            "node 2: write: references watched, which may write",
         ),
         (
             "select a, inet_server_port() from t for update",
             &primary,
-            "node 2: write: its words write, lock rows or are of the session",
+            "node 2: write: the statement writes, locks rows or uses session state",
         ),
         (
             "select 1; insert into t values (1); select inet_server_port()",
@@ -97,7 +97,11 @@ async fn each_statement_goes_where_it_belongs() {
         ("/* synapsedb.route=write */ select inet_server_port()", &primary, "node 2: write"),
         ("/* synapsedb.route=node 2 */ select inet_server_port()", &primary, "node 2: read"),
         ("/* synapsedb.route = read */ select inet_server_port()", &reader, "node 1: read"),
-        ("show default_transaction_read_only", &"off".to_owned(), "node 2: write: it is about"),
+        (
+            "show default_transaction_read_only",
+            &"off".to_owned(),
+            "node 2: write: the statement refers",
+        ),
     ] {
         let rows = client.simple_query(sql).await.unwrap();
         let rows = rows.iter().filter_map(|message| match message {
@@ -184,7 +188,7 @@ async fn what_stays_in_the_session_is_at_the_primary() {
     // A listener of the router's own hears for it at the primary.
     client.batch_execute("listen x").await.unwrap();
     let route = value(&client, "show synapsedb.last_route").await;
-    assert!(route.starts_with("node 2: write: its words write"), "{route}");
+    assert!(route.starts_with("node 2: write: the statement writes"), "{route}");
     assert_eq!(value(&client, port).await, reader);
     client.batch_execute("unlisten x").await.unwrap();
     // In a transaction on the reader there is no way to it, and none to write.
@@ -264,7 +268,7 @@ async fn a_hidden_write_is_run_again_on_the_primary() {
     assert_eq!(value(&client, "select 40 |+| 2").await, "42");
     assert_eq!((count(&servers[0]), count(&servers[1]), misjudged()), ("0".into(), "1".into(), 1));
     let route = value(&client, "show synapsedb.last_route").await;
-    assert!(route.starts_with("node 2: write: it wanted to write"), "{route}");
+    assert!(route.starts_with("node 2: write: the statement attempted a write"), "{route}");
     assert_eq!(value(&client, "select 40 |+| 2").await, "42");
     assert_eq!((count(&servers[1]), misjudged()), ("2".into(), 1), "it is remembered");
     // Prepared, by name and without one; the second time at once.

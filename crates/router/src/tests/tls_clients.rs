@@ -1,11 +1,11 @@
-//! TLS with clients: begun at once as PostgreSQL 17's do, and certificates of theirs.
+//! TLS for client connections: direct TLS as in PostgreSQL 17, and client certificates.
 
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
 use rustls::pki_types::ServerName;
-use synapsedb_cluster::tls::version_one::Signatures;
+use synapsedb_cluster::tls::x509_v1::Signatures;
 use tokio_rustls::TlsConnector;
 
 use super::certificates::{Authority, Pair};
@@ -30,7 +30,7 @@ fn connector(protocols: &[&[u8]]) -> TlsConnector {
 }
 
 /// What the router answers to a startup packet in a TLS connection that begins at once: the first bytes.
-async fn begin_at_once(running: &Running, protocols: &[&[u8]]) -> std::io::Result<Vec<u8>> {
+async fn begin_at_once(running: &TestRouter, protocols: &[&[u8]]) -> std::io::Result<Vec<u8>> {
     let tcp = TcpStream::connect(("127.0.0.1", running.port(Endpoint::Read))).await?;
     let name = ServerName::try_from("localhost").unwrap();
     let mut stream = connector(protocols).connect(name, tcp).await?;
@@ -107,13 +107,13 @@ async fn hold_back_and_send(events: Rc<EventLoop>) {
     assert!(!socket.holds_back());
 }
 
-/// A directory with a client's certificate and key, and how libpq is told of them.
-struct Shown {
+/// A directory with a client's certificate and key, and the libpq options that refer to them.
+struct ClientFiles {
     _directory: tempfile::TempDir,
     extra: String,
 }
 
-fn shown(pair: &Pair) -> Shown {
+fn shown(pair: &Pair) -> ClientFiles {
     use std::os::unix::fs::PermissionsExt as _;
     let directory = tempfile::tempdir().unwrap();
     let (certificate, key) = (directory.path().join("c.crt"), directory.path().join("c.key"));
@@ -121,7 +121,7 @@ fn shown(pair: &Pair) -> Shown {
     std::fs::write(&key, &pair.key).unwrap();
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
     let extra = format!("sslcert={} sslkey={}", certificate.display(), key.display());
-    Shown { _directory: directory, extra }
+    ClientFiles { _directory: directory, extra }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -196,7 +196,7 @@ async fn a_certificate_that_may_be_shown_must_be_right() {
 }
 
 /// The certificate that the router shows to whoever comes now.
-async fn certificate_shown(running: &Running) -> Vec<u8> {
+async fn certificate_shown(running: &TestRouter) -> Vec<u8> {
     let tcp = TcpStream::connect(("127.0.0.1", running.port(Endpoint::Read))).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     let stream = connector(&[b"postgresql"]).connect(name, tcp).await.unwrap();
@@ -277,7 +277,7 @@ async fn a_revoked_certificate_is_refused_from_the_moment_on_in_which_it_is_list
     };
     let running = start(config, &[server.address()], Some(1));
     let (good_shown, bad_shown) = (shown(&good), shown(&bad));
-    let ask = async |shown: &Shown| {
+    let ask = async |shown: &ClientFiles| {
         let extra = format!("password='{PASSWORD}' sslmode=require {}", shown.extra);
         running.psql(Endpoint::Write, &extra, "select 'in'").await
     };

@@ -1,7 +1,7 @@
-//! Takes the clients' connections from an agent that is exchanged to its successor, by a unix socket.
+//! Passes client connections from an agent to its replacement over a Unix socket.
 //!
-//! Each goes as a descriptor with a [`Ticket`]. The state of TLS cannot leave its process: the former agent stays as a
-//! relay for such clients until they go, and its successor gets the other end of that.
+//! Each connection is sent as a file descriptor with a [`Ticket`]. TLS state cannot leave its process, so the old agent
+//! relays the traffic of TLS clients until they disconnect, and the new agent receives the other end of the relay.
 
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
@@ -9,10 +9,11 @@ use std::net::TcpListener;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg, sockopt,
@@ -47,7 +48,7 @@ pub(crate) struct Ticket {
 pub(crate) struct Handover {
     /// From now on they do.
     pub(crate) begun: CancellationToken,
-    left: Mutex<Clients>,
+    clients: Mutex<Clients>,
 }
 
 /// Clients that wait for the next agent.
@@ -59,10 +60,6 @@ pub struct Clients {
 }
 
 impl Handover {
-    fn left(&self) -> MutexGuard<'_, Clients> {
-        self.left.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn leave_session(&self, ticket: Ticket, socket: Socket) -> io::Result<()> {
         let (descriptor, tls) = match socket {
             Socket::Tcp(stream) => (stream.as_fd().try_clone_to_owned()?, None),
@@ -75,7 +72,7 @@ impl Handover {
                 (stream.as_fd().try_clone_to_owned()?, Some(tls))
             }
         };
-        self.left().sessions.push((ticket, descriptor, tls));
+        self.clients.lock().sessions.push((ticket, descriptor, tls));
         Ok(())
     }
 
@@ -84,12 +81,15 @@ impl Handover {
         endpoint: Endpoint,
         listener: &impl AsFd,
     ) -> io::Result<()> {
-        self.left().listeners.push((endpoint, listener.as_fd().try_clone_to_owned()?.into()));
+        self.clients
+            .lock()
+            .listeners
+            .push((endpoint, listener.as_fd().try_clone_to_owned()?.into()));
         Ok(())
     }
 
     pub(crate) fn take(&self) -> Clients {
-        std::mem::take(&mut self.left())
+        std::mem::take(&mut self.clients.lock())
     }
 }
 
@@ -104,7 +104,7 @@ impl Clients {
         sockopt::set_socket_timeout(&door, sockopt::Timeout::Recv, Some(PATIENCE))?;
         make_way();
         let next = trusted(
-            door.accept().with_context(|| format!("no agent has started within {PATIENCE:?}"))?.0,
+            door.accept().with_context(|| format!("no new agent started within {PATIENCE:?}"))?.0,
         )?;
         // Only to make streams of, whose state is replaced at once.
         let unused =
@@ -203,7 +203,7 @@ fn trusted(other: UnixStream) -> Result<UnixStream> {
     let user = sockopt::socket_peercred(&other)?.uid;
     anyhow::ensure!(
         user == rustix::process::geteuid(),
-        "the other process is of user {}",
+        "the peer process belongs to another user (UID {})",
         user.as_raw()
     );
     other.set_read_timeout(Some(PATIENCE))?;

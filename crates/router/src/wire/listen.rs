@@ -1,4 +1,4 @@
-//! Opens an endpoint's listening socket, shared by all agents of one machine.
+//! Opens an endpoint's listening socket, which all agents of one host share.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -22,9 +22,9 @@ pub(crate) fn bind(address: SocketAddr, endpoint: Endpoint) -> Result<TcpListene
     listen(address).with_context(|| {
         let name = endpoint.name();
         format!(
-            "router: the {name} endpoint cannot listen on {address}: the port is taken by another program, or the \
-             address is not of this machine; free it or set router.{name}_listen (`ss -ltnp sport = :{port}` shows \
-             who has it)",
+            "router: the {name} endpoint cannot listen on {address}: the port is in use by another program, or the \
+             address does not belong to this host; free the port or set router.{name}_listen (`ss -ltnp sport = \
+             :{port}` shows which process uses it)",
             port = address.port()
         )
     })
@@ -64,5 +64,5 @@ pub(crate) fn all(
 pub(crate) fn tune(stream: &impl AsFd, keepalive_ms: u64) -> io::Result<()> {
     let idle = Duration::from_millis(keepalive_ms);
     // Bytes that stay unacknowledged this long mean the same as probes that stay unanswered.
-    tcp::tune(stream, tcp::Patience { idle, apart: idle / 3, unacknowledged: idle * 2 })
+    tcp::tune(stream, tcp::Timeouts { idle, probe_interval: idle / 3, unacknowledged: idle * 2 })
 }

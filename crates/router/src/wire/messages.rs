@@ -1,4 +1,4 @@
-//! The messages of PostgreSQL's protocol that the router makes or looks into.
+//! The PostgreSQL protocol messages that the router generates or inspects.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use synapsedb_pg::wire::startup as wire;

@@ -1,4 +1,4 @@
-//! Bytes: the event loop of a worker, its sockets, and the messages of PostgreSQL's protocol.
+//! Network I/O: a worker's event loop, its sockets and PostgreSQL protocol messages.
 
 pub(crate) mod event_loop;
 pub(crate) mod handover;

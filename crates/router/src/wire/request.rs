@@ -1,5 +1,5 @@
-//! A request of a client as far as it must be there before it can be sent anywhere: a Query, or all messages up to a
-//! Sync. Pure.
+//! Finds the part of a client's request that must be buffered before routing: a Query, or all messages up to a Sync. No
+//! I/O.
 
 use super::messages::{HEADER_BYTES, header};
 

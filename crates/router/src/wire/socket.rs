@@ -1,4 +1,4 @@
-//! A connection's bytes: TCP in clear or in TLS, or the unix socket of the server beside the agent.
+//! A byte stream: TCP with or without TLS, or the Unix socket of the local server.
 
 use std::io;
 use std::pin::Pin;

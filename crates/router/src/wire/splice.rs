@@ -1,4 +1,5 @@
-//! Passes bytes on with a few of them replaced: as a slice of what was read when none is, as a copy otherwise.
+//! Forwards bytes with some ranges replaced. The output is a slice of the input if nothing is replaced, and a copy
+//! otherwise.
 
 /// The bytes that go on, in the making.
 pub(crate) struct Splice<'a> {

@@ -1,4 +1,4 @@
-//! Histories of one row while its policy changes, against the definition.
+//! Checks histories of one row with policy changes against the definition.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -126,8 +126,8 @@ fn every_set_is_as_defined(course: &Course, story: &Story) -> usize {
         let (epochs, now) = story.epochs(course, &known);
         let told: Vec<_> = writes.iter().map(|write| write.write()).collect();
         let row = match epochs.settle(&now, &told) {
-            Ruling::By(_, outcome) => made(&outcome, &writes),
-            Ruling::Plain => writes.last().and_then(|latest| latest.row),
+            PolicyDecision::By(_, outcome) => made(&outcome, &writes),
+            PolicyDecision::Plain => writes.last().and_then(|latest| latest.row),
         };
         assert_eq!(row, story.defined(course, &known), "at {vector} of {story:#?}");
     }
@@ -171,7 +171,7 @@ fn a_change_is_forgotten_when_no_transaction_without_it_can_meet_another() {
         changed: &nothing.1,
     };
     // One that had not seen it, and was not noted: only the row tells.
-    assert_eq!(epochs.settle(&first, &[write(version(2, 20))]), Ruling::Plain);
+    assert_eq!(epochs.settle(&first, &[write(version(2, 20))]), PolicyDecision::Plain);
     // Not seen by all: all is kept.
     epochs.forget(&vector(&[(1, 9), (2, 50)]), &vector(&[(1, 30), (2, 60)]));
     epochs.forget(&vector(&[(1, 9), (2, 99)]), &vector(&[(1, 30), (2, 99)]));
@@ -183,7 +183,9 @@ fn a_change_is_forgotten_when_no_transaction_without_it_can_meet_another() {
     epochs.forget(&vector(&[(1, 30), (2, 70)]), &vector(&[(1, 30), (2, 90)]));
     assert!(epochs.is_empty());
     assert_eq!(epochs.first_of(node(1)), None);
-    let Ruling::By(policy, Outcome::As(_)) = epochs.settle(&first, &[write(version(2, 80))]) else {
+    let PolicyDecision::By(policy, Outcome::As(_)) =
+        epochs.settle(&first, &[write(version(2, 80))])
+    else {
         panic!("the policy that the table has counts");
     };
     assert_eq!(policy, first);

@@ -1,4 +1,4 @@
-//! Asks the agents of a cluster on this machine, and has them change its members.
+//! Queries the agents of a cluster, and requests membership changes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,10 +20,10 @@ const POLL: Duration = Duration::from_millis(250);
 /// How often a change is tried that no majority has agreed to.
 const TRIES: u32 = 5;
 /// How long a node that is to be copied may be not ready before the user is told.
-const SOURCE_PATIENCE: Duration = Duration::from_secs(15);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long the agents may be without a leader before the user is told.
-const LEADER_PATIENCE: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The agents of a cluster.
 pub(in crate::cli) struct Agents<'a> {
@@ -56,14 +56,14 @@ impl<'a> Agents<'a> {
 
     /// [`Agents::state_now`], after a change of the leader as soon as there is the next one.
     pub(in crate::cli) fn state(&self) -> Result<ClusterState> {
-        let deadline = Instant::now() + LEADER_PATIENCE;
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             if let Some(state) = self.state_now() {
                 return Ok(state);
             }
             if Instant::now() > deadline {
                 bail!(
-                    "no agent of the cluster in {} follows a leader; nothing was changed. `synapsedb status` shows \
+                    "no agent of the cluster in {} has a Raft leader; nothing was changed. `synapsedb status` shows \
                      what is wrong",
                     self.cluster.data.display()
                 );
@@ -84,53 +84,51 @@ impl<'a> Agents<'a> {
 
     /// Has the cluster agree to a change of its members.
     pub(in crate::cli) fn change(&self, change: &ChangeBody) -> Result<()> {
-        let body = serde_json::to_string(change)?;
-        let mut failed = anyhow!("no agent answers");
+        let body = serde_json::to_value(change)?;
+        let mut failed = anyhow!("no agent responds");
         for _ in 0..TRIES {
             for node in &self.cluster.nodes {
                 match status::post(node, node.ports.raft, "/raft/members", &body) {
                     Ok((200, _)) => return Ok(()),
-                    Ok((409, answer)) => bail!("the cluster refuses: {}", message(&answer)),
+                    Ok((409, answer)) => {
+                        bail!("the cluster rejected the change: {}", message(&answer))
+                    }
                     Ok((_, answer)) => failed = anyhow!("node {}: {}", node.id, message(&answer)),
                     Err(_) => {}
                 }
             }
             std::thread::sleep(POLL);
         }
-        Err(failed.context("the members were not changed"))
+        Err(failed.context("could not change the cluster membership"))
     }
 
-    /// Waits until `look` finds nothing to wait for.
+    /// Polls `check` until it succeeds, showing its latest error as progress.
     pub(in crate::cli) fn wait(
         &self,
         progress: &mut Progress,
         what: &str,
-        patience: Duration,
-        mut look: impl FnMut(&Self) -> Result<(), String>,
+        timeout: Duration,
+        mut check: impl FnMut(&Self) -> Result<()>,
     ) -> Result<()> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
-            let Err(why) = look(self) else { return Ok(()) };
-            progress.tell(&format!("{what}: {why}"));
+            let Err(why) = check(self) else { return Ok(()) };
+            progress.set_message(&format!("{what}: {why:#}"));
             if Instant::now() > deadline {
-                bail!("{what}: {why}, for {patience:?}");
+                bail!("{what}: {why:#} (timed out after {timeout:?})");
             }
             std::thread::sleep(POLL);
         }
     }
 
     /// Whether every member but `not` knows `node` in this status.
-    pub(super) fn all_know(
-        &self,
-        node: NodeId,
-        status: MemberStatus,
-        not: NodeId,
-    ) -> Result<(), String> {
+    pub(super) fn all_know(&self, node: NodeId, status: MemberStatus, not: NodeId) -> Result<()> {
         let states = self.states();
         for (member, _) in self.others(&states, not)? {
-            let known = states.get(&member).ok_or(format!("node {member} does not answer"))?;
+            let known =
+                states.get(&member).with_context(|| format!("node {member} does not respond"))?;
             if known.members.get(&node).is_none_or(|known| known.status != status) {
-                return Err(format!("node {member} has not heard of it"));
+                bail!("node {member} has not applied the membership change");
             }
         }
         Ok(())
@@ -151,7 +149,7 @@ impl<'a> Agents<'a> {
 
     /// Whether all members but `gone` have received and applied the same of it; answers up to where. With `through`
     /// that must reach at least so far.
-    pub(super) fn equal(&self, gone: NodeId, through: Lsn) -> Result<Lsn, String> {
+    pub(super) fn equal(&self, gone: NodeId, through: Lsn) -> Result<Lsn> {
         let others = self.others(&self.states(), gone)?;
         self.equal_among(others.into_iter().map(|(member, _)| member), gone, through)
     }
@@ -162,10 +160,10 @@ impl<'a> Agents<'a> {
         members: impl Iterator<Item = NodeId>,
         gone: NodeId,
         through: Lsn,
-    ) -> Result<Lsn, String> {
+    ) -> Result<Lsn> {
         let mut all = Vec::new();
         for member in members {
-            let node = self.cluster.node(member.get()).map_err(|error| error.to_string())?;
+            let node = self.cluster.node(member.get())?;
             let body = json(node, "/replication/status")?;
             let lanes = body.get("lanes").and_then(Value::as_array).cloned().unwrap_or_default();
             let lane = lanes
@@ -173,21 +171,23 @@ impl<'a> Agents<'a> {
                 .find(|lane| {
                     lane.get("origin").and_then(Value::as_u64) == Some(u64::from(gone.get()))
                 })
-                .ok_or(format!("node {member} knows nothing of node {gone}"))?;
-            let at = |key: &str| -> Result<Lsn, String> {
+                .with_context(|| {
+                    format!("node {member} has no replication stream from node {gone}")
+                })?;
+            let at = |key: &str| -> Result<Lsn> {
                 let text = lane.get(key).and_then(Value::as_str).unwrap_or_default();
-                text.parse().map_err(|_| format!("node {member} says no {key}"))
+                text.parse().map_err(|_| anyhow!("node {member} did not report {key}"))
             };
             all.push((member, at("received_lsn")?, at("applied_lsn")?));
         }
         let most = all.iter().map(|(_, received, _)| *received).max().unwrap_or_default();
         if most < through {
-            return Err(format!("nobody has received what it committed until {through} yet"));
+            bail!("no node has received its transactions up to {through} yet");
         }
         let goal = if through > Lsn::ZERO { through } else { most };
         match all.iter().find(|(_, _, applied)| *applied < goal) {
             Some((member, _, applied)) => {
-                Err(format!("node {member} has applied its transactions until {applied} of {goal}"))
+                bail!("node {member} has applied its transactions up to {applied} of {goal}")
             }
             None => Ok(most),
         }
@@ -202,11 +202,11 @@ impl<'a> Agents<'a> {
     }
 
     /// Waits until everything that the server of a node committed before `lsn` is in its spool.
-    pub(super) fn await_spooled(&self, node: NodeId, lsn: Lsn, patience: Duration) -> Result<()> {
-        let deadline = Instant::now() + patience;
+    pub(super) fn await_spooled(&self, node: NodeId, lsn: Lsn, timeout: Duration) -> Result<()> {
+        let deadline = Instant::now() + timeout;
         while self.published(node).is_none_or(|read| read < lsn) {
             if Instant::now() > deadline {
-                bail!("node {node} has not read its WAL until {lsn}, for {patience:?}");
+                bail!("node {node} did not decode its WAL up to {lsn} within {timeout:?}");
             }
             std::thread::sleep(POLL);
         }
@@ -230,12 +230,15 @@ impl<'a> Agents<'a> {
             .collect();
         if fit.is_empty() {
             match asked {
-                Some(node) => bail!("node {} is no other active member; {unchanged}", node.id),
+                Some(node) => bail!(
+                    "cannot copy node {}: the source must be another active member; {unchanged}",
+                    node.id
+                ),
                 None => bail!("no other member is active; {unchanged}"),
             }
         }
         let mut source = fit[0];
-        self.wait(progress, "Looking for a node to copy", SOURCE_PATIENCE, |_| {
+        self.wait(progress, "Selecting a source node", SOURCE_TIMEOUT, |_| {
             let mut reasons = Vec::new();
             for node in &fit {
                 match status::ready(node) {
@@ -246,7 +249,7 @@ impl<'a> Agents<'a> {
                     Err(why) => reasons.push(format!("node {} is not ready: {why}", node.id)),
                 }
             }
-            Err(reasons.join("; "))
+            bail!(reasons.join("; "))
         })
         .context(unchanged)?;
         Ok(source)
@@ -257,21 +260,21 @@ impl<'a> Agents<'a> {
         &self,
         states: &BTreeMap<NodeId, ClusterState>,
         not: NodeId,
-    ) -> Result<Vec<(NodeId, MemberStatus)>, String> {
+    ) -> Result<Vec<(NodeId, MemberStatus)>> {
         let newest = states.values().max_by_key(|state| state.members.len());
-        let newest = newest.ok_or("no agent answers")?;
+        let newest = newest.context("no agent responds")?;
         let others = newest.present().filter(|(node, _)| *node != not);
         Ok(others.map(|(node, member)| (node, member.status)).collect())
     }
 }
 
-fn json(node: &Node, path: &str) -> Result<Value, String> {
+fn json(node: &Node, path: &str) -> Result<Value> {
     let answer = status::get(node, node.ports.raft, path);
-    let (code, body) = answer.map_err(|_| format!("node {} does not answer", node.id))?;
+    let (code, body) = answer.map_err(|_| anyhow!("node {} does not respond", node.id))?;
     if code != 200 {
-        return Err(format!("node {}: {}", node.id, message(&body)));
+        bail!("node {}: {}", node.id, message(&body));
     }
-    serde_json::from_str(&body).map_err(|error| format!("node {}: {error}", node.id))
+    serde_json::from_str(&body).map_err(|error| anyhow!("node {}: {error}", node.id))
 }
 
 fn message(body: &str) -> String {

@@ -1,31 +1,31 @@
-//! `synapsedb node join`: another node for the running cluster of this machine.
+//! `synapsedb node join`: adds a node to the running cluster on this host.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::pid_file::PidFile;
-use synapsedb_cluster::postgres::copy::Original;
+use synapsedb_cluster::postgres::copy::SourceServer;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, MemberStatus};
 use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::{self, Cluster, Node};
-use synapsedb_ops::seed::{self, EarlierLives, From};
+use synapsedb_ops::seed::{self, CopySource, EarlierIncarnations};
 use synapsedb_ops::supervisor;
-use synapsedb_replication::seed::Copied;
+use synapsedb_replication::seed::SourceNode;
 
 use super::agents::Agents;
-use super::stored::{Backup, FromStore};
-use super::{Patience, remote};
+use super::backup_source::{Backup, StoreArguments};
+use super::{Timeout, remote};
 use crate::cli::progress::Progress;
-use crate::cli::{Data, runtime, say, status};
+use crate::cli::{DataDir, print_line, runtime, status};
 
 /// The arguments of `node join`.
 #[derive(clap::Args)]
 pub(in crate::cli) struct Arguments {
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Node to copy [default: the first ready node]
     #[arg(long, value_name = "N")]
     source: Option<u16>,
@@ -36,15 +36,15 @@ pub(in crate::cli) struct Arguments {
     #[arg(long, requires = "token")]
     no_start: bool,
     #[command(flatten)]
-    stored: FromStore,
+    stored: StoreArguments,
     #[command(flatten)]
-    patience: Patience,
+    timeout: Timeout,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if let Some(token) = &arguments.token {
-        let (start, patience) = (!arguments.no_start, &arguments.patience);
-        return remote::join(&arguments.data, token, start, &arguments.stored, patience);
+        let (start, timeout) = (!arguments.no_start, &arguments.timeout);
+        return remote::join(&arguments.data, token, start, &arguments.stored, timeout);
     }
     let cluster = arguments.data.cluster()?;
     let agents = Agents::new(&cluster);
@@ -63,18 +63,18 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         if supervisor::running_agent(&grown, node).is_none() {
             // Nobody starts the agent on half a copy.
             let _lock = PidFile::acquire(&grown.node_dir(id).join("agent.pid"))?;
-            let (patience, none) = (&arguments.patience, EarlierLives::default());
+            let (timeout, none) = (&arguments.timeout, EarlierIncarnations::default());
             let source = Source { backup, ..Source::here(&grown, source)? };
-            copy(&agents, &grown, node, &identity, &source, none, patience, &mut progress)?;
+            copy(&agents, &grown, node, &identity, &source, none, timeout, &mut progress)?;
         }
-        layout::keep(&grown)?;
-        await_active(&grown, node, &arguments.patience, &mut progress)
+        layout::save(&grown)?;
+        await_active(&grown, node, &arguments.timeout, &mut progress)
     })();
     progress.clear();
     done.with_context(|| {
         format!(
-            "node {id} has not joined; the others go on and keep for it what it misses. `synapsedb node join` tries \
-             again, `synapsedb node part {id}` gives it up"
+            "node {id} has not joined; the other nodes remain available and retain the changes that it needs. Run \
+             `synapsedb node join` to retry, or `synapsedb node part {id}` to cancel the join"
         )
     })
 }
@@ -91,7 +91,7 @@ fn number(state: &ClusterState) -> Result<NodeId> {
     let last = state.members.keys().last().map_or(0, |node| node.get());
     NodeId::new(last + 1).with_context(|| {
         format!(
-            "a cluster has at most {} nodes in its life, and {last} were made; nothing was changed",
+            "cannot add a node: node IDs are never reused, and {last} of {} have been assigned; nothing was changed",
             NodeId::MAX
         )
     })
@@ -134,35 +134,35 @@ pub(super) fn copy(
     node: &Node,
     identity: &Identity,
     source: &Source,
-    earlier: EarlierLives,
-    patience: &Patience,
+    earlier: EarlierIncarnations,
+    timeout: &Timeout,
     progress: &mut Progress,
 ) -> Result<Vec<String>> {
     let id = node.id;
-    agents.wait(progress, "Telling all members", patience.get(), |agents| {
+    agents.wait(progress, "Notifying all members", timeout.get(), |agents| {
         agents.all_know(id, MemberStatus::Joining, id)
     })?;
     let toml = cluster.node_dir(id).join("agent.toml");
     let config = load(&toml)?;
     let state = agents.state()?;
-    let known = state.active(source.id).context("the node to be copied is not active any more")?;
+    let known = state.active(source.id).context("the source node is no longer active")?;
     let password_file = source.password_file.clone();
     let password = std::fs::read_to_string(&password_file)
-        .with_context(|| format!("cannot read {}", password_file.display()))?;
+        .with_context(|| format!("could not read {}", password_file.display()))?;
     let stored = source.backup.as_ref();
     let stored =
-        stored.map(|backup| backup.until_now(cluster, agents, patience.get())).transpose()?;
+        stored.map(|backup| backup.until_now(cluster, agents, timeout.get())).transpose()?;
     let from = match &stored {
-        Some(stored) => From::Store(stored),
-        None => From::Server(Original {
+        Some(stored) => CopySource::Store(stored),
+        None => CopySource::Server(SourceServer {
             port: source.port,
             role: config.postgres.agent_role.clone(),
             password: password.trim_end().to_owned(),
             major: known.postgres_version / 10_000,
         }),
     };
-    let copied = Copied { node: source.id, incarnation: known.incarnation };
-    let patience = patience.get();
+    let copied = SourceNode { node: source.id, incarnation: known.incarnation };
+    let timeout = timeout.get();
     let departed =
         state.members.iter().filter(|(_, member)| member.status == MemberStatus::Removed);
     let plan = seed::Plan {
@@ -174,9 +174,9 @@ pub(super) fn copy(
         password_file,
         earlier,
         departed: departed.map(|(node, _)| *node).collect(),
-        await_spooled: &|lsn| agents.await_spooled(source.id, lsn, patience),
+        await_spooled: &|lsn| agents.await_spooled(source.id, lsn, timeout),
     };
-    runtime()?.block_on(seed::make(&plan, |text| progress.tell(text)))
+    runtime()?.block_on(seed::run(&plan, |text| progress.set_message(text)))
 }
 
 pub(in crate::cli) fn load(toml: &Path) -> Result<AgentConfig> {
@@ -187,29 +187,29 @@ pub(in crate::cli) fn load(toml: &Path) -> Result<AgentConfig> {
 pub(super) fn await_active(
     cluster: &Cluster,
     node: &Node,
-    patience: &Patience,
+    timeout: &Timeout,
     progress: &mut Progress,
 ) -> Result<ExitCode> {
     let (id, agents) = (node.id, Agents::new(cluster));
     if supervisor::running(cluster).is_none() {
         progress.clear();
-        say(format_args!(
-            "Node {id} has its data. Start its agent, and it catches up: synapsedb agent --config {}",
+        print_line(format_args!(
+            "Node {id} has been seeded. Start its agent so that the node catches up: synapsedb agent --config {}",
             cluster.node_dir(id).join("agent.toml").display()
         ));
         return Ok(ExitCode::SUCCESS);
     }
-    agents.wait(progress, "Catching up", patience.get(), |agents| {
-        let state = agents.state_now().ok_or("no agent follows a leader")?;
+    agents.wait(progress, "Catching up", timeout.get(), |agents| {
+        let state = agents.state_now().context("no agent has a Raft leader")?;
         if state.active(id).is_some() {
             return Ok(());
         }
         status::ready(node)?;
-        Err("it is ready, and the cluster has not agreed yet that it takes part".to_owned())
+        bail!("the node is ready, but the cluster has not activated it yet")
     })?;
     progress.clear();
-    say(format_args!(
-        "Node {id} takes part: PostgreSQL on port {}, HTTP on {}.",
+    print_line(format_args!(
+        "Node {id} is active: PostgreSQL on port {}, HTTP on {}.",
         node.ports.postgres, node.ports.raft
     ));
     Ok(ExitCode::SUCCESS)

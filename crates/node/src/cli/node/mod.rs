@@ -1,11 +1,11 @@
-//! `synapsedb node …`: lists the members of a running cluster, adds one, gives one new data, takes one out.
+//! `synapsedb node …`: lists, adds, reseeds and removes the members of a running cluster.
 
 pub(super) mod agents;
+mod backup_source;
 mod join;
-mod part;
 mod remote;
+mod remove;
 mod reseed;
-mod stored;
 
 pub(super) use join::load;
 pub(super) use reseed::stop;
@@ -16,14 +16,14 @@ use std::time::Duration;
 use anyhow::Result;
 use synapsedb_core::state::{Maintenance, MemberStatus};
 
-use super::{Data, maintenance};
+use super::{DataDir, maintenance};
 use agents::Agents;
 
 /// The verbs.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// List the members of the cluster
-    Ls(Data),
+    Ls(DataDir),
     /// Add a node to the running cluster by copying another node
     Join(join::Arguments),
     /// Print the token with which another host can join a multi-host cluster
@@ -31,7 +31,7 @@ pub(super) enum Command {
     /// Replace a node's data with a copy of another node's
     Reseed(reseed::Arguments),
     /// Permanently remove a node from the cluster
-    Part(part::Arguments),
+    Part(remove::Arguments),
     /// Route clients away from a node and wait for its transactions, without client errors
     Drain(maintenance::Arguments),
     /// Route clients away from a node immediately, and terminate their sessions on it
@@ -46,28 +46,28 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
         Command::Join(arguments) => join::run(arguments),
         Command::Token(arguments) => remote::token(arguments),
         Command::Reseed(arguments) => reseed::run(arguments),
-        Command::Part(arguments) => part::run(arguments),
+        Command::Part(arguments) => remove::run(arguments),
         Command::Drain(arguments) => maintenance::run(arguments, Some(Maintenance::Drained)),
         Command::Fence(arguments) => maintenance::run(arguments, Some(Maintenance::Fenced)),
         Command::Resume(arguments) => maintenance::run(arguments, None),
     }
 }
 
-/// How long the others may take to do their part.
+/// The timeout of a membership change.
 #[derive(clap::Args)]
-struct Patience {
+struct Timeout {
     /// Timeout for the operation, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     timeout: u64,
 }
 
-impl Patience {
+impl Timeout {
     fn get(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
 }
 
-fn ls(data: &Data) -> Result<ExitCode> {
+fn ls(data: &DataDir) -> Result<ExitCode> {
     let cluster = data.cluster()?;
     let state = Agents::new(&cluster).state()?;
     let mut table = comfy_table::Table::new();
@@ -94,6 +94,6 @@ fn ls(data: &Data) -> Result<ExitCode> {
             (member.postgres_version / 10_000).to_string(),
         ]);
     }
-    super::say(table);
+    super::print_line(table);
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `synapsedb node token` and `node join --token`: a node on another machine.
+//! `synapsedb node token` and `node join --token`: add a node on another host.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -10,16 +10,16 @@ use anyhow::{Context as _, Result};
 use synapsedb_cluster::os::files::clear_partial;
 use synapsedb_cluster::os::pid_file::PidFile;
 use synapsedb_core::ids::NodeId;
-use synapsedb_ops::layout::{self, Host, Joining};
-use synapsedb_ops::seed::EarlierLives;
+use synapsedb_ops::layout::{self, AcceptedToken, Host};
+use synapsedb_ops::seed::EarlierIncarnations;
 use synapsedb_ops::{remote_seed, supervisor};
 
-use super::Patience;
+use super::Timeout;
 use super::agents::Agents;
+use super::backup_source::StoreArguments;
 use super::join::{Source, await_active, copy, load};
-use super::stored::FromStore;
 use crate::cli::progress::Progress;
-use crate::cli::{Data, say, tell, up};
+use crate::cli::{DataDir, eprint_line, print_line, up};
 
 /// How long the supervisor may take to begin.
 const STARTING: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub(in crate::cli) struct Arguments {
     #[arg(long, value_name = "N")]
     source: Option<NodeId>,
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
 }
 
 /// Prints a token: a line of text that is a secret.
@@ -44,11 +44,13 @@ pub(super) fn token(arguments: &Arguments) -> Result<ExitCode> {
     let used: Vec<NodeId> = state.members.keys().copied().collect();
     let has_data = |node: &&layout::Node| cluster.node_dir(node.id).join("secrets").is_dir();
     let first = cluster.nodes.iter().find(has_data).map(|node| node.id);
-    let source =
-        arguments.source.or(first).context("no node of the cluster has its directory here")?;
-    say(layout::make_token(&cluster, arguments.host.clone(), source, &used)?);
-    tell(format_args!(
-        "Who has this token can be a node of the cluster: keep it secret, and delete it when {} has joined.",
+    let source = arguments
+        .source
+        .or(first)
+        .context("no node of the cluster has its directory on this host")?;
+    print_line(layout::create_token(&cluster, arguments.host.clone(), source, &used)?);
+    eprint_line(format_args!(
+        "Anyone who has this token can join the cluster: keep it secret, and delete it when {} has joined.",
         arguments.host.agent
     ));
     Ok(ExitCode::SUCCESS)
@@ -56,14 +58,14 @@ pub(super) fn token(arguments: &Arguments) -> Result<ExitCode> {
 
 /// Makes this machine a node of the token's cluster.
 pub(super) fn join(
-    data: &Data,
+    data: &DataDir,
     token: &Path,
     start: bool,
-    stored: &FromStore,
-    patience: &Patience,
+    stored: &StoreArguments,
+    timeout: &Timeout,
 ) -> Result<ExitCode> {
     let data = data.path()?;
-    let Joining { cluster, node: id, source } = layout::accept_token(&read(token)?, &data)?;
+    let AcceptedToken { cluster, node: id, source } = layout::accept_token(&read(token)?, &data)?;
     let mut progress = Progress::start(&format!("Joining as node {id}"));
     let done = (|| {
         let (agents, node) = (Agents::new(&cluster), cluster.node(id.get())?);
@@ -90,24 +92,24 @@ pub(super) fn join(
                 }),
                 backup,
             };
-            let none = EarlierLives::default();
-            copy(&agents, &cluster, node, &identity, &source, none, patience, &mut progress)?;
+            let none = EarlierIncarnations::default();
+            copy(&agents, &cluster, node, &identity, &source, none, timeout, &mut progress)?;
             clear_partial(&fetched)?;
         }
         if start && supervisor::running(&cluster).is_none() {
             up::detach(&cluster)?;
             agents.wait(&mut progress, "Starting the agent", STARTING, |_| {
                 let running = supervisor::running(&cluster);
-                running.map(drop).ok_or_else(|| "its supervisor does not run yet".to_owned())
+                running.map(drop).context("the supervisor is not running yet")
             })?;
         }
-        await_active(&cluster, node, patience, &mut progress)
+        await_active(&cluster, node, timeout, &mut progress)
     })();
     progress.clear();
     done.with_context(|| {
         format!(
-            "node {id} has not joined; the others go on. The same command tries again, and `synapsedb node part {id}` \
-             on another machine gives it up"
+            "node {id} has not joined; the other nodes remain available. Run the same command to retry, or `synapsedb \
+             node part {id}` on another host to cancel the join"
         )
     })
 }
@@ -115,11 +117,11 @@ pub(super) fn join(
 fn read(token: &Path) -> Result<String> {
     let mut text = String::new();
     if token == Path::new("-") {
-        std::io::stdin().read_to_string(&mut text).context("cannot read standard input")?;
+        std::io::stdin().read_to_string(&mut text).context("could not read standard input")?;
     } else {
         text = std::fs::read_to_string(token).with_context(|| {
             format!(
-                "cannot read {}; --token names a file, or - for standard input",
+                "could not read {}; --token expects a file name, or - for standard input",
                 token.display()
             )
         })?;

@@ -1,4 +1,4 @@
-//! `synapsedb node reseed`: a node's data is thrown away, and another life of it begins with a copy.
+//! `synapsedb node reseed`: discards a node's data, and starts a new incarnation from a copy of another node.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -12,16 +12,16 @@ use synapsedb_core::ids::Incarnation;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
 use synapsedb_ops::layout::{self, Cluster, Node};
-use synapsedb_ops::seed::EarlierLives;
+use synapsedb_ops::seed::EarlierIncarnations;
 use synapsedb_ops::supervisor::{self, AGENT_STOP, SERVER_STOP};
 
-use super::Patience;
+use super::Timeout;
 use super::agents::Agents;
+use super::backup_source::StoreArguments;
 use super::join::{Source, await_active, copy, load};
-use super::stored::FromStore;
 use crate::cli::progress::Progress;
-use crate::cli::{Data, FAILURE, say};
-use crate::vote::{self, Vote};
+use crate::cli::{DataDir, FAILURE, print_line};
+use crate::voter::{self, StandInVoter};
 
 /// The arguments of `node reseed`.
 #[derive(clap::Args)]
@@ -29,24 +29,24 @@ pub(in crate::cli) struct Arguments {
     /// Node ID
     node: u16,
     #[command(flatten)]
-    data: Data,
+    data: DataDir,
     /// Node to copy [default: the first ready node]
     #[arg(long, value_name = "N")]
     source: Option<u16>,
     #[command(flatten)]
-    stored: FromStore,
+    stored: StoreArguments,
     /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    patience: Patience,
+    timeout: Timeout,
 }
 
-fn refuse_spread(node: &Node) -> Result<()> {
+fn refuse_multi_host(node: &Node) -> Result<()> {
     if node.host.is_some() {
         bail!(
-            "node {} has a host for itself; a node can be re-seeded only where the copied one runs, too. Nothing was \
-             changed: take it out with `synapsedb node part {}`, and join its machine anew",
+            "cannot reseed node {}: reseeding requires a source node on the same host. Nothing was changed. Remove the \
+             node with `synapsedb node part {}`, then join its host again",
             node.id,
             node.id
         );
@@ -57,26 +57,26 @@ fn refuse_spread(node: &Node) -> Result<()> {
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let (agents, node) = (Agents::new(&cluster), cluster.node(arguments.node)?);
-    refuse_spread(node)?;
+    refuse_multi_host(node)?;
     let id = node.id;
-    let mut progress = Progress::start(&format!("Re-seeding node {id}"));
-    let mut place = Place { cluster: &cluster, node, lock: None, vote: None };
+    let mut progress = Progress::start(&format!("Reseeding node {id}"));
+    let mut stopped = StoppedNode { cluster: &cluster, node, lock: None, voter: None };
     let state = match agents.state_now() {
         Some(state) => state,
         // One that was stopped, by the attempt before this one too, may be the one whose vote is missing.
         None if supervisor::running_agent(&cluster, node).is_none() => {
-            place.take(&mut progress)?;
-            place.stand_in(&agents, &mut progress)?
+            stopped.take(&mut progress)?;
+            stopped.stand_in(&agents, &mut progress)?
         }
         None => agents.state()?,
     };
     let known = state.present().find(|(member, _)| *member == id).map(|(_, member)| member.clone());
-    let known = known.with_context(|| format!("node {id} is no member; nothing was changed"))?;
+    let known = known.with_context(|| format!("node {id} is not a member; nothing was changed"))?;
     let backup = arguments.stored.find(&cluster, &state)?;
     if backup.as_ref().is_some_and(|backup| backup.record.node == id) {
         bail!(
-            "the newest backup is of node {id} itself, whose WAL ends now; nothing was changed. Make one of another \
-             node: synapsedb backup now --node N"
+            "cannot reseed node {id} from the newest backup, which was taken of the same node; nothing was changed. \
+             Back up another node: synapsedb backup now --node N"
         );
     }
     let asked = backup.as_ref().map(|backup| backup.record.node.get()).or(arguments.source);
@@ -85,15 +85,15 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if !arguments.yes && !confirm(&cluster, node, source)? {
         return Ok(ExitCode::from(FAILURE));
     }
-    place.take(&mut progress)?;
+    stopped.take(&mut progress)?;
     if agents.few_without(id, &state) {
-        place.stand_in(&agents, &mut progress)?;
+        stopped.stand_in(&agents, &mut progress)?;
     }
     // Whatever is known of the life that ends must be known to all before another begins.
     let mut last = Lsn::ZERO;
-    let patience = arguments.patience.get();
-    let what = format!("Handing round what node {id} has committed");
-    agents.wait(&mut progress, &what, patience, |agents| {
+    let timeout = arguments.timeout.get();
+    let what = format!("Replicating the remaining transactions of node {id}");
+    agents.wait(&mut progress, &what, timeout, |agents| {
         last = agents.equal(id, Lsn::ZERO)?;
         Ok(())
     })?;
@@ -102,22 +102,22 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         ..layout::identity(&cluster, id)?
     };
     let config = |node: &Node| load(&cluster.node_dir(node.id).join("agent.toml"));
-    let earlier = EarlierLives::of(last, &config(source)?, &config(node)?)?;
+    let earlier = EarlierIncarnations::of(last, &config(source)?, &config(node)?)?;
     let done = (|| {
         agents.admit(node, &identity)?;
-        let (patience, source) =
-            (&arguments.patience, Source { backup, ..Source::here(&cluster, source)? });
+        let (timeout, source) =
+            (&arguments.timeout, Source { backup, ..Source::here(&cluster, source)? });
         let short =
-            copy(&agents, &cluster, node, &identity, &source, earlier, patience, &mut progress)?;
-        layout::put_identity(&cluster, &identity)?;
-        place.leave();
+            copy(&agents, &cluster, node, &identity, &source, earlier, timeout, &mut progress)?;
+        layout::write_identity(&cluster, &identity)?;
+        stopped.leave();
         warn_of(&short, node, &mut progress);
-        await_active(&cluster, node, patience, &mut progress)
+        await_active(&cluster, node, timeout, &mut progress)
     })();
     progress.clear();
     done.with_context(|| {
         format!(
-            "node {id} has no new data; the others go on. `synapsedb node reseed {id}` tries again"
+            "could not reseed node {id}; the other nodes remain available. Run `synapsedb node reseed {id}` to retry"
         )
     })
 }
@@ -126,9 +126,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
 fn warn_of(short: &[String], node: &Node, progress: &mut Progress) {
     if !short.is_empty() {
         progress.clear();
-        say(format_args!(
-            "Values that node {} gave from these sequences may come again, since its old server could not be asked and \
-             they are too short to skip a range: {}. Move them with setval() where that matters",
+        print_line(format_args!(
+            "nextval() might return duplicates on node {}, because its old server could not be queried and these \
+             sequences have too few values to skip a range: {}. Advance them with setval() if necessary.",
             node.id,
             short.join(", ")
         ));
@@ -136,21 +136,21 @@ fn warn_of(short: &[String], node: &Node, progress: &mut Progress) {
 }
 
 /// How long the agents may take to find a leader again.
-const VOTE_PATIENCE: Duration = Duration::from_secs(60);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The place of a node whose agent is stopped.
-struct Place<'c> {
+/// A node whose agent is kept stopped while its data is replaced.
+struct StoppedNode<'c> {
     cluster: &'c Cluster,
     node: &'c Node,
     lock: Option<PidFile>,
-    vote: Option<Vote>,
+    voter: Option<StandInVoter>,
 }
 
-impl Place<'_> {
+impl StoppedNode<'_> {
     /// Stops the agent and its server, and keeps others from starting them.
     fn take(&mut self, progress: &mut Progress) -> Result<()> {
         if self.lock.is_none() {
-            progress.tell(&format!("Stopping node {}", self.node.id));
+            progress.set_message(&format!("Stopping node {}", self.node.id));
             self.lock = Some(stop(self.cluster, self.node)?);
         }
         Ok(())
@@ -159,27 +159,27 @@ impl Place<'_> {
     /// Votes in place of the stopped agent, without which the others are no majority. Answers what they agree on.
     fn stand_in(&mut self, agents: &Agents<'_>, progress: &mut Progress) -> Result<ClusterState> {
         let id = self.node.id;
-        if self.vote.is_none() {
+        if self.voter.is_none() {
             let config = load(&self.cluster.node_dir(id).join("agent.toml"))?;
-            self.vote = Some(vote::start(config).with_context(|| {
+            self.voter = Some(voter::start(config).with_context(|| {
                 format!(
-                    "the others are no majority without node {id}, and its vote cannot be cast for it; its data is \
-                     as it was"
+                    "could not vote on behalf of node {id}, without which the other nodes have no quorum; its data is \
+                     unchanged"
                 )
             })?);
         }
         let mut state = None;
-        let what = "Agreeing with the vote of the stopped node";
-        agents.wait(progress, what, VOTE_PATIENCE, |agents| {
+        let what = "Restoring quorum with the vote of the stopped node";
+        agents.wait(progress, what, ELECTION_TIMEOUT, |agents| {
             state = agents.state_now();
-            state.as_ref().map(drop).ok_or_else(|| "no agent follows a leader".to_owned())
+            state.as_ref().map(drop).context("no agent has a Raft leader")
         })?;
-        state.context("no agent follows a leader")
+        state.context("no agent has a Raft leader")
     }
 
     /// Lets the agent be started.
     fn leave(&mut self) {
-        self.vote = None;
+        self.voter = None;
         self.lock = None;
     }
 }
@@ -192,7 +192,7 @@ pub(in crate::cli) fn stop(cluster: &Cluster, node: &Node) -> Result<PidFile> {
             process.signal(Signal::TERM);
             if !process.wait_gone(AGENT_STOP) {
                 bail!(
-                    "the agent of node {} (pid {}) does not stop; nothing was changed",
+                    "the agent of node {} (pid {}) did not stop; nothing was changed",
                     node.id,
                     process.pid()
                 );
@@ -212,14 +212,14 @@ fn confirm(cluster: &Cluster, node: &Node, source: &Node) -> Result<bool> {
     let dir = cluster.node_dir(node.id);
     if !std::io::stdin().is_terminal() {
         bail!(
-            "the data of node {} in {} is thrown away, and what no other node has received of it is lost; say --yes, \
-             nothing was changed",
+            "reseeding discards the data of node {} in {}, including transactions that no other node has received; \
+             nothing was changed. Specify --yes to confirm",
             node.id,
             dir.display()
         );
     }
     print!(
-        "Throw away the data of node {} in {}, with what no other node has received of it, and copy node {}? \
+        "Discard the data of node {} in {}, including transactions that no other node has received, and copy node {}? \
          Type yes: ",
         node.id,
         dir.display(),

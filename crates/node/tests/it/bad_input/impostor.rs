@@ -23,7 +23,7 @@ use super::lane;
 use crate::NOTICED;
 
 /// What is sent in the place of transactions, and what the receiver must say of it.
-const STAGES: [&str; 4] = ["is longer than", "checksum", "does not follow", "malformed"];
+const STAGES: [&str; 4] = ["exceeds the limit of", "checksum", "does not follow", "malformed"];
 
 fn number(node: u16) -> NodeId {
     NodeId::new(node).unwrap()
@@ -142,7 +142,7 @@ impl Impostor {
         asking.io.write_all(&[0x7f; 16]).await.unwrap();
         asking.io.flush().await.unwrap();
         eventually("node 1 ends the stream", NOTICED, async || {
-            let said = one.log().contains("it acknowledges 7F7F7F7F/7F7F7F7F");
+            let said = one.log().contains("the peer acknowledged 7F7F7F7F/7F7F7F7F");
             if said { Ok(()) } else { Err(one.log_tail()) }
         })
         .await;

@@ -58,7 +58,7 @@ async fn a_lost_slot_or_lost_wal_is_said_and_what_was_not_sent_is_rescued() {
     one.sql("insert into unsent select n, 'one' from generate_series(101, 110) n").await;
     one.sql("update unsent set v = 'changed' where id = 1; delete from unsent where id = 2").await;
     one.resume();
-    not_ready(one, "is gone, though the spool knows it").await;
+    not_ready(one, "does not exist, although it was read into the spool").await;
     assert!(one.log().contains("synapsedb node reseed"), "{}", one.log_tail());
     let endpoint = cluster.write_endpoint();
     eventually("the write endpoint leads to another node", NOTICED, async || {

@@ -9,7 +9,7 @@ use super::bank::{BOOKS, Bank, Stalled, deposit, received, wait_received, wal_en
 use crate::failover::says;
 use crate::{NOTICED, skip};
 
-const NO_WRITES_YET: &str = "takes no writes yet";
+const NO_WRITES_YET: &str = "does not accept writes yet";
 
 /// Three nodes in class `local`, where a new primary must not stop waiting after `failover.catch_up_ms`.
 async fn impatient_bank() -> Bank {
@@ -136,7 +136,7 @@ async fn takeover_completes_when_the_former_primary_reports_the_highest_position
     })
     .await;
     let number = old.node.number().to_string();
-    says(&bank, &["node", "fence", &number], "goes on replicating").await;
+    says(&bank, &["node", "fence", &number], "continues to replicate").await;
     let new = bank.fail_over(old.node, bank.others(old.node)[0]).await;
     // On a saturated machine the report may come too late, and the takeover then completes without it.
     eventually("the takeover waits or has completed", NOTICED, async || {

@@ -186,7 +186,7 @@ async fn what_is_decoded_late_meets_what_all_have_seen(cluster: &Cluster, hold: 
 }
 
 /// What a node says that forgets what is still to be decided upon.
-const FORGOTTEN: &str = "what it met is forgotten";
+const FORGOTTEN: &str = "pruning the conflict history although";
 
 /// Whether the function is one that cannot decide.
 const IS_BROKEN: &str =

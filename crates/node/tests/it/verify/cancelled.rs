@@ -38,7 +38,7 @@ async fn one_comparison_at_a_time_and_it_can_be_cancelled() {
     let said = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(second.status.code() == Some(1) && said.contains(&id), "{said}");
     let url = cluster.node(1).url(HttpPort::Raft, &format!("/replication/verify/{id}"));
-    tokio::task::spawn_blocking(move || ureq::delete(url).call().unwrap()).await.unwrap();
+    tokio::task::spawn_blocking(move || cancel(&url)).await.unwrap();
     let first = first.await.unwrap();
     let said = String::from_utf8_lossy(&first.stdout).into_owned();
     assert!(first.status.code() == Some(1) && said.contains("CANCELLED"), "{said}");
@@ -48,19 +48,25 @@ async fn one_comparison_at_a_time_and_it_can_be_cancelled() {
     assert!(cluster.node(1).metric("synapsedb_replication_verify_jobs_total", "").await >= 1.0);
 }
 
-/// Starts a comparison and answers its id.
+/// Cancels the comparison at this URL.
+fn cancel(url: &str) {
+    synapsedb_dev::http::client().delete(url).send().unwrap().error_for_status().unwrap();
+}
+
+/// Starts a comparison and returns its ID.
 fn started(node: &str, table: &str) -> String {
     let asked = serde_json::json!({ "table": table });
-    let mut answer = ureq::post(format!("{node}/replication/verify")).send_json(asked).unwrap();
-    let job: Value = answer.body_mut().read_json().unwrap();
+    let request =
+        synapsedb_dev::http::client().post(format!("{node}/replication/verify")).json(&asked);
+    let job: Value = request.send().unwrap().error_for_status().unwrap().json().unwrap();
     job["id"].as_str().unwrap().to_owned()
 }
 
 /// Waits until a comparison is over, and answers it.
 fn ended(node: &str, id: &str) -> Value {
     loop {
-        let mut answer = ureq::get(format!("{node}/replication/verify/{id}")).call().unwrap();
-        let job: Value = answer.body_mut().read_json().unwrap();
+        let request = synapsedb_dev::http::client().get(format!("{node}/replication/verify/{id}"));
+        let job: Value = request.send().unwrap().error_for_status().unwrap().json().unwrap();
         if !matches!(job["state"].as_str(), Some("waiting" | "running")) {
             return job;
         }
@@ -80,7 +86,7 @@ async fn a_cancelled_comparison_leaves_no_node_taken() {
         for round in 0..100 {
             let id = started(&first, "cancelled");
             std::thread::sleep(Duration::from_micros(500 * (round % 20)));
-            ureq::delete(format!("{first}/replication/verify/{id}")).call().unwrap();
+            cancel(&format!("{first}/replication/verify/{id}"));
             ended(&first, &id);
             let next = ended(&other, &started(&other, "cancelled"));
             assert_eq!(next["verdict"], "equal", "round {round}: {next:#}");

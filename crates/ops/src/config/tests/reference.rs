@@ -1,5 +1,4 @@
-//! `docs/configuration.md` has every key with its default, and no other: its tables are compared with what the program
-//! accepts and assumes.
+//! Checks that the tables of `docs/configuration.md` list exactly the keys that the agent accepts, with their defaults.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +13,9 @@ const DATA_DIR: (&str, &str) = ("/var/lib/synapsedb/node-1", "<data_dir>");
 /// A table of the file, as its head is written there, and a key of it.
 type Key = (String, String);
 
-/// What the column of defaults says.
+/// A cell in the column of defaults.
 #[derive(Clone, Debug, PartialEq)]
-enum Assumed {
+enum DocumentedDefault {
     /// There is none: without the key the file is refused.
     Required,
     /// The key is optional, and absent by default.
@@ -24,7 +23,7 @@ enum Assumed {
     Value(toml::Value),
 }
 
-impl std::fmt::Display for Assumed {
+impl std::fmt::Display for DocumentedDefault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Required => f.write_str("required"),
@@ -34,7 +33,7 @@ impl std::fmt::Display for Assumed {
     }
 }
 
-impl Assumed {
+impl DocumentedDefault {
     fn read(cell: &str) -> Option<Self> {
         match cell {
             "required" => Some(Self::Required),
@@ -66,7 +65,7 @@ fn collect(
     head: &str,
     given: Option<&toml::Value>,
     value: &toml::Value,
-    keys: &mut BTreeMap<Key, Assumed>,
+    keys: &mut BTreeMap<Key, DocumentedDefault>,
 ) {
     for name in accepted(head).unwrap_or_default() {
         let inner = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
@@ -80,12 +79,12 @@ fn collect(
             collect(&inner, &list, given.and_then(|given| given.get(0)), first, keys);
         } else {
             let default = match (given, value) {
-                (Some(_), _) => Assumed::Required,
-                (None, None) => Assumed::Absent,
+                (Some(_), _) => DocumentedDefault::Required,
+                (None, None) => DocumentedDefault::Absent,
                 (None, Some(toml::Value::String(text))) => {
-                    Assumed::Value(text.replace(DATA_DIR.0, DATA_DIR.1).into())
+                    DocumentedDefault::Value(text.replace(DATA_DIR.0, DATA_DIR.1).into())
                 }
-                (None, Some(value)) => Assumed::Value(value.clone()),
+                (None, Some(value)) => DocumentedDefault::Value(value.clone()),
             };
             keys.insert((head.to_owned(), name), default);
         }
@@ -93,7 +92,7 @@ fn collect(
 }
 
 /// Every key of the configuration with what it is in the smallest file.
-fn expected() -> BTreeMap<Key, Assumed> {
+fn expected() -> BTreeMap<Key, DocumentedDefault> {
     let given: toml::Value = toml::from_str(&smallest()).unwrap();
     let mut config: AgentConfig =
         toml::from_str(&format!("{}[[router.pools]]\n", smallest())).unwrap();
@@ -119,7 +118,7 @@ fn mistakes(page: &str) -> Vec<String> {
         let (Some(head), Some(name), Some(cell)) = (head, key, cells.nth(1)) else { continue };
         let key = (head.to_owned(), name.to_owned());
         let problem = match missing.remove(&key) {
-            Some(default) if Assumed::read(cell).as_ref() == Some(&default) => None,
+            Some(default) if DocumentedDefault::read(cell).as_ref() == Some(&default) => None,
             Some(default) => Some(format!("has the default {default}, the row says {cell}")),
             None => Some(match seen.get(&key) {
                 Some(first) => format!("is in line {first} already; remove this row"),

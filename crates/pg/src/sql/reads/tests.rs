@@ -1,4 +1,4 @@
-//! Which texts only read, with a function in every place where one can stand.
+//! Tests read-only classification, with a function call in every position where one is allowed.
 
 #![allow(clippy::unwrap_used)]
 

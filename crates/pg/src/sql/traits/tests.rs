@@ -1,4 +1,4 @@
-//! Every flag by every word that gives it, what must not give it, and nothing that panics.
+//! Tests each flag with every keyword that sets it and with input that must not set it, and that no input panics.
 
 #![allow(clippy::unwrap_used)]
 

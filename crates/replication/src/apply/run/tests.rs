@@ -1,4 +1,4 @@
-//! What a run sends for its transactions, and what the procedure does with it.
+//! Tests of the arguments that a run sends, and of the procedure that receives them.
 #![allow(clippy::unwrap_used)]
 
 use expect_test::expect;

@@ -1,4 +1,4 @@
--- Drops the procedures that a former lane of the same origin made.
+-- Drops the procedures that a previous apply worker of the same origin created.
 do $drop$
 declare
     old regprocedure;

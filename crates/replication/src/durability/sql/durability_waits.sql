@@ -1,4 +1,4 @@
--- Who waits for other nodes, whether that holds up an applier, and which transactions run.
+-- The sessions that wait for other nodes, whether they block an apply worker, and the running transactions.
 with recursive waiting as materialized (
     select pid from pg_catalog.pg_stat_activity where wait_event = 'SyncRep'
 ), chain (pid) as (

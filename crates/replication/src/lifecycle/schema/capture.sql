@@ -186,7 +186,7 @@ begin
     end if;
     if split_part(stack, E'\n', 2) not like 'PL/pgSQL function synapsedb.hand\_ddl(text,text) line %'
         or split_part(stack, E'\n', 3) not like 'PL/pgSQL function %capture\_ddl() line %' then
-        raise exception 'synapsedb.record_ddl() is called by the event trigger only';
+        raise exception 'synapsedb.record_ddl() can only be called by the event trigger';
     end if;
     caller := substr(stack, length(split_part(stack, E'\n', 1)) + length(split_part(stack, E'\n', 2))
         + length(split_part(stack, E'\n', 3)) + 4);
@@ -295,7 +295,7 @@ begin
         return false;
     end if;
     if not is_plain and tag in ('CREATE INDEX', 'DROP INDEX', 'ALTER TABLE') and coalesce(statement, source) ~* '\mconcurrently\M' then
-        raise notice 'the other nodes repeat % without CONCURRENTLY: there, it holds its locks for as long as it takes', tag;
+        raise notice 'the other nodes repeat % without CONCURRENTLY: there, it holds its locks until it completes', tag;
     end if;
     if tag = 'CREATE EXTENSION' then
         fills := synapsedb.filled_by(object);

@@ -18,12 +18,12 @@ declare
     level text := case class when 'local' then 'local' when 'quorum' then 'on' when 'applied' then 'remote_apply' end;
 begin
     if level is null then
-        raise exception 'there is no durability class "%"', class
+        raise exception 'invalid durability class "%"', class
             using errcode = '22023', hint = 'The classes are local, quorum and applied.';
     end if;
     if level <> 'local' and pg_catalog.current_setting('synchronous_standby_names') <> '"synapsedb publisher"' then
         raise warning 'durability class "%" is not in force on this node: commits do not wait for other nodes', class
-            using hint = 'GET /replication/status of its agent says why.';
+            using hint = 'See GET /replication/status of the agent for the reason.';
     end if;
     perform pg_catalog.set_config('synchronous_commit', level, is_local);
     return class;
@@ -50,12 +50,12 @@ begin
     select * into s from synapsedb.durability_state;
     if not exists (select from pg_stat_replication where application_name = 'synapsedb publisher') then
         s.state := 'agent away';
-        raise warning 'the agent of this node is away: commits of the classes quorum and applied wait for it';
+        raise warning 'the agent of this node is not running: commits of the classes quorum and applied wait for the agent';
     elsif s.state = 'degraded' then
         raise warning 'durability is DEGRADED to local since %: fewer than % members acknowledge commits',
             s.since, s.needed;
     elsif s.state = 'lost' then
-        raise warning 'the quorum is lost since %: fewer than % members acknowledge commits, which wait',
+        raise warning 'the quorum is lost since %: fewer than % members acknowledge commits, so commits wait',
             s.since, s.needed;
     end if;
     return query

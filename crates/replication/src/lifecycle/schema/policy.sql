@@ -17,11 +17,11 @@ begin
             using hint = 'Set the policy on each partition.', errcode = 'wrong_object_type';
     end if;
     if not exists (select from pg_index where indrelid = relation and indisprimary) then
-        raise exception 'table % has no primary key: its rows cannot be told apart', relation
+        raise exception 'table % has no primary key, which a conflict policy requires', relation
             using errcode = 'object_not_in_prerequisite_state';
     end if;
     if wanted !~ '^(last_write_wins(\s*,\s*delta\(.+\))?|first_write_wins|merge_columns|origin_wins\(\d+\)|function\(.+\))$' then
-        raise exception '"%" is not a policy', policy using errcode = 'invalid_parameter_value',
+        raise exception 'invalid conflict policy "%"', policy using errcode = 'invalid_parameter_value',
             hint = 'last_write_wins, first_write_wins, origin_wins(NODE), merge_columns, function(SCHEMA.NAME) of two jsonb.';
     end if;
     if full_rows and described.relreplident <> 'f' then
@@ -48,13 +48,13 @@ begin
         raise exception 'table % has no column "%"', relation, column_name using errcode = 'undefined_column';
     end if;
     if type_name not in ('int2'::regtype, 'int4', 'int8', 'numeric', 'float4', 'float8', 'money') then
-        raise exception 'column "%" is of type %, which does not add up', column_name, type_name
+        raise exception 'column "%" cannot be a delta column: type % is not numeric', column_name, type_name
             using errcode = 'datatype_mismatch';
     end if;
     select p.policy into known from synapsedb.policy p join pg_class c on c.relname = p.table_name
         join pg_namespace n on n.oid = c.relnamespace and n.nspname = p.schema_name where c.oid = relation;
     if known is not null and known not like 'last_write_wins%' then
-        raise exception 'table % has the policy %, delta columns go with last_write_wins only', relation, known
+        raise exception 'table % has the policy %, but delta columns require last_write_wins', relation, known
             using errcode = 'object_not_in_prerequisite_state';
     end if;
     perform synapsedb.set_policy(relation, case

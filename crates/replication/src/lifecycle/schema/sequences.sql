@@ -95,7 +95,7 @@ begin
             case when (known.high - above) * sign(s.seqincrement) > 0 then known.high else above end, length),
         synapsedb.own_block_above(s, coalesce(known.creator, maker), above, length));
     if first is null then
-        raise warning 'sequence % has no numbers left for this node', sequence::regclass;
+        raise warning 'sequence % has no values left for this node', sequence::regclass;
         return;
     end if;
     perform synapsedb.begin_block(s, coalesce(known.creator, maker), first, length);
@@ -219,7 +219,7 @@ begin
         if first is not null then
             perform synapsedb.begin_block(s, 1, first, length);
         else
-            raise warning 'sequence % is too short to be shared by the nodes: its values may collide',
+            raise warning 'sequence % has too few values to assign a range to each node: its values may collide',
                 k.sequence::pg_catalog.regclass;
             delete from synapsedb.sequence where sequence = k.sequence;
         end if;

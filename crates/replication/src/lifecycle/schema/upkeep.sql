@@ -85,7 +85,7 @@ begin
                 and numbers.maximum_value > 2000000000;
             if (select synapsedb.block_length(s, (select sequence_stride from synapsedb.node)) is null
                 from pg_sequence s where s.seqrelid = command.objid) then
-                raise notice 'sequence % cycles or is short: every node gives all of its numbers', command.objid::regclass;
+                raise notice 'sequence % cycles or has too few values: every node uses its full range', command.objid::regclass;
             end if;
         elsif not is_plain or pg_get_replica_identity_index(command.objid) is null then
             perform synapsedb.identify_table(command.objid);

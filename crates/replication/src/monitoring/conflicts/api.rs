@@ -98,8 +98,8 @@ pub(crate) fn routes(node: Arc<ThisNode>) -> Router {
 /// The newest conflicts that were settled on this node.
 #[utoipa::path(get, path = "/replication/conflicts", tag = "replication", params(FilterQuery), responses(
     (status = 200, description = "The newest first", body = ConflictsBody),
-    (status = 400, description = "`since` is no instant", body = ErrorBody),
-    (status = 503, description = "The server does not answer", body = ErrorBody)))]
+    (status = 400, description = "`since` is not a valid timestamp", body = ErrorBody),
+    (status = 503, description = "The server does not respond", body = ErrorBody)))]
 async fn conflicts(
     State(node): State<Arc<ThisNode>>,
     Query(filter): Query<FilterQuery>,
@@ -118,17 +118,18 @@ async fn conflicts(
 
 /// One conflict that was settled on this node.
 #[utoipa::path(get, path = "/replication/conflicts/{id}", tag = "replication",
-    params(("id" = i64, Path, description = "Its number on this node")), responses(
-    (status = 200, description = "It, with both rows", body = ConflictBody),
-    (status = 404, description = "There is none of that number", body = ErrorBody)))]
+    params(("id" = i64, Path, description = "The conflict ID on this node")), responses(
+    (status = 200, description = "The conflict, with both rows", body = ConflictBody),
+    (status = 404, description = "The conflict does not exist", body = ErrorBody)))]
 async fn conflict(State(node): State<Arc<ThisNode>>, Path(id): Path<i64>) -> Response {
     match list(&node, &FilterQuery::default(), Some(id)).await {
         Ok(mut found) => match found.pop() {
             Some(conflict) => Json(conflict).into_response(),
             None => {
                 let node = node.identity.node;
-                let message =
-                    format!("there is no conflict {id} on node {node}; old ones are deleted");
+                let message = format!(
+                    "conflict {id} does not exist on node {node}; old conflicts are deleted"
+                );
                 ErrorBody::new("not_found", message).with(StatusCode::NOT_FOUND)
             }
         },

@@ -1,4 +1,4 @@
-//! The conflicts that were settled on this node, as `synapsedb.conflict` keeps them.
+//! The conflicts that were resolved on this node, as recorded in `synapsedb.conflict`.
 
 pub mod api;
 
@@ -21,7 +21,7 @@ async fn list(node: &ThisNode, filter: &FilterQuery, id: Option<i64>) -> Result<
     let rows =
         client.query(sql, &[&filter.table, &filter.r#type, &filter.since, &id, &limit]).await?;
     let parsed = rows.iter().map(|row| serde_json::from_str(row.get(0)));
-    parsed.collect::<Result<_, _>>().context("read synapsedb.conflict")
+    parsed.collect::<Result<_, _>>().context("could not read synapsedb.conflict")
 }
 
 fn limit(asked: Option<u32>) -> u32 {

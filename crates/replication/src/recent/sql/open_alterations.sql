@@ -1,2 +1,2 @@
--- What ALTER TABLE has done that may meet a write which had not seen it, or what it hides.
+-- The ALTER TABLE operations that may still conflict with a write that had not seen them or the writes that they hide.
 select id, xmin::text from synapsedb.altered order by id

@@ -1,4 +1,4 @@
--- The unique indexes of a local table that are whole and of plain columns: what a row of it claims; and its policy.
+-- A local table's non-partial unique indexes on plain columns, which define the claims of its rows, and its policy.
 select i.relname,
     x.indisprimary,
     x.indimmediate,

@@ -12,8 +12,8 @@ use serde_json::Value;
 use synapsedb_cluster::http::api::ErrorBody;
 use utoipa::{IntoParams, OpenApi, ToSchema};
 
-use super::{Retried, limit, list};
-use crate::recent::Recent;
+use super::{RetryOutcome, limit, list};
+use crate::recent::RecentWrites;
 use crate::repair::api::{EmptyBody, failed};
 
 /// How many are wanted.
@@ -85,7 +85,7 @@ pub struct RetriedBody {
 }
 
 /// The routes of the quarantine.
-pub(crate) fn routes(recent: Arc<Recent>) -> Router {
+pub(crate) fn routes(recent: Arc<RecentWrites>) -> Router {
     Router::new()
         .route("/replication/quarantine", get(quarantine))
         .route("/replication/quarantine/{id}/retry", post(retry))
@@ -96,9 +96,9 @@ pub(crate) fn routes(recent: Arc<Recent>) -> Router {
 /// The changes that could not be applied on this node.
 #[utoipa::path(get, path = "/replication/quarantine", tag = "replication", params(LimitQuery), responses(
     (status = 200, description = "The oldest first", body = QuarantineBody),
-    (status = 503, description = "The server does not answer", body = ErrorBody)))]
+    (status = 503, description = "The server does not respond", body = ErrorBody)))]
 async fn quarantine(
-    State(recent): State<Arc<Recent>>,
+    State(recent): State<Arc<RecentWrites>>,
     Query(query): Query<LimitQuery>,
 ) -> Response {
     let wanted = limit(query.limit);
@@ -115,36 +115,36 @@ async fn quarantine(
 
 /// Tries a change again that could not be applied on this node.
 #[utoipa::path(post, path = "/replication/quarantine/{id}/retry", tag = "replication", request_body = EmptyBody,
-    params(("id" = i64, Path, description = "Its number on this node")), responses(
-    (status = 200, description = "It is applied", body = RetriedBody),
-    (status = 404, description = "There is none of that number", body = ErrorBody),
-    (status = 409, description = "It still cannot be applied", body = ErrorBody),
-    (status = 503, description = "It could not be tried", body = ErrorBody)))]
+    params(("id" = i64, Path, description = "The ID of the change on this node")), responses(
+    (status = 200, description = "The change was applied", body = RetriedBody),
+    (status = 404, description = "The change does not exist", body = ErrorBody),
+    (status = 409, description = "The change still cannot be applied", body = ErrorBody),
+    (status = 503, description = "The change could not be retried", body = ErrorBody)))]
 async fn retry(
-    State(recent): State<Arc<Recent>>,
+    State(recent): State<Arc<RecentWrites>>,
     Path(id): Path<i64>,
     Json(EmptyBody {}): Json<EmptyBody>,
 ) -> Response {
     match super::retry(&recent, id).await {
-        Ok(Retried::Applied) => Json(RetriedBody { id, applied: true }).into_response(),
-        Ok(Retried::Refused(reason)) => {
+        Ok(RetryOutcome::Applied) => Json(RetriedBody { id, applied: true }).into_response(),
+        Ok(RetryOutcome::Refused(reason)) => {
             let message =
                 format!("change {id} still cannot be applied, nothing was changed: {reason}");
             ErrorBody::new("conflict", message).with(StatusCode::CONFLICT)
         }
-        Ok(Retried::Unknown) => unknown(&recent, id),
+        Ok(RetryOutcome::Unknown) => unknown(&recent, id),
         Err(error) => failed(&error),
     }
 }
 
 /// Gives a change up that could not be applied on this node: it is deleted, the log keeps what it was.
 #[utoipa::path(post, path = "/replication/quarantine/{id}/skip", tag = "replication", request_body = EmptyBody,
-    params(("id" = i64, Path, description = "Its number on this node")), responses(
-    (status = 200, description = "What was given up", body = QuarantinedBody),
-    (status = 404, description = "There is none of that number", body = ErrorBody),
-    (status = 503, description = "The server does not answer", body = ErrorBody)))]
+    params(("id" = i64, Path, description = "The ID of the change on this node")), responses(
+    (status = 200, description = "The skipped change", body = QuarantinedBody),
+    (status = 404, description = "The change does not exist", body = ErrorBody),
+    (status = 503, description = "The server does not respond", body = ErrorBody)))]
 async fn skip(
-    State(recent): State<Arc<Recent>>,
+    State(recent): State<Arc<RecentWrites>>,
     Path(id): Path<i64>,
     Json(EmptyBody {}): Json<EmptyBody>,
 ) -> Response {
@@ -155,9 +155,9 @@ async fn skip(
     }
 }
 
-fn unknown(recent: &Recent, id: i64) -> Response {
+fn unknown(recent: &RecentWrites, id: i64) -> Response {
     let node = recent.node.identity.node;
-    let message = format!("there is no change {id} in the quarantine of node {node}");
+    let message = format!("change {id} does not exist in the quarantine of node {node}");
     ErrorBody::new("not_found", message).with(StatusCode::NOT_FOUND)
 }
 

@@ -1,7 +1,7 @@
-//! The changes that could not be applied on this node and wait for a person, as `synapsedb.quarantine` keeps them.
+//! The changes that could not be applied on this node and wait for an operator in `synapsedb.quarantine`.
 
 pub mod api;
-pub(crate) mod unanswered;
+pub(crate) mod auto_retry;
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use anyhow::{Context as _, Result};
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::client::Client;
 
-use crate::recent::Recent;
-use crate::recent::retries::RetryOf;
-use crate::this_node::board::QUARANTINED_COUNTED_MAX;
+use crate::recent::RecentWrites;
+use crate::recent::retries::RetryTarget;
+use crate::this_node::activity::QUARANTINED_COUNTED_MAX;
 use api::QuarantinedBody;
 
 /// How many are shown when nobody says how many.
@@ -19,9 +19,9 @@ const LIMIT: u32 = 100;
 /// How many are shown at most.
 const LIMIT_MAX: u32 = 1000;
 
-/// What came of another attempt at a quarantined change.
+/// The outcome of retrying a quarantined change.
 #[derive(Debug)]
-pub(crate) enum Retried {
+pub(crate) enum RetryOutcome {
     /// It is applied.
     Applied,
     /// It still cannot be applied, with the reason.
@@ -38,7 +38,7 @@ const RETRY_LIMIT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// The server cannot be asked.
-pub(crate) async fn holds(recent: &Recent, client: &Client) -> Result<bool> {
+pub(crate) async fn holds(recent: &RecentWrites, client: &Client) -> Result<bool> {
     // How much the spools tell at the start is nobody's fault.
     if !recent.rechecks.are_told() {
         return Ok(true);
@@ -46,7 +46,7 @@ pub(crate) async fn holds(recent: &Recent, client: &Client) -> Result<bool> {
     let limit = i64::try_from(QUARANTINED_COUNTED_MAX).unwrap_or(i64::MAX);
     let told = client.query_again(include_str!("sql/any_quarantined.sql"), &[&limit]).await?;
     let count = told.first().map_or(0, |told| told.get::<_, i64>(1));
-    recent.node.board.set_quarantined(u64::try_from(count).unwrap_or(0));
+    recent.node.activity.set_quarantined(u64::try_from(count).unwrap_or(0));
     recent.node.metrics.quarantined(count);
     let waits = told.first().is_some_and(|told| told.get(0));
     let config = &recent.node.config;
@@ -61,27 +61,27 @@ pub(crate) async fn holds(recent: &Recent, client: &Client) -> Result<bool> {
     let too_much = for_long && (over || recent.retries.is_too_much());
     if recent.retries.note_too_much(too_much) {
         tracing::warn!(
-            "too much was written since a change was put into quarantine, or since a row is locked that is to be \
-             looked at beside a local write: what it met is forgotten (replication.quarantine_remembered_max, \
-             replication.spool.bytes_max). A change that is tried again then gives way to a later row; see \
-             `synapsedb repl quarantine`, and compare with `synapsedb verify` afterwards"
+            "pruning the conflict history although a quarantined change, or the recheck of a locked row, still needs \
+             it: too much has been written since (replication.quarantine_remembered_max, replication.spool.bytes_max). \
+             A retried change now loses to a later row; see `synapsedb repl quarantine`, and run `synapsedb verify` \
+             afterwards"
         );
     }
     Ok((waits || !recent.rechecks.are_done()) && !too_much)
 }
 
 /// The oldest changes in quarantine; one more than asked for, if there is one.
-async fn list(recent: &Recent, limit: u32) -> Result<Vec<QuarantinedBody>> {
+async fn list(recent: &RecentWrites, limit: u32) -> Result<Vec<QuarantinedBody>> {
     let client = recent.node.sql("quarantine").await?;
     client.batch_execute("set timezone = utc; set statement_timeout = '5s'").await?;
     let limit = i64::from(limit) + 1;
     let rows = client.query(include_str!("sql/quarantine.sql"), &[&limit]).await?;
     let parsed = rows.iter().map(|row| serde_json::from_str(row.get(0)));
-    parsed.collect::<Result<_, _>>().context("read synapsedb.quarantine")
+    parsed.collect::<Result<_, _>>().context("could not read synapsedb.quarantine")
 }
 
 /// Gives a quarantined change up: it is deleted, and the log keeps what it was.
-async fn skip(recent: &Recent, id: i64) -> Result<Option<QuarantinedBody>> {
+async fn skip(recent: &RecentWrites, id: i64) -> Result<Option<QuarantinedBody>> {
     let client = recent.node.sql("quarantine").await?;
     client.batch_execute("set timezone = utc; set statement_timeout = '5s'").await?;
     let deleted = client.query_opt(include_str!("sql/skip_quarantined.sql"), &[&id]).await?;
@@ -89,29 +89,29 @@ async fn skip(recent: &Recent, id: i64) -> Result<Option<QuarantinedBody>> {
     let json: &str = row.get(0);
     tracing::warn!(
         id,
-        "a quarantined change was given up by request and is not applied here: {json}"
+        "skipped a quarantined change on request; the change is not applied on this node: {json}"
     );
-    Ok(Some(serde_json::from_str(json).context("read synapsedb.quarantine")?))
+    Ok(Some(serde_json::from_str(json).context("could not read synapsedb.quarantine")?))
 }
 
 /// Tries a quarantined change again.
 ///
 /// # Errors
 /// The server cannot be asked, or the lane of its origin does not get to it.
-pub(crate) async fn retry(recent: &Recent, id: i64) -> Result<Retried> {
+pub(crate) async fn retry(recent: &RecentWrites, id: i64) -> Result<RetryOutcome> {
     let client = recent.node.sql("quarantine").await?;
     let sql = include_str!("sql/quarantined_origin.sql");
-    let Some(row) = client.query_opt(sql, &[&id]).await? else { return Ok(Retried::Unknown) };
+    let Some(row) = client.query_opt(sql, &[&id]).await? else { return Ok(RetryOutcome::Unknown) };
     let origin = u16::try_from(row.get::<_, i32>(0)).ok().and_then(NodeId::new);
-    let origin = origin.context("its origin is no node of this cluster")?;
-    let asked = recent.retries.ask(recent.node.identity.node, origin, RetryOf::Quarantined(id));
+    let origin = origin.context("the origin of the change is not a node of this cluster")?;
+    let asked = recent.retries.ask(recent.node.identity.node, origin, RetryTarget::Quarantined(id));
     let answer = tokio::time::timeout(RETRY_LIMIT, asked).await;
     let answer = answer.with_context(|| {
-        format!("the lane of node {origin} is busy or does not run: try again later, nothing was changed")
+        format!("the apply worker for node {origin} is busy or not running; nothing was changed. Try again later")
     })?;
-    Ok(match answer.context("the lane was started anew meanwhile: try again")? {
-        Ok(()) => Retried::Applied,
-        Err(reason) => Retried::Refused(reason),
+    Ok(match answer.context("the apply worker was restarted; try again")? {
+        Ok(()) => RetryOutcome::Applied,
+        Err(reason) => RetryOutcome::Refused(reason),
     })
 }
 

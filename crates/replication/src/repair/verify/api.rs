@@ -205,9 +205,9 @@ pub(crate) fn routes(comparisons: Arc<Comparisons>) -> Router {
 
 /// Begins to compare the nodes; this node coordinates.
 #[utoipa::path(post, path = "/replication/verify", tag = "replication", request_body = VerifyBody, responses(
-    (status = 202, description = "It is begun; its `id` leads to how far it is", body = JobBody),
-    (status = 400, description = "`repair_from` is no member", body = ErrorBody),
-    (status = 409, description = "Another comparison is not over yet", body = ErrorBody)))]
+    (status = 202, description = "The comparison has started; poll its `id` for progress", body = JobBody),
+    (status = 400, description = "`repair_from` is not a member", body = ErrorBody),
+    (status = 409, description = "Another comparison is in progress", body = ErrorBody)))]
 async fn start(
     State(comparisons): State<Arc<Comparisons>>,
     Json(asked): Json<VerifyBody>,
@@ -216,7 +216,7 @@ async fn start(
     if let Some(from) = asked.repair_from {
         let members = comparisons.node.other_members();
         if from != here && !members.keys().any(|node| node.get() == from) {
-            let message = format!("node {from} is no member: nothing can be repaired from it");
+            let message = format!("cannot repair from node {from}: the node is not a member");
             return ErrorBody::new("bad_request", message).with(StatusCode::BAD_REQUEST);
         }
     }
@@ -239,7 +239,8 @@ async fn start(
     match comparisons.start(body, id, comparisons.node.config.verify.jobs_max) {
         Ok(job) => (StatusCode::ACCEPTED, Json(job.body())).into_response(),
         Err(other) => {
-            let message = format!("comparison {other} is not over yet; wait for it, or cancel it");
+            let message =
+                format!("comparison {other} is still in progress; wait for it, or cancel it");
             ErrorBody::new("conflict", message).with(StatusCode::CONFLICT)
         }
     }
@@ -247,17 +248,17 @@ async fn start(
 
 /// The last comparisons that this node coordinated.
 #[utoipa::path(get, path = "/replication/verify", tag = "replication", responses(
-    (status = 200, description = "The newest last; they are forgotten when the agent ends", body = JobsBody)))]
+    (status = 200, description = "The newest last; the list is lost when the agent stops", body = JobsBody)))]
 async fn jobs(State(comparisons): State<Arc<Comparisons>>) -> Json<JobsBody> {
-    let jobs = comparisons.lock().iter().map(|job| job.body()).collect();
+    let jobs = comparisons.jobs.lock().iter().map(|job| job.body()).collect();
     Json(JobsBody { node: comparisons.node.identity.node.get(), jobs })
 }
 
 /// How far a comparison is, and what it found.
 #[utoipa::path(get, path = "/replication/verify/{id}", tag = "replication",
-    params(("id" = String, Path, description = "Its identity")), responses(
-    (status = 200, description = "So far", body = JobBody),
-    (status = 404, description = "This node knows none of that identity", body = ErrorBody)))]
+    params(("id" = String, Path, description = "The comparison ID")), responses(
+    (status = 200, description = "The progress and results so far", body = JobBody),
+    (status = 404, description = "The comparison does not exist on this node", body = ErrorBody)))]
 async fn job(State(comparisons): State<Arc<Comparisons>>, Path(id): Path<String>) -> Response {
     match find(&comparisons, &id) {
         Ok(job) => Json(job.body()).into_response(),
@@ -267,9 +268,9 @@ async fn job(State(comparisons): State<Arc<Comparisons>>, Path(id): Path<String>
 
 /// Cancels a comparison; what it has repaired stays repaired.
 #[utoipa::path(delete, path = "/replication/verify/{id}", tag = "replication",
-    params(("id" = String, Path, description = "Its identity")), responses(
-    (status = 200, description = "So far", body = JobBody),
-    (status = 404, description = "This node knows none of that identity", body = ErrorBody)))]
+    params(("id" = String, Path, description = "The comparison ID")), responses(
+    (status = 200, description = "The progress and results so far", body = JobBody),
+    (status = 404, description = "The comparison does not exist on this node", body = ErrorBody)))]
 async fn cancel(State(comparisons): State<Arc<Comparisons>>, Path(id): Path<String>) -> Response {
     match find(&comparisons, &id) {
         Ok(job) => {
@@ -285,7 +286,7 @@ fn find(comparisons: &Comparisons, id: &str) -> Result<Arc<super::Job>, ErrorBod
     job.ok_or_else(|| {
         let node = comparisons.node.identity.node;
         let message = format!(
-            "node {node} knows no comparison {id}: another node coordinates it, or this agent was started anew"
+            "comparison {id} does not exist on node {node}: another node coordinates it, or the agent was restarted"
         );
         ErrorBody::new("not_found", message)
     })

@@ -1,4 +1,4 @@
-//! The course of a comparison: which nodes, which tables, and what it comes to.
+//! Coordinates a comparison: selects the nodes and tables, and determines the verdict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -7,14 +7,14 @@ use synapsedb_cluster::http::api::rfc3339;
 use synapsedb_core::ids::NodeId;
 
 use super::api::{JobState, TableBody, UnreachableBody, Verdict};
-use super::call::{Ask, CallTrouble, Circle, Described, TableName};
+use super::protocol::{Participants, Request, RequestError, TableDefinition, TableName};
 use super::{Comparisons, Job, table};
 
 /// How often the description of tables that differ is asked again: DDL may be on its way.
 const DESCRIPTIONS_MAX: usize = 3;
 
 /// The tables of every node.
-type Tables = BTreeMap<TableName, BTreeMap<NodeId, Described>>;
+type Tables = BTreeMap<TableName, BTreeMap<NodeId, TableDefinition>>;
 
 /// Runs a comparison to its end, whatever that is.
 pub(super) async fn run(comparisons: &Comparisons, job: &Job) {
@@ -23,19 +23,20 @@ pub(super) async fn run(comparisons: &Comparisons, job: &Job) {
     let mut nodes: Vec<NodeId> = comparisons.node.other_members().into_keys().collect();
     nodes.push(comparisons.node.identity.node);
     nodes.sort_unstable();
-    let mut circle = Circle { comparisons, job: job.id, nodes, cancelled: &job.cancelled };
-    let ended = compare(&mut circle, job).await;
-    circle.end().await;
+    let mut participants =
+        Participants { comparisons, job: job.id, nodes, cancelled: &job.cancelled };
+    let ended = compare(&mut participants, job).await;
+    participants.end().await;
     job.update(|body| {
-        body.nodes = circle.nodes.iter().map(|node| node.get()).collect();
+        body.nodes = participants.nodes.iter().map(|node| node.get()).collect();
         body.finished_at = Some(rfc3339(SystemTime::now()));
         match ended {
             Ok(()) => {
                 body.state = JobState::Done;
                 body.verdict = Some(verdict(&body.tables, &body.unreachable));
             }
-            Err(CallTrouble::Cancelled) => body.state = JobState::Cancelled,
-            Err(CallTrouble::Failed(reason) | CallTrouble::Lost { reason, .. }) => {
+            Err(RequestError::Cancelled) => body.state = JobState::Cancelled,
+            Err(RequestError::Failed(reason) | RequestError::Lost { reason, .. }) => {
                 comparisons.metrics.failures.inc();
                 body.state = JobState::Failed;
                 body.error = Some(reason);
@@ -44,7 +45,7 @@ pub(super) async fn run(comparisons: &Comparisons, job: &Job) {
     });
     let body = job.body();
     tracing::info!(id = %job.id, state = ?body.state, verdict = ?body.verdict, rows = body.progress.rows,
-        different = body.progress.different, "the nodes were compared");
+        different = body.progress.different, "finished comparing the nodes");
 }
 
 fn verdict(tables: &[TableBody], unreachable: &[UnreachableBody]) -> Verdict {
@@ -60,24 +61,24 @@ fn verdict(tables: &[TableBody], unreachable: &[UnreachableBody]) -> Verdict {
     }
 }
 
-async fn compare(circle: &mut Circle<'_>, job: &Job) -> Result<(), CallTrouble> {
+async fn compare(participants: &mut Participants<'_>, job: &Job) -> Result<(), RequestError> {
     let asked = job.body();
     let from = asked.repair_from.and_then(NodeId::new);
     let tables = loop {
-        match describe_all(circle, asked.table.as_ref()).await {
+        match describe_all(participants, asked.table.as_ref()).await {
             Ok(tables) => break tables,
-            Err(trouble) => without(circle, job, from, trouble)?,
+            Err(error) => without(participants, job, from, error)?,
         }
     };
     if let Some(name) = asked.table.as_ref().filter(|_| tables.is_empty()) {
-        return Err(CallTrouble::Failed(format!(
-            "there is no table {name} on any node; name it as in SQL, with its schema if need be"
+        return Err(RequestError::Failed(format!(
+            "table {name} does not exist on any node; specify the name as in SQL, schema-qualified if necessary"
         )));
     }
     job.update(|body| body.progress.tables = tables.len());
     for (name, described) in tables {
         job.update(|body| body.progress.table = Some(format!("{}.{}", name.schema, name.name)));
-        let body = compare_table(circle, job, from, &name, described).await?;
+        let body = compare_table(participants, job, from, &name, described).await?;
         job.update(|job| {
             job.progress.tables_done += 1;
             job.tables.extend(body);
@@ -89,20 +90,20 @@ async fn compare(circle: &mut Circle<'_>, job: &Job) -> Result<(), CallTrouble> 
 
 /// Compares a table with whom it can; nothing if the table is dropped meanwhile.
 async fn compare_table(
-    circle: &mut Circle<'_>,
+    participants: &mut Participants<'_>,
     job: &Job,
     from: Option<NodeId>,
     name: &TableName,
-    mut described: BTreeMap<NodeId, Described>,
-) -> Result<Option<TableBody>, CallTrouble> {
+    mut described: BTreeMap<NodeId, TableDefinition>,
+) -> Result<Option<TableBody>, RequestError> {
     loop {
-        if let Some(difference) = schema_difference(&circle.nodes, &described) {
+        if let Some(difference) = schema_difference(&participants.nodes, &described) {
             return Ok(Some(table::body(name, Some(difference), None)));
         }
-        let Some(here) = described.get(&circle.here()) else { return Ok(None) };
-        let trouble = match table::verify(circle, job, here, from).await {
+        let Some(here) = described.get(&participants.here()) else { return Ok(None) };
+        let error = match table::verify(participants, job, here, from).await {
             Ok(body) => return Ok(Some(body)),
-            Err(CallTrouble::Failed(reason)) => match describe_all(circle, None).await {
+            Err(RequestError::Failed(reason)) => match describe_all(participants, None).await {
                 // It was altered or dropped while it was compared.
                 Ok(mut tables) => match tables.remove(name) {
                     None => return Ok(None),
@@ -114,33 +115,33 @@ async fn compare_table(
                         continue;
                     }
                 },
-                Err(trouble) => trouble,
+                Err(error) => error,
             },
-            Err(trouble) => trouble,
+            Err(error) => error,
         };
-        without(circle, job, from, trouble)?;
+        without(participants, job, from, error)?;
     }
 }
 
 /// Goes on without a node that was lost, if it can.
 fn without(
-    circle: &mut Circle<'_>,
+    participants: &mut Participants<'_>,
     job: &Job,
     from: Option<NodeId>,
-    trouble: CallTrouble,
-) -> Result<(), CallTrouble> {
-    let CallTrouble::Lost { node, reason } = trouble else { return Err(trouble) };
-    circle.nodes.retain(|other| *other != node);
+    error: RequestError,
+) -> Result<(), RequestError> {
+    let RequestError::Lost { node, reason } = error else { return Err(error) };
+    participants.nodes.retain(|other| *other != node);
     job.update(|body| {
         body.unreachable.push(UnreachableBody { node: node.get(), reason: reason.clone() });
     });
     if from == Some(node) {
-        return Err(CallTrouble::Failed(format!(
+        return Err(RequestError::Failed(format!(
             "the node to repair from is unreachable: {reason}"
         )));
     }
-    if circle.nodes.len() < 2 {
-        return Err(CallTrouble::Failed(format!(
+    if participants.nodes.len() < 2 {
+        return Err(RequestError::Failed(format!(
             "there is no other node to compare with: {reason}"
         )));
     }
@@ -148,42 +149,49 @@ fn without(
 }
 
 /// The tables of all nodes; those that differ are asked for again when all DDL has arrived.
-async fn describe_all(circle: &Circle<'_>, wanted: Option<&String>) -> Result<Tables, CallTrouble> {
+async fn describe_all(
+    participants: &Participants<'_>,
+    wanted: Option<&String>,
+) -> Result<Tables, RequestError> {
     let mut round = 1;
     loop {
-        let ask = Ask::Tables { wanted: wanted.cloned() };
-        let answers: BTreeMap<NodeId, Vec<Described>> = circle.ask_all(ask).await?;
+        let ask = Request::Tables { wanted: wanted.cloned() };
+        let answers: BTreeMap<NodeId, Vec<TableDefinition>> = participants.ask_all(ask).await?;
         let mut tables = Tables::new();
         for (node, described) in answers {
             for table in described {
                 tables.entry(table.table.clone()).or_default().insert(node, table);
             }
         }
-        let differ =
-            |of: &BTreeMap<NodeId, Described>| schema_difference(&circle.nodes, of).is_some();
+        let differ = |of: &BTreeMap<NodeId, TableDefinition>| {
+            schema_difference(&participants.nodes, of).is_some()
+        };
         if round >= DESCRIPTIONS_MAX || !tables.values().any(differ) {
             return Ok(tables);
         }
         round += 1;
         // What keeps a node from applying is told by the rows, or is the very DDL that is missing.
-        circle.barrier().await?;
+        participants.barrier().await?;
     }
 }
 
 /// How a table differs between the nodes, as a sentence.
-fn schema_difference(nodes: &[NodeId], described: &BTreeMap<NodeId, Described>) -> Option<String> {
+fn schema_difference(
+    nodes: &[NodeId],
+    described: &BTreeMap<NodeId, TableDefinition>,
+) -> Option<String> {
     let missing: Vec<_> = nodes
         .iter()
         .filter(|node| !described.contains_key(node))
         .map(ToString::to_string)
         .collect();
     if !missing.is_empty() {
-        return Some(format!("it is not on node {}", missing.join(" and ")));
+        return Some(format!("the table does not exist on node {}", missing.join(" and ")));
     }
     let mut all = nodes.iter().filter_map(|node| Some((node, described.get(node)?)));
     let (first, expected) = all.next()?;
     let (other, found) = all.find(|(_, found)| *found != expected)?;
-    let columns = |described: &Described| -> BTreeSet<String> {
+    let columns = |described: &TableDefinition| -> BTreeSet<String> {
         described
             .columns
             .iter()
@@ -196,10 +204,10 @@ fn schema_difference(nodes: &[NodeId], described: &BTreeMap<NodeId, Described>) 
         if only.is_empty() { "nothing".to_owned() } else { only.join(", ") }
     };
     Some(if expected_columns == found_columns {
-        format!("its primary key is another one on node {first} than on node {other}")
+        format!("the primary key differs between node {first} and node {other}")
     } else {
         format!(
-            "its columns differ: only node {first} has {}, only node {other} has {}",
+            "the columns differ: only node {first} has {}, only node {other} has {}",
             only(&expected_columns, &found_columns),
             only(&found_columns, &expected_columns)
         )
@@ -209,10 +217,10 @@ fn schema_difference(nodes: &[NodeId], described: &BTreeMap<NodeId, Described>) 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::super::call::TypedColumn;
+    use super::super::protocol::TypedColumn;
     use super::*;
 
-    fn described(columns: &[(&str, &str)], key: &[(&str, &str)]) -> Described {
+    fn described(columns: &[(&str, &str)], key: &[(&str, &str)]) -> TableDefinition {
         let all = |all: &[(&str, &str)]| {
             let column = |(name, kind): &(&str, &str)| TypedColumn {
                 name: (*name).to_owned(),
@@ -221,13 +229,13 @@ mod tests {
             all.iter().map(column).collect()
         };
         let table = TableName { schema: "public".to_owned(), name: "t".to_owned() };
-        Described { table, columns: all(columns), key: all(key) }
+        TableDefinition { table, columns: all(columns), key: all(key) }
     }
 
     #[test]
     fn a_table_that_differs_is_told_by_its_difference() {
         let nodes = [1, 2].map(|number| NodeId::new(number).unwrap());
-        let of = |first: &Described, second: &Described| {
+        let of = |first: &TableDefinition, second: &TableDefinition| {
             let both = [(nodes[0], first.clone()), (nodes[1], second.clone())].into();
             schema_difference(&nodes, &both)
         };
@@ -236,11 +244,11 @@ mod tests {
         assert_eq!(of(&one, &one), None);
         assert_eq!(
             schema_difference(&nodes, &[(nodes[0], one.clone())].into()).unwrap(),
-            "it is not on node 2"
+            "the table does not exist on node 2"
         );
         assert_eq!(
             of(&one, &described(&id, &id)).unwrap(),
-            "its columns differ: only node 1 has v text, only node 2 has nothing"
+            "the columns differ: only node 1 has v text, only node 2 has nothing"
         );
         assert!(
             of(&one, &described(&[("id", "integer"), ("v", "text")], &[])).unwrap().contains("key")

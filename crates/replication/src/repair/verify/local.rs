@@ -1,4 +1,4 @@
-//! A node's part in a comparison: it answers from its own server, for one comparison at a time.
+//! Serves the requests of a comparison from the local server, for one comparison at a time.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,10 +15,11 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use super::call::{Ask, BarrierPosition, Call, Described, Fetched, Key, TableName};
+use super::protocol::{
+    BarrierPosition, Call, FetchedRow, Key, Request, TableDefinition, TableName,
+};
 use super::statements::Statements;
 use super::{Comparisons, repair};
-use crate::repair::api::sql_words;
 
 /// A comparison that has asked nothing for so long has ended, whatever became of its coordinator.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -38,23 +39,18 @@ pub(super) struct VerifySession {
 }
 
 /// Answers one call as JSON.
-pub(super) async fn answer(
-    comparisons: &Comparisons,
-    from: NodeId,
-    call: Call,
-) -> Result<Bytes, String> {
-    let answered = match call.ask {
+pub(super) async fn answer(comparisons: &Comparisons, from: NodeId, call: Call) -> Result<Bytes> {
+    match call.ask {
         // It needs no session and may take long.
-        Ask::Await { target } => json(&behind(comparisons, &target).await),
-        Ask::End => {
+        Request::Await { target } => json(&behind(comparisons, &target).await),
+        Request::End => {
             comparisons.note_end(call.job);
             let mut session = comparisons.session.lock().await;
             session.take_if(|session| session.job == call.job);
             json(&())
         }
         ask => with_session(comparisons, from, call.job, ask).await,
-    };
-    answered.map_err(|error| sql_words(&error))
+    }
 }
 
 fn json(answer: &impl Serialize) -> Result<Bytes> {
@@ -65,17 +61,17 @@ async fn with_session(
     comparisons: &Comparisons,
     from: NodeId,
     job: Uuid,
-    ask: Ask,
+    ask: Request,
 ) -> Result<Bytes> {
     let mut slot = comparisons.session.lock().await;
     if comparisons.has_ended(job) {
-        bail!("this comparison is over");
+        bail!("the comparison has ended");
     }
     if let Some(other) = slot.as_ref().filter(|open| open.job != job)
         && other.used.elapsed() < IDLE_MAX
     {
         bail!(
-            "it is taking part in another comparison, of node {}: try again later",
+            "another comparison, coordinated by node {}, is in progress; try again later",
             other.asked_by
         );
     }
@@ -123,63 +119,69 @@ pub(super) async fn connect(
 }
 
 impl VerifySession {
-    async fn ask(&mut self, comparisons: &Comparisons, ask: Ask) -> Result<Bytes> {
+    async fn ask(&mut self, comparisons: &Comparisons, ask: Request) -> Result<Bytes> {
         match ask {
-            Ask::Tables { wanted } => json(&self.tables(wanted).await?),
-            Ask::Digest { table, range } => {
+            Request::Tables { wanted } => json(&self.tables(wanted).await?),
+            Request::Digest { table, range } => {
                 let sql = self.statements(&table)?.digest(&range);
                 let row = self.client.query_one(&sql, &[]).await?;
                 let rows = u64::try_from(row.get::<_, i64>(0))?;
                 json(&Digest { rows, sum: row.get(1) })
             }
-            Ask::NextBound { table, range, rows } => {
+            Request::NextBound { table, range, rows } => {
                 let sql = self.statements(&table)?.next_bound(&range, rows.saturating_sub(1));
                 let row = self.client.query_opt(&sql, &[]).await?;
                 json(&row.map(|row| row.get::<_, Key>(0)))
             }
-            Ask::Bounds { table, range, rows } => {
+            Request::Bounds { table, range, rows } => {
                 let sql = self.statements(&table)?.bounds(&range, rows.max(1));
                 let rows = self.client.query(&sql, &[]).await?;
                 json(&rows.iter().map(|row| row.get::<_, Key>(0)).collect::<Vec<_>>())
             }
-            Ask::Rows { table, range, limit } => {
+            Request::Rows { table, range, limit } => {
                 let sql = self.statements(&table)?.rows(&range, limit);
                 let rows = self.client.query(&sql, &[]).await?;
                 json(&rows.iter().map(|row| (row.get(0), state(row, 1))).collect::<Vec<(Key, _)>>())
             }
-            Ask::Look { table, keys } => {
+            Request::Look { table, keys } => {
                 let sql = self.statements(&table)?.look(&keys);
                 let rows = self.by_keys(&sql, &keys).await?;
                 json(&rows.iter().map(|row| state(row, 0)).collect::<Vec<_>>())
             }
-            Ask::Fetch { table, keys } => {
+            Request::Fetch { table, keys } => {
                 let sql = self.statements(&table)?.fetch(&keys);
                 let rows = self.by_keys(&sql, &keys).await?;
                 json(&rows.iter().map(fetched).collect::<Vec<_>>())
             }
-            Ask::Position => json(&position(comparisons, &self.client).await?),
-            Ask::Set { table, from, rows } => {
-                let statements = self.tables.get(&table).context("the table is not known")?;
+            Request::Position => json(&position(comparisons, &self.client).await?),
+            Request::Set { table, from, rows } => {
+                let statements =
+                    self.tables.get(&table).context("the table is not part of the comparison")?;
                 json(
                     &repair::set(comparisons, &mut self.repair, statements, &table, from, rows)
                         .await?,
                 )
             }
-            Ask::Await { .. } | Ask::End => Err(anyhow!("this needs no session")),
+            Request::Await { .. } | Request::End => {
+                Err(anyhow!("unexpected request for a verification session"))
+            }
         }
     }
 
     fn statements(&self, table: &TableName) -> Result<&Statements> {
         self.tables.get(table).with_context(|| {
-            format!("table {}.{} was not here when the comparison began", table.schema, table.name)
+            format!(
+                "table {}.{} did not exist when the comparison started",
+                table.schema, table.name
+            )
         })
     }
 
-    async fn tables(&mut self, wanted: Option<String>) -> Result<Vec<Described>> {
+    async fn tables(&mut self, wanted: Option<String>) -> Result<Vec<TableDefinition>> {
         let rows = self.client.query(include_str!("sql/verify_tables.sql"), &[&wanted]).await?;
         let mut tables = Vec::new();
         for row in rows {
-            let described = Described {
+            let described = TableDefinition {
                 table: TableName { schema: row.get(0), name: row.get(1) },
                 columns: serde_json::from_str(row.get(2))?,
                 key: serde_json::from_str(row.get(3))?,
@@ -209,8 +211,8 @@ fn state(row: &Row, column: usize) -> Option<RowState> {
     Some(RowState { content: content?, version: row.get(column + 1) })
 }
 
-fn fetched(row: &Row) -> Option<Fetched> {
-    Some(Fetched { state: state(row, 0)?, values: row.get(2), commit_time: row.get(3) })
+fn fetched(row: &Row) -> Option<FetchedRow> {
+    Some(FetchedRow { state: state(row, 0)?, values: row.get(2), commit_time: row.get(3) })
 }
 
 /// What was committed and applied here until now. A transaction that is visible has its commit record in the WAL; one
@@ -224,9 +226,9 @@ async fn position(comparisons: &Comparisons, client: &Client) -> Result<BarrierP
     let (_, spool) = comparisons
         .spools
         .get(comparisons.node.identity.node)
-        .context("the own spool is not open")?;
+        .context("the local spool is not open")?;
     let mut tail = spool.tail_watch();
-    if comparisons.node.board.has_lost_slot() {
+    if comparisons.node.activity.has_lost_slot() {
         // What is not in the spool will be nowhere else, unless it is repaired from here.
         return Ok(BarrierPosition {
             published: *tail.borrow(),
@@ -235,9 +237,9 @@ async fn position(comparisons: &Comparisons, client: &Client) -> Result<BarrierP
     }
     let limit = Duration::from_millis(comparisons.node.config.verify.barrier_timeout_ms);
     let published = match timeout(limit, tail.wait_for(|tail| *tail >= before)).await {
-        Ok(tail) => *tail.context("the own spool was closed")?,
+        Ok(tail) => *tail.context("the local spool was closed")?,
         Err(_) => {
-            bail!("its WAL up to {before} has not been published within {} ms", limit.as_millis())
+            bail!("the WAL up to {before} was not published within {} ms", limit.as_millis())
         }
     };
     Ok(BarrierPosition { published, visible: comparisons.node.applied.visible() })
@@ -264,7 +266,8 @@ async fn behind(comparisons: &Comparisons, target: &VersionVector) -> Option<Str
         if lacks == nearest || begun.elapsed() >= limit * BARRIER_LIMITS {
             let waited_ms = begun.elapsed().as_millis();
             return Some(format!(
-                "has applied node {origin} up to {applied} only, not up to {lsn}, after {waited_ms} ms"
+                "has applied the transactions of node {origin} only up to {applied}, not up to {lsn}, after \
+                 {waited_ms} ms"
             ));
         }
         nearest = lacks;

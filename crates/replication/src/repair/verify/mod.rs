@@ -1,23 +1,25 @@
-//! Compares the rows of all nodes, and sets those that differ as they are on one of them.
+//! Compares the rows of all nodes, and repairs differing rows from a chosen node.
 //!
-//! The node that is asked coordinates ([`job`], [`table`]): it cuts a table into ranges of its primary key, has every
-//! node compute count and hash of a range ([`local`]), and cuts ranges that differ until they can be listed. A row that
-//! differs is looked at again after every node has applied what the others had committed; only if nothing changes any
-//! more it differs (`core::verify`). Repairs ([`repair`]) keep the writers' commit times and are not replicated.
+//! The node that receives the request coordinates ([`job`], [`table`]). It splits a table into primary key ranges, has
+//! every node compute the row count and hash of each range ([`local`]), and splits differing ranges until their rows
+//! can be listed. A differing row is checked again after every node has applied what the others had committed, and is
+//! reported only once it has stopped changing (`core::verify`). Repairs ([`repair`]) keep the original commit
+//! timestamps and are not replicated.
 
 pub mod api;
-mod call;
 mod job;
 mod local;
+mod protocol;
 mod repair;
 mod statements;
 mod table;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Result;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::runtime::tasks::Shutdown;
@@ -25,6 +27,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::repair::api::sql_words;
 use crate::spool::Spools;
 use crate::this_node::ThisNode;
 use api::{JobBody, JobState};
@@ -57,7 +60,7 @@ impl Metrics {
         add("differences", "Rows found to differ between nodes", &metrics.differences);
         add(
             "repaired_rows",
-            "Rows of this node set as they are on another",
+            "Rows of this node repaired from another node",
             &metrics.repaired_rows,
         );
         metrics
@@ -73,11 +76,11 @@ pub(crate) struct Job {
 
 impl Job {
     fn update(&self, change: impl FnOnce(&mut JobBody)) {
-        change(&mut self.body.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.body.lock());
     }
 
     fn body(&self) -> JobBody {
-        self.body.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.body.lock().clone()
     }
 }
 
@@ -113,7 +116,7 @@ impl Comparisons {
 
     /// A comparison, of whatever coordinator, is over.
     fn note_end(&self, job: Uuid) {
-        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ended = self.ended.lock();
         if ended.len() >= ENDED_MAX {
             ended.pop_front();
         }
@@ -121,16 +124,12 @@ impl Comparisons {
     }
 
     fn has_ended(&self, job: Uuid) -> bool {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner).contains(&job)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<Job>>> {
-        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ended.lock().contains(&job)
     }
 
     /// Puts a comparison in line, unless one is not over yet: that one is the error.
     fn start(&self, body: JobBody, id: Uuid, jobs_max: usize) -> Result<Arc<Job>, Uuid> {
-        let mut jobs = self.lock();
+        let mut jobs = self.jobs.lock();
         if let Some(other) = jobs.iter().find(|job| !job.body().state.is_over()) {
             return Err(other.id);
         }
@@ -146,7 +145,7 @@ impl Comparisons {
     /// The tables that differed when they were compared last, as far as this node coordinated that and remembers it.
     pub(crate) fn different_tables(&self) -> Vec<String> {
         let mut different = BTreeSet::new();
-        for job in self.lock().iter() {
+        for job in self.jobs.lock().iter() {
             let body = job.body();
             if body.state != JobState::Done {
                 continue;
@@ -163,13 +162,13 @@ impl Comparisons {
     }
 
     fn find(&self, id: Uuid) -> Option<Arc<Job>> {
-        self.lock().iter().find(|job| job.id == id).cloned()
+        self.jobs.lock().iter().find(|job| job.id == id).cloned()
     }
 
     async fn next(&self) -> Arc<Job> {
         loop {
             let waiting =
-                self.lock().iter().find(|job| job.body().state == JobState::Waiting).cloned();
+                self.jobs.lock().iter().find(|job| job.body().state == JobState::Waiting).cloned();
             match waiting {
                 Some(job) => return job,
                 None => self.asked.notified().await,
@@ -194,11 +193,11 @@ pub(crate) async fn run(comparisons: Arc<Comparisons>, stop: Shutdown) -> Result
 /// Answers the coordinators of other nodes.
 pub(crate) fn serve(comparisons: &Arc<Comparisons>) {
     let serving = comparisons.clone();
-    comparisons.node.peers.serve(call::SERVICE, move |from, body: Bytes| {
+    comparisons.node.peers.serve(protocol::SERVICE, move |from, body: Bytes| {
         let comparisons = serving.clone();
         Box::pin(async move {
             let call = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-            local::answer(&comparisons, from, call).await
+            local::answer(&comparisons, from, call).await.map_err(|error| sql_words(&error))
         })
     });
 }

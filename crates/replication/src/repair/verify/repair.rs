@@ -1,4 +1,5 @@
-//! Sets rows of this node as they are on another, with the commit times of their writers, and replicates nothing of it.
+//! Overwrites local rows with those of another node. Repairs keep the original commit timestamps and are not
+//! replicated.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 
-use super::call::{SetOutcome, SetRow, TableName};
+use super::protocol::{SetOutcome, SetRow, TableName};
 use super::statements::Statements;
 use super::{Comparisons, local};
 use crate::repair::api::sql_words;
@@ -36,7 +37,7 @@ pub(super) async fn set(
         Some(client) => client,
         None => slot.insert(open(comparisons).await?),
     };
-    let sql = Sql { statements, table, from };
+    let sql = TableRepair { statements, table, from };
     let mut outcomes = Vec::with_capacity(rows.len());
     let mut clashing = Vec::new();
     for (place, row) in rows.iter().enumerate() {
@@ -61,7 +62,7 @@ pub(super) async fn set(
     }
     let done = outcomes.iter().filter(|outcome| **outcome == SetOutcome::Done).count();
     comparisons.metrics.repaired_rows.inc_by(done as u64);
-    tracing::warn!(%from, done, of = outcomes.len(), "rows of {}.{} were set as they are on another node",
+    tracing::warn!(%from, done, of = outcomes.len(), "repaired rows of {}.{} from another node",
         table.schema, table.name);
     Ok(outcomes)
 }
@@ -74,14 +75,15 @@ async fn open(comparisons: &Comparisons) -> Result<Client> {
     while let Err(error) = client.batch_execute(include_str!("sql/repair_session.sql")).await {
         tries += 1;
         if tries > ORIGIN_TRIES || client.is_closed() {
-            return Err(error).context("take the replication origin synapsedb_settle");
+            return Err(error).context("could not acquire replication origin synapsedb_settle");
         }
         tokio::time::sleep(ORIGIN_RETRY).await;
     }
     Ok(client)
 }
 
-struct Sql<'a> {
+/// The repair of one table from one node.
+struct TableRepair<'a> {
     statements: &'a Statements,
     table: &'a TableName,
     from: NodeId,
@@ -95,7 +97,7 @@ fn is_clash(error: &anyhow::Error) -> bool {
     })
 }
 
-impl Sql<'_> {
+impl TableRepair<'_> {
     /// Sets rows in one transaction, which keeps the latest of their commit times. False, and nothing is set, if one of
     /// them is no longer as it was seen.
     async fn set(&self, client: &mut Client, rows: &[SetRow]) -> Result<bool> {
@@ -105,7 +107,7 @@ impl Sql<'_> {
         transaction.query(include_str!("sql/repair_begin.sql"), &[&time, &any]).await?;
         let mut taken = Vec::with_capacity(rows.len());
         for row in rows {
-            let Some(was) = self.take_out(&transaction, row).await? else {
+            let Some(was) = self.delete(&transaction, row).await? else {
                 transaction.rollback().await?;
                 return Ok(false);
             };
@@ -115,7 +117,7 @@ impl Sql<'_> {
             let mut is = None::<String>;
             if let Some(wanted) = &row.row {
                 is = transaction
-                    .query_one(&self.statements.put_in(&wanted.values), &[])
+                    .query_one(&self.statements.insert(&wanted.values), &[])
                     .await?
                     .get(0);
             }
@@ -127,21 +129,21 @@ impl Sql<'_> {
     }
 
     /// Deletes the row that was seen, if one was; nothing if it is not as it was seen.
-    async fn take_out(
+    async fn delete(
         &self,
         transaction: &Transaction<'_>,
         row: &SetRow,
-    ) -> Result<Option<TakenOut>> {
-        let Some(seen) = &row.seen else { return Ok(Some(TakenOut::default())) };
-        let taken = transaction.query_opt(&self.statements.take_out(&row.key, seen), &[]).await?;
-        Ok(taken.map(|taken| TakenOut { row: taken.get(0), commit_time: taken.get(1) }))
+    ) -> Result<Option<DeletedRow>> {
+        let Some(seen) = &row.seen else { return Ok(Some(DeletedRow::default())) };
+        let taken = transaction.query_opt(&self.statements.delete(&row.key, seen), &[]).await?;
+        Ok(taken.map(|taken| DeletedRow { row: taken.get(0), commit_time: taken.get(1) }))
     }
 
     async fn log(
         &self,
         transaction: &Transaction<'_>,
         row: &SetRow,
-        was: TakenOut,
+        was: DeletedRow,
         is: Option<String>,
     ) -> Result<()> {
         let key = serde_json::to_string(&self.statements.named_key(&row.key))?;
@@ -155,9 +157,9 @@ impl Sql<'_> {
     }
 }
 
-/// The row that was there.
+/// The row that a repair replaced.
 #[derive(Default)]
-struct TakenOut {
+struct DeletedRow {
     row: Option<String>,
     commit_time: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The SQL that compares one table, made of its columns.
+//! Generates the SQL that compares and repairs one table, from its columns.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use synapsedb_cluster::postgres::as_owner::{self, OwnerStatement};
 use synapsedb_core::verify::RowState;
 use synapsedb_pg::quote;
 
-use super::call::{Described, Key, Range, TypedColumn};
+use super::protocol::{Key, Range, TableDefinition, TypedColumn};
 use crate::recent::keys;
 
 /// What the statements of a table are made of.
@@ -17,7 +17,7 @@ pub(super) struct Statements {
 }
 
 impl Statements {
-    pub(super) fn new(described: &Described) -> Self {
+    pub(super) fn new(described: &TableDefinition) -> Self {
         let table = quote::qualified(&described.table.schema, &described.table.name);
         Self { table, columns: described.columns.clone(), key: described.key.clone() }
     }
@@ -47,7 +47,7 @@ impl Statements {
     }
 
     pub(super) fn look(&self, keys: &[Key]) -> String {
-        self.by_keys(include_str!("sql/verify_look.sql"), keys).rows(&["text", "text"])
+        self.by_keys(include_str!("sql/verify_keys.sql"), keys).rows(&["text", "text"])
     }
 
     pub(super) fn fetch(&self, keys: &[Key]) -> String {
@@ -56,17 +56,17 @@ impl Statements {
     }
 
     /// The transaction must run [`as_owner::FINISH`] before it commits.
-    pub(super) fn take_out(&self, key: &Key, seen: &RowState) -> String {
+    pub(super) fn delete(&self, key: &Key, seen: &RowState) -> String {
         let key = as_owner::array(key.iter().map(Some));
         let parameters = [&key, &seen.content, &seen.version].map(|text| Some(text.as_str()));
-        let template = include_str!("sql/repair_take_out.sql");
+        let template = include_str!("sql/repair_delete.sql");
         self.bind(template, &Range::default(), &parameters).deferred().rows(&["text", "text"])
     }
 
     /// The transaction must run [`as_owner::FINISH`] before it commits.
-    pub(super) fn put_in(&self, values: &[Option<String>]) -> String {
+    pub(super) fn insert(&self, values: &[Option<String>]) -> String {
         let parameters: Vec<_> = values.iter().map(Option::as_deref).collect();
-        let template = include_str!("sql/repair_put_in.sql");
+        let template = include_str!("sql/repair_insert.sql");
         // A column may have been added since the comparison began, and its default is user code.
         self.bind(template, &Range::default(), &parameters).always().deferred().rows(&["text"])
     }
@@ -146,13 +146,13 @@ fn text(column: &TypedColumn) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::call::TableName;
+    use super::super::protocol::TableName;
     use super::*;
 
     fn statements() -> Statements {
         let column =
             |name: &str, kind: &str| TypedColumn { name: name.into(), r#type: kind.into() };
-        Statements::new(&Described {
+        Statements::new(&TableDefinition {
             table: TableName { schema: "public".into(), name: "t\"s".into() },
             columns: vec![column("a", "integer"), column("b", "text")],
             key: vec![column("b", "text"), column("a", "integer")],
@@ -182,8 +182,8 @@ mod tests {
             made.rows(&range, 1),
             made.look(&[]),
             made.fetch(&[]),
-            made.take_out(&Key::new(), &seen),
-            made.put_in(&[None, None]),
+            made.delete(&Key::new(), &seen),
+            made.insert(&[None, None]),
         ] {
             let is_left = |rest: &str| rest.starts_with(|c: char| c.is_ascii_alphanumeric());
             assert!(!sql.split(['{', '$']).skip(1).any(is_left), "{sql}");

@@ -1,18 +1,19 @@
-//! Compares one table on all nodes: ranges by their hashes, rows one by one, and what differs again and again.
+//! Compares one table on all nodes: ranges by hash, then individual rows, and differing rows repeatedly.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::verify::{
-    Digest, Fault, Look, Patience, RangeVerdict, RowState, RowVerdict, faults, judge_range,
-    judge_row,
+    Digest, Fault, RangeVerdict, RecheckLimits, RowSample, RowState, RowVerdict, faults,
+    judge_range, judge_row,
 };
 
 use super::Job;
 use super::api::{DifferenceBody, TableBody};
-use super::call::{
-    Ask, CallTrouble, Circle, Described, Fetched, Key, Range, SetOutcome, SetRow, TableName,
+use super::protocol::{
+    FetchedRow, Key, Participants, Range, Request, RequestError, SetOutcome, SetRow,
+    TableDefinition, TableName,
 };
 use crate::config::VerifyConfig;
 
@@ -30,12 +31,12 @@ const LATE_MAX: usize = 3;
 /// A row that differed when it was looked at.
 struct Suspect {
     key: Key,
-    looks: Vec<Look>,
+    looks: Vec<RowSample>,
 }
 
-/// What became of suspects.
+/// The verdicts on a set of suspect rows.
 #[derive(Default)]
-struct Settled {
+struct SuspectVerdicts {
     different: Vec<Suspect>,
     in_flight: u64,
     undecided: u64,
@@ -54,15 +55,15 @@ pub(super) fn body(
 
 /// Compares a table, and repairs it if `from` says from where.
 pub(super) async fn verify(
-    circle: &Circle<'_>,
+    participants: &Participants<'_>,
     job: &Job,
-    described: &Described,
+    described: &TableDefinition,
     from: Option<NodeId>,
-) -> Result<TableBody, CallTrouble> {
+) -> Result<TableBody, RequestError> {
     let comparison = Comparison {
-        circle,
+        participants,
         job,
-        config: &circle.comparisons.node.config.verify,
+        config: &participants.comparisons.node.config.verify,
         table: &described.table,
         keyless: described.key.is_empty(),
         from,
@@ -74,7 +75,7 @@ pub(super) async fn verify(
 }
 
 struct Comparison<'a> {
-    circle: &'a Circle<'a>,
+    participants: &'a Participants<'a>,
     job: &'a Job,
     config: &'a VerifyConfig,
     table: &'a TableName,
@@ -87,7 +88,7 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    async fn run(mut self) -> Result<TableBody, CallTrouble> {
+    async fn run(mut self) -> Result<TableBody, RequestError> {
         self.body.keyless = self.keyless;
         if self.keyless {
             self.whole().await?;
@@ -97,8 +98,8 @@ impl Comparison<'_> {
         let mut range = Range::default();
         loop {
             let (table, rest) = (self.table.clone(), range.clone());
-            let ask = Ask::NextBound { table, range: rest, rows };
-            range.through = self.circle.ask(self.circle.here(), ask).await?;
+            let ask = Request::NextBound { table, range: rest, rows };
+            range.through = self.participants.ask(self.participants.here(), ask).await?;
             self.range(range.clone()).await?;
             let Some(last) = range.through.take() else { break };
             range.after = Some(last);
@@ -109,7 +110,7 @@ impl Comparison<'_> {
     }
 
     /// A table without primary key: one suspect, the table.
-    async fn whole(&mut self) -> Result<(), CallTrouble> {
+    async fn whole(&mut self) -> Result<(), RequestError> {
         let look = self.look_at(&[Key::new()]).await?.pop().unwrap_or_default();
         self.suspects.push(Suspect { key: Key::new(), looks: vec![look] });
         self.body.ranges = 1;
@@ -118,19 +119,19 @@ impl Comparison<'_> {
 
     fn counted(&mut self, rows: u64) {
         self.body.rows += rows;
-        self.circle.comparisons.metrics.rows.inc_by(rows);
+        self.participants.comparisons.metrics.rows.inc_by(rows);
         self.job.update(|job| job.progress.rows += rows);
     }
 
     /// Compares a range, cutting what differs until it can be listed.
-    async fn range(&mut self, whole: Range) -> Result<(), CallTrouble> {
+    async fn range(&mut self, whole: Range) -> Result<(), RequestError> {
         let mut ranges = vec![whole];
         let mut first = true;
         while let Some(range) = ranges.pop() {
-            let ask = Ask::Digest { table: self.table.clone(), range: range.clone() };
-            let digests: BTreeMap<NodeId, Digest> = self.circle.ask_all(ask).await?;
+            let ask = Request::Digest { table: self.table.clone(), range: range.clone() };
+            let digests: BTreeMap<NodeId, Digest> = self.participants.ask_all(ask).await?;
             self.body.ranges += 1;
-            self.circle.comparisons.metrics.ranges.inc();
+            self.participants.comparisons.metrics.ranges.inc();
             if std::mem::take(&mut first) {
                 self.counted(digests.values().map(|digest| digest.rows).max().unwrap_or(0));
             }
@@ -155,13 +156,13 @@ impl Comparison<'_> {
         &self,
         range: &Range,
         digests: &BTreeMap<NodeId, Digest>,
-    ) -> Result<Vec<Range>, CallTrouble> {
+    ) -> Result<Vec<Range>, RequestError> {
         let largest = digests.iter().max_by_key(|(_, digest)| digest.rows);
         let Some((node, digest)) = largest else { return Ok(Vec::new()) };
         // A range that could be listed and has grown since is cut into at least two.
         let rows = (digest.rows / PARTS).max(self.config.rows_listed_max / 2).max(1);
-        let ask = Ask::Bounds { table: self.table.clone(), range: range.clone(), rows };
-        let bounds: Vec<Key> = self.circle.ask(*node, ask).await?;
+        let ask = Request::Bounds { table: self.table.clone(), range: range.clone(), rows };
+        let bounds: Vec<Key> = self.participants.ask(*node, ask).await?;
         let mut after = range.after.clone();
         let mut parts = Vec::new();
         for bound in bounds {
@@ -175,21 +176,21 @@ impl Comparison<'_> {
     }
 
     /// Compares the rows of a range one by one; false if there are too many by now.
-    async fn list(&mut self, range: &Range) -> Result<bool, CallTrouble> {
+    async fn list(&mut self, range: &Range) -> Result<bool, RequestError> {
         let limit = self.config.rows_listed_max.saturating_mul(4);
-        let ask = Ask::Rows { table: self.table.clone(), range: range.clone(), limit };
-        let listed: BTreeMap<NodeId, Vec<(Key, RowState)>> = self.circle.ask_all(ask).await?;
+        let ask = Request::Rows { table: self.table.clone(), range: range.clone(), limit };
+        let listed: BTreeMap<NodeId, Vec<(Key, RowState)>> = self.participants.ask_all(ask).await?;
         if listed.values().any(|rows| rows.len() as u64 >= limit) {
             return Ok(false);
         }
-        let mut rows: BTreeMap<Key, Look> = BTreeMap::new();
+        let mut rows: BTreeMap<Key, RowSample> = BTreeMap::new();
         for (node, listed) in listed {
             for (key, state) in listed {
                 rows.entry(key).or_default().insert(node, Some(state));
             }
         }
         for (key, mut look) in rows {
-            for node in &self.circle.nodes {
+            for node in &self.participants.nodes {
                 look.entry(*node).or_insert(None);
             }
             if !faults(&look).is_empty() {
@@ -200,11 +201,11 @@ impl Comparison<'_> {
     }
 
     /// Looks at rows on all nodes.
-    async fn look_at(&self, keys: &[Key]) -> Result<Vec<Look>, CallTrouble> {
-        let mut looks = vec![Look::new(); keys.len()];
+    async fn look_at(&self, keys: &[Key]) -> Result<Vec<RowSample>, RequestError> {
+        let mut looks = vec![RowSample::new(); keys.len()];
         if self.keyless {
-            let ask = Ask::Digest { table: self.table.clone(), range: Range::default() };
-            for (node, digest) in self.circle.ask_all::<Digest>(ask).await? {
+            let ask = Request::Digest { table: self.table.clone(), range: Range::default() };
+            for (node, digest) in self.participants.ask_all::<Digest>(ask).await? {
                 let content = format!("{} rows, {}", digest.rows, digest.sum);
                 let version = content.clone();
                 looks[0].insert(node, Some(RowState { content, version }));
@@ -212,8 +213,8 @@ impl Comparison<'_> {
             return Ok(looks);
         }
         for (keys, looks) in keys.chunks(LOOKED_AT).zip(looks.chunks_mut(LOOKED_AT)) {
-            let ask = Ask::Look { table: self.table.clone(), keys: keys.to_vec() };
-            for (node, rows) in self.circle.ask_all::<Vec<Option<RowState>>>(ask).await? {
+            let ask = Request::Look { table: self.table.clone(), keys: keys.to_vec() };
+            for (node, rows) in self.participants.ask_all::<Vec<Option<RowState>>>(ask).await? {
                 for (look, row) in looks.iter_mut().zip(rows) {
                     look.insert(node, row);
                 }
@@ -223,10 +224,15 @@ impl Comparison<'_> {
     }
 
     /// Looks at suspects again until each of them is judged.
-    async fn settle(&mut self, mut suspects: Vec<Suspect>) -> Result<Settled, CallTrouble> {
-        let patience =
-            Patience { confirmations: self.config.confirmations, looks_max: self.config.looks_max };
-        let mut settled = Settled::default();
+    async fn settle(
+        &mut self,
+        mut suspects: Vec<Suspect>,
+    ) -> Result<SuspectVerdicts, RequestError> {
+        let patience = RecheckLimits {
+            confirmations: self.config.confirmations,
+            looks_max: self.config.looks_max,
+        };
+        let mut settled = SuspectVerdicts::default();
         loop {
             let mut open = Vec::new();
             for suspect in suspects {
@@ -242,7 +248,7 @@ impl Comparison<'_> {
             }
             let late = match self.body.undecided_reason.clone().filter(|_| self.late >= LATE_MAX) {
                 Some(known) => Some(known),
-                None => self.circle.barrier().await?,
+                None => self.participants.barrier().await?,
             };
             if let Some(reason) = late {
                 self.late += 1;
@@ -259,7 +265,7 @@ impl Comparison<'_> {
     }
 
     /// Settles what is suspected until now, and repairs what differs if it is to be repaired.
-    async fn settle_suspects(&mut self) -> Result<(), CallTrouble> {
+    async fn settle_suspects(&mut self) -> Result<(), RequestError> {
         let suspects = std::mem::take(&mut self.suspects);
         if self.keyless {
             let rows =
@@ -271,20 +277,22 @@ impl Comparison<'_> {
         if self.keyless && settled.in_flight > 0 {
             settled.undecided = std::mem::take(&mut settled.in_flight);
             settled.undecided_reason = Some(
-                "it was written at every look, and without primary key rows cannot be told apart"
+                "the table changed at every check, and its rows cannot be identified without a primary key"
                     .to_owned(),
             );
         }
         self.add_undecided(&settled);
         let found = settled.different.len() as u64;
         self.body.different += found;
-        self.circle.comparisons.metrics.differences.inc_by(found);
+        self.participants.comparisons.metrics.differences.inc_by(found);
         self.job.update(|job| job.progress.different += found);
         for suspect in &settled.different {
             self.name(suspect);
         }
         match self.from {
-            Some(from) if !settled.different.is_empty() => self.mend(from, settled.different).await,
+            Some(from) if !settled.different.is_empty() => {
+                self.repair(from, settled.different).await
+            }
             Some(_) | None => {
                 self.body.left += found;
                 Ok(())
@@ -292,7 +300,7 @@ impl Comparison<'_> {
         }
     }
 
-    fn add_undecided(&mut self, settled: &Settled) {
+    fn add_undecided(&mut self, settled: &SuspectVerdicts) {
         self.body.in_flight += settled.in_flight;
         self.body.undecided += settled.undecided;
         if settled.undecided_reason.is_some() {
@@ -324,11 +332,10 @@ impl Comparison<'_> {
     }
 
     /// Sets rows as they are on `from` until they no longer differ.
-    async fn mend(&mut self, from: NodeId, mut left: Vec<Suspect>) -> Result<(), CallTrouble> {
+    async fn repair(&mut self, from: NodeId, mut left: Vec<Suspect>) -> Result<(), RequestError> {
         let mut reasons = BTreeMap::new();
         if self.keyless {
-            let reason =
-                "it has no primary key: its rows cannot be told apart to set them".to_owned();
+            let reason = "cannot repair a table that has no primary key".to_owned();
             reasons.insert(Key::new(), reason);
         } else {
             for _ in 0..REPAIRS_MAX {
@@ -347,8 +354,9 @@ impl Comparison<'_> {
             let named = self.body.differences.iter_mut().find(|named| named.key == suspect.key);
             if let Some(named) = named {
                 let reason = reasons.remove(&suspect.key);
-                named.not_repaired =
-                    Some(reason.unwrap_or_else(|| "it differs again after it was set".to_owned()));
+                named.not_repaired = Some(
+                    reason.unwrap_or_else(|| "the row differs again after the repair".to_owned()),
+                );
             }
         }
         Ok(())
@@ -359,11 +367,11 @@ impl Comparison<'_> {
         &mut self,
         from: NodeId,
         suspects: &[Suspect],
-    ) -> Result<BTreeMap<Key, String>, CallTrouble> {
+    ) -> Result<BTreeMap<Key, String>, RequestError> {
         let mut refused = BTreeMap::new();
         for some in suspects.chunks(SET_AT_ONCE) {
             match self.set_some(from, some, &mut refused).await {
-                Err(CallTrouble::Failed(_)) => {}
+                Err(RequestError::Failed(_)) => {}
                 done => {
                     done?;
                     continue;
@@ -371,7 +379,9 @@ impl Comparison<'_> {
             }
             for one in some {
                 match self.set_some(from, std::slice::from_ref(one), &mut refused).await {
-                    Err(CallTrouble::Failed(reason)) => _ = refused.insert(one.key.clone(), reason),
+                    Err(RequestError::Failed(reason)) => {
+                        _ = refused.insert(one.key.clone(), reason)
+                    }
                     done => done?,
                 }
             }
@@ -384,11 +394,11 @@ impl Comparison<'_> {
         from: NodeId,
         suspects: &[Suspect],
         refused: &mut BTreeMap<Key, String>,
-    ) -> Result<(), CallTrouble> {
+    ) -> Result<(), RequestError> {
         let keys: Vec<Key> = suspects.iter().map(|suspect| suspect.key.clone()).collect();
-        let ask = Ask::Fetch { table: self.table.clone(), keys: keys.clone() };
-        let fetched: Vec<Option<Fetched>> = self.circle.ask(from, ask).await?;
-        for node in self.circle.nodes.iter().filter(|node| **node != from) {
+        let ask = Request::Fetch { table: self.table.clone(), keys: keys.clone() };
+        let fetched: Vec<Option<FetchedRow>> = self.participants.ask(from, ask).await?;
+        for node in self.participants.nodes.iter().filter(|node| **node != from) {
             let rows = suspects.iter().zip(&fetched).filter_map(|(suspect, row)| {
                 let seen = suspect.looks.last()?.get(node)?.clone();
                 let content = |row: &RowState| row.content.clone();
@@ -404,14 +414,14 @@ impl Comparison<'_> {
                 continue;
             }
             let keys: Vec<Key> = rows.iter().map(|row| row.key.clone()).collect();
-            let ask = Ask::Set { table: self.table.clone(), from, rows };
-            let outcomes: Vec<SetOutcome> = self.circle.ask(*node, ask).await?;
+            let ask = Request::Set { table: self.table.clone(), from, rows };
+            let outcomes: Vec<SetOutcome> = self.participants.ask(*node, ask).await?;
             for (key, outcome) in keys.into_iter().zip(outcomes) {
                 match outcome {
                     SetOutcome::Done => self.body.repaired += 1,
                     SetOutcome::Moved => {}
                     SetOutcome::Refused(reason) => {
-                        refused.insert(key, format!("node {node} refuses it: {reason}"));
+                        refused.insert(key, format!("node {node} rejected the row: {reason}"));
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! Copies of a spool that is written at the same time.
+//! Tests of copying a spool during concurrent writes.
 #![allow(clippy::unwrap_used)]
 
 use super::*;

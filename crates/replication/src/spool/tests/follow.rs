@@ -1,4 +1,4 @@
-//! Readers that follow the tail while the oldest is deleted, and large transactions.
+//! Tests of readers that follow the tail during trimming, and of large transactions.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};

@@ -1,11 +1,11 @@
-//! The spool over real files: what is appended is read, by whom and when it may be.
+//! Tests of the spool on real files: which appended data readers see, and when.
 #![allow(clippy::unwrap_used)]
 
 mod copy;
-mod damage;
+mod corruption;
+mod crash;
 mod follow;
-mod killed;
-mod life;
+mod lifecycle;
 mod open;
 
 use std::fs::{self, File};

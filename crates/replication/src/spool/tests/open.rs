@@ -1,4 +1,4 @@
-//! Readers of the transaction that is still written.
+//! Tests of reading a transaction that is still being written.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

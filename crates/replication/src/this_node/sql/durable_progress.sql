@@ -1,4 +1,4 @@
--- Per replication origin of ours: how far it has been applied, and whether that is on disk; with the end of the WAL.
+-- The applied position of each SynapseDB replication origin and whether it is durable, with the end of the WAL.
 select s.external_id, s.remote_lsn::text, coalesce(s.local_lsn <= pg_catalog.pg_current_wal_flush_lsn(), false),
     pg_catalog.pg_current_wal_lsn()::text
 from (select) one

@@ -1,5 +1,5 @@
-//! The registry and the handing over against a model: PostgreSQL's queue of notifications, and what a client that
-//! listens on one connection for all its life would hear.
+//! Tests the registry and the handover against a model of PostgreSQL's notification queue. A client must receive what
+//! it would receive on a dedicated connection.
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;
@@ -69,7 +69,7 @@ fn delivery_begins_and_ends_at_a_token() {
     registry.join(1, &set(&["a"]), 10);
     assert_eq!(registry.heard("a").count(), 0);
     assert_eq!(registry.token(9), None);
-    assert_eq!(registry.token(10), Some(Passed::Begins(1)));
+    assert_eq!(registry.token(10), Some(TokenEffect::Begins(1)));
     // More channels of the same client wait for a token of their own.
     registry.join(1, &set(&["a", "b"]), 11);
     assert!(registry.delivers(1, "a") && !registry.delivers(1, "b"));
@@ -81,13 +81,13 @@ fn delivery_begins_and_ends_at_a_token() {
     assert_eq!(registry.token(12), None);
     registry.end_at(1, Some(13));
     assert_eq!(registry.heard("a").collect::<Vec<_>>(), [1]);
-    assert_eq!(registry.token(13), Some(Passed::Ended(1)));
+    assert_eq!(registry.token(13), Some(TokenEffect::Ended(1)));
     assert!(registry.is_empty());
 }
 
-/// One client whose channels change, while somebody notifies and the shared connection reads when it likes.
+/// One client whose channels change while another session notifies and the shared connection reads at arbitrary times.
 #[derive(Default)]
-struct World {
+struct Model {
     /// Channel and payload of each notification, in the order of the commits.
     queue: Vec<(String, String)>,
     registry: Registry<u32>,
@@ -106,7 +106,7 @@ struct World {
     channels: BTreeSet<String>,
 }
 
-impl World {
+impl Model {
     fn notify(&mut self, channel: &str) {
         let payload = self.queue.len().to_string();
         if self.channels.contains(channel) {
@@ -130,7 +130,7 @@ impl World {
             self.shared_at += 1;
             if channel == POST {
                 let passed = self.registry.token(payload.parse().unwrap());
-                self.ended |= passed == Some(Passed::Ended(1));
+                self.ended |= passed == Some(TokenEffect::Ended(1));
             } else if self.registry.listened.contains(&channel) {
                 let count = self.registry.heard(&channel).count();
                 self.got.extend(std::iter::repeat_n(payload, count));
@@ -213,7 +213,7 @@ proptest! {
             1..12,
         ),
     ) {
-        let mut world = World::default();
+        let mut world = Model::default();
         for (wanted, noise, reads) in changes {
             world.take(&noise);
             // The client's transaction commits on its own connection.

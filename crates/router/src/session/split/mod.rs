@@ -1,13 +1,11 @@
-//! The split endpoint: each request outside a transaction, and each transaction by its first one, goes to a reader or
-//! to the primary. What was taken for a read runs where the server refuses to write; when it wants to all the same, it
-//! is run again on the primary before the client has seen anything of it.
+//! The split endpoint: routes each autocommit request, and each transaction by its first request, to a reader or to the
+//! primary. A request that is classified as a read runs in read-only mode. If it attempts to write, it is run again on
+//! the primary before the client has seen any of its response.
 //!
-//! On a reader one request at a time is under way: what the client has sent behind it waits until it is known whether
-//! that goes there too.
+//! On a reader, one request is in progress at a time: pipelined requests wait until their own route is known.
 
 mod catalog;
-mod recently_used;
-mod verdict;
+mod classify;
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -17,24 +15,24 @@ use synapsedb_pg::sql::reads::touches_read_only;
 use synapsedb_pg::sql::traits::Flags;
 use tokio::sync::oneshot;
 
-use super::exchange::Pacing;
-use super::router_settings::raise;
-use super::{Lent, Session, statements};
+use super::pacing::Pacing;
+use super::router_settings::{SettingError, raise};
+use super::{Checkout, Session, statements};
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::servers::session_entry::Route;
 use crate::wire::messages::{self, Failure, second_text, split_text};
 use crate::wire::request::{Extent, extent, messages_of};
 pub(crate) use catalog::Catalogs;
-use catalog::{Asker, Catalog, Fresh, Known};
-use verdict::{Decision, SessionSettings, Why, decide};
-pub(crate) use verdict::{Hint, Judged};
+use catalog::{Catalog, CatalogLoader, CatalogSnapshot, Freshness};
+pub(crate) use classify::{Classification, Hint};
+use classify::{Decision, RouteReason, SessionSettings, decide};
 
 /// "cannot execute … in a read-only transaction"
 const READ_ONLY: &str = "25006";
 
-/// What is known of a session whose requests do not all go where its endpoint leads.
-pub(super) struct Split {
+/// The routing state of a session that uses the split endpoint or `synapsedb.route`.
+pub(super) struct SplitState {
     /// Its database, if it is of the split endpoint.
     catalog: Option<Rc<Catalog>>,
     /// `synapsedb.route`, as it was set.
@@ -47,11 +45,11 @@ pub(super) struct Split {
     completed: u32,
     /// Where the last request went that was not about the router's own settings.
     writes: bool,
-    why: Option<Why>,
+    why: Option<RouteReason>,
     node: Option<NodeId>,
 }
 
-impl Split {
+impl SplitState {
     fn new(catalog: Option<Rc<Catalog>>) -> Self {
         Self {
             catalog,
@@ -89,17 +87,11 @@ impl Session {
     /// Whether the request at hand went to the primary for what it does there, whatever its words are.
     pub(super) fn hides_write(&self) -> bool {
         let why = self.split.as_ref().and_then(|split| split.why.as_ref());
-        why.is_some_and(Why::is_judged)
-    }
-
-    /// Whether the request in the inbox is there as far as it must be before it is sent anywhere.
-    pub(super) fn is_request_there(&self) -> bool {
-        let max = self.worker.query_bytes_max();
-        extent(&self.inbox, max) != Extent::Partial
+        why.is_some_and(RouteReason::is_classified)
     }
 
     /// Whether requests must be there as a whole before they are sent anywhere.
-    pub(super) fn is_judged(&self) -> bool {
+    pub(super) fn is_classified(&self) -> bool {
         self.split.as_ref().is_some_and(|split| split.catalog.is_some())
     }
 
@@ -112,13 +104,13 @@ impl Session {
     ///
     /// # Errors
     /// It cannot be followed at this endpoint: why.
-    pub(super) fn set_hint(&mut self, hint: Option<Hint>) -> Result<(), String> {
+    pub(super) fn set_hint(&mut self, hint: Option<Hint>) -> Result<(), SettingError> {
         hint.map_or(Ok(()), |hint| hint.check_at(self.entry.client.endpoint))?;
         match &mut self.split {
             Some(split) => split.hint = hint,
             None if hint.is_none() => {}
             None => {
-                let mut split = Split::new(None);
+                let mut split = SplitState::new(None);
                 split.hint = hint;
                 self.split = Some(Box::new(split));
             }
@@ -148,12 +140,12 @@ impl Session {
             return Ok(true);
         };
         let known = match catalog.fresh(&self.worker) {
-            Fresh::Yes(known) => known,
-            Fresh::Aging(known) => {
-                catalog.learn_later(&self.worker, self.asker());
+            Freshness::Yes(known) => known,
+            Freshness::Aging(known) => {
+                catalog.load_in_background(&self.worker, self.loader());
                 known
             }
-            Fresh::No => return Ok(false),
+            Freshness::No => return Ok(false),
         };
         self.route_by(&catalog, &known).map(|()| true)
     }
@@ -166,7 +158,7 @@ impl Session {
         let Some(catalog) = self.split.as_ref().and_then(|split| split.catalog.clone()) else {
             return Ok(());
         };
-        let learns = Rc::clone(&catalog).learn(Rc::clone(&self.worker), self.asker());
+        let learns = Rc::clone(&catalog).load(Rc::clone(&self.worker), self.loader());
         let (done, learned) = oneshot::channel();
         // In a task of its own: a connection that is lent for it comes back whatever becomes of us.
         self.worker.servers.events.spawn(async move {
@@ -177,14 +169,14 @@ impl Session {
         match catalog.known() {
             Some(known) => self.route_by(&catalog, &known),
             None => {
-                self.go(Decision::write(Why::Said("the functions of the database are not known")));
+                self.go(Decision::write(RouteReason::Fixed("the function catalog is unavailable")));
                 Ok(())
             }
         }
     }
 
-    fn asker(&self) -> Asker {
-        Asker {
+    fn loader(&self) -> CatalogLoader {
+        CatalogLoader {
             account: Rc::clone(&self.account),
             baseline: Rc::clone(&self.baseline),
             wanted: Rc::clone(&self.wanted),
@@ -199,44 +191,45 @@ impl Session {
         self.entry.route.set(Route { to, guarded: false });
     }
 
-    fn route_by(&mut self, catalog: &Catalog, known: &Known) -> Result<(), Failure> {
+    fn route_by(&mut self, catalog: &Catalog, known: &CatalogSnapshot) -> Result<(), Failure> {
         let misjudged =
             self.split.as_mut().is_some_and(|split| std::mem::take(&mut split.misjudged));
         if misjudged {
-            self.go(Decision::write(Why::Misjudged));
+            self.go(Decision::write(RouteReason::Misclassified));
             return Ok(());
         }
         let max = self.worker.query_bytes_max();
         let Extent::Whole(length) = extent(&self.inbox, max) else {
-            self.go(Decision::write(Why::Said("it was not there as a whole")));
+            self.go(Decision::write(RouteReason::Fixed("the request is too large or incomplete")));
             return Ok(());
         };
-        let mut judged = Vec::new();
+        let mut classification = Vec::new();
         let mut other = None;
         let mut parsed: Vec<&[u8]> = Vec::new();
         for (tag, body) in messages_of(&self.inbox[..length]) {
             match tag {
-                b'Q' => judged.push(catalog.judge(known, body.strip_suffix(b"\0").unwrap_or(body))),
+                b'Q' => classification
+                    .push(catalog.classify(known, body.strip_suffix(b"\0").unwrap_or(body))),
                 b'P' => {
                     let (name, rest) = split_text(body).unwrap_or((b"", body));
                     parsed.push(name);
-                    judged.push(catalog.judge(known, statements::text(rest)));
+                    classification.push(catalog.classify(known, statements::text(rest)));
                 }
                 b'B' => {
                     let name = second_text(body).unwrap_or_default();
                     if !parsed.contains(&name) {
-                        judged.extend(self.judged_statement(catalog, known, name));
+                        classification.extend(self.classify_prepared(catalog, known, name));
                     }
                 }
                 b'D' | b'C' | b'E' | b'S' => {}
-                _ => other = Some(Why::Said("it is a function call by its number, or a copy")),
+                _ => other = Some(RouteReason::Fixed("fast-path function call or COPY")),
             }
         }
         let session = SessionSettings { hint: self.hint(), reads_only: self.reads_only() };
-        let decided = decide(&judged, session);
-        let mut decision = decided.map_err(|message| {
+        let decided = decide(&classification, session);
+        let mut decision = decided.map_err(|error| {
             let hint = "Nothing was sent to a server.".to_owned();
-            Failure { sqlstate: "22023", message, hint }
+            Failure { sqlstate: "22023", message: error.to_string(), hint }
         })?;
         if let Some(why) = other {
             decision = Decision::write(why);
@@ -249,28 +242,28 @@ impl Session {
     }
 
     /// How a statement that was prepared before was judged.
-    fn judged_statement(
+    fn classify_prepared(
         &self,
         catalog: &Catalog,
-        known: &Known,
+        known: &CatalogSnapshot,
         name: &[u8],
-    ) -> Option<Rc<Judged>> {
+    ) -> Option<Rc<Classification>> {
         if name.is_empty() {
             let text = self.unnamed_text().filter(|_| self.unnamed.own().is_none());
-            return text.map(|text| catalog.judge(known, text));
+            return text.map(|text| catalog.classify(known, text));
         }
         let statement = self.prepared.get(name)?;
-        if let Some((stamp, judged)) = &*statement.judged.borrow()
+        if let Some((stamp, classification)) = &*statement.classification.borrow()
             && *stamp == known.stamp
         {
-            return Some(Rc::clone(judged));
+            return Some(Rc::clone(classification));
         }
         if statement.own.is_some() {
             return None;
         }
-        let judged = catalog.judge(known, statements::text(&statement.body));
-        *statement.judged.borrow_mut() = Some((known.stamp, Rc::clone(&judged)));
-        Some(judged)
+        let classification = catalog.classify(known, statements::text(&statement.body));
+        *statement.classification.borrow_mut() = Some((known.stamp, Rc::clone(&classification)));
+        Some(classification)
     }
 
     fn unnamed_text(&self) -> Option<&[u8]> {
@@ -280,7 +273,10 @@ impl Session {
 
     /// Whether the session's transactions only read, unless they say otherwise.
     fn reads_only(&self) -> bool {
-        self.reported.get("default_transaction_read_only").is_some_and(|value| value == "on")
+        self.reported
+            .values()
+            .get("default_transaction_read_only")
+            .is_some_and(|value| value == "on")
     }
 
     fn go(&mut self, decision: Decision) {
@@ -288,8 +284,7 @@ impl Session {
         let to = if writes { Endpoint::Write } else { Endpoint::Read };
         self.entry.route.set(Route { to, guarded: !writes });
         self.reading.only = only;
-        self.pacing =
-            Pacing { one_by_one: !writes, is_guess: !writes && is_guess, ..Pacing::default() };
+        self.pacing = if writes { Pacing::default() } else { Pacing::on_reader(is_guess) };
         if let (Some(split), Some(why)) = (&mut self.split, why) {
             (split.writes, split.why, split.node) = (writes, Some(why), None);
         }
@@ -310,7 +305,9 @@ impl Session {
             let node = node.map_or(String::new(), |node| format!("node {node}: "));
             return Some(format!("{node}the session keeps its connection: {pin}"));
         }
-        let Some(why) = &split.why else { return Some("nothing was sent yet".to_owned()) };
+        let Some(why) = &split.why else {
+            return Some("no request has been routed yet".to_owned());
+        };
         let kind = if split.writes { "write" } else { "read" };
         let node = split.node.map_or(String::new(), |node| format!("node {node}: "));
         Some(format!("{node}{kind}: {why}"))
@@ -319,22 +316,22 @@ impl Session {
     /// The bytes of the request at hand, at the front of `data`.
     pub(super) fn request<'a>(&self, data: &'a [u8]) -> &'a [u8] {
         let length =
-            self.split.as_ref().filter(|_| self.pacing.one_by_one).map(|split| split.length);
+            self.split.as_ref().filter(|_| self.pacing.is_on_reader()).map(|split| split.length);
         length.and_then(|length| data.get(..length)).unwrap_or(data)
     }
 
     /// An error came. Whether it is the client's no more: what it answers is run again on the primary.
     pub(super) fn takes_back(&mut self, server: &Connection, body: &[u8]) -> bool {
-        if !self.pacing.is_guess || messages::error_field(body, b'C') != Some(READ_ONLY) {
+        if !self.pacing.is_guess() || messages::error_field(body, b'C') != Some(READ_ONLY) {
             return false;
         }
         self.worker.servers.metrics.misjudged();
-        let possible = self.repeat.is_possible() && server.status == b'I' && !self.keeps_server();
+        let possible = self.retry.is_possible() && server.status == b'I' && !self.keeps_server();
         if let Some(split) = &mut self.split {
-            split.completed = self.under_way.completed();
+            split.completed = self.requests.completed();
         }
         self.remember_write();
-        self.pacing.is_misjudged = possible;
+        self.pacing.set_must_rerun(possible);
         possible
     }
 
@@ -344,7 +341,7 @@ impl Session {
         let Some(catalog) = &split.catalog else { return };
         let mut texts: Vec<Vec<u8>> = Vec::new();
         let mut parsed: Vec<(&[u8], &[u8])> = Vec::new();
-        for (tag, body) in messages_of(self.repeat.bytes()) {
+        for (tag, body) in messages_of(self.retry.bytes()) {
             match tag {
                 b'Q' => texts.push(body.strip_suffix(b"\0").unwrap_or(body).to_vec()),
                 b'P' => {
@@ -371,20 +368,20 @@ impl Session {
             catalog.wrote(text);
         }
         // What was prepared is judged again.
-        self.used.iter().for_each(|statement| *statement.judged.borrow_mut() = None);
+        self.prepared.invalidate_used_classifications();
     }
 
     /// The answer that nobody gets has ended.
     pub(super) fn forget_parsed(&mut self) {
-        self.parse_again();
+        self.prepared.take_back();
         self.prepared.forget_gone();
     }
 
     /// Puts the request back that has turned out to write, for the primary.
-    pub(super) fn run_again(&mut self, lent: Lent) {
-        let mut inbox = self.repeat.take();
+    pub(super) fn run_again(&mut self, checkout: Checkout) {
+        let mut inbox = self.retry.take();
         inbox.append(&mut self.inbox.take());
-        self.give_back(lent);
+        self.give_back(checkout);
         self.inbox.put_back(inbox);
         self.pacing = Pacing::default();
         if let Some(split) = &mut self.split {
@@ -399,7 +396,7 @@ impl Session {
         text: impl FnOnce() -> &'a [u8],
         traits: Flags,
     ) -> Option<String> {
-        if !self.pacing.one_by_one {
+        if !self.pacing.is_on_reader() {
             return None;
         }
         let text = text();
@@ -407,9 +404,10 @@ impl Session {
         (leaves || may_set(text) && touches_read_only(text)).then(|| {
             raise(
                 "0A000",
-                "this cannot run in a read-only transaction of the split endpoint: the transaction is on a reader, \
-                 and what stays in the session, or may write, belongs to the primary",
-                "Begin with /* synapsedb.route=write */ BEGIN, or set synapsedb.route = write.",
+                "cannot execute this statement in a read-only transaction on the split endpoint",
+                "The transaction runs on a reader, but statements that create session state or may write must run on \
+                 the primary.",
+                "Start the transaction with /* synapsedb.route=write */ BEGIN, or set synapsedb.route = write.",
             )
         })
     }

@@ -1,8 +1,8 @@
-//! What a client says, on its way to the server: named statements get the router's names, statements that the
-//! server connection lacks are prepared first, and everything is noted that an answer or a trace will follow from.
+//! Forwards a client's messages to the server: renames prepared statements, first prepares those that the server
+//! connection lacks, and records the responses and session state that each message will cause.
 
-mod endpoint;
-mod mark;
+mod endpoint_marker;
+mod outcome_marker;
 mod prepare;
 
 use std::rc::Rc;
@@ -11,9 +11,9 @@ use bytes::BufMut as _;
 use synapsedb_pg::sql::commits::Shape;
 use synapsedb_pg::sql::traits::Flags;
 
-pub(super) use self::endpoint::Marking;
-use self::endpoint::{Plan, prepared_shape};
-use super::statements::{self, NAME_PREFIX};
+pub(super) use self::endpoint_marker::MarkerState;
+use self::endpoint_marker::{Plan, prepared_shape};
+use super::statements::{self, NAME_PREFIX, Statement};
 use super::{Session, router_settings};
 use crate::servers::account::add;
 use crate::servers::connection::Connection;
@@ -35,8 +35,8 @@ pub(super) const ANYTHING: Flags = Flags::MAY_SET
     .with(Flags::UTILITY)
     .with(Flags::CHANNELS);
 
-/// What became of a client's bytes.
-pub(super) struct Taken<'a> {
+/// The result of processing client input.
+pub(super) struct Output<'a> {
     /// What goes to the server.
     pub(super) onward: &'a [u8],
     /// How many bytes were used up; the rest is the beginning of a message.
@@ -54,8 +54,8 @@ pub(super) fn take<'a>(
     server: &mut Connection,
     data: &'a [u8],
     out: &'a mut Vec<u8>,
-) -> Result<Taken<'a>, Failure> {
-    let mut up = Up { session, server, data, splice: Splice::new(data, out), at: 0 };
+) -> Result<Output<'a>, Failure> {
+    let mut up = Forwarder { session, server, data, splice: Splice::new(data, out), at: 0 };
     let mut terminated = false;
     while up.at < data.len() {
         let passed = up.session.inbox.pass(data.len() - up.at);
@@ -63,7 +63,7 @@ pub(super) fn take<'a>(
             up.at += passed;
             continue;
         }
-        if up.session.holds_back(up.server) {
+        if up.session.pacing.holds_back(up.server) {
             break;
         }
         let Some((tag, length)) = header(&data[up.at..])? else { break };
@@ -77,7 +77,7 @@ pub(super) fn take<'a>(
         }
     }
     let used = up.at;
-    Ok(Taken { onward: up.splice.finish(used), used, terminated })
+    Ok(Output { onward: up.splice.finish(used), used, terminated })
 }
 
 enum Step {
@@ -87,7 +87,8 @@ enum Step {
     Terminate,
 }
 
-pub(super) struct Up<'a, 'b> {
+/// Processes one chunk of client input.
+pub(super) struct Forwarder<'a, 'b> {
     pub(super) session: &'b mut Session,
     pub(super) server: &'b mut Connection,
     pub(super) data: &'a [u8],
@@ -95,7 +96,7 @@ pub(super) struct Up<'a, 'b> {
     pub(super) at: usize,
 }
 
-impl<'a> Up<'a, '_> {
+impl<'a> Forwarder<'a, '_> {
     fn message(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
         // Only the data of its COPY may come between a wrapped request and the end of the wrapper.
         let is_data = matches!(tag, b'd' | b'c' | b'f');
@@ -111,7 +112,7 @@ impl<'a> Up<'a, '_> {
         let in_batch = self.session.inbox.is_batch_open();
         let step = self.pass_on(tag, length)?;
         if matches!((tag, &step), (b'P' | b'B' | b'D' | b'C' | b'E' | b'H', Step::Next)) {
-            self.session.under_way.message(tag, of);
+            self.session.requests.message(tag, of);
         }
         // A Query without a Sync in front of it is passed over when something there has failed: the Sync must follow.
         let ends = tag == b'S' || matches!(tag, b'Q' | b'F') && !in_batch;
@@ -215,7 +216,7 @@ impl<'a> Up<'a, '_> {
             if seen.has(Flags::OWN) && self.own(text, length) {
                 return Ok(Step::Next);
             }
-            self.session.pacing.drops |= statements::may_drop(seen, || text);
+            self.session.pacing.note_deallocation(statements::may_drop(seen, || text));
             if let Some(step) = self.deallocate(text, seen, length) {
                 return Ok(step);
             }
@@ -232,7 +233,7 @@ impl<'a> Up<'a, '_> {
             if !executed.is_empty() {
                 let text = self.with_server_names(text, &executed);
                 self.mark_query(seen, plan);
-                self.session.under_way.query();
+                self.session.requests.query();
                 add(&self.session.account.counters.queries, 1);
                 self.replace_query(text, length);
                 return Ok(Step::Next);
@@ -240,7 +241,7 @@ impl<'a> Up<'a, '_> {
             self.mark_query(seen, plan);
         }
         self.fence();
-        self.session.under_way.query();
+        self.session.requests.query();
         // A Query drops the unnamed statement.
         self.session.unnamed.clear();
         self.server.unnamed = None;
@@ -277,7 +278,10 @@ impl<'a> Up<'a, '_> {
         if self.must_wait_for(name) {
             return Ok(self.wait());
         }
-        let statement = self.session.statement_of(rest, || router_settings::facts(text));
+        let statement =
+            self.session
+                .parse_state
+                .statement(&self.session.worker.statements, rest, || router_settings::facts(text));
         self.session.note_text(text, statement.traits);
         let whole = HEADER_BYTES + length;
         self.splice.drop(self.at, self.at + whole);
@@ -289,11 +293,11 @@ impl<'a> Up<'a, '_> {
     /// A statement whose text is too long to be kept: it exists on this server connection only, which the client
     /// keeps from now on.
     fn parse_long(&mut self, length: usize) -> Result<Step, Failure> {
-        if self.session.pacing.one_by_one {
+        if self.session.pacing.is_on_reader() {
             // It would keep the session on a reader.
             let max = self.session.worker.query_bytes_max();
             let text = format!(
-                "a Parse of {length} bytes on a reader; the most is router.query_bytes_max, {max}"
+                "Parse message of {length} bytes exceeds router.query_bytes_max ({max}) on a reader"
             );
             return Err(violation(text));
         }
@@ -316,7 +320,7 @@ impl<'a> Up<'a, '_> {
                 return Ok(Step::More);
             }
             if length > NAMES_BYTES_MAX {
-                let text = format!("names of more than {NAMES_BYTES_MAX} bytes in a Bind message");
+                let text = format!("names in Bind message exceed {NAMES_BYTES_MAX} bytes");
                 return Err(violation(text));
             }
             // The server says what is wrong with it.
@@ -340,8 +344,8 @@ impl<'a> Up<'a, '_> {
             return Ok(self.wait());
         }
         let drops = statements::may_drop(statement.traits, || statements::text(&statement.body));
-        self.session.pacing.drops |= drops;
-        let seen = self.session.note_use(statements::text(&statement.body), statement.traits);
+        self.session.pacing.note_deallocation(drops);
+        let seen = self.note_use(statements::text(&statement.body), statement.traits);
         let values = there.len() - rest.len();
         let own = statement.own.as_ref().and_then(|own| self.session.own_sql(own, self.server));
         let text = || statements::text(&statement.body);
@@ -350,9 +354,13 @@ impl<'a> Up<'a, '_> {
             self.bind_own(portal, &sql, length, values);
             return Ok(Step::Next);
         }
-        let statement = self.session.as_meant(name, statement, self.server);
+        let statement = self.resolve(name, statement);
         self.ensure(&statement);
-        self.session.note_change(statements::text(&statement.body), seen);
+        self.session.parse_state.note_change(
+            &self.session.worker.statements,
+            statements::text(&statement.body),
+            seen,
+        );
         let new_length = length - name.len() + statement.name.len();
         self.splice.drop(self.at, begin + values);
         let out = self.splice.output();
@@ -364,8 +372,34 @@ impl<'a> Up<'a, '_> {
         out.put_u8(0);
         self.at = begin + values;
         self.session.inbox.set_passing(length - values);
-        self.session.bound(statement);
+        self.session.prepared.note_used(statement);
         Ok(Step::Next)
+    }
+
+    /// Resolves a statement name in the current parse context.
+    fn resolve(&mut self, name: &[u8], statement: Rc<Statement>) -> Rc<Statement> {
+        let Session { parse_state, worker, prepared, .. } = self.session;
+        parse_state.resolve(&worker.statements, prepared, name, statement, self.server)
+    }
+
+    /// Records the execution of a prepared statement. Returns its traits, including those of the functions it calls.
+    fn note_use(&mut self, text: &[u8], traits: Flags) -> Flags {
+        let session = &mut *self.session;
+        let seen = traits.with(session.custom.note_calls(&session.worker, text));
+        session.traits = session.traits.with(seen);
+        seen
+    }
+
+    /// Records the execution of the unnamed statement.
+    fn note_use_of_unnamed(&mut self, traits: Flags) {
+        self.session.traits = self.session.traits.with(traits);
+        // In most databases no function changes settings.
+        let sets = traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
+        if sets || self.session.custom.may_have_setters(&self.session.worker) {
+            let text = self.session.unnamed.text().to_vec();
+            let seen = self.note_use(&text, traits);
+            self.session.parse_state.note_change(&self.session.worker.statements, &text, seen);
+        }
     }
 
     /// Binds the unnamed statement; the names are so many bytes of the message's body.
@@ -378,9 +412,9 @@ impl<'a> Up<'a, '_> {
             return self.wait();
         }
         let drops = statements::may_drop(traits, || self.session.unnamed.text());
-        self.session.pacing.drops |= drops;
+        self.session.pacing.note_deallocation(drops);
         // It may have been parsed in an earlier transaction.
-        self.session.note_use_of_unnamed(traits);
+        self.note_use_of_unnamed(traits);
         let own = self.session.unnamed.own().cloned();
         let own = own.and_then(|own| self.session.own_sql(&own, self.server));
         let session = &*self.session;
@@ -432,10 +466,10 @@ impl<'a> Up<'a, '_> {
             self.replace(tag, length, NOBODY);
             return Ok(Step::Next);
         }
-        let statement = self.session.as_meant(name, statement, self.server);
+        let statement = self.resolve(name, statement);
         self.ensure(&statement);
         self.replace(tag, length, &statement.name);
-        self.session.bound(statement);
+        self.session.prepared.note_used(statement);
         Ok(Step::Next)
     }
 
@@ -450,7 +484,7 @@ impl<'a> Up<'a, '_> {
     /// A statement of another client's is nobody's business.
     fn refuse_our_names(&self, name: &[u8]) -> Result<(), Failure> {
         if name.starts_with(NAME_PREFIX.as_bytes()) {
-            let text = format!("names that begin with {NAME_PREFIX} are the router's own");
+            let text = format!("statement names that begin with {NAME_PREFIX} are reserved");
             return Err(violation(text));
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Has servers prepare what clients believe to be prepared, and keeps the order of what may have failed.
+//! Prepares a client's statements on server connections that lack them, and preserves the order of messages that may
+//! fail.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -6,10 +7,10 @@ use std::rc::Rc;
 use synapsedb_pg::sql::statement::{self, Deallocate};
 use synapsedb_pg::sql::traits::Flags;
 
-use super::{NOBODY, Step, Up};
+use super::{Forwarder, NOBODY, Step};
 use crate::servers::account::add;
-use crate::servers::expected::Expected;
-use crate::servers::prepared::Need;
+use crate::servers::pending_responses::PendingResponses;
+use crate::servers::prepared::PrepareAction;
 use crate::session::statements::{self, Statement};
 use crate::wire::messages::{HEADER_BYTES, put_message};
 
@@ -17,7 +18,7 @@ use crate::wire::messages::{HEADER_BYTES, put_message};
 const TRIED_OUT: &[u8] = b"__synapsedb_tried_out";
 const ROLLBACK: &[u8] = b"ROLLBACK";
 
-impl Up<'_, '_> {
+impl Forwarder<'_, '_> {
     /// `DEALLOCATE name` of a statement that the client prepared by Parse, which the server knows by another name.
     pub(super) fn deallocate(&mut self, text: &[u8], seen: Flags, length: usize) -> Option<Step> {
         if !seen.has(Flags::MAY_RELEASE) || self.session.inbox.is_batch_open() {
@@ -36,7 +37,7 @@ impl Up<'_, '_> {
         // The server says what it would have said, about a statement made for this.
         let sql = b"PREPARE \"__synapsedb_gone\" AS SELECT; DEALLOCATE \"__synapsedb_gone\"\0";
         // Its first answer, that of PREPARE, is kept from the client.
-        self.session.swallow_tags = 1;
+        self.session.hides_next_tag = true;
         self.splice.drop(self.at, self.at + HEADER_BYTES + length);
         put_message(self.splice.output(), b'Q', &[sql]);
         self.at += HEADER_BYTES + length;
@@ -67,13 +68,17 @@ impl Up<'_, '_> {
         for (place, name) in executed {
             let name = name.as_bytes();
             let Some(statement) = self.session.prepared.get(name).cloned() else { continue };
-            let seen = self.session.note_use(statements::text(&statement.body), statement.traits);
-            let statement = self.session.as_meant(name, statement, self.server);
+            let seen = self.note_use(statements::text(&statement.body), statement.traits);
+            let statement = self.resolve(name, statement);
             if self.prepare(&statement) {
                 self.server.expected.injected(Some(statement.id));
                 is_prepared = false;
             }
-            self.session.note_change(statements::text(&statement.body), seen);
+            self.session.parse_state.note_change(
+                &self.session.worker.statements,
+                statements::text(&statement.body),
+                seen,
+            );
             renamed.extend(&text[from..place.start]);
             renamed.extend(&*statement.name);
             from = place.end;
@@ -103,7 +108,7 @@ impl Up<'_, '_> {
 
     /// The message at hand goes on when all is answered that is under way.
     pub(super) fn wait(&mut self) -> Step {
-        self.session.pacing.waits = true;
+        self.session.pacing.pause();
         Step::More
     }
 
@@ -116,7 +121,7 @@ impl Up<'_, '_> {
     pub(super) fn give_name(&mut self, name: &[u8], rest: &[u8], statement: Rc<Statement>) {
         if let Some(known) = self.session.prepared.get(name).cloned() {
             // The server refuses a name that is taken, if there is nothing else to say of the text.
-            self.try_out(&[b"\0", rest], Expected::answer);
+            self.try_out(&[b"\0", rest], PendingResponses::answer);
             self.session.prepared.refuse(name, Rc::clone(&known));
             self.ensure(&known);
             put_message(self.splice.output(), b'P', &[&known.name, b"\0", rest]);
@@ -131,14 +136,14 @@ impl Up<'_, '_> {
             let first = text.get(..ROLLBACK.len()).unwrap_or_default();
             let ends = statement.traits.has(Flags::END) || first.eq_ignore_ascii_case(ROLLBACK);
             let text = if ends { ROLLBACK } else { b"SELECT" };
-            self.try_out(&[b"\0", text, b"\0\0\0"], Expected::faked);
+            self.try_out(&[b"\0", text, b"\0\0\0"], PendingResponses::faked);
         }
         let request = self.server.expected.request();
         self.session.prepared.change(name, Some(statement), request);
     }
 
     /// Has a statement prepared for the answer only.
-    fn try_out(&mut self, rest: &[&[u8]], answered: impl FnOnce(&mut Expected)) {
+    fn try_out(&mut self, rest: &[&[u8]], answered: impl FnOnce(&mut PendingResponses)) {
         let out = self.splice.output();
         put_message(out, b'P', &[&[TRIED_OUT], rest].concat());
         put_message(out, b'C', &[b"S", TRIED_OUT, b"\0"]);
@@ -170,12 +175,12 @@ impl Up<'_, '_> {
     fn prepare(&mut self, statement: &Rc<Statement>) -> bool {
         let request = self.server.expected.request();
         let need = self.server.prepared.need(statement.id, request);
-        if need == Need::Nothing {
+        if need == PrepareAction::Nothing {
             return false;
         }
         self.server.prepared.send(statement.id, request, need);
         let out = self.splice.output_at(self.at);
-        if need == Need::CloseAndParse {
+        if need == PrepareAction::CloseAndParse {
             put_message(out, b'C', &[b"S", &statement.name, b"\0"]);
             self.server.expected.evicted(statement.id);
         }

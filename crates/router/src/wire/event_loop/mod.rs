@@ -1,8 +1,8 @@
-//! A worker's event loop: its tasks, the sockets that they wait for, and the thread that serves both.
+//! A worker's event loop: its tasks, their sockets, and the thread that drives both.
 //!
-//! It does what a runtime would do for a query, and no more: a socket that can be read wakes the one task that waits
-//! for it. Timers, names and all that is rare are left to the agent's runtime, whose context a worker is in.
-//! (`docs/decisions/032-an-event-loop-of-the-routers-own.md` has the figures.)
+//! The loop does only what forwarding a query requires: a readable socket wakes the one task that waits for it. Timers,
+//! name resolution and other rare work are left to the agent's runtime, in whose context a worker runs.
+//! `docs/decisions/032-an-event-loop-of-the-routers-own.md` has the measurements.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -15,16 +15,16 @@ use std::time::Duration;
 use mio::{Events, Registry, Token};
 use slab::Slab;
 
-mod bell;
+mod run_queue;
+mod sockets;
 mod tasks;
 #[cfg(test)]
 mod tests;
-mod watched;
 
-use bell::{Bell, Call};
+use run_queue::{RunQueue, TaskWaker};
+use sockets::Readiness;
+pub(crate) use sockets::{Listener, Tcp, Unix};
 use tasks::Tasks;
-use watched::Readiness;
-pub(crate) use watched::{Listener, Tcp, Unix};
 
 /// So many sockets are told of at once.
 const EVENTS_MAX: usize = 1024;
@@ -52,21 +52,21 @@ pub(crate) struct EventLoop {
 /// The system has no room for one more event queue, or breaks it.
 pub(crate) fn run<F: Future>(begin: impl FnOnce(Rc<EventLoop>) -> F) -> io::Result<F::Output> {
     let mut poll = mio::Poll::new()?;
-    let bell = Arc::new(Bell::new(mio::Waker::new(poll.registry(), BELL)?));
+    let run_queue = Arc::new(RunQueue::new(mio::Waker::new(poll.registry(), BELL)?));
     let shared = Rc::new(EventLoop {
         registry: poll.registry().try_clone()?,
         sockets: RefCell::default(),
-        tasks: Tasks::new(Arc::clone(&bell)),
+        tasks: Tasks::new(Arc::clone(&run_queue)),
         reads_left: Cell::new(0),
     });
     let mut main = pin!(begin(Rc::clone(&shared)));
-    let (call, waker) = Call::new(MAIN, &bell);
+    let (call, waker) = TaskWaker::new(MAIN, &run_queue);
     let mut events = Events::with_capacity(EVENTS_MAX);
     let mut due = Vec::new();
     let output = 'running: loop {
         let mut steps = 0;
         let patience = loop {
-            if !bell.take_due(&mut due) {
+            if !run_queue.take_due(&mut due) {
                 break None;
             }
             steps += due.len();
@@ -87,7 +87,7 @@ pub(crate) fn run<F: Future>(begin: impl FnOnce(Rc<EventLoop>) -> F) -> io::Resu
         };
         match poll.poll(&mut events, patience) {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
-            Ok(()) | Err(_) => bell.is_awake(),
+            Ok(()) | Err(_) => run_queue.is_awake(),
         }
         let sockets = shared.sockets.borrow();
         for event in &events {

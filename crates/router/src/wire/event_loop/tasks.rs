@@ -8,29 +8,29 @@ use std::task::{Context, Poll, Waker};
 
 use slab::Slab;
 
-use super::bell::{Bell, Call};
+use super::run_queue::{RunQueue, TaskWaker};
 
 struct Task {
     work: Pin<Box<dyn Future<Output = ()>>>,
-    call: Arc<Call>,
+    call: Arc<TaskWaker>,
     waker: Waker,
 }
 
 pub(crate) struct Tasks {
     /// By their numbers; the one that runs is not in its place.
     all: RefCell<Slab<Option<Task>>>,
-    bell: Arc<Bell>,
+    run_queue: Arc<RunQueue>,
 }
 
 impl Tasks {
-    pub(crate) fn new(bell: Arc<Bell>) -> Self {
-        Self { all: RefCell::default(), bell }
+    pub(crate) fn new(run_queue: Arc<RunQueue>) -> Self {
+        Self { all: RefCell::default(), run_queue }
     }
 
     pub(crate) fn add(&self, work: Pin<Box<dyn Future<Output = ()>>>) {
         let mut all = self.all.borrow_mut();
         let place = all.vacant_entry();
-        let (call, waker) = Call::new(place.key(), &self.bell);
+        let (call, waker) = TaskWaker::new(place.key(), &self.run_queue);
         place.insert(Some(Task { work, call, waker }));
     }
 

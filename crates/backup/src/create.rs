@@ -1,0 +1,251 @@
+//! Takes a backup, preferably on a node that is not the primary.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use bytes::Bytes;
+use synapsedb_core::ids::NodeId;
+use synapsedb_pg::Config as PgConfig;
+use synapsedb_pg::base_backup::{BackupChunk, BaseBackup, Options};
+use time::OffsetDateTime;
+use tokio::time::timeout;
+
+use super::context::{ARCHIVED_WITHIN, BackupContext, RunningBackup};
+use super::parts::{self, WriterInput};
+use super::points::Point;
+use super::record::{self, BASE, Content, Part, Record};
+use super::store::Store;
+use super::{archive, create_point, expire, incremental, points};
+
+/// Begins a backup on the node that is asked.
+const TAKE: &str = "backup.take";
+/// Makes a restore point on the node that is asked.
+const POINT: &str = "backup.point";
+/// How long that may take.
+const POINT_WITHIN: Duration = Duration::from_secs(60);
+/// How long a node may take to say whether it begins one.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
+
+/// Lets the other nodes ask this one for a backup.
+pub(super) fn serve(context: &Arc<BackupContext>) {
+    let serving = Arc::downgrade(context);
+    context.peers.serve(TAKE, move |_, _| {
+        let context = serving.upgrade();
+        Box::pin(async move {
+            let context = context.ok_or("the agent is stopping")?;
+            let id = begin(&context).map_err(|error| format!("{error:#}"))?;
+            Ok(Bytes::from(id))
+        })
+    });
+    let serving = Arc::downgrade(context);
+    context.peers.serve(POINT, move |_, name| {
+        let context = serving.upgrade();
+        Box::pin(async move {
+            let context = context.ok_or("the agent is stopping")?;
+            let made = create_point::create(&context, &String::from_utf8_lossy(&name)).await;
+            let made = made.map_err(|error| format!("{error:#}"))?;
+            serde_json::to_vec(&made).map(Bytes::from).map_err(|error| error.to_string())
+        })
+    });
+}
+
+/// Makes a restore point on the node that archives its WAL.
+pub(super) async fn point(context: &Arc<BackupContext>, name: &str) -> Result<Point> {
+    points::check(name)?;
+    let newest = record::all(&context.store()?).await?.into_iter().next();
+    let node = newest.map(|newest| newest.node).context(
+        "cannot create a restore point: WAL archiving starts with the first backup. Run `synapsedb backup now`",
+    )?;
+    if node == context.identity.node {
+        return create_point::create(context, name).await;
+    }
+    let name = Bytes::from(name.to_owned());
+    let asked = context.peers.call_within(node, POINT, name, POINT_WITHIN).await;
+    Ok(serde_json::from_slice(&asked.map_err(|error| anyhow!("node {node}: {error}"))?)?)
+}
+
+/// Begins a backup on `node`, or on the first that can: rather not on the primary. Answers its name and where it is
+/// made.
+pub(super) async fn start_on_any(
+    context: &Arc<BackupContext>,
+    node: Option<NodeId>,
+) -> Result<(String, NodeId)> {
+    let state = context.raft.state();
+    let mut nodes: Vec<NodeId> = match node {
+        Some(node) => vec![node],
+        // A directory of another machine is not seen here.
+        None if !context.sees_all_stores() => vec![context.identity.node],
+        None => state.active_nodes().collect(),
+    };
+    nodes.sort_by_key(|node| state.primary == Some(*node));
+    let mut refusal = anyhow!("the cluster has no active node");
+    for node in nodes {
+        let begun = match node == context.identity.node {
+            true => begin(context),
+            false => {
+                let asked = context.peers.call_within(node, TAKE, Bytes::new(), ANSWERED_WITHIN);
+                let read = |id: Bytes| String::from_utf8_lossy(&id).into_owned();
+                asked.await.map(read).map_err(|error| anyhow!("node {node}: {error}"))
+            }
+        };
+        match begun {
+            Ok(id) => return Ok((id, node)),
+            Err(error) => refusal = error,
+        }
+    }
+    Err(refusal)
+}
+
+/// Begins a backup of this node; it goes on by itself.
+fn begin(context: &Arc<BackupContext>) -> Result<String> {
+    if let Some(reason) = context.postgres.health().borrow().not_ready() {
+        bail!("{reason}");
+    }
+    context.store()?;
+    let running = context.begin(OffsetDateTime::now_utc())?;
+    let (id, context) = (running.id.clone(), context.clone());
+    tokio::spawn(async move {
+        tracing::info!(id = running.id, "taking a backup of this node");
+        let made = tokio::select! {
+            made = take(&context, &running) => made,
+            () = running.cancel.cancelled() => Err(anyhow!("the backup was cancelled")),
+        };
+        match &made {
+            Ok(record) => {
+                tracing::info!(id = record.id, bytes = record.bytes, "the backup is complete");
+            }
+            Err(error) => {
+                tracing::warn!(id = running.id, "could not take the backup: {error:#}");
+                if let Ok(store) = context.store()
+                    && let Err(error) = expire::clear(&store, &running.id).await
+                {
+                    tracing::warn!(
+                        id = running.id,
+                        "could not remove the incomplete backup: {error:#}"
+                    );
+                }
+            }
+        }
+        context.end(&made);
+    });
+    Ok(id)
+}
+
+async fn take(context: &Arc<BackupContext>, running: &RunningBackup) -> Result<Record> {
+    let id = &running.id;
+    let store = context.store()?;
+    if record::find(&store, id).await?.is_some() {
+        bail!("backup {id} already exists; try again in a second");
+    }
+    let local = context.postgres.local().named("synapsedb backup");
+    // From before the copy begins: its restore needs all of the WAL since.
+    context.set_phase("waiting for the archive of the WAL");
+    context.wanted.send_replace(Some(true));
+    let mut archived = context.archived.subscribe();
+    let begins = async { archived.wait_for(Option::is_some).await.map(drop) };
+    timeout(ARCHIVED_WITHIN, begins)
+        .await
+        .context("WAL archiving did not start; see the agent's log")?
+        .context("the agent is stopping")?;
+
+    context.set_phase("copying the server");
+    let rate = Some(context.config.rate_mb << 20).filter(|rate| *rate > 0);
+    let options = Options { label: record::label(id), rate, since: None };
+    let (mut copy, before) = begin_copy(context, &store, &local, options).await?;
+    let (start_lsn, timeline) = (copy.start_lsn(), copy.timeline());
+    let parts = copy_into(context, &mut copy, store.below(BASE).below(id)).await?;
+
+    context.set_phase("making the restore point");
+    let (point_at, point_lsn) = create_point::write_label(context, &record::label(id)).await?;
+    context.set_phase("archiving the WAL");
+    context.archive_through(point_lsn).await?;
+
+    let segment_bytes = archive::segment(&local).await?;
+    let state = context.raft.state();
+    let mut incarnations: BTreeMap<_, _> =
+        state.members.iter().map(|(node, member)| (*node, member.incarnation)).collect();
+    incarnations.insert(context.identity.node, context.identity.incarnation);
+    let record = Record {
+        format: record::format(before.as_ref()),
+        id: id.clone(),
+        cluster_id: context.identity.cluster_id,
+        node: context.identity.node,
+        incarnation: context.identity.incarnation,
+        incarnations,
+        postgres_version: context.postgres.health().borrow().version,
+        begun_at: running.begun_at,
+        point_at,
+        timeline,
+        start_lsn,
+        point_lsn,
+        segment_bytes,
+        whole_bytes: before.is_some().then_some(copy.bytes()),
+        based_on: before.map(|before| before.id),
+        bytes: parts.iter().map(|part| part.bytes).sum(),
+        stored_bytes: parts.iter().map(|part| part.stored_bytes).sum(),
+        parts,
+    };
+    record::write(&store, &record).await?;
+    Ok(record)
+}
+
+/// Begins to copy what has changed since the backup that is answered, or everything.
+async fn begin_copy(
+    context: &BackupContext,
+    store: &Store,
+    local: &PgConfig,
+    options: Options,
+) -> Result<(BaseBackup, Option<Record>)> {
+    let before = incremental::base(context, store, local).await.unwrap_or_else(|error| {
+        tracing::warn!(
+            "taking a full backup because the previous backup cannot be used: {error:#}"
+        );
+        None
+    });
+    if let Some((before, manifest)) = before {
+        let since = Options { since: Some(manifest), ..options.clone() };
+        match BaseBackup::start(local, &since).await {
+            Ok(copy) => return Ok((copy, Some(before))),
+            // Its summary of the WAL does not reach back so far.
+            Err(error) => {
+                tracing::info!(
+                    "could not start an incremental backup, taking a full backup: {error}"
+                );
+            }
+        }
+    }
+    Ok((BaseBackup::start(local, &options).await?, None))
+}
+
+/// Copies the server into the folder of the backup.
+async fn copy_into(
+    context: &BackupContext,
+    copy: &mut BaseBackup,
+    folder: Store,
+) -> Result<Vec<Part>> {
+    let (feed, writing) = parts::write(folder);
+    let (mut bytes, of_bytes) = (0, copy.bytes());
+    loop {
+        let input = match copy.next().await? {
+            BackupChunk::Archive { name } => {
+                let tablespace = name.strip_suffix(".tar").and_then(|number| number.parse().ok());
+                WriterInput::Begin(tablespace.map_or(Content::Data, Content::Tablespace))
+            }
+            BackupChunk::Manifest => WriterInput::Begin(Content::Manifest),
+            BackupChunk::Data(data) => {
+                bytes += data.len() as u64;
+                context.set_progress(bytes, of_bytes);
+                WriterInput::Bytes(data)
+            }
+            BackupChunk::End(_) => break,
+        };
+        if feed.send(input).await.is_err() {
+            // The writer has failed and says why.
+            break;
+        }
+    }
+    drop(feed);
+    writing.await.context("writing the backup was interrupted")?
+}

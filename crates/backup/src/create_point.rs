@@ -1,0 +1,65 @@
+//! Creates restore points.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client;
+use time::OffsetDateTime;
+
+use super::context::BackupContext;
+use super::points::{self, Point};
+use super::record::label;
+
+/// How long a node may take to say how far it is.
+const POSITION_WITHIN: Duration = Duration::from_secs(5);
+/// How long this node may take to apply what the others have committed.
+const APPLIED_WITHIN: Duration = Duration::from_secs(300);
+
+/// Makes one in the WAL of this node, which is being archived, and writes it down when it is there.
+pub(super) async fn create(context: &BackupContext, name: &str) -> Result<Point> {
+    points::check(name)?;
+    let store = context.store()?;
+    ensure!(
+        points::find(&store, name).await?.is_none(),
+        "restore point {name} already exists; no restore point was created"
+    );
+    let (at, lsn) = write_label(context, &label(name)).await?;
+    context.archive_through(lsn).await?;
+    let (node, incarnation) = (context.identity.node, context.identity.incarnation);
+    let point = Point { name: name.to_owned(), at, node, incarnation, lsn };
+    points::write(&store, &point).await?;
+    Ok(point)
+}
+
+/// Puts a label into the WAL of this node's server: by then, it has applied what any node had committed at the moment
+/// that is answered. A node that does not answer is left out: what it has told of its commits is here.
+pub(super) async fn write_label(
+    context: &BackupContext,
+    label: &str,
+) -> Result<(OffsetDateTime, Lsn)> {
+    let (at, me) = (OffsetDateTime::now_utc(), context.identity.node);
+    let mut target = VersionVector::new();
+    let others: Vec<_> = context.raft.state().active_nodes().filter(|node| *node != me).collect();
+    for node in others {
+        match context.replication.position_of(node, POSITION_WITHIN).await {
+            Ok(position) => {
+                target.merge(&position.applied);
+                target.advance(node, position.published);
+            }
+            Err(reason) => {
+                tracing::warn!(%node, "creating the restore point without the position of node {node}: {reason}");
+            }
+        }
+    }
+    // Its own commits are in its WAL, and before the point.
+    target.remove(me);
+    let applied = context.replication.wait_for_position(me, target, APPLIED_WITHIN).await;
+    applied.map_err(|lacking| anyhow!("this node has not caught up with its peers: {lacking}"))?;
+    let client = client::connect(&context.postgres.local().named("synapsedb backup")).await?;
+    let row = client.query_one(include_str!("restore_point.sql"), &[&label]).await?;
+    let end: String = row.get(1);
+    Ok((at, end.parse()?))
+}

@@ -1,0 +1,47 @@
+//! Incremental backups, which rely on the WAL summaries of PostgreSQL 17 and later.
+
+use anyhow::{Context as _, Result};
+use bytes::Bytes;
+use synapsedb_pg::{Config as PgConfig, client};
+
+use super::context::BackupContext;
+use super::parts;
+use super::record::{self, BASE, Content, Record};
+use super::store::Store;
+
+/// The first version that can do it.
+const SINCE_VERSION: u32 = 170_000;
+
+/// The backup before the next one of this node, if that is to hold only what has changed since, with its manifest.
+pub(super) async fn base(
+    context: &BackupContext,
+    store: &Store,
+    local: &PgConfig,
+) -> Result<Option<(Record, Bytes)>> {
+    let version = context.postgres.health().borrow().version;
+    if context.config.whole_every <= 1 || version < SINCE_VERSION {
+        return Ok(None);
+    }
+    // The summary begins when it is switched on: the next backup has use of it.
+    let client = client::connect(local).await?;
+    client.batch_execute("alter system set summarize_wal = on").await?;
+    client.batch_execute("select pg_reload_conf()").await?;
+    let life = (context.identity.node, context.identity.incarnation);
+    let all = record::all(store).await?;
+    let Some(last) = all.into_iter().find(|last| (last.node, last.incarnation) == life) else {
+        return Ok(None);
+    };
+    if record::needed_by(store, &last).await?.len() as u64 + 1 >= context.config.whole_every {
+        return Ok(None);
+    }
+    let manifest = last.parts.iter().find(|part| part.content == Content::Manifest);
+    let manifest = manifest.context("the previous backup has no manifest")?;
+    let folder = store.below(BASE).below(&last.id);
+    let manifest = parts::read(&folder, manifest, |from| {
+        let mut bytes = Vec::new();
+        from.read_to_end(&mut bytes)?;
+        Ok(Bytes::from(bytes))
+    });
+    let manifest = manifest.await?;
+    Ok(Some((last, manifest)))
+}

@@ -1,0 +1,54 @@
+//! Prevents a backup from being expired while a process on any host is reading it.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::store::Store;
+
+const HOLDS: &str = "holds";
+const RENEWED_EVERY: Duration = Duration::from_secs(60);
+/// After this time without a renewal its reader is gone.
+const LASTS_SECONDS: i64 = 15 * 60;
+
+/// Protects one backup, and everything that it depends on, from expiry.
+pub struct RetentionLock {
+    store: Store,
+    name: String,
+    renewing: AbortOnDropHandle<()>,
+}
+
+impl RetentionLock {
+    /// Who may only read the store goes on without it.
+    pub async fn acquire(store: &Store, id: &str) -> Self {
+        let name = format!("{HOLDS}/{id}={}", uuid::Uuid::new_v4());
+        let _ = store.put(&name, Vec::new()).await;
+        let (place, object) = (store.clone(), name.clone());
+        let renewing = tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(RENEWED_EVERY).await;
+                let _ = place.put(&object, Vec::new()).await;
+            }
+        });
+        Self { store: store.clone(), name, renewing: AbortOnDropHandle::new(renewing) }
+    }
+
+    /// Ends it before it runs out.
+    pub async fn release(self) {
+        drop(self.renewing);
+        let _ = self.store.delete(&self.name).await;
+    }
+}
+
+/// The backups that are held. Holds that have run out are removed.
+pub(super) async fn locked_backups(store: &Store) -> Result<Vec<String>> {
+    let (now, mut locked_backups) = (time::OffsetDateTime::now_utc().unix_timestamp(), Vec::new());
+    for (name, meta) in store.list(HOLDS).await? {
+        match now - meta.last_modified.timestamp() < LASTS_SECONDS {
+            true => locked_backups.extend(name.split(['/', '=']).nth(1).map(str::to_owned)),
+            false => store.delete(&name).await?,
+        }
+    }
+    Ok(locked_backups)
+}

@@ -1,0 +1,276 @@
+//! Archives the transactions that the archiving node has received from its peers. Its WAL contains them only once they
+//! are applied, so point-in-time recovery needs both archives.
+//!
+//! An object holds frames in the format of the spool. Its name specifies its first transaction, its last complete
+//! transaction, the last transaction of which it has any frame, and the time of writing. A transaction that an archiver
+//! left unfinished restarts in the next object. Orphans are omitted, and a transaction that can still become an orphan
+//! is deferred.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_replication::spool::{Frame, Piece, Reader, Spool, SpoolError};
+use synapsedb_replication::{self as replication, Verdict};
+
+use super::store::Store;
+use super::wal;
+
+/// The folder of what was received.
+pub(crate) const RECEIVED: &str = "received";
+/// An object has about so much before it is compressed, or one frame more.
+const OBJECT_BYTES: u64 = 8 << 20;
+/// So many objects are written before the WAL has its turn again.
+const OBJECTS_AT_ONCE: usize = 8;
+
+/// A node and one of its incarnations.
+pub type NodeIncarnation = (NodeId, Incarnation);
+
+/// The folder of what a life has received.
+pub(crate) fn folder((node, incarnation): NodeIncarnation) -> String {
+    format!("{RECEIVED}/{node}-{incarnation}")
+}
+
+/// An object, by its name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Object {
+    first: Lsn,
+    written_ms: u64,
+    complete: Lsn,
+    /// The commit LSN of its last transaction.
+    pub last: Lsn,
+    name: String,
+}
+
+impl Object {
+    fn parse(name: &str) -> Option<(NodeIncarnation, Self)> {
+        let mut folders = name.rsplit('/');
+        let mut numbers = folders.next()?.strip_suffix(".zst")?.split('-');
+        let mut next = || u64::from_str_radix(numbers.next()?, 16).ok();
+        let (first, complete, last, written_ms) =
+            (Lsn(next()?), Lsn(next()?), Lsn(next()?), next()?);
+        let (node, life) = folders.next()?.split_once('-')?;
+        let life = (node.parse().ok()?, Incarnation(life.parse().ok()?));
+        Some((life, Self { first, written_ms, complete, last, name: name.to_owned() }))
+    }
+
+    /// What it holds.
+    ///
+    /// # Errors
+    /// It is gone or damaged.
+    pub async fn frames(&self, store: &Store) -> Result<Vec<Frame>> {
+        let mut bytes = Bytes::from(wal::unpacked(store, &self.name).await?);
+        let mut frames = Vec::new();
+        while let Some(prefix) = bytes.first_chunk::<4>() {
+            let length = u32::from_le_bytes(*prefix) as usize + 4;
+            if length > bytes.len() {
+                bail!("{} is damaged: the object is truncated", self.name);
+            }
+            let frame = Frame::parse(bytes.split_to(length));
+            frames.push(frame.with_context(|| format!("{} is damaged", self.name))?);
+        }
+        Ok(frames)
+    }
+}
+
+/// What a life has received, by the lives of the others, in order.
+///
+/// # Errors
+/// The store does not answer.
+pub async fn list(
+    store: &Store,
+    life: NodeIncarnation,
+) -> Result<BTreeMap<NodeIncarnation, Vec<Object>>> {
+    let mut found: BTreeMap<NodeIncarnation, Vec<Object>> = BTreeMap::new();
+    for (name, _) in store.list(&folder(life)).await? {
+        if let Some((origin, object)) = Object::parse(&name) {
+            found.entry(origin).or_default().push(object);
+        }
+    }
+    found.values_mut().for_each(|objects| objects.sort());
+    Ok(found)
+}
+
+/// Archives what this node receives.
+pub(super) struct Archive {
+    store: Store,
+    folder: String,
+    /// The last transaction of each life that was archived before.
+    known: BTreeMap<NodeIncarnation, Lsn>,
+    cursors: BTreeMap<NodeIncarnation, SpoolCursor>,
+}
+
+impl Archive {
+    /// Goes on where the store has something of this life already.
+    ///
+    /// # Errors
+    /// The store does not answer.
+    pub(super) async fn new(store: &Store, life: NodeIncarnation) -> Result<Self> {
+        let complete = |objects: &Vec<Object>| objects.iter().map(|object| object.complete).max();
+        let known = list(store, life).await?;
+        let known = known.iter().filter_map(|(life, objects)| Some((*life, complete(objects)?)));
+        Ok(Self {
+            store: store.clone(),
+            folder: folder(life),
+            known: known.collect(),
+            cursors: BTreeMap::new(),
+        })
+    }
+
+    /// Archives what has come since the last time.
+    ///
+    /// # Errors
+    /// The store does not take it, or a spool cannot be read.
+    pub(super) async fn put_new(&mut self, replication: &replication::Handle) -> Result<()> {
+        let received = replication.received();
+        self.cursors.retain(|life, _| received.contains_key(life));
+        for (life, spool) in received {
+            if !self.cursors.contains_key(&life) {
+                // What was applied before is in the WAL, or in the backup with which it begins.
+                let applied = replication.applied().durable().get(life.0);
+                let after = self.known.get(&life).copied().unwrap_or(applied);
+                self.cursors.insert(life, SpoolCursor::after(&spool, after)?);
+            }
+            let Some(cursor) = self.cursors.get_mut(&life) else { continue };
+            let folder = format!("{}/{}-{}", self.folder, life.0, life.1);
+            match cursor.put_new(&self.store, &folder, replication).await {
+                Ok(()) => self.known.insert(life, cursor.complete),
+                // All nodes have applied what is gone.
+                Err(error) if matches!(error.downcast_ref(), Some(SpoolError::Gone { .. })) => {
+                    self.cursors.remove(&life);
+                    self.known.remove(&life)
+                }
+                Err(error) => {
+                    self.cursors.remove(&life);
+                    return Err(error);
+                }
+            };
+        }
+        Ok(())
+    }
+}
+
+/// The archiving position in one spool.
+struct SpoolCursor {
+    spool: Spool,
+    reader: Reader,
+    /// The first frame of a transaction that may still become an orphan.
+    undecided: Option<Frame>,
+    /// Whether the transaction that was read last is an orphan.
+    is_orphan: bool,
+    /// The transaction that was read last, and the last one that was read to its end.
+    last: Lsn,
+    complete: Lsn,
+}
+
+impl SpoolCursor {
+    fn after(spool: &Spool, after: Lsn) -> Result<Self> {
+        let reader = match spool.reader_after(after) {
+            Err(SpoolError::Gone { first_available }) => spool.reader_after(first_available)?,
+            reader => reader?,
+        };
+        let (spool, undecided) = (spool.clone(), None);
+        Ok(Self { spool, reader, undecided, is_orphan: false, last: after, complete: after })
+    }
+
+    /// The next frame that can be archived now.
+    async fn next(&mut self, replication: &replication::Handle) -> Result<Option<Piece>> {
+        loop {
+            let undecided = self.undecided.take().map(|frame| Ok(Piece::Frame(frame)));
+            let next = undecided.or_else(|| self.reader.try_next_piece().transpose());
+            let frame = match next.transpose()? {
+                Some(Piece::Frame(frame)) => frame,
+                Some(Piece::Large(_)) if self.is_orphan => continue,
+                other => return Ok(other),
+            };
+            if let Some(lsn) = frame.commit_lsn() {
+                let verdict = replication.verdict(&self.spool, lsn, &frame).await?;
+                if verdict == Verdict::Wait {
+                    self.undecided = Some(frame);
+                    return Ok(None);
+                }
+                self.is_orphan = verdict == Verdict::Skip;
+            }
+            if !self.is_orphan {
+                return Ok(Some(Piece::Frame(frame)));
+            }
+        }
+    }
+
+    async fn put_new(
+        &mut self,
+        store: &Store,
+        folder: &str,
+        replication: &replication::Handle,
+    ) -> Result<()> {
+        for _ in 0..OBJECTS_AT_ONCE {
+            let (mut first, mut pieces, mut bytes) = (None, Vec::new(), 0);
+            while bytes < OBJECT_BYTES
+                && let Some(piece) = self.next(replication).await?
+            {
+                match &piece {
+                    Piece::Frame(frame) => {
+                        self.last = frame.commit_lsn().unwrap_or(self.last);
+                        if frame.is_last() {
+                            self.complete = self.last;
+                        }
+                        bytes += frame.raw.len() as u64;
+                    }
+                    Piece::Large(large) => bytes += large.unread_bytes(),
+                }
+                first.get_or_insert(self.last);
+                pieces.push(piece);
+            }
+            let Some(first) = first else { break };
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+            let (complete, last) = (self.complete.0, self.last.0);
+            let name = format!("{folder}/{:016X}-{complete:016X}-{last:016X}-{now:X}.zst", first.0);
+            store.put(&name, wal::packed(store, |out| write_pieces(pieces, out)).await?).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Writes frames as the spool has them. Large ones are copied in parts.
+fn write_pieces(pieces: Vec<Piece>, out: &mut dyn Write) -> io::Result<()> {
+    for piece in pieces {
+        match piece {
+            Piece::Frame(frame) => out.write_all(&frame.raw)?,
+            Piece::Large(mut large) => {
+                while let Some(part) = large.next_part()? {
+                    out.write_all(&part)?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_transaction_that_is_begun_anew_comes_behind_its_first_beginning() {
+        let object = |first: u64, complete: u64, last: u64, written: u64| {
+            let name = format!(
+                "received/2-1/3-4/{first:016X}-{complete:016X}-{last:016X}-{written:X}.zst"
+            );
+            let (life, object) = Object::parse(&name).unwrap();
+            assert_eq!(life, (NodeId::new(3).unwrap(), Incarnation(4)));
+            object
+        };
+        let mut objects = [object(9, 9, 12, 0x100), object(9, 7, 9, 0xff), object(1, 7, 9, 0xfe)];
+        objects.sort();
+        assert_eq!(
+            objects.map(|object| (object.first.0, object.last.0)),
+            [(1, 9), (9, 9), (9, 12)]
+        );
+        assert_eq!(Object::parse("received/2-1/3-4/other.txt"), None);
+    }
+}

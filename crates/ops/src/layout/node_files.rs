@@ -1,0 +1,132 @@
+//! Adds a node to a cluster directory, and reads and updates `cluster.json` and the files of a node.
+
+use anyhow::{Context as _, Result, bail};
+use synapsedb_cluster::os::files::{write_atomic, write_json};
+use synapsedb_cluster::os::pid_file;
+use synapsedb_core::ids::{Incarnation, NodeId};
+
+use super::create::{create_node, socket_dir};
+use super::{CLUSTER_FILE, Cluster, Identity, Node, agent_toml, ports};
+
+/// Makes the directory of another node, with the agent's password of `source`, whose server it will be a copy of.
+/// `cluster.json` is not changed: [`save`] does that when the node has its data. What an interrupted call left is used.
+///
+/// # Errors
+/// A port is taken, or the disk refuses.
+pub fn prepare_node(cluster: &Cluster, id: NodeId, source: NodeId) -> Result<Cluster> {
+    if cluster.is_spread() {
+        bail!(
+            "cannot add a local node to the multi-host cluster in {}. Nothing was changed. Create a token with \
+             `synapsedb node token --host HOST`, and join from that host",
+            cluster.data.display()
+        );
+    }
+    let plan = ports::plan(id.get(), cluster.port_base)?;
+    let (_, ports) = *plan.nodes.last().context("a plan has nodes")?;
+    let alone = ports::Plan { nodes: vec![(id, ports)], ..plan };
+    // The endpoints are shared by all nodes.
+    // A node that is catching up has its ports already.
+    let running = pid_file::holder(&cluster.node_dir(id).join("agent.pid")).map(|_| id);
+    let taken = alone.taken(running.as_slice());
+    let shared = [cluster.read_port, cluster.write_port, ports::stats(cluster.port_base)];
+    let own = |port: u16| !shared.contains(&port);
+    let taken: Vec<_> = taken.iter().filter(|taken| own(taken.port)).collect();
+    if !taken.is_empty() {
+        let list: Vec<String> = taken.iter().map(|taken| format!("  {taken}")).collect();
+        bail!(
+            "ports are already in use, nothing was created:\n{}\nstop these processes",
+            list.join("\n")
+        );
+    }
+    let socket_dir = socket_dir(&cluster.data, cluster.cluster_id, id, ports.postgres);
+    let http_token = cluster.http_token.clone();
+    let mut node =
+        Node { id, uuid: uuid::Uuid::new_v4(), ports, socket_dir, host: None, http_token };
+    let dir = cluster.node_dir(id);
+    if let Ok(text) = std::fs::read_to_string(dir.join("identity.json")) {
+        let known: Identity = serde_json::from_str(&text)
+            .with_context(|| format!("{} is corrupt", dir.join("identity.json").display()))?;
+        node.uuid = known.uuid;
+    }
+    let mut grown = cluster.clone();
+    grown.nodes.retain(|known| known.id != id);
+    grown.nodes.push(node.clone());
+    create_node(&grown, &node)?;
+    let password = cluster.node_dir(source).join("secrets/agent.password");
+    let password = std::fs::read(&password)
+        .with_context(|| format!("could not read {}", password.display()))?;
+    write_atomic(&dir.join("secrets/agent.password"), &password, 0o600)?;
+    Ok(grown)
+}
+
+/// Writes `cluster.json`.
+///
+/// # Errors
+/// The disk refuses; the old file is unchanged then.
+pub fn save(cluster: &Cluster) -> Result<()> {
+    write_json(&cluster.data.join(CLUSTER_FILE), cluster, 0o600)
+}
+
+/// Writes a node's `identity.json`.
+///
+/// # Errors
+/// The disk refuses; the old file is unchanged then.
+pub fn write_identity(cluster: &Cluster, identity: &Identity) -> Result<()> {
+    write_json(&cluster.node_dir(identity.node).join("identity.json"), identity, 0o644)
+}
+
+/// Writes into a node's `agent.toml` who the members are now, and leaves the rest as it is.
+///
+/// # Errors
+/// The file is not there, damaged, or cannot be written; it is unchanged then.
+pub fn write_members(cluster: &Cluster, node: NodeId) -> Result<()> {
+    edit_configuration(cluster, node, |text| agent_toml::with_members(text, cluster))
+}
+
+/// Writes into a node's `agent.toml` where PostgreSQL's programs are.
+///
+/// # Errors
+/// As [`write_members`].
+pub fn write_bin_dir(cluster: &Cluster, node: NodeId, dir: &std::path::Path) -> Result<()> {
+    edit_configuration(cluster, node, |text| {
+        let mut document: toml_edit::DocumentMut = text.parse()?;
+        document["postgres"]["bin_dir"] = toml_edit::value(dir.display().to_string());
+        Ok(document.to_string())
+    })
+}
+
+fn edit_configuration(
+    cluster: &Cluster,
+    node: NodeId,
+    edit: impl FnOnce(&str) -> Result<String>,
+) -> Result<()> {
+    let path = cluster.node_dir(node).join("agent.toml");
+    let text = std::fs::read_to_string(&path)
+        .with_context(|| format!("could not read {}", path.display()))?;
+    let text = edit(&text).with_context(|| format!("{} is corrupt", path.display()))?;
+    write_atomic(&path, text.as_bytes(), 0o644)
+}
+
+/// Reads a node's `identity.json`.
+///
+/// # Errors
+/// It is not there or damaged.
+pub fn identity(cluster: &Cluster, node: NodeId) -> Result<Identity> {
+    let path = cluster.node_dir(node).join("identity.json");
+    let text = std::fs::read_to_string(&path)
+        .with_context(|| format!("could not read {}", path.display()))?;
+    serde_json::from_str(&text).with_context(|| format!("{} is corrupt", path.display()))
+}
+
+impl Node {
+    /// Who it is in its first life.
+    pub fn first_identity(&self, cluster: &Cluster) -> Identity {
+        Identity {
+            cluster_id: cluster.cluster_id,
+            node: self.id,
+            uuid: self.uuid,
+            incarnation: Incarnation::FIRST,
+            restored: cluster.restored,
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Applies a `TRUNCATE` on the slow path. It removes the rows that its writer had seen, and keeps rows that were
+//! written concurrently.
+
+use synapsedb_core::change::{Change, Value};
+use synapsedb_core::history::{Digest, WriteScope, Writer};
+use synapsedb_core::version::RowVersion;
+use synapsedb_pg::quote;
+
+use super::conflict_log::Conflict;
+use super::{ChangeError, ChangeResult, statement};
+use crate::apply::delivery::sql_bound;
+use crate::apply::session::Parameter;
+use crate::apply::truncate::{table_list, truncate_statement};
+use crate::apply::worker::ApplyWorker;
+use crate::recent::truncated;
+
+/// The code with which PostgreSQL refuses to truncate a table to which others refer.
+const REFERENCED: &str = "0A000";
+/// The code for insufficient privileges.
+const DENIED: &str = "42501";
+
+impl ApplyWorker<'_> {
+    pub(super) async fn truncate_row_by_row(&mut self, relations: &[u32]) -> ChangeResult<()> {
+        let plans = self.truncated(relations).await?;
+        let Some(tables) = table_list(&self.plans, &plans) else { return Ok(()) };
+        self.query(&format!("lock table {tables} in access exclusive mode"), &[]).await?;
+        // Many rows may be looked at.
+        self.session.limit_statements(0)?;
+        for plan in &plans {
+            let relations = relations.to_vec();
+            let (cascade, restart_identity) = (false, false);
+            let all = Change::Truncate { relations, cascade, restart_identity };
+            self.record_in_history(*plan, &all);
+        }
+        self.await_decoded().await?;
+        if self.has_seen_all() {
+            self.query("savepoint emptied", &[]).await?;
+            let truncate = truncate_statement(&mut self.session, &self.plans, &plans, &tables);
+            match self.query(&truncate, &[]).await {
+                // A table refers to them that the truncate did not name, such as an unlogged one; or no single owner
+                // may truncate all of them.
+                Err(ChangeError::Row { sqlstate: Some(code), .. })
+                    if code == REFERENCED || code == DENIED =>
+                {
+                    self.query("rollback to savepoint emptied", &[]).await?;
+                    for plan in plans {
+                        self.delete_where(plan, "true", &[]).await?;
+                    }
+                }
+                answer => drop(answer?),
+            }
+            return Ok(self.session.limit_statements(self.recent.node.config.row_timeout_ms)?);
+        }
+        let header =
+            self.cursor.header().ok_or_else(|| ChangeError::row("no transaction is open"))?;
+        let bound = self.seen_until(&self.recent.history(), header, WriteScope::Row);
+        for plan in plans {
+            self.empty(plan, &sql_bound(bound)).await?;
+        }
+        Ok(self.session.limit_statements(self.recent.node.config.row_timeout_ms)?)
+    }
+
+    /// The latest write on a row that was taken away by a truncate which the open transaction had not seen: an earlier
+    /// one must not bring the row back here alone.
+    pub(super) async fn truncated_write(
+        &mut self,
+        plan: usize,
+        row: Digest,
+    ) -> ChangeResult<Option<RowVersion>> {
+        let (Some(header), Some(keys)) = (self.cursor.header(), &self.plans[plan].keys) else {
+            return Ok(None);
+        };
+        let writer = Writer { version: self.incoming()?, vector: &header.vector };
+        let (table, mut latest) = (keys.table, None);
+        let taken_away = self.recent.history().taken_away(table, &writer);
+        for taken in taken_away {
+            let writers =
+                truncated::writers(self.recent, table, self.plans[plan].spool_table(), taken).await;
+            latest = latest.max(writers.map_err(ChangeError::from)?.of(row));
+        }
+        Ok(latest)
+    }
+
+    async fn delete_where(
+        &mut self,
+        plan: usize,
+        condition: &str,
+        parameters: &[Parameter<'_>],
+    ) -> ChangeResult<()> {
+        let described = &self.plans[plan];
+        let sql = format!(
+            "delete from only {} as t where {condition}{}",
+            described.table(),
+            described.guard()
+        );
+        self.query_table(plan, &sql, parameters, 0).await.map(drop)
+    }
+
+    /// Deletes the rows of a locked table whose writers the truncate had seen.
+    async fn empty(&mut self, plan: usize, bound: &str) -> ChangeResult<()> {
+        let table = self.plans[plan].table().to_owned();
+        let mut seen = self.plans[plan].seen("$1::timestamptz");
+        if self.plans[plan].keys.is_none() {
+            // Of a row without a key nothing tells who had written it before its table was rewritten.
+            let name = quote::literal(&table);
+            seen = format!(
+                "({seen} or t.xmin = any (synapsedb.rewriters({name}::pg_catalog.regclass)))"
+            );
+        }
+        let parameters = [Parameter::Text(bound.as_bytes())];
+        self.delete_where(plan, &seen, &parameters).await?;
+        if self.plans[plan].keys.is_none() {
+            return Ok(());
+        }
+        let rest = statement::read(&self.plans[plan], "true");
+        let rest = self.read_all(plan, &rest).await?;
+        let mut survivors = 0;
+        for row in rest {
+            if row.concurrent {
+                survivors += 1;
+                let conflict = Conflict::new("truncate", "keep_local").local(Some(&row));
+                let key: Vec<Value<'_>> = row.tuple();
+                self.log(plan, conflict.remote(&key)).await?;
+            } else {
+                self.delete_here(plan, &row.tuple()).await?;
+            }
+        }
+        tracing::info!(%table, survivors, "TRUNCATE kept rows that were written concurrently");
+        Ok(())
+    }
+}

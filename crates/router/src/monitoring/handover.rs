@@ -1,0 +1,63 @@
+//! The router operations with which an agent hands its clients over to its replacement.
+
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use super::Handle;
+use crate::servers::workers::AdminCommand;
+use crate::wire::handover::{self, Clients};
+
+/// A transaction, or a login, that takes longer is a long one.
+const SHORT: Duration = Duration::from_millis(100);
+/// How long a moment without a long transaction is waited for.
+const CALM_WITHIN: Duration = Duration::from_secs(10);
+/// How long the transactions may take that are open then. The others rather wait than that one fails.
+const ENDED_WITHIN: Duration = Duration::from_secs(10);
+const LOOKED_EVERY: Duration = Duration::from_millis(3);
+
+impl Handle {
+    /// Takes each client out when its transaction has ended. Those that are out wait for the others, so it begins when
+    /// only short transactions are open.
+    pub async fn hand_over(&self) -> Clients {
+        let (overview, asked) = (&self.overview, Instant::now());
+        while asked.elapsed() < CALM_WITHIN
+            && overview.workers.order(&AdminCommand::Lasting(SHORT)).await > 0
+        {
+            sleep(SHORT / 4).await;
+        }
+        overview.cluster.handover.begun.cancel();
+        let (begun, admission) = (Instant::now(), &overview.admission);
+        // By its answer a worker has left its listeners.
+        overview.workers.look().await;
+        while begun.elapsed() < ENDED_WITHIN {
+            sleep(LOOKED_EVERY).await;
+            if admission.clients.taken() == 0
+                && (admission.startups.taken() == 0 || begun.elapsed() > 2 * SHORT)
+            {
+                break;
+            }
+        }
+        if admission.clients.taken() > 0 {
+            overview.workers.order(&AdminCommand::Kill(None)).await;
+            // They are told so.
+            sleep(SHORT).await;
+        }
+        overview.cluster.handover.take()
+    }
+
+    /// Serves the clients that the former agent of this node has left, if it has.
+    pub fn take_over(&self, node: Uuid) {
+        let workers = self.overview.workers.clone();
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) =
+                handover::receive(node, |ticket, client| workers.adopt(ticket, client))
+            {
+                tracing::warn!(
+                    "could not take over all clients from the previous agent: {error:#}"
+                );
+            }
+        });
+    }
+}

@@ -1,0 +1,203 @@
+//! Monitoring and administration of the router: the admin console, statistics and metrics.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use arc_swap::Guard;
+use parking_lot::Mutex;
+use synapsedb_core::ids::NodeId;
+
+use crate::api;
+use crate::config::reload::{ActiveConfig, Reloader};
+use crate::config::{Config, Endpoint, WithoutMajority};
+use crate::login::Admission;
+use crate::metrics::Metrics;
+use crate::route::cluster::Cluster;
+use crate::route::permit::Permit;
+use crate::servers::backends::Backends;
+use crate::servers::workers::{AdminCommand, Workers};
+use snapshot::Snapshot;
+
+pub(crate) mod console;
+pub(crate) mod exposition;
+mod handover;
+pub(crate) mod snapshot;
+pub mod stats;
+
+/// What there is to be seen of this agent's router.
+pub(crate) struct Overview {
+    config: ActiveConfig,
+    pub(crate) reloader: Reloader,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) workers: Arc<Workers>,
+    pub(crate) admission: Arc<Admission>,
+    /// What each worker has said last of what goes on.
+    snapshots: Vec<Mutex<Snapshot>>,
+    /// The most clients that were seen at once, by endpoint.
+    most_clients: [AtomicU64; Endpoint::COUNT],
+}
+
+impl Overview {
+    pub(crate) fn new(
+        reloader: Reloader,
+        cluster: Arc<Cluster>,
+        metrics: Arc<Metrics>,
+        workers: Arc<Workers>,
+        admission: Arc<Admission>,
+    ) -> Self {
+        Self {
+            config: reloader.config.clone(),
+            reloader,
+            cluster,
+            metrics,
+            snapshots: (0..workers.count()).map(|_| Mutex::default()).collect(),
+            workers,
+            admission,
+            most_clients: Default::default(),
+        }
+    }
+
+    /// The configuration that is in force at this moment.
+    pub(crate) fn config(&self) -> Guard<Arc<Config>> {
+        self.config.load()
+    }
+
+    /// What the workers have said last.
+    pub(crate) fn snapshots(&self) -> Vec<Snapshot> {
+        let read = |slot: &Mutex<Snapshot>| slot.lock().clone();
+        self.snapshots.iter().map(read).collect()
+    }
+
+    /// What the workers say now.
+    pub(crate) async fn look(&self) -> Vec<Snapshot> {
+        self.workers.look().await;
+        self.snapshots()
+    }
+
+    /// A worker says what goes on.
+    pub(crate) fn publish(&self, worker: u16, snapshot: Snapshot) {
+        let slot = &self.snapshots[usize::from(worker)];
+        *slot.lock() = snapshot;
+        if worker == 0 {
+            self.note_most_clients();
+        }
+    }
+
+    /// Looks how many clients there are.
+    fn note_most_clients(&self) {
+        let mut clients = [0; Endpoint::COUNT];
+        for slot in &self.snapshots {
+            let snapshot = slot.lock();
+            for session in &snapshot.sessions {
+                clients[session.client.endpoint as usize] += 1;
+            }
+        }
+        for endpoint in self.config().endpoints() {
+            self.note_most(endpoint, clients[endpoint as usize]);
+        }
+    }
+
+    /// The most clients that were seen at once on an endpoint.
+    fn note_most(&self, endpoint: Endpoint, clients: u64) -> u64 {
+        let most = &self.most_clients[endpoint as usize];
+        most.fetch_max(clients, Ordering::Relaxed).max(clients)
+    }
+}
+
+/// Reads the router's status.
+#[derive(Clone)]
+pub struct Handle {
+    pub(crate) overview: Arc<Overview>,
+    pub(crate) read_listen: SocketAddr,
+    pub(crate) write_listen: SocketAddr,
+    pub(crate) split_listen: Option<SocketAddr>,
+}
+
+impl Handle {
+    /// Where the read endpoint listens.
+    pub fn read_address(&self) -> SocketAddr {
+        self.read_listen
+    }
+
+    /// Where the write endpoint listens.
+    pub fn write_address(&self) -> SocketAddr {
+        self.write_listen
+    }
+
+    /// Where the split endpoint listens, if there is one.
+    pub fn split_address(&self) -> Option<SocketAddr> {
+        self.split_listen
+    }
+
+    /// No transaction of the write endpoints begins here for at most so long, or until [`Handle::let_writes_go`].
+    pub fn hold_writes(&self, holder: u64, at_most: Duration) {
+        self.overview.cluster.write_pause.begin(holder, at_most);
+    }
+
+    /// They begin again, if this one holds them up.
+    pub fn let_writes_go(&self, holder: u64) {
+        self.overview.cluster.write_pause.end(holder);
+    }
+
+    /// How many transactions of the write endpoints are open on a node, of clients of this agent.
+    pub async fn writing_at(&self, node: NodeId) -> u64 {
+        self.overview.workers.order(&AdminCommand::Writing(node)).await
+    }
+
+    /// The same of all endpoints.
+    pub async fn working_at(&self, node: NodeId) -> u64 {
+        self.overview.workers.order(&AdminCommand::Working(node)).await
+    }
+
+    /// To which node writes may pass. None do until it is given.
+    pub fn permit(&self) -> &Permit {
+        &self.overview.cluster.permit
+    }
+
+    /// Whether writes are to go on when the lease cannot be renewed.
+    pub fn writes_without_majority(&self) -> bool {
+        self.overview.config().without_majority == WithoutMajority::Write
+    }
+
+    /// Whether all attempts to connect to a node's server have been failing.
+    pub fn cannot_reach(&self, node: NodeId) -> bool {
+        self.overview.workers.outages.has(node)
+    }
+
+    /// Whether a node's agent says that its server has ended or does not answer.
+    pub fn server_has_failed(&self, node: NodeId) -> bool {
+        self.overview.cluster.server_has_failed(node)
+    }
+
+    /// Its sessions on servers.
+    pub fn backends(&self) -> &Backends {
+        &self.overview.workers.backends
+    }
+
+    /// What goes on, as of at most a second ago.
+    pub fn status(&self) -> api::Status {
+        let overview = &self.overview;
+        let snapshots = overview.snapshots();
+        let sessions = snapshots.iter().flat_map(|snapshot| &snapshot.sessions);
+        let open = sessions.filter(|session| session.server.is_some() && session.pin.is_none());
+        let oldest = open.filter_map(|session| session.asked).max().unwrap_or_default();
+        api::Status {
+            read_listen: self.read_listen.to_string(),
+            write_listen: self.write_listen.to_string(),
+            split_listen: self.split_listen.map(|address| address.to_string()),
+            tls: overview.admission.tls.is_some(),
+            primary: overview.cluster.state.borrow().primary.map(NodeId::get),
+            pool_mode: overview.config().pool_mode,
+            clients: overview.admission.clients.taken(),
+            clients_max: overview.config().clients_max,
+            endpoints: snapshot::endpoints(overview, &snapshots),
+            pools: snapshot::pools(&snapshots),
+            draining: overview.cluster.draining.is_cancelled(),
+            oldest_transaction_ms: oldest.as_millis() as u64,
+            totals: overview.metrics.totals(),
+        }
+    }
+}

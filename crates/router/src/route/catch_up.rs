@@ -1,0 +1,150 @@
+//! Finds a node that has applied the changes that a transaction must see, waiting for one until the deadline.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::version::VersionVector;
+use tokio::time::{Instant, timeout};
+
+use super::Routes;
+use super::choose::RouteError;
+use super::token::{self, ReadState};
+use super::visibility::{self, PollError, Positions};
+use crate::config::Consistency;
+use crate::servers::dial::Address;
+
+/// So much earlier than all others the node that is preferred is asked.
+const HEAD_START: Duration = Duration::from_millis(20);
+/// How many sessions of one worker wait at other nodes at once; the others wait for one of these.
+pub(crate) const WAITS_MAX: usize = 24;
+
+/// The nodes on which a transaction may begin.
+pub(crate) enum Placement {
+    /// At this node, or at any other that may be read from.
+    Preferred(Rc<Address>),
+    /// At this node only.
+    Only(Rc<Address>),
+}
+
+/// The node for a transaction that may not begin anywhere: the first that shows all that must be seen.
+///
+/// # Errors
+/// None shows it within the time, or a member that must be heard says nothing.
+pub(crate) async fn find(
+    routes: &Rc<Routes>,
+    reading: &ReadState,
+    place: Placement,
+    deadline: Instant,
+) -> Result<Rc<Address>, RouteError> {
+    let positions = routes.query_positions().await;
+    let (preferred, mut others) = match place {
+        Placement::Preferred(address) => {
+            let others = routes.readers_but(address.node);
+            (address, others)
+        }
+        Placement::Only(address) => (address, Vec::new()),
+    };
+    let sight = RequiredPositions::new(routes, reading, &positions)?;
+    let first = preferred.node;
+    if sight.at(preferred.node).is_empty() {
+        return Ok(preferred);
+    }
+    let ask = |address: Rc<Address>| {
+        let target = sight.at(address.node);
+        async move {
+            let outcome = wait_for_position(routes, address.node, target, deadline).await;
+            outcome.map(|()| Rc::clone(&address)).map_err(|why| (address.node, why.to_string()))
+        }
+    };
+    let mut asked = FuturesUnordered::new();
+    asked.push(ask(preferred));
+    let mut lacking = Vec::new();
+    loop {
+        let next = match others.is_empty() {
+            true => asked.next().await,
+            false => match timeout(HEAD_START, asked.next()).await {
+                Ok(Some(Ok(address))) => return Ok(address),
+                Ok(Some(Err(why))) => {
+                    lacking.push(why);
+                    asked.extend(std::mem::take(&mut others).into_iter().map(ask));
+                    continue;
+                }
+                Ok(None) | Err(_) => {
+                    asked.extend(std::mem::take(&mut others).into_iter().map(ask));
+                    continue;
+                }
+            },
+        };
+        match next {
+            Some(Ok(address)) => return Ok(address),
+            Some(Err(why)) => lacking.push(why),
+            None => {
+                lacking.sort();
+                return Err(RouteError::Stale(token::to_text(&sight.at(first)), lacking));
+            }
+        }
+    }
+}
+
+/// The commit positions that a transaction must see.
+struct RequiredPositions {
+    /// By the session's token.
+    token: VersionVector,
+    /// Where the session was, and what it can have seen there.
+    left: Option<(NodeId, VersionVector)>,
+    /// Because somebody was told of it.
+    acknowledged: VersionVector,
+}
+
+impl RequiredPositions {
+    fn new(
+        routes: &Routes,
+        reading: &ReadState,
+        positions: &Positions,
+    ) -> Result<Self, RouteError> {
+        let acknowledged = match reading.consistency {
+            Consistency::Eventual | Consistency::Session => VersionVector::new(),
+            Consistency::Global => {
+                let writers = visibility::writers(&routes.cluster.state.borrow());
+                visibility::everything(&writers, positions).map_err(RouteError::PositionsUnknown)?
+            }
+        };
+        let left = reading.home.map(|home| (home, visibility::seen_at(home, positions)));
+        let token =
+            visibility::in_commits(&reading.token, positions, &routes.cluster.view.borrow());
+        Ok(Self { token, left, acknowledged })
+    }
+
+    /// As a node must show it. What was acknowledged there is visible there, and so is what was seen there.
+    fn at(&self, node: NodeId) -> VersionVector {
+        let mut target = self.acknowledged.clone();
+        target.remove(node);
+        target.merge(&self.token);
+        if let Some((_, seen)) = self.left.as_ref().filter(|(home, _)| *home != node) {
+            target.merge(seen);
+        }
+        target
+    }
+}
+
+/// Waits until a node shows all of the target.
+async fn wait_for_position(
+    routes: &Routes,
+    node: NodeId,
+    target: VersionVector,
+    deadline: Instant,
+) -> anyhow::Result<()> {
+    let Some(replication) = &routes.cluster.replication else {
+        anyhow::bail!(PollError::NoReplication);
+    };
+    let _place = match node == routes.cluster.own {
+        true => None,
+        // It is never closed.
+        false => routes.waits.acquire().await.ok(),
+    };
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    Ok(replication.wait_for_position(node, target, timeout).await?)
+}

@@ -1,0 +1,78 @@
+//! Pauses new writes during a switchover.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+
+/// Shared by the workers of an agent. The holder may fail before it resumes writes, so every pause has a timeout.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WritePause {
+    /// The number of the time that is running; 0 for none.
+    running: Arc<AtomicU64>,
+    last: Arc<AtomicU64>,
+    /// Who has begun the last one.
+    holder: Arc<AtomicU64>,
+    over: Arc<Notify>,
+}
+
+impl WritePause {
+    /// Whether no write may begin.
+    pub(crate) fn is_on(&self) -> bool {
+        self.running.load(Ordering::Relaxed) != 0
+    }
+
+    /// From now on none may, for at most so long. Only inside of a runtime of Tokio.
+    pub(crate) fn begin(&self, holder: u64, at_most: Duration) {
+        self.holder.store(holder, Ordering::Relaxed);
+        let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
+        self.running.store(number, Ordering::Relaxed);
+        let pause = self.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(at_most).await;
+            // Another time may have begun since.
+            let ended =
+                pause.running.compare_exchange(number, 0, Ordering::Relaxed, Ordering::Relaxed);
+            if ended.is_ok() {
+                pause.over.notify_waiters();
+            }
+        });
+    }
+
+    /// They may again, unless somebody else holds them up by now.
+    pub(crate) fn end(&self, holder: u64) {
+        if self.holder.load(Ordering::Relaxed) == holder {
+            self.running.store(0, Ordering::Relaxed);
+            self.over.notify_waiters();
+        }
+    }
+
+    /// Told when they may, from the moment on at which this is polled or enabled.
+    pub(crate) fn over(&self) -> Notified<'_> {
+        self.over.notified()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_time_ends_by_itself_and_does_not_end_the_next_one() {
+        let (pause, soon) = (WritePause::default(), Duration::from_millis(1));
+        pause.begin(1, soon);
+        while pause.is_on() {
+            tokio::time::sleep(soon).await;
+        }
+        pause.begin(1, soon);
+        pause.begin(2, Duration::from_secs(3600));
+        tokio::time::sleep(soon * 20).await;
+        assert!(pause.is_on());
+        pause.end(1);
+        assert!(pause.is_on(), "somebody else has begun since");
+        pause.end(2);
+        assert!(!pause.is_on());
+    }
+}

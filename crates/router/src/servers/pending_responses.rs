@@ -1,0 +1,515 @@
+//! Tracks the outstanding responses of a server connection in order, so that responses to the router's own messages are
+//! not forwarded to the client. No I/O.
+
+use std::collections::VecDeque;
+
+/// A prepared statement of the router, by its number; the unnamed statement has none.
+pub(crate) type StatementId = u64;
+
+/// One outstanding response. Only responses that must be distinguished, or that end a cycle, have an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PendingResponse {
+    /// ParseComplete that the client waits for, of a statement that gets a name.
+    Parse(StatementId),
+    /// ParseComplete that the client waits for, of the unnamed statement.
+    Unnamed,
+    /// ParseComplete of a statement that the router prepared anew.
+    Injected(Option<StatementId>),
+    /// ParseComplete or CloseComplete of a statement that is there for one answer only.
+    Answer,
+    /// ParseComplete of a statement that stands for the client's, which the server has.
+    Faked,
+    /// The error of a Parse whose name is taken.
+    Taken,
+    /// ParseComplete or CloseComplete that the client waits for, and that changes nothing here.
+    Plain,
+    /// CloseComplete that the client waits for, which takes a name from a statement.
+    Closed,
+    /// CloseComplete of a statement that the router dropped.
+    Evicted(StatementId),
+    /// CloseComplete between extended messages and a Query that no Sync parts.
+    Fence,
+    /// CloseComplete in front of the answers to a marker.
+    Marker,
+    /// ReadyForQuery of the router's own Sync.
+    HiddenSync,
+    /// ReadyForQuery of the router's own Query, whose entire response is hidden.
+    Prelude,
+    /// The end of a COPY from the client; nothing answers it.
+    CopyEnd,
+    /// ReadyForQuery of a Sync.
+    Sync,
+    /// ReadyForQuery of a Query or FunctionCall.
+    Query,
+}
+
+/// What becomes of a ParseComplete or CloseComplete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// The client gets it.
+    Pass,
+    /// It was asked for by the router.
+    Swallow,
+}
+
+/// A message that gets no response because it failed or the server skipped it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SkippedMessage {
+    /// The server was to prepare or drop this statement.
+    Statement(StatementId),
+    /// The client has given a name to a statement, or taken one.
+    Name,
+    /// It has tried to give one that is taken.
+    Taken,
+    /// The unnamed statement was to be prepared, for the client or, unknown to it, again.
+    Unnamed { by_client: bool },
+}
+
+/// The effect of a ParseComplete or CloseComplete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Completion {
+    pub(crate) verdict: Verdict,
+    /// A name of the client's has another meaning now, or none.
+    pub(crate) is_name: bool,
+    /// A statement of the router's is there now, or is not.
+    pub(crate) statement: Option<(StatementId, bool)>,
+}
+
+/// The outstanding responses of one server connection.
+#[derive(Debug, Default)]
+pub(crate) struct PendingResponses {
+    due: VecDeque<PendingResponse>,
+    /// Those of them that prepare the unnamed statement.
+    unnamed: usize,
+    /// Requests whose end was sent.
+    request: u64,
+    /// Entries of `due` that end with ReadyForQuery.
+    cycles: usize,
+    /// The server has reported an error and skips everything up to the next Sync.
+    skipping: bool,
+    /// What comes answers a marker, up to its CommandComplete.
+    marking: bool,
+    /// The server takes CopyData and ignores Sync, up to the next CopyDone or CopyFail.
+    copying: bool,
+}
+
+impl PendingResponses {
+    pub(crate) fn parse(&mut self, id: StatementId) {
+        self.due.push_back(PendingResponse::Parse(id));
+    }
+
+    pub(crate) fn parse_unnamed(&mut self) {
+        self.due.push_back(PendingResponse::Unnamed);
+        self.unnamed += 1;
+    }
+
+    pub(crate) fn injected(&mut self, id: Option<StatementId>) {
+        self.due.push_back(PendingResponse::Injected(id));
+        self.unnamed += usize::from(id.is_none());
+    }
+
+    pub(crate) fn answer(&mut self) {
+        self.due.push_back(PendingResponse::Answer);
+    }
+
+    pub(crate) fn faked(&mut self) {
+        self.due.push_back(PendingResponse::Faked);
+    }
+
+    /// A Parse was sent whose name is taken.
+    pub(crate) fn taken(&mut self) {
+        self.due.push_back(PendingResponse::Taken);
+    }
+
+    /// A Parse or Close was sent that changes nothing which is followed here.
+    pub(crate) fn plain(&mut self) {
+        self.due.push_back(PendingResponse::Plain);
+    }
+
+    /// A Close that takes a name from a statement was sent.
+    pub(crate) fn closed(&mut self) {
+        self.due.push_back(PendingResponse::Closed);
+    }
+
+    /// A Close of one of the router's statements was sent.
+    pub(crate) fn evicted(&mut self, id: StatementId) {
+        self.due.push_back(PendingResponse::Evicted(id));
+    }
+
+    /// How often the unnamed statement is still to be prepared.
+    pub(crate) fn unnamed(&self) -> usize {
+        self.unnamed
+    }
+
+    /// The number of the request that is being sent.
+    pub(crate) fn request(&self) -> u64 {
+        self.request
+    }
+
+    /// A Close of nothing was sent in front of a Query. If it is not answered, an error was not the Query's.
+    pub(crate) fn fence(&mut self) {
+        self.due.push_back(PendingResponse::Fence);
+    }
+
+    /// Close, Bind and Execute of a marker were sent.
+    pub(crate) fn marker(&mut self) {
+        self.due.push_back(PendingResponse::Marker);
+    }
+
+    /// A Sync of the router's own was sent: its cycle is none of the client's.
+    pub(crate) fn hidden_sync(&mut self) {
+        self.due.push_back(PendingResponse::HiddenSync);
+        self.request += 1;
+    }
+
+    /// A Query of the router's own was sent while no request of the client was in progress.
+    pub(crate) fn prelude(&mut self) {
+        self.due.retain(|due| *due != PendingResponse::CopyEnd);
+        self.due.push_back(PendingResponse::Prelude);
+        self.request += 1;
+    }
+
+    /// Whether the server responds to such a Query.
+    pub(crate) fn is_prelude(&self) -> bool {
+        self.due.front() == Some(&PendingResponse::Prelude)
+    }
+
+    /// Whether what comes answers a marker.
+    pub(crate) fn is_marking(&self) -> bool {
+        self.marking
+    }
+
+    /// The CommandComplete of a marker came.
+    pub(crate) fn marked(&mut self) {
+        self.marking = false;
+    }
+
+    /// Whether the server works on a cycle of the router's own.
+    pub(crate) fn is_hidden(&self) -> bool {
+        let ends = |due: &&PendingResponse| {
+            matches!(
+                due,
+                PendingResponse::Sync | PendingResponse::Query | PendingResponse::HiddenSync
+            )
+        };
+        self.due.iter().find(ends) == Some(&PendingResponse::HiddenSync)
+    }
+
+    pub(crate) fn query(&mut self) {
+        self.due.push_back(PendingResponse::Query);
+        self.cycles += 1;
+        self.request += 1;
+    }
+
+    pub(crate) fn sync(&mut self) {
+        self.request += 1;
+        if !self.copying {
+            self.due.push_back(PendingResponse::Sync);
+            self.cycles += 1;
+        }
+    }
+
+    /// CopyDone or CopyFail was sent. Whether a Sync must follow it, for the COPY came by Execute.
+    pub(crate) fn copy_end(&mut self) -> bool {
+        if self.copying {
+            self.copying = false;
+            return self.cycles == 0;
+        }
+        self.due.push_back(PendingResponse::CopyEnd);
+        false
+    }
+
+    /// Whether nothing is due, and the server waits for no data.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.cycles == 0 && !self.copying
+    }
+
+    /// Whether the server waits for the client's data.
+    pub(crate) fn is_copying(&self) -> bool {
+        self.copying
+    }
+
+    /// How many ReadyForQuery are due.
+    pub(crate) fn cycles(&self) -> usize {
+        self.cycles
+    }
+
+    /// Whether the statement that the server works on came by a Query.
+    pub(crate) fn is_simple(&self) -> bool {
+        let ends = |due: &&PendingResponse| {
+            matches!(
+                due,
+                PendingResponse::Sync
+                    | PendingResponse::Query
+                    | PendingResponse::HiddenSync
+                    | PendingResponse::Fence
+            )
+        };
+        self.due.iter().find(ends) == Some(&PendingResponse::Query)
+    }
+
+    /// A ParseComplete or CloseComplete came.
+    pub(crate) fn completed(&mut self) -> Completion {
+        let done = |verdict| Completion { verdict, is_name: false, statement: None };
+        // The server ignores the end of a COPY that has failed.
+        while self.due.front() == Some(&PendingResponse::CopyEnd) {
+            self.due.pop_front();
+        }
+        let Some(&due) = self.due.front() else { return done(Verdict::Pass) };
+        let done = match due {
+            PendingResponse::Parse(id) => {
+                Completion { is_name: true, statement: Some((id, true)), ..done(Verdict::Pass) }
+            }
+            PendingResponse::Faked | PendingResponse::Closed => {
+                Completion { is_name: true, ..done(Verdict::Pass) }
+            }
+            PendingResponse::Unnamed | PendingResponse::Plain | PendingResponse::Taken => {
+                done(Verdict::Pass)
+            }
+            PendingResponse::Injected(id) => {
+                Completion { statement: id.map(|id| (id, true)), ..done(Verdict::Swallow) }
+            }
+            PendingResponse::Evicted(id) => {
+                Completion { statement: Some((id, false)), ..done(Verdict::Swallow) }
+            }
+            PendingResponse::Answer | PendingResponse::Fence => done(Verdict::Swallow),
+            PendingResponse::Marker => {
+                self.marking = true;
+                done(Verdict::Swallow)
+            }
+            // Not asked for: the server's own affair.
+            PendingResponse::CopyEnd
+            | PendingResponse::Sync
+            | PendingResponse::Query
+            | PendingResponse::HiddenSync
+            | PendingResponse::Prelude => {
+                return done(Verdict::Pass);
+            }
+        };
+        self.due.pop_front();
+        self.unnamed -=
+            usize::from(matches!(due, PendingResponse::Unnamed | PendingResponse::Injected(None)));
+        done
+    }
+
+    /// An ErrorResponse came.
+    pub(crate) fn failed(&mut self) {
+        (self.copying, self.marking) = (false, false);
+        self.skipping = !self.is_simple();
+    }
+
+    /// CopyInResponse or CopyBothResponse came: the server ignores the Syncs that were sent in front of the data.
+    pub(crate) fn copy_begins(&mut self) {
+        let mut kept = VecDeque::with_capacity(self.due.len());
+        let mut ended = false;
+        for due in self.due.drain(..) {
+            match due {
+                PendingResponse::CopyEnd if !ended => ended = true,
+                PendingResponse::Sync if !ended => self.cycles -= 1,
+                PendingResponse::Parse(_)
+                | PendingResponse::Unnamed
+                | PendingResponse::Injected(_)
+                | PendingResponse::Answer
+                | PendingResponse::Faked
+                | PendingResponse::Plain
+                | PendingResponse::Taken
+                | PendingResponse::Closed
+                | PendingResponse::Evicted(_)
+                | PendingResponse::Fence
+                | PendingResponse::Marker
+                | PendingResponse::HiddenSync
+                | PendingResponse::Prelude
+                | PendingResponse::CopyEnd
+                | PendingResponse::Sync
+                | PendingResponse::Query => kept.push_back(due),
+            }
+        }
+        self.due = kept;
+        self.copying = !ended;
+    }
+
+    /// ReadyForQuery came: what the server has not done is given to `lost`, in order. Whether the client waits for it.
+    pub(crate) fn ready(&mut self, mut lost: impl FnMut(SkippedMessage)) -> bool {
+        self.marking = false;
+        let skipping = std::mem::take(&mut self.skipping);
+        // After an error in an extended cycle a Query is skipped like everything else, up to the Sync.
+        let wants_sync = skipping && self.due.contains(&PendingResponse::Sync);
+        while let Some(due) = self.due.pop_front() {
+            match due {
+                PendingResponse::HiddenSync | PendingResponse::Prelude => return false,
+                PendingResponse::Sync => {
+                    self.cycles -= 1;
+                    return true;
+                }
+                PendingResponse::Query => {
+                    self.cycles -= 1;
+                    if !wants_sync {
+                        return true;
+                    }
+                }
+                PendingResponse::Parse(id) => {
+                    lost(SkippedMessage::Name);
+                    lost(SkippedMessage::Statement(id));
+                }
+                PendingResponse::Faked | PendingResponse::Closed => lost(SkippedMessage::Name),
+                PendingResponse::Taken => lost(SkippedMessage::Taken),
+                PendingResponse::Unnamed | PendingResponse::Injected(None) => {
+                    self.unnamed -= 1;
+                    lost(SkippedMessage::Unnamed { by_client: due == PendingResponse::Unnamed });
+                }
+                PendingResponse::Injected(Some(id)) | PendingResponse::Evicted(id) => {
+                    lost(SkippedMessage::Statement(id))
+                }
+                PendingResponse::Answer | PendingResponse::Plain | PendingResponse::Fence => {}
+                PendingResponse::Marker | PendingResponse::CopyEnd => {}
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lost(expected: &mut PendingResponses) -> Vec<StatementId> {
+        let mut lost = Vec::new();
+        expected.ready(|one| {
+            if let SkippedMessage::Statement(id) = one {
+                lost.push(id);
+            }
+        });
+        lost
+    }
+
+    #[test]
+    fn answers_to_messages_of_the_router_are_told_apart() {
+        let mut expected = PendingResponses::default();
+        expected.faked();
+        expected.injected(Some(7));
+        expected.parse(8);
+        expected.evicted(5);
+        expected.plain();
+        expected.sync();
+        let verdicts = std::array::from_fn(|_| expected.completed().verdict);
+        assert_eq!(
+            verdicts,
+            [
+                Verdict::Pass,
+                Verdict::Swallow,
+                Verdict::Pass,
+                Verdict::Swallow,
+                Verdict::Pass,
+                Verdict::Pass
+            ]
+        );
+        assert_eq!((lost(&mut expected), expected.cycles()), (vec![], 0));
+    }
+
+    #[test]
+    fn an_error_skips_to_the_next_sync() {
+        let mut expected = PendingResponses::default();
+        expected.injected(Some(1));
+        expected.parse(2);
+        assert_eq!(expected.completed().verdict, Verdict::Swallow);
+        expected.failed();
+        expected.query();
+        expected.sync();
+        expected.parse(3);
+        expected.sync();
+        assert_eq!(lost(&mut expected), [2]);
+        assert_eq!(expected.cycles(), 1);
+        assert_eq!(expected.completed().verdict, Verdict::Pass);
+        assert_eq!((lost(&mut expected), expected.cycles()), (vec![], 0));
+    }
+
+    #[test]
+    fn a_query_behind_an_error_is_passed_over_up_to_the_sync() {
+        for fails_before in [true, false] {
+            // Bind and Execute, a Query, a Sync, all at once.
+            let mut expected = PendingResponses::default();
+            expected.fence();
+            expected.query();
+            expected.sync();
+            if !fails_before {
+                assert_eq!(expected.completed().verdict, Verdict::Swallow);
+            }
+            expected.failed();
+            expected.ready(|_| unreachable!());
+            assert_eq!(expected.cycles(), usize::from(!fails_before));
+        }
+    }
+
+    #[test]
+    fn an_error_of_a_query_ends_with_it() {
+        let mut expected = PendingResponses::default();
+        expected.query();
+        expected.sync();
+        expected.failed();
+        assert_eq!((lost(&mut expected), expected.cycles()), (vec![], 1));
+    }
+
+    #[test]
+    fn a_marker_and_its_answers_are_hidden() {
+        let mut expected = PendingResponses::default();
+        expected.injected(Some(1));
+        expected.marker();
+        expected.hidden_sync();
+        expected.query();
+        assert_eq!(
+            (expected.cycles(), expected.is_hidden(), expected.is_marking()),
+            (1, true, false)
+        );
+        assert_eq!(expected.completed().verdict, Verdict::Swallow);
+        assert!(!expected.is_marking());
+        assert_eq!(expected.completed().verdict, Verdict::Swallow);
+        assert!(expected.is_marking());
+        expected.marked();
+        assert!(!expected.ready(|_| unreachable!()));
+        assert!(!expected.is_hidden() && expected.is_simple());
+        assert!(expected.ready(|_| unreachable!()));
+        // One that fails ends with its own Sync, also when its statement was to be prepared.
+        expected.injected(Some(1));
+        expected.marker();
+        expected.hidden_sync();
+        expected.query();
+        expected.failed();
+        let mut lost = Vec::new();
+        assert!(!expected.ready(|one| lost.push(one)));
+        assert_eq!((lost, expected.cycles()), (vec![SkippedMessage::Statement(1)], 1));
+        assert!(expected.ready(|_| unreachable!()));
+        // In a batch it is skipped with all that is behind an error.
+        expected.parse_unnamed();
+        expected.marker();
+        expected.sync();
+        expected.failed();
+        assert!(expected.ready(|one| assert_eq!(one, SkippedMessage::Unnamed { by_client: true })));
+        assert_eq!((expected.cycles(), expected.is_marking()), (0, false));
+    }
+
+    #[test]
+    fn syncs_within_a_copy_are_not_answered() {
+        // As libpq does: Execute, Sync, then the data, CopyDone, Sync.
+        let mut expected = PendingResponses::default();
+        expected.sync();
+        expected.copy_begins();
+        expected.sync();
+        assert_eq!((expected.cycles(), expected.is_settled()), (0, false));
+        assert!(expected.copy_end());
+        expected.sync();
+        assert_eq!((lost(&mut expected), expected.cycles()), (vec![], 0));
+        // All of it sent at once.
+        expected.sync();
+        assert!(!expected.copy_end());
+        expected.sync();
+        expected.copy_begins();
+        assert_eq!(expected.cycles(), 1);
+        assert_eq!((lost(&mut expected), expected.cycles()), (vec![], 0));
+        // By a Query, with the next one behind it.
+        expected.query();
+        assert!(!expected.copy_end());
+        expected.query();
+        expected.copy_begins();
+        assert_eq!(expected.cycles(), 2);
+    }
+}

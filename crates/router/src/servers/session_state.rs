@@ -1,0 +1,190 @@
+//! Queries the session state that a client has left on a server connection, and restores it on another connection.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::rc::Rc;
+
+use synapsedb_pg::quote;
+
+use super::connection::{Connection, QueryError};
+use super::settings::{Interner, Settings, difference};
+
+/// The reasons for which a session keeps its connection, as `state.sql` gives them.
+const PINS: [&str; 4] =
+    ["temporary tables", "advisory locks", "cursors WITH HOLD", "prepared statements by PREPARE"];
+
+/// The setting by which a server refuses to write for whoever was taken for a reader.
+const GUARD: &str = "default_transaction_read_only";
+
+/// The setting by which a server knows how its client writes.
+const ENCODING: &str = "client_encoding";
+const UTF8: &str = "SET client_encoding = 'UTF8'";
+
+/// The session state that exists on a server connection.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct SessionState {
+    /// Settings made by SET and the like.
+    pub(crate) session: Settings,
+    /// What keeps the connection with its client.
+    pub(crate) pin: Option<&'static str>,
+    /// What it listens to.
+    pub(crate) channels: BTreeSet<String>,
+}
+
+impl SessionState {
+    /// The settings that the client wants on another connection: those it began with, and what it has set since.
+    pub(crate) fn wanted(&self, began: &Settings) -> Settings {
+        let mut wanted = began.clone();
+        wanted.extend(self.session.iter().map(|(name, value)| (name.clone(), value.clone())));
+        wanted
+    }
+}
+
+/// Asks the server what the session of `user` has left; `names` are two-part settings that it may have made.
+///
+/// # Errors
+/// The connection broke, or the server refuses the question.
+pub(crate) async fn look(
+    server: &mut Connection,
+    user: &str,
+    names: &BTreeSet<String>,
+    interner: &Interner,
+) -> Result<SessionState, QueryError> {
+    let mut sql = include_str!("session_state.sql").to_owned();
+    for name in names {
+        let name = quote::literal(name);
+        let _ = write!(
+            sql,
+            " union all select 'custom', {name}, pg_catalog.current_setting({name}, true)"
+        );
+    }
+    let rows = ask_in_utf8(server, &sql).await?;
+    server.reported = interner.intern(Settings::clone(&server.reported));
+    let mut found = SessionState::default();
+    let mut applied = Settings::new();
+    for row in rows {
+        match &row[..] {
+            [Some(kind), Some(name), Some(value)] => match kind.as_str() {
+                "channel" => {
+                    found.channels.insert(name.clone());
+                }
+                "client" => {
+                    applied.insert(name.clone(), value.clone());
+                }
+                "session" => {
+                    applied.insert(name.clone(), value.clone());
+                    found.session.insert(name.clone(), value.clone());
+                }
+                // A setting of two parts that was reset is empty.
+                "custom" if !value.is_empty() || server.applied.contains_key(name) => {
+                    applied.insert(name.clone(), value.clone());
+                    found.session.insert(name.clone(), value.clone());
+                }
+                _ => {}
+            },
+            [Some(kind), None, Some(value)] if kind == "user" && value != user => {
+                applied.insert("session_authorization".to_owned(), value.clone());
+                found.session.insert("session_authorization".to_owned(), value.clone());
+            }
+            [Some(kind), None, Some(value)] if kind == "pin" => {
+                found.pin = PINS.into_iter().find(|pin| pin == value).or(found.pin);
+            }
+            _ => {}
+        }
+    }
+    if std::mem::take(&mut server.guarded) {
+        // A RESET ALL has taken it away, and with it what the client itself had set.
+        server.guarded = applied.remove(GUARD).is_some_and(|value| value == "on");
+        let own = server.applied.get(GUARD).filter(|_| server.guarded).cloned();
+        found.session.remove(GUARD);
+        for settings in [&mut applied, &mut found.session] {
+            settings.extend(own.iter().map(|value| (GUARD.to_owned(), value.clone())));
+        }
+    }
+    server.applied = interner.intern(applied);
+    Ok(found)
+}
+
+/// Asks a connection whose client may speak another encoding, which it has again afterwards.
+async fn ask_in_utf8(
+    server: &mut Connection,
+    sql: &str,
+) -> Result<Vec<Vec<Option<String>>>, QueryError> {
+    let Some(encoding) = other_encoding(server) else { return server.ask(sql).await };
+    server.ask(UTF8).await?;
+    let mut rows = server.ask(sql).await?;
+    server.ask(&format!("SET client_encoding = {}", quote::literal(&encoding))).await?;
+    for row in &mut rows {
+        if let [_, Some(name), value] = &mut row[..]
+            && name == ENCODING
+        {
+            *value = Some(encoding.clone());
+        }
+    }
+    Ok(rows)
+}
+
+/// The encoding in which the client of a connection speaks, if it is not that of the router's own texts.
+fn other_encoding(server: &Connection) -> Option<String> {
+    server.reported.get(ENCODING).filter(|encoding| *encoding != "UTF8").cloned()
+}
+
+/// Takes all settings back that a session has made, but for its role.
+///
+/// # Errors
+/// The connection broke.
+pub(crate) async fn reset(server: &mut Connection, interner: &Interner) -> Result<(), QueryError> {
+    server.ask("RESET ALL").await?;
+    let mut left = Settings::clone(&server.startup);
+    // RESET ALL leaves these alone.
+    for name in ["role", "session_authorization"] {
+        left.extend(
+            server.applied.get_key_value(name).map(|(name, value)| (name.clone(), value.clone())),
+        );
+    }
+    (server.applied, server.guarded) = (interner.intern(left), false);
+    server.reported = interner.intern(Settings::clone(&server.reported));
+    Ok(())
+}
+
+/// Gives a connection these settings; `guarded` also that it refuses to write.
+///
+/// # Errors
+/// The connection broke, or the server refuses one of them; none is made then.
+pub(crate) async fn restore(
+    server: &mut Connection,
+    wanted: &Rc<Settings>,
+    guarded: bool,
+    interner: &Interner,
+) -> Result<(), QueryError> {
+    let (mut sql, mut applied) = (String::new(), Rc::clone(&server.applied));
+    // Where the guard is, the client's own value is not.
+    let is_hidden = applied.get(GUARD) != wanted.get(GUARD);
+    if server.guarded && (!guarded || is_hidden) {
+        sql.push_str("RESET default_transaction_read_only;");
+        Rc::make_mut(&mut applied).remove(GUARD);
+        server.guarded = false;
+        // That was the last that it has said of it, and what stays so it does not say again.
+        if let Some(said) = Rc::make_mut(&mut server.reported).get_mut(GUARD) {
+            *said = "on".to_owned();
+        }
+    }
+    if other_encoding(server).is_some() && !Rc::ptr_eq(&applied, wanted) {
+        // The server would read the values in the encoding of the client before.
+        server.ask(UTF8).await?;
+        Rc::make_mut(&mut applied).insert(ENCODING.to_owned(), "UTF8".to_owned());
+    }
+    sql.push_str(&difference(&applied, wanted));
+    if !sql.is_empty() {
+        server.ask(&sql).await?;
+        server.reported = interner.intern(Settings::clone(&server.reported));
+    }
+    server.applied = Rc::clone(wanted);
+    if guarded && !server.guarded {
+        // The client is not told: to it its transactions are as it has set them.
+        let reported = Rc::clone(&server.reported);
+        server.ask("SET default_transaction_read_only = on").await?;
+        (server.reported, server.guarded) = (reported, true);
+    }
+    Ok(())
+}

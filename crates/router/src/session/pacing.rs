@@ -1,0 +1,92 @@
+//! Decides when a client's pipelined requests must wait for the responses to earlier ones.
+
+use crate::config::PoolMode;
+use crate::servers::connection::Connection;
+
+/// How a session sends its requests on the current server connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pacing {
+    /// The split endpoint has routed the request to a reader, where one request is sent at a time.
+    is_on_reader: bool,
+    /// Further requests wait until all requests in progress have their responses.
+    is_paused: bool,
+    /// Requests that have waited are in the input buffer.
+    has_backlog: bool,
+    /// The current request may deallocate prepared statements, so the next one must wait.
+    may_deallocate: bool,
+    /// The router, not the client, has classified the request as a read.
+    is_guess: bool,
+    /// The request will run again, and the rest of its response is discarded.
+    must_rerun: bool,
+}
+
+impl Pacing {
+    /// For a request that the split endpoint routes to a reader.
+    pub(super) fn on_reader(is_guess: bool) -> Self {
+        Self { is_on_reader: true, is_guess, ..Self::default() }
+    }
+
+    pub(super) fn is_on_reader(&self) -> bool {
+        self.is_on_reader
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.has_backlog
+    }
+
+    pub(super) fn is_guess(&self) -> bool {
+        self.is_guess
+    }
+
+    pub(super) fn must_rerun(&self) -> bool {
+        self.must_rerun
+    }
+
+    pub(super) fn set_must_rerun(&mut self, must_rerun: bool) {
+        self.must_rerun = must_rerun;
+    }
+
+    pub(super) fn pause(&mut self) {
+        self.is_paused = true;
+    }
+
+    pub(super) fn resume(&mut self) {
+        self.is_paused = false;
+    }
+
+    pub(super) fn take_backlog(&mut self) -> bool {
+        std::mem::take(&mut self.has_backlog)
+    }
+
+    pub(super) fn reset_keeping_backlog(&mut self) {
+        *self = Self { has_backlog: self.has_backlog, ..Self::default() };
+    }
+
+    pub(super) fn note_deallocation(&mut self, may_deallocate: bool) {
+        self.may_deallocate |= may_deallocate;
+    }
+
+    /// The end of a request has been sent. Statement pooling, like a reader, takes one request at a time.
+    pub(super) fn request_sent(&mut self, mode: PoolMode) {
+        self.is_paused = self.is_on_reader
+            || mode == PoolMode::Statement
+            || std::mem::take(&mut self.may_deallocate);
+    }
+
+    /// The last outstanding ReadyForQuery has arrived: waiting requests continue, on this or another connection.
+    pub(super) fn responded(&mut self, has_input: bool) {
+        if std::mem::take(&mut self.is_paused) {
+            self.has_backlog = has_input;
+        }
+    }
+
+    /// Whether the client's input waits for the response to its request. COPY data never waits, because it ends the
+    /// COPY. Neither does the Sync that must follow a COPY that was started by Execute, even if the COPY has failed.
+    pub(super) fn holds_back(&self, server: &Connection) -> bool {
+        self.is_paused && server.expected.cycles() > 0 && !server.expected.is_copying()
+    }
+}

@@ -1,0 +1,348 @@
+//! Marks the transactions of the write and split endpoints that carry no outcome marker, so that failover can
+//! distinguish them from direct writes.
+//!
+//! Where the router sees the commit coming, the marker precedes it. An autocommit Query is run inside a hidden
+//! transaction block (see `wrapper`). A request that commits at a point where no statement can be inserted is enclosed
+//! in a bracket of two non-transactional messages. If its own connection cannot run a statement first, a second
+//! connection opens the bracket.
+
+use synapsedb_pg::sql::commits::{Commits, Shape};
+use synapsedb_pg::sql::traits::Flags;
+
+use super::Forwarder;
+use super::outcome_marker::WROTE;
+use crate::config::Endpoint;
+use crate::servers::baseline::Baseline;
+use crate::servers::connection::{self, Connection};
+use crate::session::Session;
+use crate::wire::messages::{Failure, put_message};
+
+const MARKER: &str = include_str!("../endpoint_marker.sql");
+const OPEN_BRACKET: &str = include_str!("../bracket_open.sql");
+/// The name of the router's portal, and of its statement where that is prepared for a single use.
+const NAME: &[u8] = b"__synapsedb_marker";
+const CONTROL: Flags = Flags::BEGIN.with(Flags::END);
+/// How many portals for transaction control or COPY are tracked at a time.
+const PORTALS_MAX: usize = 64;
+
+/// What the router knows about the client's transaction beyond the server's last ReadyForQuery.
+#[derive(Debug, Default)]
+pub(crate) struct MarkerState {
+    /// A statement that may write was sent since the session was last idle outside a transaction block.
+    wrote: bool,
+    /// A complete request without a response may begin or end a transaction block.
+    has_pending_control: bool,
+    /// The next request waits until a second connection has opened a bracket.
+    pub(crate) awaits_bracket: bool,
+    batch: Batch,
+    portals: Vec<Portal>,
+}
+
+/// The extended-protocol messages since the last Sync.
+#[derive(Debug, Default)]
+struct Batch {
+    /// Whether a transaction block is open after them, if they begin or end one.
+    in_block: Option<bool>,
+    bound: bool,
+    executed: bool,
+    /// The last Execute started COPY FROM STDIN, whose data has not ended.
+    copies_in: bool,
+}
+
+/// A portal whose execution changes the transaction state or starts COPY FROM STDIN.
+#[derive(Debug)]
+struct Portal {
+    name: Box<[u8]>,
+    traits: Flags,
+    copies_in: bool,
+}
+
+/// What must precede a Query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Plan {
+    Nothing,
+    /// The responses to earlier requests, which determine the transaction state.
+    Wait,
+    Marker,
+    Wrapper,
+    Bracket,
+}
+
+impl MarkerState {
+    /// CopyDone or CopyFail was sent.
+    pub(super) fn copy_ended(&mut self) {
+        self.batch.copies_in = false;
+    }
+
+    /// The last outstanding ReadyForQuery has arrived.
+    pub(crate) fn responded(&mut self, status: u8, is_batch_open: bool) {
+        self.has_pending_control = false;
+        if is_batch_open {
+            return;
+        }
+        self.batch = Batch::default();
+        if status == b'I' {
+            self.wrote = false;
+            self.portals.clear();
+        }
+    }
+}
+
+impl Session {
+    /// Whether the transactions on the current server connection are endpoint transactions.
+    pub(super) fn marks_endpoint(&self) -> bool {
+        self.entry.route.get().to == Endpoint::Write
+            && self.baseline.dedicated != Some("replication")
+            && self.worker.markers.may_mark(&self.account.database)
+    }
+
+    /// Whether a statement with these traits may write.
+    fn may_write(&self, traits: Flags) -> bool {
+        traits.has(WROTE)
+            || self.hides_write()
+            || self.worker.markers.may_queries_write(&self.account.database)
+    }
+
+    /// Opens a bracket for `server` on a second connection, and lets the waiting request continue.
+    ///
+    /// # Errors
+    /// The server refuses the connection or the statement.
+    pub(crate) async fn open_bracket_for(
+        &mut self,
+        server: &mut Connection,
+    ) -> Result<(), Failure> {
+        let (servers, key) = (&self.worker.servers, &server.cancel);
+        let opened = async {
+            let pid = key.data.first_chunk().map_or(0, |pid| i32::from_be_bytes(*pid));
+            let sql = OPEN_BRACKET.replace("pg_catalog.pg_backend_pid()", &pid.to_string());
+            let (baseline, keys) = (Baseline::plain(servers, &self.account), self.account.keys());
+            let second =
+                connection::open(&key.address, &baseline.parameters, keys.as_ref(), servers);
+            let mut second = second.await?.server;
+            anyhow::Ok(second.ask(&sql).await?)
+        };
+        opened.await.map_err(|why| Failure {
+            sqlstate: "08006",
+            message: format!(
+                "could not open the second server connection that this query string requires: {why}; the query was \
+                 not executed, and the open transaction was rolled back"
+            ),
+            hint: "Send the statements separately.".to_owned(),
+        })?;
+        server.is_bracketed = true;
+        self.pacing.resume();
+        self.inbox.set_fresh(true);
+        Ok(())
+    }
+
+    /// Closes the connection's bracket. No request may be in progress.
+    pub(crate) async fn close_bracket(&mut self, server: &mut Connection) {
+        (server.is_bracketed, server.unnamed) = (false, None);
+        if let Err(error) = server.ask(include_str!("../bracket_close.sql")).await {
+            tracing::debug!("could not close an endpoint bracket, which will expire: {error}");
+        }
+    }
+}
+
+/// The shape of a prepared statement, as far as the extended protocol needs it.
+pub(super) fn prepared_shape<'a>(traits: Flags, text: impl FnOnce() -> &'a [u8]) -> Shape {
+    if traits.has(Flags::UTILITY) && traits.has(WROTE) {
+        Shape::of(text())
+    } else {
+        Shape::default()
+    }
+}
+
+impl Forwarder<'_, '_> {
+    /// Decides what precedes a Query. `text` is opaque if it is incomplete, or if the server reads it differently.
+    pub(super) fn plan_query(&mut self, text: &[u8], seen: Flags, is_opaque: bool) -> Plan {
+        let writes = is_opaque || self.session.may_write(seen);
+        self.session.marking.wrote |= writes;
+        if !self.session.marking.wrote || !self.session.marks_endpoint() {
+            return Plan::Nothing;
+        }
+        let (in_block, ends) = (self.is_in_block(), is_opaque || seen.has(Flags::END));
+        let in_batch = self.session.inbox.is_batch_open();
+        let executed = in_batch && self.session.marking.batch.executed;
+        if !ends && (in_block == Some(true) || !writes && !executed) {
+            return Plan::Nothing;
+        }
+        let is_commit = seen.has(Flags::COMMITS) && !seen.has(Flags::SEVERAL) && !is_opaque;
+        let shape = if is_commit { Shape::default() } else { Shape::of(text) };
+        let commits = if is_opaque { Commits::Explicitly } else { shape.commits };
+        if commits == Commits::Nothing && !is_commit && !executed {
+            return Plan::Nothing;
+        }
+        if self.is_busy() {
+            return Plan::Wait;
+        }
+        // No statement can run in a failed transaction, and opening a bracket takes the snapshot of an open one.
+        let has_failed = self.server.status == b'E' && !executed;
+        let is_open = in_block == Some(true) || self.session.marking.batch.bound;
+        if self.server.expected.is_copying() {
+            return Plan::Nothing;
+        }
+        if has_failed || is_open && shape.precedes_snapshot {
+            let may_commit = commits == Commits::Explicitly || executed;
+            self.session.marking.awaits_bracket = may_commit && !self.server.is_bracketed;
+            return if self.session.marking.awaits_bracket { Plan::Wait } else { Plan::Nothing };
+        }
+        match commits {
+            _ if in_batch => Plan::Bracket,
+            Commits::Nothing if is_open => Plan::Marker,
+            Commits::AtEnd if !is_open => Plan::Wrapper,
+            Commits::Nothing | Commits::AtEnd => Plan::Nothing,
+            Commits::Internally | Commits::Explicitly => Plan::Bracket,
+        }
+    }
+
+    /// Sends what precedes a Query or FunctionCall, which `controls` transactions or not.
+    pub(super) fn precede_query(&mut self, plan: Plan, controls: bool) {
+        match plan {
+            Plan::Nothing | Plan::Wait => {}
+            Plan::Marker => {
+                self.endpoint_marker();
+                put_message(self.splice.output(), b'S', &[]);
+                self.server.expected.hidden_sync();
+            }
+            Plan::Wrapper => {
+                self.prelude("begin");
+                self.session.wrapper.start();
+            }
+            Plan::Bracket if self.session.inbox.is_batch_open() => self.open_bracket_in_batch(),
+            Plan::Bracket if self.server.is_bracketed => {}
+            Plan::Bracket => {
+                self.prelude(OPEN_BRACKET);
+                self.server.is_bracketed = true;
+            }
+        }
+        self.end_batch();
+        self.session.marking.has_pending_control |= controls;
+    }
+
+    /// Handles a Bind before it is sent. Returns false if it must wait for earlier responses.
+    pub(super) fn precede_bind(&mut self, traits: Flags, shape: Shape) -> bool {
+        if shape.commits == Commits::Internally && self.session.marks_endpoint() {
+            match self.is_in_block() {
+                None => return false,
+                Some(false) => self.open_bracket_in_batch(),
+                Some(true) => {}
+            }
+        }
+        self.session.marking.wrote |= self.session.may_write(traits);
+        self.session.marking.batch.bound = true;
+        true
+    }
+
+    /// Records a portal. COMMITS is absent from `traits` if the commit has a marker already.
+    pub(super) fn note_portal(&mut self, name: &[u8], traits: Flags, shape: Shape) {
+        let portals = &mut self.session.marking.portals;
+        portals.retain(|portal| *portal.name != *name);
+        if traits.has(CONTROL) || shape.copies_in {
+            if portals.len() == PORTALS_MAX {
+                portals.remove(0);
+            }
+            portals.push(Portal { name: name.into(), traits, copies_in: shape.copies_in });
+        }
+    }
+
+    /// Handles an Execute before it is sent. Returns false if it must wait for earlier responses.
+    pub(super) fn precede_execute(&mut self, name: &[u8]) -> bool {
+        let marking = &self.session.marking;
+        let portal = marking.portals.iter().find(|portal| *portal.name == *name);
+        let (traits, copies_in) =
+            portal.map_or((Flags::default(), false), |portal| (portal.traits, portal.copies_in));
+        if traits.has(Flags::COMMITS) && marking.wrote && self.session.marks_endpoint() {
+            // In a failed transaction the marker would raise an error, and the server would skip the COMMIT.
+            if self.is_busy() {
+                return false;
+            }
+            if self.server.status != b'E' || marking.batch.executed {
+                self.endpoint_marker();
+            }
+        }
+        let batch = &mut self.session.marking.batch;
+        (batch.executed, batch.copies_in) = (!traits.has(Flags::END), copies_in);
+        if traits.has(CONTROL) {
+            batch.in_block = Some(traits.has(Flags::BEGIN));
+        }
+        true
+    }
+
+    /// Whether a Sync commits statements that may have written; `None` until earlier requests have their responses.
+    pub(super) fn sync_commits(&self) -> Option<bool> {
+        let MarkerState { wrote, batch, .. } = &self.session.marking;
+        if *wrote && batch.executed && !batch.copies_in && self.session.marks_endpoint() {
+            return self.is_in_block().map(|in_block| !in_block);
+        }
+        Some(false)
+    }
+
+    /// A Sync or Query is sent. During COPY the server ignores a Sync, and the batch continues.
+    pub(super) fn end_batch(&mut self) {
+        let marking = &mut self.session.marking;
+        if !marking.batch.copies_in {
+            marking.has_pending_control |= std::mem::take(&mut marking.batch).in_block.is_some();
+        }
+    }
+
+    /// Inserts the endpoint marker before the current message.
+    pub(super) fn endpoint_marker(&mut self) {
+        // These sessions may drop or list the connection's prepared statements.
+        if self.session.keeps_server() || self.session.traits.has(Flags::MAY_RELEASE) {
+            return self.run_once(MARKER);
+        }
+        let worker = &self.session.worker;
+        let statement = worker.markers.endpoint_statement(&worker.statements);
+        self.ensure(&statement);
+        self.run(&statement.name);
+    }
+
+    /// Whether a transaction block is open at the current message, unless an error makes the server skip it.
+    fn is_in_block(&self) -> Option<bool> {
+        let marking = &self.session.marking;
+        let is_known = !marking.has_pending_control || !self.is_busy();
+        marking.batch.in_block.or(is_known.then_some(self.server.status != b'I'))
+    }
+
+    fn open_bracket_in_batch(&mut self) {
+        // Statements such as CREATE INDEX CONCURRENTLY must be the first of their transaction. A Sync would achieve
+        // that too, but would stop the server from skipping messages after an error.
+        let batch = &self.session.marking.batch;
+        let is_first = !batch.bound && self.is_in_block() == Some(false);
+        let statements =
+            if is_first { &["begin", OPEN_BRACKET, "commit"][..] } else { &[OPEN_BRACKET] };
+        statements.iter().for_each(|sql| self.run_once(sql));
+        self.server.is_bracketed = true;
+    }
+
+    /// Inserts a Query whose response is hidden. No other request may be in progress.
+    fn prelude(&mut self, sql: &str) {
+        put_message(self.splice.output_at(self.at), b'Q', &[sql.as_bytes(), b"\0"]);
+        self.server.unnamed = None;
+        self.server.expected.prelude();
+    }
+
+    /// Inserts a statement into the batch, and leaves nothing of it on the connection.
+    fn run_once(&mut self, sql: &str) {
+        let out = self.splice.output_at(self.at);
+        put_message(out, b'C', &[b"S", NAME, b"\0"]);
+        put_message(out, b'P', &[NAME, b"\0", sql.as_bytes(), b"\0\0\0"]);
+        self.server.expected.answer();
+        self.server.expected.answer();
+        self.run(NAME);
+        for kind in [b"P", b"S"] {
+            put_message(self.splice.output(), b'C', &[kind, NAME, b"\0"]);
+            self.server.expected.answer();
+        }
+    }
+
+    /// Inserts the execution of a prepared statement without parameters, whose response is hidden.
+    fn run(&mut self, statement: &[u8]) {
+        let out = self.splice.output_at(self.at);
+        put_message(out, b'C', &[b"P", NAME, b"\0"]);
+        put_message(out, b'B', &[NAME, b"\0", statement, &[0; 7]]);
+        put_message(out, b'E', &[NAME, &[0; 5]]);
+        self.server.expected.marker();
+    }
+}

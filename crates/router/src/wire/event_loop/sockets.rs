@@ -1,0 +1,263 @@
+//! Sockets that are registered with the event loop.
+//!
+//! Sockets are normally polled only for readability. A Unix socket reports writability each time its peer reads, which
+//! would wake the loop twice per query, so writability is polled only after a write would have blocked.
+
+use std::cell::{Cell, RefCell};
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker, ready};
+
+use mio::event::{Event, Source};
+use mio::net::{TcpListener, TcpStream, UnixStream};
+use mio::{Interest, Token};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::EventLoop;
+
+/// What the kernel has told of a socket, and who waits for that.
+#[derive(Default)]
+pub(crate) struct Readiness {
+    /// There may be something to read.
+    readable: Cell<bool>,
+    /// Its end is among what can be read, and stays so.
+    ended: Cell<bool>,
+    /// There was no room to send, and the kernel has not told of any.
+    full: Cell<bool>,
+    reader: RefCell<Option<Waker>>,
+    writer: RefCell<Option<Waker>>,
+}
+
+impl Readiness {
+    pub(crate) fn is_told(&self, event: &Event) {
+        let ended = event.is_read_closed() || event.is_error();
+        if ended || event.is_readable() {
+            self.ended.set(self.ended.get() || ended);
+            self.readable.set(true);
+            call(&self.reader);
+        }
+        if event.is_writable() || event.is_write_closed() || event.is_error() {
+            self.full.set(false);
+            call(&self.writer);
+        }
+    }
+}
+
+fn call(waiting: &RefCell<Option<Waker>>) {
+    if let Some(waker) = &*waiting.borrow() {
+        waker.wake_by_ref();
+    }
+}
+
+/// Has `cx`'s task called; it stays known, as it is most often the same that waits again.
+fn wait(waiting: &RefCell<Option<Waker>>, cx: &Context<'_>) {
+    let mut waiting = waiting.borrow_mut();
+    match &mut *waiting {
+        Some(known) => known.clone_from(cx.waker()),
+        None => *waiting = Some(cx.waker().clone()),
+    }
+}
+
+/// A socket that is registered with the event loop.
+pub(crate) struct RegisteredSocket<S: Source> {
+    socket: S,
+    readiness: Rc<Readiness>,
+    number: usize,
+    /// Room to send is watched for, too.
+    for_room: bool,
+    events: Rc<EventLoop>,
+}
+
+/// A connection by TCP.
+pub(crate) type Tcp = RegisteredSocket<TcpStream>;
+/// A connection by a unix socket.
+pub(crate) type Unix = RegisteredSocket<UnixStream>;
+/// Where clients connect.
+pub(crate) type Listener = RegisteredSocket<TcpListener>;
+
+impl<S: Source> RegisteredSocket<S> {
+    /// Watches a socket, which must not block.
+    ///
+    /// # Errors
+    /// The kernel cannot watch it.
+    pub(crate) fn new(events: &Rc<EventLoop>, mut socket: S) -> io::Result<Self> {
+        let readiness = Rc::new(Readiness::default());
+        let number = events.sockets.borrow_mut().insert(Rc::clone(&readiness));
+        let watched = events.registry.register(&mut socket, Token(number), Interest::READABLE);
+        let this = Self { socket, readiness, number, for_room: false, events: Rc::clone(events) };
+        watched.map(|()| this)
+    }
+
+    /// Whether there may be something to read; if not, `cx`'s task is called when there is.
+    pub(crate) fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
+        if self.readiness.readable.get() {
+            return Poll::Ready(());
+        }
+        wait(&self.readiness.reader, cx);
+        Poll::Pending
+    }
+
+    /// Does what reads, as soon as there may be something to read.
+    fn poll_reading<T>(
+        &self,
+        cx: &Context<'_>,
+        mut read: impl FnMut(&S) -> io::Result<T>,
+    ) -> Poll<io::Result<T>> {
+        loop {
+            ready!(self.poll_readable(cx));
+            let Some(left) = self.events.reads_left.get().checked_sub(1) else {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            };
+            self.events.reads_left.set(left);
+            match read(&self.socket) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.readiness.readable.set(false);
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                outcome => return Poll::Ready(outcome),
+            }
+        }
+    }
+}
+
+impl<S: Source> Drop for RegisteredSocket<S> {
+    fn drop(&mut self) {
+        // It fails for a socket that never came to be watched.
+        let _ = self.events.registry.deregister(&mut self.socket);
+        self.events.sockets.borrow_mut().try_remove(self.number);
+    }
+}
+
+impl<S: Source + AsFd> AsFd for RegisteredSocket<S> {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl Listener {
+    /// The next connection.
+    ///
+    /// # Errors
+    /// It cannot be taken; most often for want of a file descriptor.
+    pub(crate) async fn accept(&self) -> io::Result<Tcp> {
+        let accept = |listener: &TcpListener| listener.accept();
+        let (stream, _) = std::future::poll_fn(|cx| self.poll_reading(cx, accept)).await?;
+        RegisteredSocket::new(&self.events, stream)
+    }
+
+    /// A connection that the kernel has taken for us already; `None` when there is none, or it cannot be taken.
+    pub(crate) fn accept_now(&self) -> Option<Tcp> {
+        let (stream, _) = self.socket.accept().ok()?;
+        RegisteredSocket::new(&self.events, stream).ok()
+    }
+}
+
+impl Tcp {
+    /// The peer's address.
+    pub(crate) fn peer_addr(&self) -> io::Result<std::net::SocketAddr> {
+        self.socket.peer_addr()
+    }
+
+    /// Looks at what has come, as soon as there is something, and leaves it there.
+    pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        std::future::poll_fn(|cx| self.poll_reading(cx, |stream| stream.peek(buffer))).await
+    }
+}
+
+impl<S: Source> RegisteredSocket<S>
+where
+    for<'a> &'a S: Read + Write,
+{
+    /// Reads what is there into `buffer`: how many bytes, zero at the end of the stream.
+    pub(crate) fn poll_take(&self, cx: &Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        let read = ready!(self.poll_reading(cx, |mut stream| stream.read(buffer)))?;
+        // What is shorter than it might be was all that was there.
+        if read > 0 && read < buffer.len() {
+            self.readiness.readable.set(self.readiness.ended.get());
+        }
+        Poll::Ready(Ok(read))
+    }
+
+    /// Whether anything has come, the end of the stream included, since all was read; what has come may be lost. No
+    /// system call when nothing has.
+    pub(crate) fn has_news(&self) -> bool {
+        let would_block = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
+        let readable = &self.readiness.readable;
+        if readable.get() && (&self.socket).read(&mut [0]).as_ref().is_err_and(would_block) {
+            readable.set(false);
+        }
+        readable.get()
+    }
+
+    /// Sends what there is room for.
+    pub(crate) fn poll_send(&mut self, cx: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        loop {
+            if self.readiness.full.get() {
+                wait(&self.readiness.writer, cx);
+                return Poll::Pending;
+            }
+            match (&self.socket).write(bytes) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.readiness.full.set(true);
+                    self.watch_for_room(true)?;
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                outcome => {
+                    if self.for_room {
+                        self.watch_for_room(false)?;
+                    }
+                    return Poll::Ready(outcome);
+                }
+            }
+        }
+    }
+
+    /// The kernel tells at once what is so already.
+    fn watch_for_room(&mut self, for_room: bool) -> io::Result<()> {
+        let both = Interest::READABLE | Interest::WRITABLE;
+        let interest = if for_room { both } else { Interest::READABLE };
+        self.for_room = for_room;
+        self.events.registry.reregister(&mut self.socket, Token(self.number), interest)
+    }
+}
+
+impl<S: Source + Unpin> AsyncRead for RegisteredSocket<S>
+where
+    for<'a> &'a S: Read + Write,
+{
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = ready!(self.poll_take(cx, buffer.initialize_unfilled()))?;
+        buffer.advance(read);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: Source + AsFd + Unpin> AsyncWrite for RegisteredSocket<S>
+where
+    for<'a> &'a S: Read + Write,
+{
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().poll_send(cx, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(SockRef::from(&self.socket).shutdown(Shutdown::Write))
+    }
+}
