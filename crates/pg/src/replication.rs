@@ -13,9 +13,13 @@ use synapsedb_core::time::Timestamp;
 use crate::config::Config;
 use crate::conn::{CancelToken, Connection, Reader, Writer};
 use crate::error::{Error, ErrorKind, Result};
+use crate::pgoutput::large_rows::{IgnoredTables, TablePredicate};
 use crate::wire::backend::{self, Row, ServerError};
 use crate::wire::frontend;
 use crate::{client, quote};
+
+/// The size of the kind, the two positions and the time that precede a message of the output plugin.
+const DATA_HEADER_BYTES: usize = 25;
 
 /// Settings that make the text form of values exact and the same on every server.
 const VALUE_SETTINGS: [(&str, &str); 8] = [
@@ -169,6 +173,7 @@ pub struct Stream {
     writer: Writer,
     cancel: CancelToken,
     identity: SystemIdentity,
+    ignored: IgnoredTables,
 }
 
 impl Stream {
@@ -204,7 +209,8 @@ impl Stream {
             let (tag, body) = reader.next().await?;
             match tag {
                 backend::COPY_BOTH_RESPONSE => {
-                    return Ok(Self { reader, writer, cancel, identity });
+                    let ignored = IgnoredTables::new(|_, _| false);
+                    return Ok(Self { reader, writer, cancel, identity, ignored });
                 }
                 backend::ERROR_RESPONSE => {
                     let doing = format!("could not stream replication slot \"{slot}\" from {from}");
@@ -233,10 +239,10 @@ impl Stream {
     #[inline]
     pub async fn next(&mut self) -> Result<Event> {
         loop {
-            let (tag, body) = self.reader.next().await?;
-            if let Some(event) = read_event(tag, body)? {
+            if let Some(event) = self.try_next()? {
                 return Ok(event);
             }
+            self.reader.fill().await?;
         }
     }
 
@@ -247,10 +253,23 @@ impl Stream {
     pub fn try_next(&mut self) -> Result<Option<Event>> {
         while let Some((tag, body)) = self.reader.try_next()? {
             if let Some(event) = read_event(tag, body)? {
+                if let Event::Data { body, .. } = &event {
+                    self.ignored.observe(body);
+                }
                 return Ok(Some(event));
             }
         }
+        self.reader.discard_large_if(|tag, body| {
+            tag == backend::COPY_DATA
+                && body.first() == Some(&b'w')
+                && body.get(DATA_HEADER_BYTES..).is_some_and(|row| self.ignored.is_ignored_row(row))
+        })?;
         Ok(None)
+    }
+
+    /// Lets the stream omit large rows of these tables, so that they need no memory. Call it before the first event.
+    pub fn omit_large_rows_of(&mut self, tables: TablePredicate) {
+        self.ignored = IgnoredTables::new(tables);
     }
 
     /// Tells that nothing will be read for a while: until the next event is asked for, what arrives wakes nobody. The
@@ -310,7 +329,7 @@ fn read_event(tag: u8, mut body: Bytes) -> Result<Option<Event>> {
     }
     // Data: kind, start, end, clock. Keepalive: kind, end, clock, whether a reply is wanted.
     match body.first() {
-        Some(b'w') if body.len() >= 25 => {
+        Some(b'w') if body.len() >= DATA_HEADER_BYTES => {
             body.advance(1);
             let (wal_start, wal_end) = (Lsn(body.get_u64()), Lsn(body.get_u64()));
             body.advance(8);

@@ -9,8 +9,8 @@ use reqwest::{Method, Url};
 use serde_json::Value;
 use synapsedb_ops::layout::Node;
 
-/// The maximum size of a response body.
-const BODY_BYTES_MAX: u64 = 10 << 20;
+/// The maximum size of a response. A part of an exported orphan can contain a row of 1 GiB, escaped as JSON.
+const BODY_BYTES_MAX: u64 = 4 << 30;
 
 /// A request to one HTTP port of an agent.
 pub(super) struct Request<'a> {

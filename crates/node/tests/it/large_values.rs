@@ -165,39 +165,49 @@ async fn a_quarantined_large_value_is_retried_within_twice_its_size() {
     .await;
 }
 
-async fn bank_with_table() -> Bank {
+/// Waits until a query that only the agent's role may run returns this value on every node.
+async fn agents_show(cluster: &Cluster, query: &str, value: &str) {
+    for node in cluster.nodes() {
+        eventually(query, NOTICED, async || node.agent_server().shows(query, &[value]).await).await;
+    }
+}
+
+async fn bank_with_table(key: &str) -> Bank {
     let bank = Bank::start(3, |_| {}).await;
-    let table =
-        "create table t (id int primary key, v text); alter table t alter v set storage external";
-    bank.node(1).sql(table).await;
+    let table = format!(
+        "create table t (id int {key}, v text); alter table t alter v set storage external"
+    );
+    bank.node(1).sql(&table).await;
     bank.all_show("select count(*) from t", &["0"]).await;
     bank
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_orphan_is_replayed_and_reverted_within_twice_its_size() {
-    let (bank, value) = (bank_with_table().await, quoted_value());
+async fn a_large_keyless_orphan_is_replayed_and_reverted_within_twice_its_size() {
+    let (bank, value) = (bank_with_table("").await, quoted_value());
     let old = bank.orphan(&[&format!("insert into t values (1, {value})")]).await;
     assert_copies(&bank, 2, async {
         bank.replace(&old).await;
         bank.restart(&old, &["replayed"]).await;
-        bank.all_show("select count(*) from synapsedb.orphan", &["1"]).await;
+        agents_show(&bank, "select count(*) from synapsedb.orphan", "1").await;
     })
     .await;
-    assert_eq!(old.node.value("select count(*) from synapsedb.revert").await, "1");
+    assert_eq!(old.node.agent_server().value("select count(*) from synapsedb.revert").await, "1");
     bank.all_show(&format!("select v = {value} from t"), &["t"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_orphan_is_discarded_within_twice_its_size() {
-    let (bank, value) = (bank_with_table().await, quoted_value());
+async fn a_large_orphan_is_discarded_and_exported_within_twice_its_size() {
+    let (bank, value) = (bank_with_table("primary key").await, quoted_value());
     let old =
         bank.orphan(&[&format!("{}; insert into t values (1, {value})", deposit(1, 1, -30))]).await;
     assert_copies(&bank, 2, async {
         let new = bank.replace(&old).await;
         bank.endpoint(new).sql(&deposit(2, 1, 5)).await;
         bank.restart(&old, &["discarded"]).await;
-        bank.all_show("select count(*) from synapsedb.orphan_statement", &["1"]).await;
+        agents_show(&bank, "select count(*) from synapsedb.orphan_statement", "1").await;
+        let exported = bank.command(&["orphans", "export"]);
+        assert!(exported.len() as u64 > VALUE_BYTES, "{} bytes", exported.len());
     })
     .await;
     bank.all_show("select count(*) from t", &["0"]).await;
@@ -205,5 +215,5 @@ async fn a_large_orphan_is_discarded_within_twice_its_size() {
     let stored = format!(
         "select right(statements, length(e)) = e from synapsedb.orphan_statement, {ending} e"
     );
-    assert_eq!(old.node.value(&stored).await, "t");
+    assert_eq!(old.node.agent_server().value(&stored).await, "t");
 }

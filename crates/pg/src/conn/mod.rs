@@ -43,6 +43,8 @@ pub struct Reader {
     half: ReadHalf,
     buffer: BytesMut,
     message_bytes_max: usize,
+    /// How much of a discarded message has not arrived yet. The buffer is empty while this is not zero.
+    discard_bytes: usize,
 }
 
 /// The sending half of a session.
@@ -150,7 +152,12 @@ impl Connection {
 
 impl Reader {
     pub(crate) fn new(half: ReadHalf) -> Self {
-        Self { half, buffer: BytesMut::new(), message_bytes_max: MESSAGE_BYTES_MAX }
+        Self {
+            half,
+            buffer: BytesMut::new(),
+            message_bytes_max: MESSAGE_BYTES_MAX,
+            discard_bytes: 0,
+        }
     }
 
     /// Limits a message to `bytes`, its five bytes of header not counted.
@@ -189,6 +196,22 @@ impl Reader {
         Ok(Some((tag, message)))
     }
 
+    /// Discards the next message without buffering it, if it is large and incomplete and `is_unwanted` returns true for
+    /// its tag and the part of its body that has arrived.
+    pub(crate) fn discard_large_if(
+        &mut self,
+        is_unwanted: impl FnOnce(u8, &[u8]) -> bool,
+    ) -> Result<()> {
+        let Some(length) = self.message_bytes()? else { return Ok(()) };
+        if length > BUFFER_KEEP_BYTES.max(self.buffer.len())
+            && is_unwanted(self.buffer[0], &self.buffer[5..])
+        {
+            self.discard_bytes = length - self.buffer.len();
+            self.buffer.clear();
+        }
+        Ok(())
+    }
+
     /// Whether [`Reader::next`] would return at once, without a system call.
     #[inline]
     pub fn buffered(&self) -> bool {
@@ -222,7 +245,7 @@ impl Reader {
     }
 
     /// Reads once. The buffer grows with what has come, never with what a length promises.
-    async fn fill(&mut self) -> Result<()> {
+    pub(crate) async fn fill(&mut self) -> Result<()> {
         let have = self.buffer.len();
         if self.buffer.capacity() - have < READ_ROOM_BYTES_MIN {
             let missing = self.message_bytes()?.unwrap_or(0).saturating_sub(have);
@@ -230,7 +253,12 @@ impl Reader {
         }
         match self.half.read(&mut self.buffer).await {
             Ok(0) => Err(Error::closed()),
-            Ok(_) => Ok(()),
+            Ok(read) => {
+                let discarded = read.min(self.discard_bytes);
+                self.buffer.advance(discarded);
+                self.discard_bytes -= discarded;
+                Ok(())
+            }
             Err(error) => Err(Error::io("could not read from PostgreSQL", error)),
         }
     }

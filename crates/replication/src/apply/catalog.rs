@@ -99,7 +99,7 @@ impl ApplyWorker<'_> {
         }
         let Some(mut local) = local else {
             return Err(self.refuse(format!(
-                "there is no table {}.{} here: create it as at the origin, and the stream goes on",
+                "table {}.{} does not exist on this node; create it as on the origin to resume replication",
                 described.schema, described.name
             )));
         };

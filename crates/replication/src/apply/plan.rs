@@ -556,7 +556,7 @@ fn matched(relation: &Relation, local: &[LocalColumn], gone: &[String]) -> Resul
         }
         let Some(found) = local.iter().find(|found| found.name == column.name) else {
             bail!(
-                "table {name} has no column \"{}\" here, the origin has: add it, and the stream goes on",
+                "table {name} has no column \"{}\" here; add it as on the origin to resume replication",
                 column.name
             );
         };
@@ -568,7 +568,7 @@ fn matched(relation: &Relation, local: &[LocalColumn], gone: &[String]) -> Resul
         {
             bail!(
                 "the primary key of table {name} has column \"{}\" here, but not at the origin: \
-                 make the keys alike, and the stream goes on",
+                 make the keys identical to resume replication",
                 column.name
             );
         }

@@ -221,7 +221,7 @@ fn a_missing_column_is_named() {
     )
     .err()
     .unwrap();
-    expect![[r#"table public.t has no column "added" here, the origin has: add it, and the stream goes on"#]]
+    expect![[r#"table public.t has no column "added" here; add it as on the origin to resume replication"#]]
         .assert_eq(&error.to_string());
 }
 

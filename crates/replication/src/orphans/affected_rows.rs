@@ -66,7 +66,7 @@ impl AffectedRows {
                     if let Some(table) =
                         name.as_ref().and_then(|name| affected.tables.get_mut(name))
                     {
-                        table.rows.add(&relation, &change);
+                        table.rows.add_listable(&relation, &change);
                     }
                     known.insert(id, (relation, name));
                 }
@@ -118,7 +118,7 @@ impl AffectedRows {
                     let is_truncate = matches!(change, Change::Truncate { .. });
                     // A later TRUNCATE removed the same rows on every node.
                     if is_suspect || !is_truncate && affected.rows.is_touched_by(relation, change) {
-                        affected.rows.add(relation, change);
+                        affected.rows.add_listable(relation, change);
                     }
                 })
                 .await?;
@@ -189,13 +189,7 @@ impl AffectedRows {
             }
             for keys in batches(rows) {
                 let (columns, key_columns) = (columns.clone(), rows.columns().to_vec());
-                let read = ReadRequest {
-                    table: name.clone(),
-                    columns,
-                    key_columns,
-                    keys,
-                    accepts_fragments: true,
-                };
+                let read = ReadRequest { table: name.clone(), columns, key_columns, keys };
                 snapshot.request(&read).await?;
                 inserted += insert_rows(client, snapshot, &quoted, &read.columns).await?;
             }

@@ -8,10 +8,11 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use synapsedb_cluster::http::api::ErrorBody;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client::Client;
+use tokio_postgres::Row;
 use utoipa::{IntoParams, OpenApi, ToSchema};
 
 use crate::repair::api::failed;
@@ -71,9 +72,18 @@ pub struct OrphanExportRequest {
 
 /// A part of the SQL of a discarded orphan.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct OrphanExportBody {
+pub struct OrphanExportBody<'a> {
     /// Complete statements; null after the last part.
-    pub statements: Option<String>,
+    pub statements: Option<&'a str>,
+}
+
+/// A result row that is serialized as an [`OrphanExportBody`] without a copy of its text.
+struct ExportRow(Row);
+
+impl Serialize for ExportRow {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        OrphanExportBody { statements: self.0.get(0) }.serialize(serializer)
+    }
 }
 
 /// Names the discarded orphans to dismiss.
@@ -146,7 +156,7 @@ async fn export_orphan(
         let client = node.sql("orphans").await?;
         let row =
             client.query_opt(include_str!("sql/statements.sql"), &[&origin, &lsn, &part]).await?;
-        Ok(row.map(|row| OrphanExportBody { statements: row.get(0) }))
+        Ok(row.map(ExportRow))
     })
     .await
 }

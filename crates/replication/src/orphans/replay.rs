@@ -185,7 +185,7 @@ impl<'a> Replayer<'a> {
         let keys = keys.with_context(|| format!("a row of {name} cannot be identified"))?;
         let (mut filter, mut large) = (vec!["true".to_owned()], LargeValues::default());
         for (column, value) in columns.iter().zip(&keys[0]) {
-            let literal = large.literal(value.as_deref().map(Cow::Borrowed));
+            let literal = large.literal(value.map(Cow::Borrowed));
             filter.push(table.column(column)?.equals(&literal));
         }
         let filter = filter.join(" and ");

@@ -56,9 +56,6 @@ pub(super) struct ReadRequest {
     pub(super) key_columns: Vec<String>,
     /// `None` for all rows.
     pub(super) keys: Option<Vec<Key>>,
-    /// Whether the response may contain [`Rows::Fragment`], which earlier releases cannot read.
-    #[serde(default)]
-    pub(super) accepts_fragments: bool,
 }
 
 /// A part of the response to a [`ReadRequest`]. Each row is a list of SQL literals.
@@ -229,7 +226,7 @@ async fn send_rows(client: &Client, stream: &mut PeerStream, read: &ReadRequest)
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while let Some(row) = rows.try_next().await? {
         let row: &str = row.try_get(0)?;
-        if read.accepts_fragments && row.len() >= CHUNK_BYTES {
+        if row.len() >= CHUNK_BYTES {
             send_fragments(stream, row).await?;
             continue;
         }

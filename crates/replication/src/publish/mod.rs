@@ -119,9 +119,13 @@ async fn read(
         let kib = format!("{}kB", memory_bytes >> 10);
         standby.options.push(("logical_decoding_work_mem".to_owned(), kib));
     }
-    let stream = Stream::start(&standby, &slot, from, "synapsedb", options)
+    let mut stream = Stream::start(&standby, &slot, from, "synapsedb", options)
         .await
         .with_context(|| format!("could not start logical decoding on slot {slot}"))?;
+    // These tables are not replicated, and one of their rows can be twice as large as a user's.
+    stream.omit_large_rows_of(|schema, name| {
+        schema == b"synapsedb" && matches!(name, b"conflict" | b"quarantine")
+    });
     let texts = if options.binary { Some(TextConverter::connect(&local).await?) } else { None };
     let decoder = Decoder::new(decoding, texts);
     let mut publisher =

@@ -107,7 +107,7 @@ const EXHAUSTED: &str = "SYNAPSEDB_TEST_EXHAUSTED";
 #[test]
 fn an_agent_without_a_free_descriptor_blames_no_server_and_goes_on() {
     let output = std::process::Command::new(std::env::current_exe().unwrap())
-        .args(["--ignored", "--exact", "router::tests::breakers::without_a_free_descriptor"])
+        .args(["--ignored", "--exact", "tests::breakers::without_a_free_descriptor"])
         .env(EXHAUSTED, "1")
         .output()
         .unwrap();

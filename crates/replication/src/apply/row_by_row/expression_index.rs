@@ -178,7 +178,7 @@ impl ApplyWorker<'_> {
         }
         if condition.is_empty() {
             return Err(ChangeError::row(format!(
-                "index \"{index}\" refuses the row, and is not there"
+                "index \"{index}\" rejected the row, but does not exist"
             )));
         }
         condition.push(format!("not ({})", self.plans[plan].found(values + 1)));

@@ -83,7 +83,8 @@ impl ApplyWorker<'_> {
         let forgotten =
             || self.row_by_row.replay.is_pruned().then(|| KnownWrite::forgotten(incoming, effect));
         let own = own.pop().or_else(forgotten);
-        let own = own.ok_or_else(|| ChangeError::row("the write is not remembered"))?;
+        let own =
+            own.ok_or_else(|| ChangeError::row("the write is not in the conflict history"))?;
         let known = KnownWrites { own, others, local };
         Ok((!is_anew || !known.is_superseded()).then_some(known))
     }
@@ -129,7 +130,7 @@ impl ApplyWorker<'_> {
         let now = local(self.recent.node.identity.node, &self.recent.history().writes(row));
         match now == known.local {
             true => Ok(()),
-            false => Err(ChangeError::unmet("the row has been written just now")),
+            false => Err(ChangeError::unmet("the row was written concurrently")),
         }
     }
 

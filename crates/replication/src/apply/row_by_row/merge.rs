@@ -244,7 +244,7 @@ impl ApplyWorker<'_> {
             (StoredStatement::new(&self.session, sql, &parameters), described.width());
         let answer = self.query_table(plan, &select.sql, &select.parameters(), width).await?;
         let row = answer.rows.into_iter().next();
-        let row = row.ok_or_else(|| ChangeError::row("the merge made no row"))?;
+        let row = row.ok_or_else(|| ChangeError::row("the merge function returned no row"))?;
         Ok(row
             .into_iter()
             .map(|value| value.map_or(ColumnValue::Null, ColumnValue::Text))

@@ -50,7 +50,7 @@ impl ApplyWorker<'_> {
         }
         let answer = self.query_table_metadata(plan, include_str!("sql/any_policy.sql")).await?;
         match answer.rows.first().map(|row| column(row, 0)).transpose()? {
-            Some("true") => Err(ChangeError::unmet("the table has been given a policy just now")),
+            Some("true") => Err(ChangeError::unmet("a conflict policy was set concurrently")),
             _ => Ok(()),
         }
     }
@@ -79,7 +79,7 @@ impl ApplyWorker<'_> {
         if here.is_none() && !known.others.is_empty() {
             self.await_visible(&known).await?;
             if self.read_row(plan, key).await?.is_some() {
-                return Err(ChangeError::unmet("the row has come just now"));
+                return Err(ChangeError::unmet("the row was inserted concurrently"));
             }
         }
         if self.is_outlived(&known, here.as_ref(), incoming) {
@@ -211,7 +211,7 @@ impl ApplyWorker<'_> {
                 None => self.read_row(plan, new).await?,
             };
             if here.is_some() && !was_here {
-                return Err(ChangeError::unmet("a local session has written the row just now"));
+                return Err(ChangeError::unmet("a local session wrote the row concurrently"));
             }
             let holds = self.remove_unique_conflicts(plan, new, decider).await?;
             let taken = self.taken(plan, row, new, decider).max(holds);

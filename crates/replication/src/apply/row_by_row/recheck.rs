@@ -46,7 +46,7 @@ impl ApplyWorker<'_> {
         let Message::Change(change) = self.decode(raw)? else { return Ok(()) };
         let plan = self.plan(change.relation()).await?;
         if self.plans[plan].keys.as_ref().is_none_or(|keys| keys.policy().is_none()) {
-            return Err(ChangeError::unmet("the table has no policy any more"));
+            return Err(ChangeError::unmet("the table no longer has a conflict policy"));
         }
         self.apply_with_policy(plan, &change).await?;
         self.schedule_recheck(raw)

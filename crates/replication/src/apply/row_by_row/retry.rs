@@ -91,7 +91,10 @@ impl ApplyWorker<'_> {
         let parameters = [Parameter::Text(id.as_bytes()), Parameter::Text(of.as_bytes())];
         self.session.request_binary_results();
         let found = self.query(include_str!("sql/quarantined.sql"), &parameters).await?;
-        let row = found.rows.first().ok_or_else(|| ChangeError::row("it is not in quarantine"))?;
+        let row = found
+            .rows
+            .first()
+            .ok_or_else(|| ChangeError::row("the change is not in quarantine"))?;
         let [Some(relation), Some(message), ..] = row.as_slice() else {
             return Err(ChangeError::row("the quarantined change has no message"));
         };

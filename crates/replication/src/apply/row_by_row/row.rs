@@ -60,7 +60,8 @@ pub(super) enum WriteOutcome {
 impl Plan {
     pub(super) fn row_digest(&self, row: &[Value<'_>]) -> ChangeResult<Digest> {
         let digest = self.keys.as_ref().and_then(|keys| keys.row(row));
-        digest.ok_or_else(|| ChangeError::row("the row came without its whole primary key"))
+        digest
+            .ok_or_else(|| ChangeError::row("the change does not contain the complete primary key"))
     }
 
     /// The name of a row that the server tells; nothing without a whole primary key.
@@ -191,7 +192,9 @@ impl ApplyWorker<'_> {
             return Ok((None, false, false));
         }
         let number = |at: usize| -> ChangeResult<i64> {
-            column(row, at)?.parse().map_err(|_| ChangeError::row("the server told no number"))
+            column(row, at)?
+                .parse()
+                .map_err(|_| ChangeError::row("the server returned an invalid number"))
         };
         let (xid, roident, unix_us) = (number(0)?, number(1)?, number(2)?);
         let here = self.recent.node.identity.node;

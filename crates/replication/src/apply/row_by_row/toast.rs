@@ -32,8 +32,8 @@ impl ApplyWorker<'_> {
         let answered = row_transfer::fetch(&self.recent.node, self.source.origin, &asked).await;
         let mut answered = answered.map_err(|error| ChangeError::Row {
             reason: format!(
-                "the update left out TOASTed values that it did not change, the row here has others, and node {} \
-                 cannot be asked for them now: {error:#}. It is tried again by itself",
+                "could not fetch the unchanged TOAST values of a concurrent update from node {}: \
+                 {error:#}. The change will be retried automatically",
                 self.source.origin
             ),
             sqlstate: Some(UNANSWERED.to_owned()),
