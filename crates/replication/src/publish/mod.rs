@@ -122,10 +122,13 @@ async fn read(
     let mut stream = Stream::start(&standby, &slot, from, "synapsedb", options)
         .await
         .with_context(|| format!("could not start logical decoding on slot {slot}"))?;
-    // These tables are not replicated, and one of their rows can be twice as large as a user's.
-    stream.omit_large_rows_of(|schema, name| {
-        schema == b"synapsedb" && matches!(name, b"conflict" | b"quarantine")
-    });
+    // These tables are not replicated, and one of their rows can be twice as large as a user's. Binary mode ends only
+    // when the publisher has seen the row that required it, which can be one of these.
+    if !options.binary {
+        stream.omit_large_rows_of(|schema, name| {
+            schema == b"synapsedb" && matches!(name, b"conflict" | b"quarantine")
+        });
+    }
     let texts = if options.binary { Some(TextConverter::connect(&local).await?) } else { None };
     let decoder = Decoder::new(decoding, texts);
     let mut publisher =
