@@ -4,12 +4,14 @@
 //! accepts a write, everything written to the old primary through the endpoints is visible on it, and those writes have
 //! stopped.
 //!
-//! The routers hold new writes ([`HoldRequest`]), writes in progress finish, the new primary catches up, and the
-//! cluster commits the change. An attempt that takes too long is canceled, and writes resume on the old primary.
+//! The routers hold new writes ([`HoldRequest`]), writes in progress and prepared transactions finish, the new
+//! primary catches up, and the cluster commits the change. An attempt that takes too long is canceled, and writes
+//! resume on the old primary.
 
 mod api;
 mod maintenance;
 mod patroni;
+mod prepared;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +32,7 @@ use synapsedb_router as router;
 
 use crate::dependencies::Dependencies;
 use crate::failover;
+use prepared::PreparedTransactions;
 
 /// The service under which an agent holds up its clients' writes.
 const HOLD: &str = "switchover.hold";
@@ -128,6 +131,9 @@ pub fn new(dependencies: Dependencies<'_>) -> Component<()> {
     peers.serve_json(maintenance::WORKING, &shared, async |this, _, node| {
         Ok(this.router.working_at(node).await)
     });
+    peers.serve_json(prepared::SERVICE, &shared, async |this, _, ()| {
+        this.prepared_here().await.map_err(|error| format!("{error:#}"))
+    });
     let routes = api::routes(switchover.clone())
         .merge(maintenance::routes(switchover.clone()))
         .merge(patroni::routes(switchover));
@@ -210,12 +216,18 @@ impl Switchover {
             attempts += 1;
             let state = self.raft.state();
             let (from, to) = self.chosen(&request)?;
-            // Nothing can be waited for on one that has failed, as it stays the primary during a pause.
-            let tried = match from.filter(|from| {
-                !state.paused || lag_ms(&self.gossip.view(), *from, self.me).is_some()
-            }) {
-                Some(from) => self.try_once(from, to, request.force, patience).await.map(Some),
-                None => Ok(None),
+            let is_running =
+                |from| !state.paused || lag_ms(&self.gossip.view(), from, self.me).is_some();
+            let tried = match from {
+                Some(from) if is_running(from) => {
+                    self.try_once(from, to, request.force, patience).await.map(Some)
+                }
+                // A failed node stays the primary while failover is paused. It may only appear to have failed.
+                Some(node) if !request.force => match self.prepared_at(node).await {
+                    Ok(count @ 1..) => Err(PreparedTransactions { node, count }.into()),
+                    Ok(0) | Err(_) => Ok(None),
+                },
+                Some(_) | None => Ok(None),
             };
             let held = match tried {
                 Ok(held) => held,
@@ -272,6 +284,12 @@ impl Switchover {
                     "{open} transactions on node {from} did not finish (see `show clients` in database \
                      synapsedb_admin); --force rolls them back"
                 );
+            }
+            while !force && let count @ 1.. = self.prepared_at(from).await? {
+                if begun.elapsed() >= ENDED_WITHIN * patience {
+                    bail!(PreparedTransactions { node: from, count });
+                }
+                tokio::time::sleep(LOOKED_EVERY).await;
             }
             let left = || held_for.saturating_sub(begun.elapsed());
             let position = self.replication.position_of(from, left()).await?;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::Value;
 use synapsedb_dev::{Cluster, HttpPort, eventually};
 
-use crate::failover::{make_primary, says};
+use crate::failover::{make_primary, pause, says};
 use crate::{NOTICED, cluster};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,6 +49,28 @@ async fn a_switchover_costs_no_client_an_error() {
 
     patronis_routes(&cluster).await;
     one_that_fails_is_replaced(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_waits_for_prepared_transactions() {
+    let cluster = cluster(3).await;
+    pause(&cluster).await;
+    make_primary(&cluster, 1).await;
+    cluster.node(1).sql("create table account (id int primary key, cents int)").await;
+    cluster.node(1).sql("insert into account values (1, 100)").await;
+    cluster.all_show("select cents from account", &["100"]).await;
+    let session = cluster.write_endpoint().session().await;
+    for sql in ["begin", "update account set cents = cents - 30", "prepare transaction 'x'"] {
+        session.rows(sql).await.unwrap();
+    }
+
+    let reason = "1 prepared transaction(s) on node 1 did not finish";
+    says(&cluster, &["switchover", "--to", "2"], reason).await;
+
+    session.rows("commit prepared 'x'").await.unwrap();
+    make_primary(&cluster, 2).await;
+    session.rows("update account set cents = cents + 5").await.unwrap();
+    cluster.all_show("select cents from account", &["75"]).await;
 }
 
 /// What load balancers and tools ask.

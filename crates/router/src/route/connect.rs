@@ -74,7 +74,7 @@ pub(crate) async fn reach<T>(
                 let node = address.node;
                 match attempt(address).await {
                     // The primary may have changed while we waited: then this node must not take the write.
-                    Ok(reached) if routes.may_serve(endpoint, node) => return Ok(reached),
+                    Ok(reached) if routes.may_serve(endpoint, node, reading) => return Ok(reached),
                     Ok(_) => continue,
                     Err(CheckoutError::Timeout { waited, size }) => {
                         return Err(ConnectFailure::Busy { waited, size });

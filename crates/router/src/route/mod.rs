@@ -99,7 +99,7 @@ impl Routes {
     ) -> Result<Rc<Address>, RouteError> {
         let table = self.table.borrow();
         let readers = match endpoint {
-            Endpoint::Write | Endpoint::Split if self.cluster.write_pause.is_on() => {
+            Endpoint::Write | Endpoint::Split if self.is_held(reading) => {
                 return Err(RouteError::Switchover);
             }
             Endpoint::Write | Endpoint::Split => {
@@ -178,15 +178,20 @@ impl Routes {
     }
 
     /// Whether a transaction of this endpoint may still begin on the node.
-    pub(crate) fn may_serve(&self, endpoint: Endpoint, node: NodeId) -> bool {
+    pub(crate) fn may_serve(&self, endpoint: Endpoint, node: NodeId, reading: &ReadState) -> bool {
         match endpoint {
             Endpoint::Write | Endpoint::Split => {
-                !self.cluster.write_pause.is_on()
+                !self.is_held(reading)
                     && self.cluster.permit.allows(node)
                     && matches!(&self.table.borrow().primary, Ok(primary) if primary.node == node)
             }
             Endpoint::Read => true,
         }
+    }
+
+    /// Whether a switchover holds the session's next write.
+    fn is_held(&self, reading: &ReadState) -> bool {
+        self.cluster.write_pause.is_on() && !reading.finishes_prepared
     }
 
     /// Whether a node's agent answers, as far as gossip knows.

@@ -31,6 +31,8 @@ pub(crate) struct ReadState {
     pub(crate) only: Option<NodeId>,
     /// The transaction that begins reads nothing: it may begin anywhere, and shows nothing.
     pub(crate) excused: bool,
+    /// The request finishes a prepared transaction, so a switchover does not hold it.
+    pub(crate) finishes_prepared: bool,
 }
 
 impl ReadState {

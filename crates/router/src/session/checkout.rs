@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use synapsedb_core::ids::NodeId;
 
-use super::{ByteCounts, Checkout, Session};
+use super::{ByteCounts, Checkout, Session, prepared_transaction};
 use crate::route::catch_up::{self, Placement};
 use crate::route::connect::{ConnectFailure, Requester, reach};
 use crate::servers::account::{Account, add};
@@ -74,7 +74,7 @@ impl Session {
         let timeout = Duration::from_millis(self.worker.config().query_wait_timeout_ms);
         let waiting = pool.wait(&self.baseline, (&self.wanted, guarded), timeout);
         match self.worker.routes.while_it_serves(endpoint, &pool.address, waiting).await {
-            Ok(server) if self.worker.routes.may_serve(endpoint, server.node()) => {
+            Ok(server) if self.worker.routes.may_serve(endpoint, server.node(), &self.reading) => {
                 self.waited(since);
                 Ok(self.accept_if_configured(server, pool))
             }
@@ -173,6 +173,7 @@ impl Session {
         let timeout = self.worker.config().node_wait(endpoint);
         let wait_max = Duration::from_millis(self.worker.config().query_wait_timeout_ms);
         self.reading.excused = self.asks_only_own();
+        self.reading.finishes_prepared = prepared_transaction::is_finished_by(&self.inbox[..]);
         let timeout = (Requester::Session, timeout);
         let got = reach(&self.worker.routes, endpoint, &self.reading, timeout, async |address| {
             let pool = self.account.pool(&self.worker.servers, &address);
@@ -183,7 +184,7 @@ impl Session {
                     self.worker.routes.while_it_serves(endpoint, &address, waiting).await?
                 }
             };
-            if !self.worker.routes.may_serve(endpoint, address.node) {
+            if !self.worker.routes.may_serve(endpoint, address.node, &self.reading) {
                 pool.give_back(server);
                 let (address, why) =
                     (address.tcp.clone(), "the node does not accept writes".to_owned());
@@ -193,6 +194,7 @@ impl Session {
         });
         let got = got.await;
         self.reading.excused &= got.is_ok();
+        self.reading.finishes_prepared = false;
         let (server, pool) =
             got.map_err(|unreached: ConnectFailure| unreached.failure(endpoint))?;
         self.waited(since);

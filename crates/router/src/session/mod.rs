@@ -18,6 +18,7 @@ mod parameters;
 mod parse_context;
 mod per_database;
 pub(crate) mod pid;
+mod prepared_transaction;
 mod relay;
 mod retry;
 mod router_settings;

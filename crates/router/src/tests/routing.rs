@@ -497,3 +497,20 @@ async fn a_server_connection_that_ends_as_it_begins_takes_no_session_with_it() {
     holder.batch_execute("commit").await.unwrap();
     running.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_holds_writes_but_not_commit_prepared() {
+    let server = Server::start();
+    let running = start(config(), &[server.address()], Some(1));
+    let (manager, writer) =
+        (running.connect(Endpoint::Write).await, running.connect(Endpoint::Write).await);
+    running.handle.hold_writes(1, Duration::from_secs(3600));
+
+    // Only the server can report that the transaction does not exist.
+    let error = manager.batch_execute("commit prepared 'x'").await.unwrap_err();
+    assert_eq!(error.code().map(|code| code.code()), Some("42704"), "{error:?}");
+    for client in [manager, writer] {
+        let error = client.batch_execute("create table t ()").await.unwrap_err();
+        assert!(format!("{error:?}").contains("switchover"), "{error:?}");
+    }
+}

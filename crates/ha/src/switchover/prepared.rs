@@ -1,0 +1,46 @@
+//! Counts the primary's prepared transactions. They exist only on its server, so a switchover waits for them.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::Level;
+
+use super::Switchover;
+
+/// The service that returns the number of prepared transactions on an agent's server.
+pub(super) const SERVICE: &str = "switchover.prepared";
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The primary has prepared transactions.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{count} prepared transaction(s) on node {node} did not finish (see pg_prepared_xacts); run COMMIT PREPARED or \
+     ROLLBACK PREPARED first, because the next primary cannot finish them"
+)]
+pub(super) struct PreparedTransactions {
+    pub(super) node: NodeId,
+    pub(super) count: u64,
+}
+
+impl Switchover {
+    /// The number of prepared transactions on a node; zero if its agent is too old to report it.
+    pub(super) async fn prepared_at(&self, node: NodeId) -> Result<u64> {
+        if node == self.me {
+            return self.prepared_here().await;
+        }
+        if self.peers.level_of(node).is_some_and(|level| level < Level::TERMS) {
+            return Ok(0);
+        }
+        self.peers.call_json(node, SERVICE, &(), TIMEOUT).await
+    }
+
+    pub(super) async fn prepared_here(&self) -> Result<u64> {
+        let count = async {
+            let client = self.replication.shared_sql().await?;
+            let row = client.query_one(include_str!("prepared.sql"), &[]).await?;
+            anyhow::Ok(row.get::<_, i64>(0).unsigned_abs())
+        };
+        tokio::time::timeout(TIMEOUT, count).await?
+    }
+}
