@@ -62,7 +62,7 @@ start_containers() {
     command -v docker >/dev/null || die 'Docker is needed for --docker: https://docs.docker.com/engine/install/'
     if docker compose version >/dev/null 2>&1; then compose=(docker compose); fi
     command -v "${compose[0]}" >/dev/null || die 'Docker Compose is needed for --docker: apt-get install docker-compose'
-    docker info >/dev/null 2>&1 || die 'Docker does not answer; is it running, and may this user use it? (docker info)'
+    docker info >/dev/null 2>&1 || die 'could not connect to Docker; check that it is running and that this user may use it (docker info)'
     check_engine
     cd "$ROOT"
     "${compose[@]}" up -d || die 'the containers could not be started; see the messages above and docs/docker.md#troubleshooting'

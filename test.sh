@@ -125,7 +125,7 @@ check() {
 check_with() {
     local tool=$1
     shift
-    if command -v "$tool" >/dev/null; then check "$@"; else say "left out: $1, since $tool could not be installed"; fi
+    if command -v "$tool" >/dev/null; then check "$@"; else say "skipped: $1, because $tool could not be installed"; fi
 }
 
 # The drivers of the router's tests: small, and each is left out where it cannot be installed. JDBC is used where a JDK
@@ -197,7 +197,7 @@ prepare_drivers
 prepare_test_tools
 hindrance=''
 if [ -n "$all" ]; then
-    prepare_peers || say 'left out: the tests with moto and of a major upgrade, whose programs micromamba installs'
+    prepare_peers || say 'skipped: the tests with moto and of a major upgrade, whose programs micromamba installs'
     hindrance=$(scripts/test-docker.sh --possible) || true
 fi
 # The images are built concurrently. The test runs after the cluster tests: together they overload a small machine.
@@ -266,10 +266,10 @@ if [ -n "$containers" ]; then
         step 'the cluster in containers' replay "$log/containers" "$status"
     fi
 fi
-if [ -n "$hindrance" ]; then say "left out: the cluster in containers, since $hindrance"; fi
+if [ -n "$hindrance" ]; then say "skipped: the cluster in containers, because $hindrance"; fi
 
 if [ -s "$log/why" ]; then
-    say 'what the failed tests have said'
+    say 'messages of the failed tests'
     cat "$log/why"
 fi
 echo 'the ten slowest tests, in seconds:'

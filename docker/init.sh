@@ -30,7 +30,7 @@ fi
 
 choose_password() {
     if [ "${SYNAPSEDB_MODE:-development}" != development ] && { [ -z "$given" ] || [ "$given" = "$default" ]; }; then
-        die 'there is no password, and this is no development cluster (SYNAPSEDB_MODE): nothing was made.
+        die 'there is no password, and this is not a development cluster (SYNAPSEDB_MODE); nothing was created.
 Set POSTGRES_PASSWORD, or write the password to the file that POSTGRES_PASSWORD_FILE names, and start again'
     fi
     export POSTGRES_PASSWORD=${given:-$default}
@@ -63,7 +63,7 @@ hosts=()
 for host in "$@"; do hosts+=(--host "$host"); done
 if [ ! -f "$data/cluster.json" ]; then
     choose_password
-    say "making a cluster of $# nodes"
+    say "creating a cluster of $# nodes"
     is_new=yes
 fi
 synapsedb init --data "$data" "${hosts[@]}" >/dev/null
@@ -80,7 +80,7 @@ if getent hosts haproxy >/dev/null; then
     for port in 5001 5002; do
         for attempt in $(seq 60); do
             ! pg_isready -q -h haproxy -p "$port" || break
-            [ "$attempt" -lt 60 ] || say "HAProxy leads to no node at port $port yet; see: docker-compose logs haproxy"
+            [ "$attempt" -lt 60 ] || say "HAProxy has no available node for port $port yet; see: docker-compose logs haproxy"
             sleep 0.5
         done
     done

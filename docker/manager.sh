@@ -5,7 +5,7 @@ set -euo pipefail
 
 file=/var/lib/synapsedb/node-$1/agent.toml
 until [ -f "$file" ]; do
-    echo '==> waiting for cluster-init, which makes the passwords and certificates' >&2
+    echo '==> waiting for cluster-init, which creates the passwords and certificates' >&2
     sleep 2
 done
 if [ "${SYNAPSEDB_MODE:-}" = development ]; then export SYNAPSEDB_NODE__DEVELOPMENT=true; fi

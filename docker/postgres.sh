@@ -17,7 +17,7 @@ make_data() {
         die "the volume is not empty, but has no data of PostgreSQL (no PG_VERSION): $(ls -A "$PGDATA" | head -n 3 | xargs)
 Nothing was changed. Put back a whole copy, or remove the volume: the node then needs a new cluster"
     fi
-    say 'making the data of this server'
+    say 'initializing the data directory'
     # What an interrupted start has left.
     find "$PGDATA" -mindepth 1 ! -name lost+found -delete
     initdb --pgdata="$making" --username=synapsedb_agent --pwfile="$password" --auth=scram-sha-256 --encoding=UTF8 \
@@ -51,7 +51,7 @@ follow_log() {
 }
 
 until [ -s "$password" ]; do
-    say 'waiting for cluster-init, which makes the passwords and certificates'
+    say 'waiting for cluster-init, which creates the passwords and certificates'
     sleep 2
 done
 if [ ! -f "$PGDATA/PG_VERSION" ]; then

@@ -139,7 +139,7 @@ build_vector() {
         as_root make -s -C "$source" install with_llvm=no PG_CONFIG="$pg_config" >&2; then
         say "pgvector is installed for PostgreSQL $1"
     else
-        say "pgvector could not be built; all but the extension \"vector\" works without it"
+        say "pgvector could not be built; everything except the extension \"vector\" works without it"
     fi
     rm -rf "$source"
 }
@@ -169,7 +169,7 @@ prepare_postgres() {
     say 'reading the list of packages'
     if [ "$(id -u)" -eq 0 ] || command -v sudo >/dev/null; then
         as_root apt-get update -q >&2 ||
-            say 'the list of packages could not be renewed; going on with the old one'
+            say 'the list of packages could not be updated; continuing with the old one'
     fi
     if ! has_vector "$major"; then
         if apt_has "postgresql-$major-pgvector"; then

@@ -7,35 +7,35 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The agent of {{ $labels.node }} does not answer"
+          summary: "The agent of {{ $labels.node }} is not responding"
           manual: docs/monitoring.md#agentdown
       - alert: PostgresDown
         expr: "synapsedb_postgres_ready == 0"
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "The PostgreSQL server of {{ $labels.node }} takes no sessions"
+          summary: "The PostgreSQL server of {{ $labels.node }} does not accept connections"
           manual: docs/monitoring.md#postgresdown
       - alert: PostgresKeepsEnding
         expr: "increase(synapsedb_postgres_exits_total[15m]) > 2"
         for: 0s
         labels: {severity: warning}
         annotations:
-          summary: "The PostgreSQL server of {{ $labels.node }} has ended several times in 15 minutes"
+          summary: "The PostgreSQL server of {{ $labels.node }} has stopped several times in 15 minutes"
           manual: docs/monitoring.md#postgreskeepsending
       - alert: NoPrimary
         expr: "max(synapsedb_failover_primary) == 0"
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "There is no primary: the write endpoint refuses"
+          summary: "The cluster has no primary: the write endpoint is unavailable"
           manual: docs/monitoring.md#noprimary
       - alert: NoMajority
         expr: "sum(synapsedb_raft_leader) == 0"
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "No majority of the nodes agrees: nobody can be appointed, and no member changes"
+          summary: "Raft has no quorum: failover and membership changes are impossible"
           manual: docs/monitoring.md#nomajority
       - alert: RowsAreLate
         expr: "max by (node, origin) (synapsedb_replication_lag_ms and synapsedb_replication_lag_bytes) > 10000"
@@ -49,14 +49,14 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} cannot apply a transaction of another node and tries again and again"
+          summary: "{{ $labels.node }} cannot apply a transaction of another node and keeps retrying"
           manual: docs/monitoring.md#rowsarestuck
       - alert: ChangesInQuarantine
         expr: "increase(synapsedb_replication_quarantined_rows_total[1h]) > 0"
         for: 0s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has put changes into its quarantine: the nodes differ until they are settled"
+          summary: "{{ $labels.node }} has quarantined changes: the nodes differ until they are retried"
           manual: docs/monitoring.md#changesinquarantine
       - alert: BackupFailed
         expr: "increase(synapsedb_backup_failed_total[1h]) > 0"
@@ -77,7 +77,7 @@ groups:
         for: 0s
         labels: {severity: critical}
         annotations:
-          summary: "A backup could not be restored when that was tried"
+          summary: "A restore test failed"
           manual: docs/monitoring.md#backupuseless
       - alert: NodesDiffer
         expr: "increase(synapsedb_replication_verify_differences_total[1d]) > 0"
@@ -98,7 +98,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} waits with rows of a node whose clock is too far ahead"
+          summary: "{{ $labels.node }} delays the rows of a node whose clock is too far ahead"
           manual: docs/monitoring.md#clockisoff
       - alert: QuorumLost
         expr: "synapsedb_replication_durability_quorum_lost == 1"
@@ -112,7 +112,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Commits on {{ $labels.node }} do not wait for other members at the moment"
+          summary: "Commits on {{ $labels.node }} currently do not wait for other members"
           manual: docs/monitoring.md#durabilitydegraded
       - alert: ClientsWait
         expr: "synapsedb_router_wait_longest_seconds > 5"

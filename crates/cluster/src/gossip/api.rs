@@ -30,7 +30,7 @@ pub struct MemberBody {
     pub state: MemberState,
     /// Milliseconds since that was first believed.
     pub since_ms: u64,
-    /// The life of its data; 0 when it was never heard of.
+    /// The life of its data; 0 when no heartbeat has been received from it.
     pub incarnation: u32,
     /// Milliseconds since its last heartbeat arrived here; absent when none ever did.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -184,7 +184,7 @@ pub enum MemberState {
     Alive,
     /// It does not answer; it may refute.
     Suspect,
-    /// It did not refute in time, or it was never heard of.
+    /// It did not refute in time, or no heartbeat has been received from it.
     Down,
     /// It said goodbye.
     Left,
@@ -207,7 +207,7 @@ impl MemberState {
 pub struct MemberView {
     /// What gossip believes.
     pub state: MemberState,
-    /// The life of its data; 0 when it was never heard of.
+    /// The life of its data; 0 when no heartbeat has been received from it.
     pub incarnation: Incarnation,
     /// Milliseconds since its last heartbeat reached this node; `None` if none ever did.
     pub heartbeat_age_ms: Option<u64>,

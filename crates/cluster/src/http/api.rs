@@ -158,8 +158,8 @@ pub(super) async fn health(State(state): State<PortState>) -> Json<Health> {
 
 /// Whether the agent can do its work, and if not, why.
 #[utoipa::path(get, path = "/ready", tag = "agent", responses(
-    (status = 200, description = "All that the agent needs is there", body = Readiness),
-    (status = 503, description = "Something is missing; `checks` says what", body = Readiness)
+    (status = 200, description = "All readiness checks pass", body = Readiness),
+    (status = 503, description = "A readiness check fails; see `checks`", body = Readiness)
 ))]
 pub(super) async fn ready(State(state): State<PortState>) -> Response {
     let check = |(name, check): &(&'static str, super::ReadinessCheck)| {

@@ -13,7 +13,7 @@ use super::{Port, api};
     info(
         title = "SynapseDB agent",
         description = "Each agent serves the routes of a component on that component's port, and the routes tagged \
-                       `agent` on every port. Every answer that is not a success is an `ErrorBody`."
+                       `agent` on every port. Every error response is an `ErrorBody`."
     ),
     paths(api::health, api::ready, api::status, api::metrics, api::openapi_json),
     components(schemas(api::ErrorBody))

@@ -229,14 +229,10 @@ impl Metrics {
             registry.register(name, help, counter.clone())
         };
         add("synapsedb_postgres_starts", "Starts of the managed server", &metrics.starts);
-        add(
-            "synapsedb_postgres_exits",
-            "Ends of the managed server that nobody asked for",
-            &metrics.exits,
-        );
+        add("synapsedb_postgres_exits", "Unexpected exits of the managed server", &metrics.exits);
         add(
             "synapsedb_postgres_probe_failures",
-            "Health probes without an answer",
+            "Health probes without a response",
             &metrics.probe_failures,
         );
         registry.register(

@@ -10,7 +10,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "== 0",
         lasting: "1m",
         severity: "critical",
-        summary: "The agent of {{ $labels.node }} does not answer",
+        summary: "The agent of {{ $labels.node }} is not responding",
         quiet: "",
     },
     Alert {
@@ -19,7 +19,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "== 0",
         lasting: "30s",
         severity: "critical",
-        summary: "The PostgreSQL server of {{ $labels.node }} takes no sessions",
+        summary: "The PostgreSQL server of {{ $labels.node }} does not accept connections",
         quiet: "",
     },
     Alert {
@@ -28,7 +28,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "> 2",
         lasting: "0s",
         severity: "warning",
-        summary: "The PostgreSQL server of {{ $labels.node }} has ended several times in 15 minutes",
+        summary: "The PostgreSQL server of {{ $labels.node }} has stopped several times in 15 minutes",
         quiet: "",
     },
     Alert {
@@ -37,7 +37,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "== 0",
         lasting: "30s",
         severity: "critical",
-        summary: "There is no primary: the write endpoint refuses",
+        summary: "The cluster has no primary: the write endpoint is unavailable",
         quiet: "",
     },
     Alert {
@@ -46,7 +46,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "== 0",
         lasting: "30s",
         severity: "critical",
-        summary: "No majority of the nodes agrees: nobody can be appointed, and no member changes",
+        summary: "Raft has no quorum: failover and membership changes are impossible",
         quiet: "",
     },
     Alert {
@@ -65,7 +65,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "> 0",
         lasting: "10m",
         severity: "critical",
-        summary: "{{ $labels.node }} cannot apply a transaction of another node and tries again and again",
+        summary: "{{ $labels.node }} cannot apply a transaction of another node and keeps retrying",
         quiet: "",
     },
     Alert {
@@ -74,7 +74,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "> 0",
         lasting: "0s",
         severity: "warning",
-        summary: "{{ $labels.node }} has put changes into its quarantine: the nodes differ until they are settled",
+        summary: "{{ $labels.node }} has quarantined changes: the nodes differ until they are retried",
         quiet: "",
     },
     Alert {
@@ -101,7 +101,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "> 0",
         lasting: "0s",
         severity: "critical",
-        summary: "A backup could not be restored when that was tried",
+        summary: "A restore test failed",
         quiet: "the last backup that was tried was whole",
     },
     Alert {
@@ -128,7 +128,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "> 0",
         lasting: "1m",
         severity: "warning",
-        summary: "{{ $labels.node }} waits with rows of a node whose clock is too far ahead",
+        summary: "{{ $labels.node }} delays the rows of a node whose clock is too far ahead",
         quiet: "",
     },
     Alert {
@@ -146,7 +146,7 @@ pub const ALERTS: &[Alert] = &[
         condition: "== 1",
         lasting: "1m",
         severity: "warning",
-        summary: "Commits on {{ $labels.node }} do not wait for other members at the moment",
+        summary: "Commits on {{ $labels.node }} currently do not wait for other members",
         quiet: "",
     },
     Alert {

@@ -81,7 +81,7 @@ pub(super) fn routes(component: Switchover) -> Router {
 /// Makes another node the primary. Writes wait for a moment, and no client gets an error.
 #[utoipa::path(post, path = "/switchover", tag = "failover", request_body = SwitchoverBody, responses(
     (status = 200, description = "Another node is the primary", body = SwitchedBody),
-    (status = 412, description = "It cannot be as it is asked (`refused`)", body = ErrorBody),
+    (status = 412, description = "A precondition is not met (`refused`)", body = ErrorBody),
     (status = 501, description = "A later time (`not_implemented`)", body = ErrorBody),
     (status = 503, description = "It has not worked, and may another time (`failed`)", body = ErrorBody)
 ))]

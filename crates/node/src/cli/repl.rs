@@ -233,8 +233,8 @@ fn problems(row: &Value) -> Vec<String> {
         let unknown = lane.get("lag_bytes").is_none_or(Value::is_null);
         unknown.then(|| {
             let heard = match field(lane, "heartbeat_age_ms").as_str() {
-                "-" => "it was never heard of".to_owned(),
-                age => format!("it was heard last {age} ms ago"),
+                "-" => "no heartbeat has been received from it".to_owned(),
+                age => format!("its last heartbeat was {age} ms ago"),
             };
             format!("node {node} does not know how far it is behind node {origin}: {heard}")
         })
@@ -335,7 +335,9 @@ mod tests {
         assert_eq!(cell(&row, "1", "2"), "900000 ms, ? B");
         assert_eq!(
             problems(&row),
-            ["node 1 does not know how far it is behind node 2: it was heard last 900100 ms ago"]
+            [
+                "node 1 does not know how far it is behind node 2: its last heartbeat was 900100 ms ago"
+            ]
         );
         let gone = json!({"node": 3, "unreachable": "refused", "lanes": null});
         assert_eq!(cell(&gone, "3", "2"), "unreachable");

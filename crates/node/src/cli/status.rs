@@ -154,9 +154,11 @@ fn query_node(cluster: &Cluster, node: &Node) -> NodeReport {
         reason: match &ready {
             Ok((200, _)) => None,
             Ok((_, body)) => Some(reason(body)),
-            Err(error) if process.is_some() => Some(format!("its agent does not answer ({error})")),
+            Err(error) if process.is_some() => {
+                Some(format!("its agent does not respond ({error})"))
+            }
             Err(error) if node.host.is_some() => {
-                Some(format!("its agent at {} does not answer ({error})", node.host_name()))
+                Some(format!("its agent at {} does not respond ({error})", node.host_name()))
             }
             Err(_) => Some("its agent does not run".to_owned()),
         },
@@ -240,7 +242,7 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
         reasons.push("there is no raft leader".to_owned());
     }
     if primary.is_none() {
-        reasons.push("there is no primary: the write endpoint refuses".to_owned());
+        reasons.push("there is no primary: the write endpoint is unavailable".to_owned());
     }
     let verdict = if reasons.is_empty() {
         Verdict::Healthy

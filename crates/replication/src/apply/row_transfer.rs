@@ -116,7 +116,7 @@ pub(crate) async fn fetch(this: &ThisNode, node: NodeId, asked: &RowKey) -> Resu
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     };
-    values.ok_or_else(|| anyhow!("node {node} has no such row any more"))
+    values.ok_or_else(|| anyhow!("the row no longer exists on node {node}"))
 }
 
 async fn request(this: &ThisNode, node: NodeId, asked: &RowKey) -> Result<Option<Values>> {

@@ -39,7 +39,11 @@ impl Metrics {
             "The class of sessions that choose none: 0 local, 1 quorum, 2 applied",
             &metrics.class,
         );
-        gauge("in_force", "1 while the server asks for what the class promises", &metrics.in_force);
+        gauge(
+            "in_force",
+            "1 while the server is configured for the durability class",
+            &metrics.in_force,
+        );
         gauge(
             "members_needed",
             "Members that must have a commit, this one included",
@@ -61,10 +65,10 @@ impl Metrics {
             "How long the oldest commit that too few members have has been waiting, in milliseconds",
             &metrics.oldest_unacknowledged_ms,
         );
-        gauge("quorum_lost", "1 while commits wait because too few members answer", &metrics.lost);
+        gauge("quorum_lost", "1 while commits wait because too few members respond", &metrics.lost);
         gauge(
             "degraded",
-            "1 while the class is local because too few members answer",
+            "1 while the class is local because too few members respond",
             &metrics.degraded,
         );
         let mut counter = |name: &str, help: &str, counter: &Counter| {
@@ -82,7 +86,7 @@ impl Metrics {
         counter("degradations", "Times that a class was degraded to local", &metrics.degradations);
         counter(
             "applied_releases",
-            "Times that waits of class applied were given up, since they kept a peer's transaction from being applied",
+            "Waits of class applied that were canceled because they blocked a peer's transaction",
             &metrics.applied_releases,
         );
         metrics.class.set(match class {

@@ -80,7 +80,7 @@ pub struct LaneBody {
     pub state: &'static str,
     /// What is waited for, or why it is blocked.
     pub detail: Option<String>,
-    /// 0: lanes have no workers any more.
+    /// Always 0; kept for compatibility.
     pub workers: usize,
     /// 0, as `workers`.
     pub worker_transactions: u64,

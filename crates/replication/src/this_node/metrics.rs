@@ -97,7 +97,7 @@ impl Metrics {
             &metrics.streamed_transactions,
         );
         for name in ["worker_transactions", "worker_refusals"] {
-            add(name, "0: lanes have no workers any more", &Counter::default());
+            add(name, "Always 0; kept for compatibility", &Counter::default());
         }
         metrics.register_the_rest(registry);
         metrics

@@ -151,7 +151,7 @@ async fn a_certificate_is_believed_from_the_right_authority_for_the_right_name_i
 
     let refused = refusal(with(ServerTls::VerifyFull, Some(&other)), &server, &address).await;
     assert!(refused.1.contains("could not verify the server certificate"), "{refused:?}");
-    assert!(refused.1.contains(&format!("node 1: {address}")), "{refused:?}");
+    assert!(refused.1.contains(&format!("node 1: could not connect to {address}")), "{refused:?}");
     // Without verification any certificate will do.
     let running = start(with(ServerTls::Require, Some(&other)), &[address], Some(1));
     assert!(is_encrypted(&running.connect(Endpoint::Read).await).await);
@@ -183,7 +183,7 @@ async fn whoever_ends_tls_in_between_is_noticed() {
         let (code, text) = refusal(with(ServerTls::Require, None), &server, &between).await;
         assert_eq!(code, "08006");
         assert!(text.contains("channel binding") && text.contains("attacker"), "{text}");
-        assert!(text.contains(&format!("node 1: {between}")), "{text}");
+        assert!(text.contains(&format!("node 1: could not connect to {between}")), "{text}");
     }
 }
 
