@@ -4,7 +4,6 @@
 //! rejects anything that PostgreSQL would not send: truncated messages and trailing bytes are errors, and every length
 //! is checked against the available bytes.
 
-pub mod large_rows;
 pub mod streamed;
 
 use synapsedb_core::change::{Change, Column, OldTuple, Relation, ReplicaIdentity, Tuple, Value};

@@ -13,7 +13,6 @@ use synapsedb_core::time::Timestamp;
 use crate::config::Config;
 use crate::conn::{CancelToken, Connection, Reader, Writer};
 use crate::error::{Error, ErrorKind, Result};
-use crate::pgoutput::large_rows::{IgnoredTables, TablePredicate};
 use crate::wire::backend::{self, Row, ServerError};
 use crate::wire::frontend;
 use crate::{client, quote};
@@ -173,7 +172,6 @@ pub struct Stream {
     writer: Writer,
     cancel: CancelToken,
     identity: SystemIdentity,
-    ignored: IgnoredTables,
 }
 
 impl Stream {
@@ -209,8 +207,7 @@ impl Stream {
             let (tag, body) = reader.next().await?;
             match tag {
                 backend::COPY_BOTH_RESPONSE => {
-                    let ignored = IgnoredTables::new(|_, _| false);
-                    return Ok(Self { reader, writer, cancel, identity, ignored });
+                    return Ok(Self { reader, writer, cancel, identity });
                 }
                 backend::ERROR_RESPONSE => {
                     let doing = format!("could not stream replication slot \"{slot}\" from {from}");
@@ -238,10 +235,22 @@ impl Stream {
     /// the last confirmed position repeats what was not confirmed.
     #[inline]
     pub async fn next(&mut self) -> Result<Event> {
+        self.next_omitting(|_| false).await
+    }
+
+    /// Like [`Stream::next`], but may skip a large message of the output plugin without buffering it, if `is_unwanted`
+    /// returns true for the part of it that has arrived.
+    #[inline]
+    pub async fn next_omitting(&mut self, is_unwanted: impl Fn(&[u8]) -> bool) -> Result<Event> {
         loop {
             if let Some(event) = self.try_next()? {
                 return Ok(event);
             }
+            self.reader.discard_large_if(|tag, body| {
+                tag == backend::COPY_DATA
+                    && body.first() == Some(&b'w')
+                    && body.get(DATA_HEADER_BYTES..).is_some_and(&is_unwanted)
+            })?;
             self.reader.fill().await?;
         }
     }
@@ -253,23 +262,10 @@ impl Stream {
     pub fn try_next(&mut self) -> Result<Option<Event>> {
         while let Some((tag, body)) = self.reader.try_next()? {
             if let Some(event) = read_event(tag, body)? {
-                if let Event::Data { body, .. } = &event {
-                    self.ignored.observe(body);
-                }
                 return Ok(Some(event));
             }
         }
-        self.reader.discard_large_if(|tag, body| {
-            tag == backend::COPY_DATA
-                && body.first() == Some(&b'w')
-                && body.get(DATA_HEADER_BYTES..).is_some_and(|row| self.ignored.is_ignored_row(row))
-        })?;
         Ok(None)
-    }
-
-    /// Lets the stream omit large rows of these tables, so that they need no memory. Call it before the first event.
-    pub fn omit_large_rows_of(&mut self, tables: TablePredicate) {
-        self.ignored = IgnoredTables::new(tables);
     }
 
     /// Tells that nothing will be read for a while: until the next event is asked for, what arrives wakes nobody. The

@@ -123,7 +123,7 @@ fn export(cluster: &Cluster, id: Option<&str>) -> Result<()> {
     for id in ids {
         for part in 1.. {
             let request = json!({ "id": id, "part": part });
-            let body = api::post(node, &format!("{PATH}/export"), &request)?;
+            let body = api::post_within(node, &format!("{PATH}/export"), &request, api::LONG)?;
             if part == 1 {
                 writeln!(out, "-- orphan {id}\nbegin;")?;
             }

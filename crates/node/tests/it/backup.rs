@@ -311,7 +311,7 @@ async fn wal_that_waits_for_the_store_is_given_up_before_the_disk_is_full() {
     crate::failover::says(
         &cluster,
         &["status"],
-        "waited for the store, and the disk is nearly full",
+        "waiting for the backup store, and the disk is nearly full",
     )
     .await;
     assert_eq!(node.value(kept).await, "0");

@@ -115,7 +115,7 @@ async fn up_makes_a_cluster_and_finds_it_again() {
     })
     .await;
     let told = psql(&write, "create database elsewhere");
-    assert!(told.contains("makes \"elsewhere\" on one node only"), "{told}");
+    assert!(told.contains("\"elsewhere\" is created on one node only"), "{told}");
     synapsedb_dev::eventually("status lists the database", crate::NOTICED, async || {
         let status = text(&place.run(&["status"]));
         if status.contains("elsewhere") { Ok(()) } else { Err(status) }

@@ -173,7 +173,7 @@ async fn agents_show(cluster: &Cluster, query: &str, value: &str) {
 }
 
 async fn bank_with_table(key: &str) -> Bank {
-    let bank = Bank::start(3, |_| {}).await;
+    let bank = Bank::start(3, |node| node.configure("http.request_timeout_ms", 60_000)).await;
     let table = format!(
         "create table t (id int {key}, v text); alter table t alter v set storage external"
     );
@@ -206,8 +206,14 @@ async fn a_large_orphan_is_discarded_and_exported_within_twice_its_size() {
         bank.endpoint(new).sql(&deposit(2, 1, 5)).await;
         bank.restart(&old, &["discarded"]).await;
         agents_show(&bank, "select count(*) from synapsedb.orphan_statement", "1").await;
-        let exported = bank.command(&["orphans", "export"]);
-        assert!(exported.len() as u64 > VALUE_BYTES, "{} bytes", exported.len());
+        // On a saturated machine, a request can time out.
+        eventually("the orphan is exported", NOTICED, async || {
+            match crate::repl::run(&bank, &["orphans", "export"], &[]) {
+                (_, sql, _) if sql.len() as u64 > VALUE_BYTES => Ok(()),
+                (_, _, error) => Err(error),
+            }
+        })
+        .await;
     })
     .await;
     bank.all_show("select count(*) from t", &["0"]).await;

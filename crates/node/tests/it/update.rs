@@ -221,7 +221,7 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
     // What pg_upgrade refuses leaves the node as it was.
     first.sql("create table refused (f regproc)").await;
     let one = ["update", "run", "--node", "1", "--bin-dir", newer];
-    says(cluster, &one, "as before: pg_upgrade failed").await;
+    says(cluster, &one, "still runs PostgreSQL 15: pg_upgrade failed").await;
     first.sql("drop table refused").await;
     let client = async || cluster.node(2).sql("insert into kept (v) values (1)").await;
     let written = supervised.beside(&one, client).await;

@@ -17,6 +17,7 @@ mod staging;
 mod stamp;
 mod streamed;
 mod syncer;
+mod unused_rows;
 
 use std::time::Duration;
 
@@ -119,16 +120,9 @@ async fn read(
         let kib = format!("{}kB", memory_bytes >> 10);
         standby.options.push(("logical_decoding_work_mem".to_owned(), kib));
     }
-    let mut stream = Stream::start(&standby, &slot, from, "synapsedb", options)
+    let stream = Stream::start(&standby, &slot, from, "synapsedb", options)
         .await
         .with_context(|| format!("could not start logical decoding on slot {slot}"))?;
-    // These tables are not replicated, and one of their rows can be twice as large as a user's. Binary mode ends only
-    // when the publisher has seen the row that required it, which can be one of these.
-    if !options.binary {
-        stream.omit_large_rows_of(|schema, name| {
-            schema == b"synapsedb" && matches!(name, b"conflict" | b"quarantine")
-        });
-    }
     let texts = if options.binary { Some(TextConverter::connect(&local).await?) } else { None };
     let decoder = Decoder::new(decoding, texts);
     let mut publisher =
@@ -137,12 +131,16 @@ async fn read(
 }
 
 /// The server's next event; nothing while a streamed transaction is replayed. Cancel safe.
-async fn next_event(stream: &mut Stream, is_replaying: bool) -> Result<Option<Event>> {
+async fn next_event(
+    stream: &mut Stream,
+    is_replaying: bool,
+    is_unused: impl Fn(&[u8]) -> bool,
+) -> Result<Option<Event>> {
     if is_replaying {
         tokio::task::yield_now().await;
         return Ok(None);
     }
-    Ok(Some(stream.next().await?))
+    Ok(Some(stream.next_omitting(is_unused).await?))
 }
 
 /// The open transaction of the stream.
@@ -232,13 +230,21 @@ impl<'a> Publisher<'a> {
         let mut synced_at = Instant::now();
         let durability = self.durability;
         loop {
+            // Binary mode ends only when the publisher has seen the row that required it.
+            let may_omit = !self.decoder.is_binary();
+            let is_applied = matches!(self.open, OpenTransaction::Applied { .. });
+            let (streamed, relations) = (&self.streamed, &self.relations);
+            let is_unused = move |start: &[u8]| {
+                let in_block = streamed.is_unused_row(start);
+                may_omit && in_block.unwrap_or_else(|| relations.is_unused_row(start, is_applied))
+            };
             tokio::select! {
                 () = stop.cancelled() => {
                     self.writer.abort();
                     self.writer.show()?;
                     return self.sync().await;
                 }
-                event = next_event(&mut self.stream, self.streamed.is_replaying()) => {
+                event = next_event(&mut self.stream, streamed.is_replaying(), is_unused) => {
                     match event? {
                         Some(event) => self.events(event).await?,
                         None => self.replay().await?,

@@ -9,6 +9,7 @@ use synapsedb_core::change;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 
+use super::unused_rows::{self, RowUse};
 use crate::recent::foreign_keys::{self, ForeignKeys};
 use crate::recent::keys::{self, RowKeys};
 use crate::recent::{RecentWrites, policies};
@@ -29,6 +30,7 @@ pub(super) enum RelationKind {
 pub(super) struct Relation {
     pub(super) raw: Bytes,
     pub(super) kind: RelationKind,
+    pub(super) row_use: RowUse,
     /// Whether its rows are the tables' policies.
     pub(super) is_policy: bool,
     /// Whether it is `synapsedb.probe`, which only agents write.
@@ -70,6 +72,12 @@ impl RelationCache {
         self.relations.get_mut(&id)
     }
 
+    /// Whether a message that starts with these bytes is an unused row of the open transaction.
+    pub(super) fn is_unused_row(&self, start: &[u8], is_applied: bool) -> bool {
+        let id = start.split_first().and_then(|(tag, body)| unused_rows::relation_of(*tag, body));
+        id.and_then(|id| self.get(id)).is_some_and(|known| known.row_use.is_unused(is_applied))
+    }
+
     /// Adds or replaces a relation. `body` is the message from which `relation` was decoded.
     pub(super) fn insert(&mut self, relation: &change::Relation, body: &[u8]) {
         let kind = match (relation.schema.as_str(), relation.name.as_str()) {
@@ -83,6 +91,7 @@ impl RelationCache {
             // A slice would keep the whole read buffer in memory.
             raw: Bytes::copy_from_slice(body),
             kind,
+            row_use: RowUse::of(relation),
             is_policy: policies::is_policy(&relation.schema, &relation.name),
             is_probe: relation.schema == "synapsedb" && relation.name == "probe",
             spooled_in: 0,

@@ -15,6 +15,7 @@ use synapsedb_pg::pgoutput::{self, Message};
 
 use super::Publisher;
 use super::staging::{StagedMessages, Staging};
+use super::unused_rows::{self, RowUse};
 use crate::this_node::origin::{is_internal, parse_origin_name};
 
 /// How many bytes are replayed before the publisher attends to acknowledgments again.
@@ -47,8 +48,16 @@ struct Transaction {
     internal_origin: Option<String>,
     /// Its relation messages, by offset in `staging`.
     descriptions: BTreeMap<u64, (u32, Description)>,
-    /// For each relation, whether it is in our own schema.
-    is_ours: BTreeMap<u32, bool>,
+    /// For each relation, when its rows are needed.
+    row_uses: BTreeMap<u32, RowUse>,
+}
+
+impl Transaction {
+    fn is_unused_row(&self, change: Change<'_>) -> bool {
+        let id = unused_rows::relation_of(change.tag, change.body);
+        let row_use = id.and_then(|id| self.row_uses.get(&id));
+        row_use.is_some_and(|row_use| row_use.is_unused(self.internal_origin.is_some()))
+    }
 }
 
 /// A committed transaction that is being replayed.
@@ -80,6 +89,13 @@ impl StreamedTransactions {
     /// Whether a replay must finish before the next message of the server is read.
     pub(super) fn is_replaying(&self) -> bool {
         self.replay.is_some()
+    }
+
+    /// Whether a message that starts with these bytes is an unused row; `None` outside a block.
+    pub(super) fn is_unused_row(&self, start: &[u8]) -> Option<bool> {
+        let transaction = self.transactions.get(&self.block?);
+        let change = transaction.zip(Change::decode(start).ok());
+        Some(change.is_some_and(|(transaction, change)| transaction.is_unused_row(change)))
     }
 
     /// Takes a message if it belongs to a streamed transaction.
@@ -132,13 +148,10 @@ impl StreamedTransactions {
             (self.transactions.entry(xid).or_default(), relation_id(change.body));
         if let Some(description) = description {
             if let Message::Relation(relation) = pgoutput::decode(&description.raw)? {
-                transaction.is_ours.insert(id, relation.schema == "synapsedb");
+                transaction.row_uses.insert(id, RowUse::of(&relation));
             }
             transaction.descriptions.insert(transaction.staging.len(), (id, description));
-        } else if matches!(change.tag, b'I' | b'U' | b'D')
-            && transaction.internal_origin.is_some()
-            && transaction.is_ours.get(&id) == Some(&false)
-        {
+        } else if transaction.is_unused_row(change) {
             return Ok(());
         }
         transaction.staging.push(change, &self.directory).with_context(|| {
