@@ -6,7 +6,7 @@
 //!
 //! | shape | signature | modules |
 //! |---|---|---|
-//! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`] |
+//! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`delivery`], [`conflict`], [`policy`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`readiness`], [`source`], [`term`], [`verify`] |
@@ -36,5 +36,6 @@ pub mod source;
 pub mod state;
 pub mod term;
 pub mod time;
+pub mod two_phase;
 pub mod verify;
 pub mod version;

@@ -1,0 +1,97 @@
+//! Tests of what the model does not reach: text and JSON forms, batches, and several participants.
+
+use synapsedb_core::outcome::Id;
+use synapsedb_core::time::Timestamp;
+use synapsedb_core::two_phase::coordinator::{Effect, Event, Response};
+use synapsedb_core::two_phase::{
+    Branch, Command, Commit, Coordinator, DecisionLog, Gid, Participant, Scope, Status, Vote,
+    branch, is_prunable,
+};
+
+use crate::model::node_id;
+
+fn gid(time: i64, origin: usize) -> Gid {
+    Gid::new(Timestamp(time), node_id(origin), Id::new(node_id(0), 1, 2), "bank").unwrap()
+}
+
+#[test]
+fn gid_round_trips_and_fits_postgresql() {
+    let text = "synapsedb1:7:2:00010000000000000001000000000002:bank";
+    assert_eq!(gid(7, 1).to_string(), text);
+    let name = format!("a:'{}", "é".repeat(30));
+    let longest = Gid::new(Timestamp(i64::MIN), node_id(15), gid(0, 0).id(), &name).unwrap();
+    assert!(longest.to_string().len() < 200);
+    assert_eq!(longest.to_string().parse(), Ok(longest));
+    for (from, to) in [("db1", "db2"), (":7", ":07"), (":2:", ":0:"), ("bank", ""), (":bank", "")] {
+        assert!(text.replace(from, to).parse::<Gid>().is_err(), "{to}");
+    }
+    assert!(text.replace("bank", &"x".repeat(64)).parse::<Gid>().is_err());
+}
+
+#[test]
+fn age_is_ordered_by_time_and_then_origin() {
+    assert!(gid(1, 2).is_older_than(&gid(2, 0)) && gid(1, 0).is_older_than(&gid(1, 1)));
+    assert!(!gid(1, 0).is_older_than(&gid(1, 0)));
+}
+
+#[test]
+fn batch_is_applied_in_order_and_survives_serialization() {
+    let substitute = |n| Command::Substitute { gid: gid(1, 0), node: node_id(n), known: 0 };
+    let batch = vec![
+        Command::Commit { gid: gid(1, 0), time: Timestamp(5) },
+        Command::Abort { gid: gid(1, 0) },
+        substitute(1),
+        substitute(2),
+        Command::Abort { gid: gid(3, 0) },
+        Command::Prune { gid: gid(3, 0) },
+        Command::Commit { gid: gid(2, 0), time: Timestamp(6) },
+    ];
+    let json = serde_json::to_string(&batch).unwrap();
+    let mut log = DecisionLog::default();
+    assert!(log.apply(&serde_json::from_str::<Vec<Command>>(&json).unwrap()));
+    let mut log: DecisionLog = serde_json::from_str(&serde_json::to_string(&log).unwrap()).unwrap();
+    assert!(!log.apply(&batch));
+    let commit = Commit { time: Timestamp(5), substitutes: vec![node_id(1)] };
+    assert_eq!(log.status(&gid(1, 0)), Status::Committed(&commit));
+    assert_eq!([2, 3].map(|time| log.status(&gid(time, 0))), [Status::Expired; 2]);
+    assert_eq!([gid(4, 0), gid(2, 1)].map(|gid| log.status(&gid)), [Status::Undecided; 2]);
+}
+
+#[test]
+fn recent_decision_is_not_pruned() {
+    let check =
+        |t| is_prunable(&gid(5, 0), Status::Aborted, Timestamp(t), &[], &Default::default());
+    assert!(!check(5) && check(6));
+}
+
+#[test]
+fn every_participant_needs_its_quorum() {
+    let participants = vec![
+        Participant { voters: [0, 1, 2].map(node_id).into(), scope: Scope::Majority },
+        Participant { voters: [1, 3].map(node_id).into(), scope: Scope::All },
+    ];
+    let now = Timestamp(9);
+    let (mut coordinator, requests) = Coordinator::start(now, gid(1, 0), participants);
+    assert_eq!(requests, [1, 2, 3].map(|n| Effect::RequestVote(node_id(n))));
+    for (n, vote) in [(1, Vote::Yes), (1, Vote::Yes), (2, Vote::No), (4, Vote::Yes)] {
+        assert_eq!(coordinator.step(now, Event::Voted(node_id(n), vote)), []);
+    }
+    assert_eq!(
+        coordinator.clone().step(now, Event::Voted(node_id(3), Vote::No)),
+        [Effect::Propose(Command::Abort { gid: gid(1, 0) }), Effect::Respond(Response::Aborted)]
+    );
+    assert_eq!(
+        coordinator.step(now, Event::Voted(node_id(3), Vote::Yes)),
+        [Effect::Propose(Command::Commit { gid: gid(1, 0), time: now })]
+    );
+}
+
+#[test]
+fn apply_worker_wounds_an_older_rival() {
+    let (older, committed) = (gid(1, 0), gid(2, 1));
+    let context = branch::Context { here: node_id(0), gid: &committed, status: Status::Undecided };
+    let mut branch = Branch::default();
+    assert_eq!(branch.offer_copy(), branch::CopyAction::Apply);
+    let effects = branch.step(&context, branch::Event::BlockedBy(&older));
+    assert_eq!(effects, [branch::Effect::Propose(Command::Abort { gid: older })]);
+}
