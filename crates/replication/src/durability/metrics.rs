@@ -39,11 +39,7 @@ impl Metrics {
             "The class of sessions that choose none: 0 local, 1 quorum, 2 applied",
             &metrics.class,
         );
-        gauge(
-            "in_force",
-            "1 while the server is configured for the durability class",
-            &metrics.in_force,
-        );
+        gauge("in_force", "1 while the server enforces the class", &metrics.in_force);
         gauge(
             "members_needed",
             "Members that must have a commit, this one included",
