@@ -13,6 +13,10 @@ use tower_http::limit::RequestBodyLimitLayer;
 use super::Config;
 use super::api::ErrorBody;
 
+/// The routes that wait for transactions or transfer a large row, and the time that they get in addition.
+const SLOW_PATHS: [&str; 3] = ["/switchover", "/maintenance", "/replication/orphans/export"];
+const SLOW_EXTRA: Duration = Duration::from_secs(45);
+
 #[derive(Clone, Copy)]
 struct Limits {
     request_timeout: Duration,
@@ -41,8 +45,10 @@ async fn enforce(State(limits): State<Limits>, request: Request, next: Next) -> 
             .with(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
     }
     let path = request.uri().path().to_owned();
+    let extra = if SLOW_PATHS.contains(&path.as_str()) { SLOW_EXTRA } else { Duration::ZERO };
+    let timeout = limits.request_timeout + extra;
     let run = AssertUnwindSafe(next.run(request)).catch_unwind();
-    match tokio::time::timeout(limits.request_timeout, run).await {
+    match tokio::time::timeout(timeout, run).await {
         Ok(Ok(response)) => as_json_error(response, &path),
         Ok(Err(_)) => {
             tracing::error!("http: the handler of {path} panicked");
@@ -50,8 +56,7 @@ async fn enforce(State(limits): State<Limits>, request: Request, next: Next) -> 
             ErrorBody::new("internal", message).with(StatusCode::INTERNAL_SERVER_ERROR)
         }
         Err(_) => {
-            let message =
-                format!("{path} took longer than {:?}; try again", limits.request_timeout);
+            let message = format!("{path} took longer than {timeout:?}; try again");
             ErrorBody::new("timeout", message).with(StatusCode::SERVICE_UNAVAILABLE)
         }
     }

@@ -257,7 +257,7 @@ fn list(arguments: &ListArguments) -> Result<()> {
     }
     if all.is_empty() {
         print_line(format_args!(
-            "There is no backup in {}; `synapsedb backup now` takes one.",
+            "No backups found in {}; `synapsedb backup now` takes one.",
             store.name()
         ));
         return Ok(());

@@ -160,7 +160,7 @@ fn query_node(cluster: &Cluster, node: &Node) -> NodeReport {
             Err(error) if node.host.is_some() => {
                 Some(format!("its agent at {} does not respond ({error})", node.host_name()))
             }
-            Err(_) => Some("its agent does not run".to_owned()),
+            Err(_) => Some("its agent is not running".to_owned()),
         },
         postgres: postgres.and_then(|p| text(p.get("state")?)),
         postgres_version: postgres.and_then(|p| p.get("version")?.as_u64()),

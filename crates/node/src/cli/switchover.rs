@@ -16,7 +16,7 @@ pub(super) struct Arguments {
     /// Node to make the primary [default: the node with the least lag]
     #[arg(long, value_name = "N")]
     to: Option<u16>,
-    /// Roll back transactions on the old primary that do not finish within 15 seconds
+    /// Roll back open transactions on the old primary instead of waiting for them
     #[arg(long)]
     force: bool,
     /// Output format

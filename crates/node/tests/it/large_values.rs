@@ -173,7 +173,7 @@ async fn agents_show(cluster: &Cluster, query: &str, value: &str) {
 }
 
 async fn bank_with_table(key: &str) -> Bank {
-    let bank = Bank::start(3, |node| node.configure("http.request_timeout_ms", 60_000)).await;
+    let bank = Bank::start(3, |_| {}).await;
     let table = format!(
         "create table t (id int {key}, v text); alter table t alter v set storage external"
     );

@@ -169,7 +169,7 @@ impl Cluster {
     pub fn node(&self, number: u16) -> Result<&Node> {
         self.nodes.iter().find(|node| node.id.get() == number).with_context(|| {
             format!(
-                "the cluster in {} has the nodes {}",
+                "node {number} does not exist; the cluster in {} has nodes {}",
                 self.data.display(),
                 self.nodes.iter().map(|node| node.id.to_string()).collect::<Vec<_>>().join(", ")
             )
