@@ -123,7 +123,7 @@ fn quoted_value() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_merge_function_does_not_copy_its_large_arguments() {
+async fn a_merge_of_large_values_takes_at_most_twice_their_size() {
     let cluster = cluster_with_table(2, "").await;
     let policy = "create function merge_titles(a jsonb, b jsonb) returns jsonb language sql as
             $$ select b || jsonb_build_object('title', (a ->> 'title') || (b ->> 'title')) $$;
@@ -134,8 +134,8 @@ async fn a_merge_function_does_not_copy_its_large_arguments() {
     cluster.all_show(policies, &["t"]).await;
     let insert =
         |letter| format!("insert into t values (1, '{letter}', repeat('{letter}', {VALUE_BYTES}))");
-    // Both versions, the result as JSON and as columns, and the value that the agent publishes.
-    assert_copies(&cluster, 5, async {
+    // There are three large values: both versions and the result.
+    assert_copies(&cluster, 2 * 3, async {
         concurrently(&cluster, &[(1, &insert('x')), (2, &insert('y'))]).await;
         let rows = "select title, right(v, 1), octet_length(v) from t";
         cluster.all_show(rows, &[&format!("xy|y|{VALUE_BYTES}")]).await;
@@ -209,7 +209,7 @@ async fn a_large_orphan_is_discarded_and_exported_within_twice_its_size() {
         // On a saturated machine, a request can time out.
         eventually("the orphan is exported", NOTICED, async || {
             match crate::repl::run(&bank, &["orphans", "export"], &[]) {
-                (_, sql, _) if sql.len() as u64 > VALUE_BYTES => Ok(()),
+                (_, sql, _) if sql.matches('€').count() as u64 == VALUE_BYTES / 3 - 2 => Ok(()),
                 (_, _, error) => Err(error),
             }
         })

@@ -8,11 +8,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use synapsedb_cluster::http::api::ErrorBody;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client::Client;
-use tokio_postgres::Row;
 use utoipa::{IntoParams, OpenApi, ToSchema};
 
 use crate::repair::api::failed;
@@ -72,18 +71,10 @@ pub struct OrphanExportRequest {
 
 /// A part of the SQL of a discarded orphan.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct OrphanExportBody<'a> {
+#[allow(dead_code, reason = "it describes the response that export_body writes")]
+pub struct OrphanExportBody {
     /// Complete statements; null after the last part.
-    pub statements: Option<&'a str>,
-}
-
-/// A result row that is serialized as an [`OrphanExportBody`] without a copy of its text.
-struct ExportRow(Row);
-
-impl Serialize for ExportRow {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        OrphanExportBody { statements: self.0.get(0) }.serialize(serializer)
-    }
+    pub statements: Option<String>,
 }
 
 /// Names the discarded orphans to dismiss.
@@ -151,14 +142,18 @@ async fn export_orphan(
     Json(OrphanExportRequest { id, part }): Json<OrphanExportRequest>,
 ) -> Response {
     let Some((origin, lsn)) = parse(&id) else { return not_found(&id) };
-    respond(&id, async {
+    let row = async {
         // The shared session would keep the buffer of a large part.
         let client = node.sql("orphans").await?;
-        let row =
-            client.query_opt(include_str!("sql/statements.sql"), &[&origin, &lsn, &part]).await?;
-        Ok(row.map(ExportRow))
-    })
-    .await
+        anyhow::Ok(
+            client.query_opt(include_str!("sql/statements.sql"), &[&origin, &lsn, &part]).await?,
+        )
+    };
+    match row.await {
+        Ok(Some(row)) => super::export_body::response(row),
+        Ok(None) => not_found(&id),
+        Err(error) => failed(&error),
+    }
 }
 
 /// Removes discarded orphans from the list and deletes their SQL, on all nodes.

@@ -2,12 +2,13 @@
 //!
 //! **Invariant:** an orphan takes effect on every node through one transaction of a primary, or on no node.
 //!
-//! **Layers:** `table` ← `staging` ← `export` · `references` ← `replay` · `snapshot` ← `resolve` · `affected_rows` ←
-//! `revert` · `api`
+//! **Layers:** `table` ← `staging` ← `export` · `export_body` · `references` ← `replay` · `snapshot` ←
+//! `resolve` · `affected_rows` ← `revert` · `api`
 
 mod affected_rows;
 pub(crate) mod api;
 mod export;
+mod export_body;
 mod references;
 mod replay;
 pub(crate) mod resolve;
