@@ -6,7 +6,7 @@
 //!
 //! **Layers:** `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `http` ←
 //! `planned` · `postgres` · `tls` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ←
-//! `handles` · `members` · `replication_service`
+//! `handles` · `members` · `replication_service` · `transaction_service`
 
 pub mod component;
 pub mod config_section;
@@ -25,3 +25,4 @@ pub mod raft;
 pub mod replication_service;
 pub mod runtime;
 pub mod tls;
+pub mod transaction_service;

@@ -1,0 +1,99 @@
+//! The interface of the two-phase commit coordinator, for the router, the deadlock detector and monitoring.
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use synapsedb_core::ids::{Epoch, NodeId};
+use synapsedb_core::two_phase::{Gid, Participant, Scope};
+
+/// Commits global transactions. The methods may be called from any thread and any executor.
+///
+/// A router calls [`announce`](Self::announce), runs `synapsedb.prepare_global()` and `PREPARE TRANSACTION` in the
+/// client's transaction, and then calls [`commit`](Self::commit). A transaction for which `commit` is never called is
+/// rolled back.
+pub trait TransactionService: Send + Sync {
+    /// Makes sure that `origin` can coordinate a transaction that is prepared within the next few seconds. Returns at
+    /// once if it recently could.
+    fn announce(&self, origin: NodeId) -> BoxFuture<'_, Result<(), CommitFailure>>;
+
+    /// Commits or rolls back a prepared transaction. Returns a node on which the committed transaction is visible:
+    /// its origin, unless the origin was lost.
+    fn commit(&self, request: CommitRequest) -> BoxFuture<'_, Result<NodeId, CommitFailure>>;
+
+    /// Rolls back a transaction unless it has already committed, without waiting for the result.
+    fn abort(&self, gid: &Gid);
+
+    /// Like [`abort`](Self::abort), but a pending [`commit`](Self::commit) fails with `failure`. Must be called on the
+    /// transaction's origin.
+    fn abort_with(&self, gid: &Gid, failure: CommitFailure);
+
+    /// The global transactions that are unfinished on this node.
+    fn branches(&self) -> Vec<BranchReport>;
+}
+
+/// A request to commit a transaction that is prepared on the origin that its GID names.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CommitRequest {
+    /// The transaction.
+    pub gid: Gid,
+    /// How many members must accept it.
+    pub scope: Scope,
+    /// If it ran on the primary through the write or split endpoint, the primary's epoch. It then commits only within
+    /// that epoch.
+    pub epoch: Option<Epoch>,
+    /// The process ID of the backend that prepared it.
+    pub pid: u32,
+}
+
+/// The error that a client receives for its COMMIT. The transaction was rolled back, unless the SQLSTATE is 08007.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct CommitFailure {
+    /// The error code.
+    pub sqlstate: String,
+    /// The primary message.
+    pub message: String,
+    /// The cause.
+    pub detail: Option<String>,
+    /// What the user can do.
+    pub hint: Option<String>,
+}
+
+/// The state of a global transaction on one node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BranchReport {
+    /// The transaction.
+    pub gid: Gid,
+    /// What the node is doing with it.
+    pub activity: BranchActivity,
+}
+
+/// What a node is doing with a global transaction.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", tag = "state")]
+pub enum BranchActivity {
+    /// The origin is collecting votes.
+    Coordinating {
+        /// The process ID of the backend that prepared the transaction, and whose client waits for the result.
+        pid: u32,
+        /// The votes that the transaction needs.
+        participants: Vec<Participant>,
+        /// The nodes that have voted yes, including the origin.
+        accepted: Vec<NodeId>,
+        /// The nodes that have voted no or are unreachable.
+        refused: Vec<NodeId>,
+    },
+    /// The vote waits until this node has applied more transactions of `origin`.
+    CatchingUp {
+        /// The node whose transactions are missing.
+        origin: NodeId,
+    },
+    /// The vote is applying the changes.
+    Voting {
+        /// The process ID of its backend, once it has one.
+        pid: Option<u32>,
+    },
+    /// The transaction is prepared, and waits for the decision or for its place in a stream.
+    Prepared,
+    /// The transaction is being committed or rolled back.
+    Finishing,
+}
