@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::lsn::Lsn;
 use crate::term::Terms;
+use crate::two_phase::Proposal;
 
 /// What an agent can do with others: which services it answers, and which commands it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -17,7 +18,8 @@ impl Level {
     pub const FIRST: Self = Self(1);
     /// The primary has a lease; failover is paused; nodes are drained, fenced, and get another major version.
     pub const LEASES: Self = Self(2);
-    /// Failover is atomic: terms are recorded, and endpoint transactions are stamped with them.
+    /// Failover is atomic: terms are recorded, and endpoint transactions are stamped with them. Raft records
+    /// the decisions on global transactions.
     pub const TERMS: Self = Self(3);
     /// That of this version.
     pub const OWN: Self = Self::TERMS;
@@ -195,6 +197,11 @@ pub enum Command {
         /// Its end as the proposer knew it; if the term has ended since, it is kept.
         end: Option<Lsn>,
     },
+    /// Changes the [`DecisionLog`](crate::two_phase::DecisionLog), which Raft stores separately from the cluster state.
+    Decide {
+        /// The changes, in order.
+        proposals: Vec<Proposal>,
+    },
 }
 
 impl Command {
@@ -207,7 +214,7 @@ impl Command {
             | Self::SetPrimary { .. }
             | Self::RemoveMember { .. } => Level::FIRST,
             Self::Pause { .. } | Self::SetMaintenance { .. } => Level::LEASES,
-            Self::BeginTerm { .. } | Self::PruneTerm { .. } => Level::TERMS,
+            Self::BeginTerm { .. } | Self::PruneTerm { .. } | Self::Decide { .. } => Level::TERMS,
             Self::RaiseLevel { level } => *level,
         }
     }
@@ -380,6 +387,7 @@ impl ClusterState {
             }
             Command::BeginTerm { node, epoch, ends } => self.begin_term(*node, *epoch, ends),
             Command::PruneTerm { id, end } => Ok(changed(self.terms.prune(*id, *end))),
+            Command::Decide { .. } => Ok(Outcome::Unchanged),
         };
         outcome.unwrap_or_else(Outcome::Refused)
     }

@@ -9,6 +9,9 @@ use openraft::{LogId, LogState, OptionalSend, RaftLogReader, StorageError, Vote}
 use super::machine::{Entry, TypeConfig};
 use super::store::{self, Store, name};
 
+/// A replication message ends with the entry that reaches this size, so that a follower can respond within a heartbeat.
+const MESSAGE_BYTES: usize = 256 * 1024;
+
 /// openraft's view of the log. openraft calls it from one task, one call after the other, which makes all writes of
 /// votes and entries follow each other as it demands; redb allows one write transaction at a time besides.
 #[derive(Clone)]
@@ -28,6 +31,14 @@ impl RaftLogReader<TypeConfig> for Log {
         range: R,
     ) -> Result<Vec<Entry>, StorageError<u64>> {
         self.store.entries(range).await
+    }
+
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, StorageError<u64>> {
+        self.store.first_entries(start..end, MESSAGE_BYTES).await
     }
 }
 

@@ -1,4 +1,7 @@
 //! The replicated state machine: applies commands to `core::state` in log order, persists the state and publishes it.
+//!
+//! The decision log is kept apart from the cluster state, because it is large and changes with every global
+//! transaction: it is modified in place, and only the changed decisions are written.
 
 use std::collections::VecDeque;
 use std::io::Cursor;
@@ -13,9 +16,11 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
+use synapsedb_core::two_phase::{self, DecisionLog};
 use tokio::sync::watch;
 use uuid::Uuid;
 
+use super::decision_store::{self, Changes};
 use super::store::{self, Store, name};
 
 openraft::declare_raft_types!(
@@ -48,6 +53,9 @@ pub(super) struct AppliedState {
     state: ClusterState,
     /// The outcomes of the last requests, the oldest first.
     recent: VecDeque<(Uuid, Outcome)>,
+    /// Set only in a snapshot.
+    #[serde(default, skip_serializing_if = "DecisionLog::is_unused")]
+    decisions: DecisionLog,
 }
 
 impl AppliedState {
@@ -75,12 +83,18 @@ impl StoredSnapshot {
     }
 
     /// Together with the removal of what it replaces: no kill comes in between.
-    fn install(&self, transaction: &redb::WriteTransaction) -> anyhow::Result<()> {
+    fn install(mut self, transaction: &redb::WriteTransaction) -> anyhow::Result<()> {
+        store::put(transaction, name::SNAPSHOT, &self)?;
+        let decisions = std::mem::take(&mut self.content.decisions);
+        decision_store::replace(transaction, &decisions, self.content.last_applied)?;
         store::put(transaction, name::APPLIED, &self.content)?;
-        if let Some(through) = self.content.last_applied {
-            store::purge(transaction, through)?;
-        }
-        store::put(transaction, name::SNAPSHOT, self)
+        self.content.last_applied.map_or(Ok(()), |through| store::purge(transaction, through))
+    }
+
+    /// The form in which the snapshot is sent.
+    fn encode(&self) -> anyhow::Result<Snapshot<TypeConfig>> {
+        let content = serde_json::to_vec(&self.content)?;
+        Ok(Snapshot { meta: self.meta.clone(), snapshot: Box::new(Cursor::new(content)) })
     }
 }
 
@@ -93,16 +107,52 @@ pub(super) struct Machine {
     applied: AppliedState,
     published: watch::Sender<AppliedIndex>,
     state: watch::Sender<Arc<ClusterState>>,
+    decisions: watch::Sender<DecisionLog>,
 }
 
 impl Machine {
     pub(super) fn new(
         store: Store,
         applied: AppliedState,
+        decisions: watch::Sender<DecisionLog>,
     ) -> (Self, watch::Receiver<AppliedIndex>, watch::Receiver<Arc<ClusterState>>) {
         let (published, index) = watch::channel(applied.index());
         let (state, reader) = watch::channel(Arc::new(applied.state.clone()));
-        (Self { store, applied, published, state }, index, reader)
+        (Self { store, applied, published, state, decisions }, index, reader)
+    }
+
+    /// Applies entries that do not hold decisions.
+    async fn apply_to_state(
+        &mut self,
+        entries: Vec<Entry>,
+    ) -> Result<Vec<Outcome>, StorageError<u64>> {
+        let mut applied = self.applied.clone();
+        let outcomes = entries.into_iter().map(|entry| applied.apply(entry)).collect();
+        // Nobody sees a state that a crash could take back.
+        let stored = applied.clone();
+        self.store
+            .write(move |transaction| store::put(transaction, name::APPLIED, &stored))
+            .await?;
+        self.publish(applied);
+        Ok(outcomes)
+    }
+
+    /// Applies entries that hold decisions. Clients wait for them, and a majority already has the entries on disk, so
+    /// they are published before they are written.
+    async fn apply_to_decisions(
+        &mut self,
+        entries: Vec<Entry>,
+    ) -> Result<Vec<Outcome>, StorageError<u64>> {
+        let outcomes = vec![Outcome::Applied; entries.len()];
+        let last_applied = entries.last().map(|entry| entry.log_id);
+        let commands = decision_commands(entries, &self.applied.state);
+        self.decisions.send_if_modified(|log| log.apply(&commands));
+        let gids = commands.iter().map(two_phase::Command::gid);
+        let changes = Changes::of(&self.decisions.borrow(), gids, last_applied);
+        self.store.write_deferred(move |transaction| changes.write(transaction)).await?;
+        self.applied.last_applied = last_applied;
+        self.published.send_replace(self.applied.index());
+        Ok(outcomes)
     }
 
     /// Takes over what is on disk now, and tells everybody.
@@ -163,19 +213,24 @@ impl RaftStateMachine<TypeConfig> for Machine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut applied = self.applied.clone();
-        let outcomes = entries.into_iter().map(|entry| applied.apply(entry)).collect();
-        // Nobody sees a state that a crash could take back.
-        let stored = applied.clone();
-        self.store
-            .write(move |transaction| store::put(transaction, name::APPLIED, &stored))
-            .await?;
-        self.publish(applied);
+        let mut entries = entries.into_iter().peekable();
+        let mut outcomes = Vec::new();
+        while let Some(is_decision) = entries.peek().map(holds_decisions) {
+            let next = || entries.next_if(|entry| holds_decisions(entry) == is_decision);
+            let run: Vec<Entry> = std::iter::from_fn(next).collect();
+            outcomes.extend(if is_decision {
+                self.apply_to_decisions(run).await?
+            } else {
+                self.apply_to_state(run).await?
+            });
+        }
         Ok(outcomes)
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        Builder { store: self.store.clone(), applied: self.applied.clone() }
+        let decisions = self.decisions.borrow().clone();
+        let applied = AppliedState { decisions, ..self.applied.clone() };
+        Builder { store: self.store.clone(), applied }
     }
 
     async fn begin_receiving_snapshot(
@@ -189,12 +244,18 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMeta<u64, EmptyNode>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), StorageError<u64>> {
-        let mut content: AppliedState = serde_json::from_slice(snapshot.get_ref())
-            .map_err(|error| StorageIOError::read_snapshot(Some(meta.signature()), &error))?;
-        content.last_applied = meta.last_log_id;
-        content.membership = meta.last_membership.clone();
-        let stored = StoredSnapshot { meta: meta.clone(), content: content.clone() };
-        self.store.write(move |transaction| stored.install(transaction)).await?;
+        let meta = meta.clone();
+        let install = move |store: &Store| {
+            let mut content: AppliedState = serde_json::from_slice(snapshot.get_ref())?;
+            content.last_applied = meta.last_log_id;
+            content.membership = meta.last_membership.clone();
+            let stored = StoredSnapshot { meta, content: content.clone() };
+            store.commit(|transaction| stored.install(transaction))?;
+            anyhow::Ok(content)
+        };
+        let mut content = self.store.run(StorageIOError::write, install).await?;
+        let decisions = std::mem::take(&mut content.decisions);
+        self.decisions.send_replace(decisions);
         self.publish(content);
         Ok(())
     }
@@ -202,9 +263,32 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<Snapshot<TypeConfig>>, StorageError<u64>> {
-        let stored: Option<StoredSnapshot> = self.store.read_meta(name::SNAPSHOT).await?;
-        stored.map(travelling).transpose()
+        let read = |store: &Store| {
+            let stored: Option<StoredSnapshot> = store.meta(name::SNAPSHOT)?;
+            stored.as_ref().map(StoredSnapshot::encode).transpose()
+        };
+        self.store.run(StorageIOError::read, read).await
     }
+}
+
+fn holds_decisions(entry: &Entry) -> bool {
+    matches!(&entry.payload, EntryPayload::Normal(Request { command: Command::Decide { .. }, .. }))
+}
+
+/// The commands for the decision log that the entries amount to in `state`.
+fn decision_commands(
+    entries: impl IntoIterator<Item = Entry>,
+    state: &ClusterState,
+) -> Vec<two_phase::Command> {
+    let mut commands = Vec::new();
+    for entry in entries {
+        if let EntryPayload::Normal(Request { command: Command::Decide { proposals }, .. }) =
+            entry.payload
+        {
+            commands.extend(proposals.into_iter().map(|proposal| proposal.into_command(state)));
+        }
+    }
+    commands
 }
 
 /// How far term and index leap when a cluster is founded anew: beyond what any member that is left can have, though it
@@ -218,7 +302,12 @@ pub(super) async fn force_single_voter(
     me: NodeId,
     lost: &[NodeId],
 ) -> anyhow::Result<()> {
-    let mut content = loaded.applied;
+    let mut content = AppliedState { decisions: loaded.decisions, ..loaded.applied };
+    // This node may have acted on decisions whose application was not yet durable.
+    let unapplied = store.entries(content.index().map_or(0, |index| index + 1)..).await?;
+    let commands =
+        decision_commands(unapplied.into_iter().take_while(holds_decisions), &content.state);
+    content.decisions.apply(&commands);
     for &node in lost {
         if let Outcome::Refused(refusal) = content.state.apply(&Command::RemoveMember { node }) {
             return Err(refusal.into());
@@ -246,17 +335,19 @@ pub(super) struct Builder {
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<u64>> {
         let stored = StoredSnapshot::of(self.applied.clone());
-        let snapshot = travelling(stored.clone())?;
-        self.store
-            .write(move |transaction| store::put(transaction, name::SNAPSHOT, &stored))
-            .await?;
-        Ok(snapshot)
+        let build = move |store: &Store| {
+            // Encoded before the write begins, which delays the writes of the log.
+            let sealed = store::seal(name::SNAPSHOT.as_bytes(), &stored)?;
+            store.commit(|transaction| {
+                // A newer snapshot may have been installed in the meantime.
+                let purged: Option<LogId<u64>> = store::get(transaction, name::PURGED)?;
+                if purged > stored.meta.last_log_id {
+                    return Ok(());
+                }
+                store::put_sealed(transaction, name::SNAPSHOT, &sealed)
+            })?;
+            stored.encode()
+        };
+        self.store.run(StorageIOError::write, build).await
     }
-}
-
-#[allow(clippy::result_large_err, reason = "the error is openraft's")]
-fn travelling(stored: StoredSnapshot) -> Result<Snapshot<TypeConfig>, StorageError<u64>> {
-    let content = serde_json::to_vec(&stored.content)
-        .map_err(|error| StorageIOError::read_snapshot(Some(stored.meta.signature()), &error))?;
-    Ok(Snapshot { meta: stored.meta, snapshot: Box::new(Cursor::new(content)) })
 }

@@ -6,7 +6,7 @@
 //! openraft provides consensus ([`log`] and [`machine`] store its data in one redb file, [`network`] sends its messages
 //! over `peers`). In addition, [`task`] suspends the heartbeats of a leader that has no majority or a stalled disk, so
 //! that the other nodes can elect a new one. Proposals are forwarded to the leader and take effect once, even if
-//! retried.
+//! retried. The decisions on global transactions take a path of their own: [`decision_queue`] and [`decision_store`].
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
+use synapsedb_core::two_phase::{DecisionLog, Proposal};
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -28,6 +29,8 @@ use crate::identity::Identity;
 use crate::peers::{self, PeerAddress};
 
 pub mod api;
+mod decision_queue;
+mod decision_store;
 mod log;
 mod machine;
 mod network;
@@ -58,7 +61,7 @@ pub struct Config {
     pub propose_timeout_ms: u64,
     /// A leader whose write to disk takes longer than this stops its heartbeats, so that another is elected.
     pub disk_stall_ms: u64,
-    /// How many entries are applied between two snapshots.
+    /// How many entries are applied between two snapshots, at least.
     pub snapshot_entries: u64,
     /// How many entries that a snapshot covers are kept for followers that are a little behind.
     pub keep_entries: u64,
@@ -140,7 +143,8 @@ impl Config {
             election_timeout_max: self.election_max_ms,
             install_snapshot_timeout: self.snapshot_timeout_ms,
             snapshot_max_chunk_size: self.snapshot_chunk_bytes.max(1),
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries.max(1)),
+            // See `Task::compact`.
+            snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.keep_entries,
             // A follower further behind than a snapshot interval and what is kept gets the snapshot.
             replication_lag_threshold: self
@@ -190,6 +194,10 @@ struct Shared {
     store: store::Store,
     applied: watch::Receiver<machine::AppliedIndex>,
     state: watch::Receiver<Arc<ClusterState>>,
+    decisions: watch::Receiver<DecisionLog>,
+    decision_queue: decision_queue::Queue,
+    /// The index of the last entry when the agent started.
+    initial_index: Option<u64>,
     /// This node leads without a majority, or with a stalled disk: it neither counts as leader nor renews its lease.
     silenced: AtomicBool,
     /// When a leader was heard last.
@@ -240,7 +248,8 @@ pub async fn new(
     let openraft_config = Arc::new(config.openraft(identity.cluster_id)?);
     rollback_check::check(&peers, identity.uuid, loaded.last_index).await?;
     store.register(&mut metrics);
-    let (machine, applied, state) = machine::Machine::new(store.clone(), loaded.applied);
+    let (decided, decisions) = watch::channel(loaded.decisions);
+    let (machine, applied, state) = machine::Machine::new(store.clone(), loaded.applied, decided);
     let network = network::Network::new(peers.clone(), &identity, state.clone());
     let log = log::Log::new(store.clone());
     let raft = RaftNode::new(me, openraft_config, network, log, machine)
@@ -254,6 +263,9 @@ pub async fn new(
         store,
         applied,
         state,
+        decisions,
+        decision_queue: decision_queue::Queue::default(),
+        initial_index: loaded.last_index,
         silenced: AtomicBool::new(false),
         led_at: watch::Sender::new(Instant::now()),
         leader_commit: AtomicU64::new(0),
@@ -262,14 +274,18 @@ pub async fn new(
     rollback_check::serve(&shared);
     network::serve(&shared);
     propose::serve(&shared);
+    decision_queue::serve(&shared);
     if pristine && members.first() == Some(&me) {
         tracing::info!(?members, "bootstrapping the cluster");
         shared.raft.initialize(members).await.context("could not bootstrap the cluster")?;
     }
     let task = Task::new(shared.clone(), Duration::from_millis(told_ms), &mut metrics);
-    let handle = Handle { shared };
+    Ok(component(Handle { shared }, task, metrics))
+}
+
+fn component(handle: Handle, task: Task, metrics: Registry) -> Component<Handle> {
     let (told, led, appointed) = (handle.clone(), handle.clone(), handle.clone());
-    Ok(Component::new(handle.clone())
+    Component::new(handle.clone())
         .with_task("raft", |stop| task.run(stop))
         .with_metrics(metrics)
         .with_routes(Port::Raft, api::routes(handle), api::document())
@@ -278,7 +294,7 @@ pub async fn new(
         .with_readiness_check("primary", move || {
             let nobody = appointed.state().primary.is_none();
             nobody.then(|| "no primary has been appointed".to_owned())
-        }))
+        })
 }
 
 /// The readiness check for a majority. It tolerates an election: the loss of the leader would otherwise make all nodes
@@ -300,6 +316,18 @@ impl Handle {
     /// [`ProposeError`]: the command may still be committed later.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         propose::propose(&self.shared, command).await
+    }
+
+    /// Queues a change of the decision log and returns immediately; it may be called from any thread. The proposal is
+    /// repeated for at most `raft.propose_timeout_ms`, and can be lost. [`Handle::decisions`] shows the result.
+    pub fn propose_decision(&self, proposal: Proposal) {
+        self.shared.decision_queue.push([proposal]);
+    }
+
+    /// The decision log as this node has applied it. It never moves backward while the agent runs, but can lack the
+    /// latest decisions after a restart until [`Handle::has_current_state`]. A borrow blocks Raft, so keep it short.
+    pub fn decisions(&self) -> watch::Receiver<DecisionLog> {
+        self.shared.decisions.clone()
     }
 
     /// The replicated state as this node has applied it.
@@ -325,14 +353,16 @@ impl Handle {
     /// Whether [`Handle::state`] includes everything that was committed before the agent started. Until then it is the
     /// state that was stored on disk, and [`Handle::leader`] is the leader of that time.
     pub fn has_current_state(&self) -> bool {
-        let Shared { raft, leader_commit, .. } = &*self.shared;
+        let Shared { raft, leader_commit, initial_index, .. } = &*self.shared;
         let (leads, committed) = (self.is_leader(), leader_commit.load(Ordering::Acquire));
         let metrics = raft.metrics();
         let metrics = metrics.borrow();
         // A leader knows what its predecessors committed only once an entry of its own term is committed.
+        // A leader that resumes its term after a restart must also apply its own log again.
         metrics.last_applied.is_some_and(|applied| {
+            let has_replayed = Some(applied.index) >= metrics.last_log_index.min(*initial_index);
             applied.leader_id.term == metrics.current_term
-                && (leads || (1..=applied.index).contains(&committed))
+                && ((leads && has_replayed) || (1..=applied.index).contains(&committed))
         })
     }
 

@@ -64,13 +64,19 @@ enum Attempt {
     Stopped { reason: String },
 }
 
-/// Has the cluster agree on the level that the command needs, and then on the command. The level is raised no sooner,
-/// since there is no way back to an older version from then on.
+/// Has the cluster agree on the level that the command needs, and then on the command.
 pub(super) async fn propose(
     shared: &Arc<Shared>,
     command: Command,
 ) -> Result<Outcome, ProposeError> {
-    let (state, level) = (shared.state.borrow().clone(), command.level());
+    require_level(shared, command.level()).await?;
+    commit(shared, command).await
+}
+
+/// Raises the cluster's level if it is lower. This is done only when a command needs the level, since there is no way
+/// back to an older version from then on.
+pub(super) async fn require_level(shared: &Arc<Shared>, level: Level) -> Result<(), ProposeError> {
+    let state = shared.state.borrow().clone();
     if level > state.level {
         let mut others =
             state.present().map(|(node, _)| node).filter(|node| *node != shared.identity.node);
@@ -79,7 +85,7 @@ pub(super) async fn propose(
         }
         commit(shared, Command::RaiseLevel { level }).await?;
     }
-    commit(shared, command).await
+    Ok(())
 }
 
 /// Tries until the outcome is known or the time is up.

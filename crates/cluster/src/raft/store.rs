@@ -4,6 +4,9 @@
 //! the key, so a misplaced value is detected. Commits use redb's two-phase mode: in one-phase mode, a damaged latest
 //! commit would be mistaken for a torn write and the file would silently roll back by one commit, which must never
 //! happen to a vote.
+//!
+//! The table of [`decision_store`] is the exception to durability: its changes become durable with the next write, and
+//! after a crash they are repeated from the log.
 
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
@@ -18,9 +21,11 @@ use prometheus_client::registry::Registry;
 use redb::{Database, ReadableDatabase as _, ReadableTable, TableDefinition, WriteTransaction};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use synapsedb_core::two_phase::DecisionLog;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::decision_store;
 use super::machine::{AppliedState, Entry};
 use crate::identity::Identity;
 
@@ -40,6 +45,7 @@ pub(super) mod name {
     pub(in crate::raft) const PURGED: &str = "purged";
     pub(in crate::raft) const APPLIED: &str = "applied";
     pub(in crate::raft) const SNAPSHOT: &str = "snapshot";
+    pub(in crate::raft) const DECISIONS: &str = "decisions";
 }
 
 /// Whose log it is.
@@ -73,6 +79,7 @@ pub(super) struct StoredState {
     /// The index of the last entry, also if only a snapshot holds it.
     pub(super) last_index: Option<u64>,
     pub(super) applied: AppliedState,
+    pub(super) decisions: DecisionLog,
     /// How long a small durable write takes on this disk.
     pub(super) write: Duration,
 }
@@ -167,9 +174,14 @@ impl Store {
     fn verify(&self) -> Result<StoredState> {
         let vote: Option<Vote<u64>> = self.meta(name::VOTE)?;
         let purged: Option<LogId<u64>> = self.meta(name::PURGED)?;
-        let applied: AppliedState = self.meta(name::APPLIED)?.unwrap_or_default();
+        let mut applied: AppliedState = self.meta(name::APPLIED)?.unwrap_or_default();
+        let mut decisions = DecisionLog::default();
+        if let Some(header) = self.meta::<decision_store::Header>(name::DECISIONS)? {
+            applied.last_applied = applied.last_applied.max(header.last_applied);
+            decisions = decision_store::read(&self.inner.database.begin_read()?, header)?;
+        }
         let _: Option<super::machine::StoredSnapshot> = self.meta(name::SNAPSHOT)?;
-        let entries = self.entries_now((Bound::Unbounded, Bound::Unbounded))?;
+        let entries = self.entries_now((Bound::Unbounded, Bound::Unbounded), usize::MAX)?;
         let mut previous = purged;
         for entry in &entries {
             let expected = previous.map_or(0, |previous| previous.index + 1);
@@ -184,6 +196,7 @@ impl Store {
             pristine: vote.is_none() && previous.is_none(),
             last_index,
             applied,
+            decisions,
             write: Duration::ZERO,
         })
     }
@@ -207,9 +220,31 @@ impl Store {
         &self,
         work: impl FnOnce(&WriteTransaction) -> Result<()> + Send + 'static,
     ) -> Result<(), StorageError<u64>> {
+        self.run(StorageIOError::write, move |store| store.commit(work)).await
+    }
+
+    /// Runs `work` in one transaction that becomes durable with the next [`write`](Self::write).
+    pub(super) async fn write_deferred(
+        &self,
+        work: impl FnOnce(&WriteTransaction) -> Result<()> + Send + 'static,
+    ) -> Result<(), StorageError<u64>> {
+        self.run(StorageIOError::write, move |store| {
+            let mut transaction = store.inner.database.begin_write()?;
+            transaction.set_durability(redb::Durability::None)?;
+            work(&transaction)?;
+            Ok(transaction.commit()?)
+        })
+        .await
+    }
+
+    /// Runs `work`, which blocks or takes long, on another thread. `wrap` classifies its error.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        wrap: fn(AnyError) -> StorageIOError<u64>,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T, StorageError<u64>> {
         let store = self.clone();
-        let done = tokio::task::spawn_blocking(move || store.commit(work)).await;
-        self.storage_error(done, StorageIOError::write)
+        self.storage_error(tokio::task::spawn_blocking(move || work(&store)).await, wrap)
     }
 
     /// Reads one value of the table `meta`.
@@ -217,9 +252,7 @@ impl Store {
         &self,
         name: &'static str,
     ) -> Result<Option<T>, StorageError<u64>> {
-        let store = self.clone();
-        let done = tokio::task::spawn_blocking(move || store.meta(name)).await;
-        self.storage_error(done, StorageIOError::read)
+        self.run(StorageIOError::read, move |store| store.meta(name)).await
     }
 
     /// Reads the entries of a range.
@@ -227,10 +260,17 @@ impl Store {
         &self,
         range: impl RangeBounds<u64>,
     ) -> Result<Vec<Entry>, StorageError<u64>> {
+        self.first_entries(range, usize::MAX).await
+    }
+
+    /// Reads the entries of a range until they amount to `bytes`.
+    pub(super) async fn first_entries(
+        &self,
+        range: impl RangeBounds<u64>,
+        bytes: usize,
+    ) -> Result<Vec<Entry>, StorageError<u64>> {
         let range = (range.start_bound().cloned(), range.end_bound().cloned());
-        let store = self.clone();
-        let done = tokio::task::spawn_blocking(move || store.entries_now(range)).await;
-        self.storage_error(done, StorageIOError::read)
+        self.run(StorageIOError::read, move |store| store.entries_now(range, bytes)).await
     }
 
     /// Reads the last entry.
@@ -259,7 +299,8 @@ impl Store {
         })
     }
 
-    fn commit(&self, work: impl FnOnce(&WriteTransaction) -> Result<()>) -> Result<()> {
+    /// Like [`write`](Self::write), but blocks.
+    pub(super) fn commit(&self, work: impl FnOnce(&WriteTransaction) -> Result<()>) -> Result<()> {
         let begin = Instant::now();
         let _writing = WriteGuard::begin(&self.inner.writing_since, begin);
         let mut transaction = self.inner.database.begin_write()?;
@@ -271,7 +312,8 @@ impl Store {
         Ok(())
     }
 
-    fn meta<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+    /// Like [`read_meta`](Self::read_meta), but blocks.
+    pub(super) fn meta<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         let transaction = self.inner.database.begin_read()?;
         let table = match transaction.open_table(META) {
             Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
@@ -281,15 +323,18 @@ impl Store {
         open(name.as_bytes(), value.value()).with_context(|| format!("\"{name}\"")).map(Some)
     }
 
-    fn entries_now(&self, range: (Bound<u64>, Bound<u64>)) -> Result<Vec<Entry>> {
+    fn entries_now(&self, range: (Bound<u64>, Bound<u64>), mut bytes: usize) -> Result<Vec<Entry>> {
         let table = self.inner.database.begin_read()?.open_table(LOG)?;
-        table
-            .range::<u64>(range)?
-            .map(|found| {
-                let (index, value) = found?;
-                open_entry(index.value(), value.value())
-            })
-            .collect()
+        let mut entries = Vec::new();
+        for found in table.range::<u64>(range)? {
+            let (index, value) = found?;
+            entries.push(open_entry(index.value(), value.value())?);
+            bytes = bytes.saturating_sub(value.value().len());
+            if bytes == 0 {
+                break;
+            }
+        }
+        Ok(entries)
     }
 }
 
@@ -358,21 +403,38 @@ pub(super) fn put(
     name: &str,
     value: &impl Serialize,
 ) -> Result<()> {
-    let bytes = seal(name.as_bytes(), value)?;
-    transaction.open_table(META)?.insert(name, bytes.as_slice())?;
+    put_sealed(transaction, name, &seal(name.as_bytes(), value)?)
+}
+
+/// Writes a value of the table `meta` that [`seal`] has encoded.
+pub(super) fn put_sealed(transaction: &WriteTransaction, name: &str, bytes: &[u8]) -> Result<()> {
+    transaction.open_table(META)?.insert(name, bytes)?;
+    Ok(())
+}
+
+/// Reads a value of the table `meta`.
+pub(super) fn get<T: DeserializeOwned>(
+    transaction: &WriteTransaction,
+    name: &str,
+) -> Result<Option<T>> {
+    let table = transaction.open_table(META)?;
+    let value = table.get(name)?;
+    value.map(|value| open(name.as_bytes(), value.value())).transpose()
+}
+
+/// Removes a value of the table `meta`.
+pub(super) fn remove(transaction: &WriteTransaction, name: &str) -> Result<()> {
+    transaction.open_table(META)?.remove(name)?;
     Ok(())
 }
 
 /// Removes the entries up to here, as far as the state has them: what a snapshot is to replace is needed until that is
 /// installed.
 pub(super) fn purge(transaction: &WriteTransaction, through: LogId<u64>) -> Result<()> {
-    let applied: AppliedState = {
-        let table = transaction.open_table(META)?;
-        let value = table.get(name::APPLIED)?;
-        let applied = value.map(|value| open(name::APPLIED.as_bytes(), value.value()));
-        applied.transpose()?.unwrap_or_default()
-    };
-    let Some(through) = applied.last_applied.map(|applied| applied.min(through)) else {
+    let applied: AppliedState = get(transaction, name::APPLIED)?.unwrap_or_default();
+    let header: Option<decision_store::Header> = get(transaction, name::DECISIONS)?;
+    let last_applied = applied.last_applied.max(header.and_then(|header| header.last_applied));
+    let Some(through) = last_applied.map(|applied| applied.min(through)) else {
         return Ok(());
     };
     put(transaction, name::PURGED, &through)?;
@@ -411,14 +473,16 @@ fn checksum(key: &[u8], json: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), json)
 }
 
-fn seal(key: &[u8], value: &impl Serialize) -> Result<Vec<u8>> {
+/// Encodes a value with its checksum.
+pub(super) fn seal(key: &[u8], value: &impl Serialize) -> Result<Vec<u8>> {
     let json = serde_json::to_vec(value)?;
     let mut bytes = checksum(key, &json).to_le_bytes().to_vec();
     bytes.extend_from_slice(&json);
     Ok(bytes)
 }
 
-fn open<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T> {
+/// Verifies and decodes a value.
+pub(super) fn open<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T> {
     let (sum, json) = value.split_first_chunk::<4>().context("the value is too short")?;
     ensure!(u32::from_le_bytes(*sum) == checksum(key, json), "checksum mismatch");
     serde_json::from_slice(json).context("unrecognized format")

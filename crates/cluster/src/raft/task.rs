@@ -1,4 +1,4 @@
-//! Monitors the leader and updates the Raft metrics.
+//! Monitors the leader, starts snapshots and updates the Raft metrics.
 //!
 //! In openraft 0.9, a leader that has lost its majority continues to send heartbeats. Each one renews the leader lease
 //! on the followers that it still reaches, so they never start an election (openraft issue 2080). A leader with a
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use openraft::ServerState;
+use openraft::{LogId, ServerState};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -72,6 +72,8 @@ impl Task {
         let mut heard = Instant::now();
         let until = stop.child_token();
         let _until = until.clone().drop_guard();
+        let decisions = super::decision_queue::run(self.shared.clone());
+        tokio::spawn(until.clone().run_until_cancelled_owned(decisions));
         tokio::spawn(super::voters::follow(self.shared.clone(), until));
         loop {
             tokio::select! {
@@ -83,6 +85,7 @@ impl Task {
             }
             leads_others = self.guard(&mut leading_since);
             self.be_heard(&mut heard).await;
+            self.compact().await;
             self.shared.observe_leader();
             self.measure();
         }
@@ -133,6 +136,22 @@ impl Task {
             *heard = Instant::now();
             // An error says that Raft has stopped, which the next turn of the loop finds.
             let _ = self.shared.raft.trigger().heartbeat().await;
+        }
+    }
+
+    /// Starts a snapshot when one is due. A snapshot contains the whole decision log, so the interval grows with the
+    /// log, and the cost per entry stays constant.
+    async fn compact(&self) {
+        let retained = self.shared.decisions.borrow().retained() as u64;
+        let entries = {
+            let metrics = self.shared.raft.metrics();
+            let metrics = metrics.borrow();
+            let count = |last: Option<LogId<u64>>| last.map_or(0, |last| last.index + 1);
+            count(metrics.last_applied).saturating_sub(count(metrics.snapshot))
+        };
+        if entries >= self.shared.config.snapshot_entries.max(retained / 2).max(1) {
+            // Raft ignores this while it builds a snapshot. An error means that Raft has stopped.
+            let _ = self.shared.raft.trigger().snapshot().await;
         }
     }
 

@@ -372,7 +372,8 @@ fn filled(dir: &Path, identity: &Identity, crash: bool) -> Vec<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let (store, loaded) = store::Store::open(dir, identity).unwrap();
     runtime.block_on(async {
-        let (mut machine, ..) = machine::Machine::new(store.clone(), loaded.applied);
+        let (mut machine, ..) =
+            machine::Machine::new(store.clone(), loaded.applied, watch::Sender::default());
         for index in 0..40 {
             let log_id = openraft::LogId::new(openraft::CommittedLeaderId::new(3, 1), index);
             let command = Command::RegisterMember {

@@ -71,14 +71,25 @@ pub enum Command {
     },
 }
 
+/// A decision as it is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Decision {
+pub enum Decision {
+    /// The transaction has committed.
     Commit(Commit),
+    /// The transaction has aborted.
     Abort,
 }
 
 impl DecisionLog {
+    /// Reassembles a log from its stored decisions and low-water marks.
+    pub fn from_parts(
+        decisions: BTreeMap<Gid, Decision>,
+        low_water_marks: BTreeMap<NodeId, Timestamp>,
+    ) -> Self {
+        Self { decisions, low_water_marks }
+    }
+
     /// Applies the commands of one Raft entry in order, and returns whether the log has changed. A command whose
     /// precondition fails has no effect, and does not affect the others. Proposers read the result with
     /// [`status`](Self::status).
@@ -112,6 +123,26 @@ impl DecisionLog {
         self.decisions.keys()
     }
 
+    /// The decision on a transaction, unless it has been pruned.
+    pub fn decision(&self, gid: &Gid) -> Option<&Decision> {
+        self.decisions.get(gid)
+    }
+
+    /// How many decisions have not been pruned.
+    pub fn retained(&self) -> usize {
+        self.decisions.len()
+    }
+
+    /// Per origin, the time up to which a transaction without a decision is expired.
+    pub fn low_water_marks(&self) -> &BTreeMap<NodeId, Timestamp> {
+        &self.low_water_marks
+    }
+
+    /// Whether no transaction has ever been decided.
+    pub fn is_unused(&self) -> bool {
+        self.decisions.is_empty() && self.low_water_marks.is_empty()
+    }
+
     fn decide(&mut self, gid: &Gid, decision: Decision) -> bool {
         let is_undecided = self.status(gid) == Status::Undecided;
         if is_undecided {
@@ -136,6 +167,18 @@ impl DecisionLog {
         let mark = self.low_water_marks.entry(gid.origin()).or_insert(gid.time());
         *mark = gid.time().max(*mark);
         true
+    }
+}
+
+impl Command {
+    /// The transaction that the command concerns.
+    pub fn gid(&self) -> &Gid {
+        match self {
+            Self::Commit { gid, .. }
+            | Self::Abort { gid }
+            | Self::Substitute { gid, .. }
+            | Self::Prune { gid, .. } => gid,
+        }
     }
 }
 

@@ -18,12 +18,14 @@ mod copies;
 mod decision_log;
 mod gid;
 mod participant;
+mod proposal;
 mod pruning;
 
 pub use self::branch::Branch;
 pub use self::coordinator::Coordinator;
 pub use self::copies::Copies;
-pub use self::decision_log::{Command, Commit, DecisionLog, Status};
+pub use self::decision_log::{Command, Commit, Decision, DecisionLog, Status};
 pub use self::gid::{Gid, InvalidGid};
 pub use self::participant::{Participant, Scope, Vote};
+pub use self::proposal::{Condition, Proposal, voters};
 pub use self::pruning::{Progress, is_prunable};

@@ -1,0 +1,63 @@
+//! A command for the decision log, and the cluster state under which a commit is valid.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::decision_log::Command;
+use crate::ids::{Epoch, Incarnation, NodeId};
+use crate::state::ClusterState;
+
+/// A command as it is proposed to Raft.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proposal {
+    /// The change of the log.
+    pub command: Command,
+    /// What a [`Command::Commit`] requires of the cluster state. Other commands ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<Condition>,
+}
+
+/// The cluster state under which the votes were collected.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Condition {
+    /// The [`voters`]. The quorums of rivals intersect only if both used the same voters.
+    pub voters: BTreeMap<NodeId, Incarnation>,
+    /// If set, the transaction's origin must be the primary of this epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<Epoch>,
+}
+
+/// The members that vote on global transactions: the active members, all of which hold the data.
+pub fn voters(state: &ClusterState) -> BTreeMap<NodeId, Incarnation> {
+    let voter = |node| Some((node, state.active(node)?.incarnation));
+    state.active_nodes().filter_map(voter).collect()
+}
+
+impl Proposal {
+    /// The command that takes effect in `state`: an abort instead of a commit whose condition no longer holds.
+    pub fn into_command(self, state: &ClusterState) -> Command {
+        match (self.command, self.condition) {
+            (Command::Commit { gid, .. }, Some(condition))
+                if !condition.holds(gid.origin(), state) =>
+            {
+                Command::Abort { gid }
+            }
+            (command, _) => command,
+        }
+    }
+}
+
+impl From<Command> for Proposal {
+    fn from(command: Command) -> Self {
+        Self { command, condition: None }
+    }
+}
+
+impl Condition {
+    /// Whether a transaction of `origin` may commit in `state`.
+    pub fn holds(&self, origin: NodeId, state: &ClusterState) -> bool {
+        self.voters == voters(state)
+            && self.epoch.is_none_or(|epoch| (state.primary, state.epoch) == (Some(origin), epoch))
+    }
+}
