@@ -73,7 +73,7 @@ pub struct Writer<'a> {
 impl Writer<'_> {
     /// Whether it had seen the write `other`.
     pub fn has_seen(&self, other: &RowVersion) -> bool {
-        other.lsn <= self.seen_through(other.origin)
+        other.origin == self.version.origin || self.vector.includes(other.origin, other.lsn)
     }
 
     /// The position up to which it had seen the writes of an origin. Those of its own origin all count as seen.
@@ -231,11 +231,14 @@ impl History {
             knows_own |= node == here;
             let Some(last) = commits.last() else { continue };
             let seen = vector.get(node);
-            if last.lsn > seen {
-                let unseen = commits.count_through(seen);
-                // The times stand nearly in the order of the records.
+            let unseen = (last.lsn > seen).then(|| commits.count_through(seen));
+            // The times stand nearly in the order of the records.
+            let earliest = unseen.and_then(|unseen| {
                 let first = commits.range(unseen..unseen + INVERSION_COMMITS);
-                let earliest = first.map(|commit| commit.time).min().unwrap_or(time);
+                let first = first.filter(|commit| !vector.included().contains(&(node, commit.lsn)));
+                first.map(|commit| commit.time).min()
+            });
+            if let Some(earliest) = earliest {
                 bound = bound.min(earliest.plus_us(-1));
             } else if node == here || replaces == WriteScope::Part {
                 // Local commits that are not decoded yet are younger than the last that are, and so are those of
@@ -286,7 +289,7 @@ impl History {
         };
         let own = writer == here && xid.is_some();
         match found {
-            Some(commit) if commit.lsn <= vector.get(writer) => Visibility::Covered,
+            Some(commit) if vector.includes(writer, commit.lsn) => Visibility::Covered,
             Some(commit) => Visibility::Concurrent(Some(commit.lsn)),
             // What is not decoded yet was not sent to anybody.
             None if own

@@ -132,7 +132,7 @@ impl Write<'_> {
     pub fn covers(&self, other: RowVersion) -> bool {
         match self.version.origin == other.origin {
             true => self.version.lsn >= other.lsn,
-            false => self.seen.get(other.origin) >= other.lsn,
+            false => self.seen.includes(other.origin, other.lsn),
         }
     }
 

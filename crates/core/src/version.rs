@@ -11,9 +11,12 @@ use crate::time::Timestamp;
 
 /// Per origin, the commit LSN up to which (and including which) its transactions have been seen. An origin that is
 /// absent has been seen up to [`Lsn::ZERO`]. (Mattern 1989; Parker et al. 1983, with LSNs as the counters.)
+///
+/// A vector can also [include](Self::include) single later transactions, which only [`Self::includes`] takes into
+/// account. They are local knowledge, and are neither serialized nor merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct VersionVector(BTreeMap<NodeId, Lsn>);
+pub struct VersionVector(BTreeMap<NodeId, Lsn>, #[serde(skip)] Vec<(NodeId, Lsn)>);
 
 /// How two version vectors stand to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +40,23 @@ impl VersionVector {
     /// What was seen of `origin`.
     pub fn get(&self, origin: NodeId) -> Lsn {
         self.0.get(&origin).copied().unwrap_or(Lsn::ZERO)
+    }
+
+    /// Whether the transaction of `origin` with this commit LSN was seen.
+    pub fn includes(&self, origin: NodeId, lsn: Lsn) -> bool {
+        lsn <= self.get(origin) || self.1.contains(&(origin, lsn))
+    }
+
+    /// Records that one transaction was seen without those before it: it was seen as a copy in another stream.
+    pub fn include(&mut self, origin: NodeId, lsn: Lsn) {
+        if !self.includes(origin, lsn) {
+            self.1.push((origin, lsn));
+        }
+    }
+
+    /// The transactions that were added with [`Self::include`].
+    pub fn included(&self) -> &[(NodeId, Lsn)] {
+        &self.1
     }
 
     /// Raises what was seen of `origin` to `lsn`; never lowers it. Answers whether anything changed.

@@ -4,6 +4,7 @@
 //! rejects anything that PostgreSQL would not send: truncated messages and trailing bytes are errors, and every length
 //! is checked against the available bytes.
 
+pub mod prepared;
 pub mod streamed;
 
 use synapsedb_core::change::{Change, Column, OldTuple, Relation, ReplicaIdentity, Tuple, Value};

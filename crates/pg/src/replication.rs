@@ -188,16 +188,48 @@ impl Stream {
         publication: &str,
         StreamOptions { messages, binary, streaming }: StreamOptions,
     ) -> Result<Self> {
-        let mut connection = Connection::connect(&with_value_settings(config), true).await?;
-        let identity = identify_on(&mut connection).await?;
-        let sql = format!(
-            "START_REPLICATION SLOT {} LOGICAL {from} (proto_version {}, publication_names {}{}{})",
-            quote::ident(slot),
+        let connection = Connection::connect(&with_value_settings(config), true).await?;
+        let options = format!(
+            "proto_version {}{}{}",
             if streaming { "'2', streaming 'on'" } else { "'1'" },
-            // The replication grammar knows plain literals only.
-            format_args!("'{}'", quote::ident(publication).replace('\'', "''")),
             if messages { ", messages 'true'" } else { "" },
             if binary { ", binary 'true'" } else { "" }
+        );
+        Self::start_on(connection, slot, from, publication, &options).await
+    }
+
+    /// Streams a temporary copy of the slot `source`, in which a prepared transaction is sent at its PREPARE; see
+    /// [`crate::pgoutput::prepared`]. The stream contains every transaction that is prepared after this call. Unlike a
+    /// new slot, a copy does not wait for running transactions.
+    ///
+    /// Errors with 53400 when `max_replication_slots` is reached.
+    pub async fn start_two_phase(config: &Config, source: &str, publication: &str) -> Result<Self> {
+        let mut connection = Connection::connect(&with_value_settings(config), true).await?;
+        let slot = format!("{source}_prepare_{}", connection.backend_pid());
+        let copy = format!(
+            "select pg_catalog.pg_copy_logical_replication_slot({}, {}, true)",
+            quote::literal(source),
+            quote::literal(&slot)
+        );
+        let copied = connection.query(&copy).await;
+        only_row(&format!("could not copy replication slot \"{source}\""), copied)?;
+        let options = "proto_version '3', two_phase 'on'";
+        Self::start_on(connection, &slot, Lsn::ZERO, publication, options).await
+    }
+
+    async fn start_on(
+        mut connection: Connection,
+        slot: &str,
+        from: Lsn,
+        publication: &str,
+        options: &str,
+    ) -> Result<Self> {
+        let identity = identify_on(&mut connection).await?;
+        let sql = format!(
+            "START_REPLICATION SLOT {} LOGICAL {from} ({options}, publication_names '{}')",
+            quote::ident(slot),
+            // The replication grammar knows plain literals only.
+            quote::ident(publication).replace('\'', "''"),
         );
         let cancel = connection.cancel_token();
         let (mut reader, mut writer) = connection.split();

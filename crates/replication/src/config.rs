@@ -69,6 +69,8 @@ pub struct Config {
     pub foreign_key_parents_max: usize,
     /// How long an applier waits for a lock; then it tries the transaction again.
     pub lock_timeout_ms: u64,
+    /// How long a vote on a global transaction may make no progress.
+    pub vote_timeout_ms: u64,
     /// Rows of `synapsedb.conflict` that are kept at most.
     pub conflict_rows_max: u64,
     /// Days for which rows of `synapsedb.conflict` are kept.
@@ -151,6 +153,7 @@ impl Default for Config {
             row_timeout_ms: 30_000,
             foreign_key_parents_max: 10_000,
             lock_timeout_ms: 10_000,
+            vote_timeout_ms: 5_000,
             conflict_rows_max: 100_000,
             conflict_keep_days: 30,
             probe_interval_ms: 2000,

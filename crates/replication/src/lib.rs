@@ -7,13 +7,14 @@
 //! The path of a row: local WAL → [`publish`] → own [`spool`] → [`stream`] → (mTLS) → the peer's spool of this origin →
 //! [`apply`]. Every node stores the spools of all origins, so a peer can forward the transactions of a failed origin.
 //!
-//! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `terms` ← `recent` ← `durability` ← `lifecycle` ← `publish` ·
-//! `stream` · `apply` ← `repair` ← `monitoring` ← `orphans` ← `task`
+//! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `global` ← `terms` ← `recent` ← `durability` ← `lifecycle` ←
+//! `publish` · `stream` · `apply` ← `repair` · `replay` ← `two_phase` ← `monitoring` ← `orphans` ← `task`
 
 mod apply;
 mod config;
 mod ddl;
 mod durability;
+mod global;
 mod lifecycle;
 mod monitoring;
 mod orphans;
@@ -25,6 +26,7 @@ mod stream;
 mod task;
 mod terms;
 mod this_node;
+mod two_phase;
 
 use std::sync::Arc;
 
@@ -46,6 +48,7 @@ use this_node::clock::OwnClock;
 use this_node::disk_space::DiskSpace;
 use this_node::metrics::Metrics;
 use this_node::progress::AppliedPositions;
+use two_phase::TwoPhase;
 
 pub use config::{Config, DurabilityConfig};
 pub use lifecycle::{seed, upgrade};
@@ -89,8 +92,10 @@ pub fn new(
         metrics: Metrics::register(&mut registry),
         boot: uuid::Uuid::new_v4(),
     });
+    let recent = Arc::new(RecentWrites::new(node.clone(), spools.clone()));
     let parts = Arc::new(Subsystems {
-        recent: Arc::new(RecentWrites::new(node.clone(), spools.clone())),
+        two_phase: Arc::new(TwoPhase::new(recent.clone(), &mut registry)),
+        recent,
         durability: Arc::new(Durability::new(node.clone(), &mut registry)),
         comparisons: Arc::new(Comparisons::new(node, spools, &mut registry)),
         positions: position::PositionSession::new(),

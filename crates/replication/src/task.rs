@@ -101,6 +101,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     apply::row_transfer::serve(&recent.node);
     guard::serve(recent);
     outcome::serve(recent);
+    parts.two_phase.serve();
     snapshot::serve(recent, &Handle::new(parts.clone()));
     let mut loops = JoinSet::new();
     loops.spawn(verify::run(comparisons.clone(), stop.clone()));
@@ -110,6 +111,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     loops.spawn(durability::monitor::run(durability.clone(), stop.clone()));
     loops.spawn(foreign_keys::run(recent.clone(), stop.clone()));
     loops.spawn(recent::maintenance::run(recent.clone(), stop.clone()));
+    loops.spawn(parts.two_phase.clone().run(stop.clone()));
     loops.spawn(recheck::run(recent.clone(), stop.clone()));
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Probe));
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Progress));

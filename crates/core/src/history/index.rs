@@ -91,8 +91,9 @@ impl Index {
         &self,
         key: Digest,
         writer: &Writer<'_>,
-        accept: impl FnMut(Record) -> bool,
+        mut accept: impl FnMut(Record) -> bool,
     ) -> bool {
+        let accept = |record: Record| !writer.has_seen(&record.version()) && accept(record);
         self.search(key, |origin| writer.seen_through(origin), accept)
     }
 

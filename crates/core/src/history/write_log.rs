@@ -10,10 +10,12 @@ use crate::ids::NodeId;
 use crate::lsn::Lsn;
 use crate::policy::Effect;
 use crate::time::Timestamp;
-use crate::version::RowVersion;
+use crate::version::{RowVersion, VersionVector};
 
 /// The size of an entry without its version vector and its columns.
 const HEADER_BYTES: usize = 58;
+/// Set in the node number of an element that is a single transaction; see [`VersionVector::include`].
+const INCLUDED: u16 = 1 << 15;
 /// The size of one element of a version vector.
 const POSITION_BYTES: usize = 10;
 /// How many bytes stay in memory per [`Overflow::entries_max`].
@@ -157,7 +159,8 @@ impl WriteLog {
 }
 
 fn encode(Entry { table, row, write, replaces }: &Entry, bytes: &mut Vec<u8>) {
-    let size = HEADER_BYTES + write.vector.len() * POSITION_BYTES + write.changed.len() * 2;
+    let positions = write.vector.len() + write.vector.included().len();
+    let size = HEADER_BYTES + positions * POSITION_BYTES + write.changed.len() * 2;
     bytes.extend((size as u32).to_le_bytes());
     bytes.extend(table.0.to_le_bytes());
     bytes.extend(row.0.to_le_bytes());
@@ -165,9 +168,13 @@ fn encode(Entry { table, row, write, replaces }: &Entry, bytes: &mut Vec<u8>) {
     bytes.extend(write.version.lsn.0.to_le_bytes());
     bytes.push(write.effect as u8);
     bytes.extend([write.settled, write.truncated, *replaces].map(u8::from));
-    bytes.extend((write.vector.len() as u16).to_le_bytes());
-    for (origin, lsn) in write.vector.iter() {
-        bytes.extend(origin.get().to_le_bytes());
+    bytes.extend((positions as u16).to_le_bytes());
+    let included =
+        write.vector.included().iter().map(|(origin, lsn)| (origin.get() | INCLUDED, *lsn));
+    for (origin, lsn) in
+        write.vector.iter().map(|(origin, lsn)| (origin.get(), lsn)).chain(included)
+    {
+        bytes.extend(origin.to_le_bytes());
         bytes.extend(lsn.0.to_le_bytes());
     }
     bytes.extend(write.changed.iter().flat_map(|column| column.to_le_bytes()));
@@ -175,16 +182,22 @@ fn encode(Entry { table, row, write, replaces }: &Entry, bytes: &mut Vec<u8>) {
 
 fn decode(origin: NodeId, bytes: &[u8]) -> Entry {
     let positions = usize::from(u16::from_le_bytes(field(bytes, 56)));
-    let (vector, changed) = bytes[HEADER_BYTES..].split_at(positions * POSITION_BYTES);
-    let position = |bytes: &[u8]| {
-        let origin = NodeId::new(u16::from_le_bytes(field(bytes, 0)))?;
-        Some((origin, Lsn(u64::from_le_bytes(field(bytes, 2)))))
-    };
+    let (positions, changed) = bytes[HEADER_BYTES..].split_at(positions * POSITION_BYTES);
+    let mut vector = VersionVector::new();
+    for position in positions.chunks_exact(POSITION_BYTES) {
+        let number = u16::from_le_bytes(field(position, 0));
+        let lsn = Lsn(u64::from_le_bytes(field(position, 2)));
+        match NodeId::new(number & !INCLUDED) {
+            Some(origin) if number & INCLUDED != 0 => vector.include(origin, lsn),
+            Some(origin) => drop(vector.advance(origin, lsn)),
+            None => {}
+        }
+    }
     let commit_time = Timestamp(i64::from_le_bytes(field(bytes, 36)));
     let lsn = Lsn(u64::from_le_bytes(field(bytes, 44)));
     let write = KnownWrite {
         version: RowVersion { commit_time, origin, lsn },
-        vector: vector.chunks_exact(POSITION_BYTES).filter_map(position).collect(),
+        vector,
         effect: EFFECTS[usize::from(bytes[52])],
         changed: changed.chunks_exact(2).map(|bytes| u16::from_le_bytes(field(bytes, 0))).collect(),
         settled: bytes[53] != 0,

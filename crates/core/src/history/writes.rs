@@ -105,7 +105,9 @@ impl History {
 
     /// Those of [`Self::writes`] that the writer had not seen. The others are not read.
     pub fn writes_unseen(&self, row: Digest, writer: &Writer<'_>) -> Vec<KnownWrite> {
-        self.writes.read(row, |origin| writer.seen_through(origin))
+        let mut writes = self.writes.read(row, |origin| writer.seen_through(origin));
+        writes.retain(|write| !writer.has_seen(&write.version));
+        writes
     }
 
     /// Whether [`Self::writes`] includes this version.

@@ -111,6 +111,7 @@ impl Validator<'_, '_> {
             self.refuse("replication.lock_timeout_ms", text);
         }
         let group_max = synapsedb_core::group::MAX as u64;
+        self.within("replication.vote_timeout_ms", config.vote_timeout_ms, 1_000, 3_600_000);
         self.within("replication.apply_group_max", config.apply_group_max as u64, 1, group_max);
         let group_ms = config.apply_group_lock_timeout_ms;
         self.within("replication.apply_group_lock_timeout_ms", group_ms, 1, lock_ms);

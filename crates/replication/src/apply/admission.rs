@@ -8,6 +8,7 @@ use synapsedb_core::lsn::Lsn;
 
 use super::session::Purpose;
 use super::worker::{ApplyResult, ApplyWorker};
+use crate::global::copy;
 use crate::spool::{Frame, SpoolError};
 use crate::terms::{TermTracker, Verdict};
 
@@ -15,9 +16,18 @@ use crate::terms::{TermTracker, Verdict};
 const EARLY_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl ApplyWorker<'_> {
-    /// Waits until the transaction that begins with `first` may be applied. Returns false for an orphan, which has
-    /// then been skipped. A transaction that is still arriving is checked later, by [`ApplyWorker::admit_early`].
+    /// Waits until the transaction that begins with `first` may be applied. Returns false if the caller must read the
+    /// next frame instead, because the transaction was an orphan or a copy that needs no applying.
     pub(super) async fn admit(&mut self, first: &Frame) -> ApplyResult<bool> {
+        match copy::gid_of(first) {
+            Some(gid) => Box::pin(self.admit_copy(gid, first)).await,
+            None => self.admit_unless_orphan(first).await,
+        }
+    }
+
+    /// Returns false for an orphan, which has then been skipped. A transaction that is still arriving is checked
+    /// later, by [`ApplyWorker::admit_early`].
+    pub(super) async fn admit_unless_orphan(&mut self, first: &Frame) -> ApplyResult<bool> {
         let Some(lsn) = first.commit_lsn() else { return Ok(true) };
         if self.source.is_restored {
             self.cursor.admit(lsn);
@@ -32,7 +42,7 @@ impl ApplyWorker<'_> {
             decided => decided,
         };
         if verdict == Verdict::Skip {
-            Box::pin(self.skip(first)).await?;
+            Box::pin(self.skip(first, &[])).await?;
         }
         self.cursor.admit(lsn);
         Ok(verdict == Verdict::Apply)
@@ -71,9 +81,9 @@ impl ApplyWorker<'_> {
         }
     }
 
-    /// Commits an empty transaction in place of an orphan, so that the position advances.
-    async fn skip(&mut self, first: &Frame) -> ApplyResult<()> {
-        let header = first.header().context("the first frame of an orphan has no header")?;
+    /// Commits only these statements in place of a transaction, so that the position advances.
+    pub(super) async fn skip(&mut self, first: &Frame, statements: &[String]) -> ApplyResult<()> {
+        let header = first.header().context("the first frame of a transaction has no header")?;
         self.send_run().await?;
         self.drain_pipeline().await?;
         self.begin(&header).await?;
@@ -83,7 +93,8 @@ impl ApplyWorker<'_> {
         while !is_last {
             is_last = self.feed.next().await?.is_last();
         }
-        // The message makes the transaction visible to the publisher, which then counts the orphan as seen.
+        statements.iter().try_for_each(|sql| self.session.queue(sql, &[]))?;
+        // The message makes the transaction visible to the publisher, which then counts it as seen.
         self.session.execute("ddl_done", &[], Purpose::Other)?;
         self.end().await?;
         self.drain_pipeline().await

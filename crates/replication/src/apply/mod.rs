@@ -11,6 +11,7 @@ mod bind;
 mod catalog;
 mod column;
 mod connect;
+mod copy;
 mod cursor;
 mod ddl_state;
 mod delivery;

@@ -42,7 +42,7 @@ impl ApplyWorker<'_> {
             && frame.is_first()
             && frame.is_last()
             && self.cursor.is_between_transactions();
-        let Some(header) = frame.header().filter(|_| whole) else {
+        let Some(header) = self.recent.header(self.source.origin, frame).filter(|_| whole) else {
             return Ok(false);
         };
         // What it had seen may have changed a table just now.

@@ -27,6 +27,7 @@ use super::run::Run;
 use super::session::{ApplySession, Outcome, Parameter, Purpose};
 use super::streaming::{StreamedInserts, is_unfinished};
 use super::version_check::VersionCheck;
+use crate::global::branches::CopyClaim;
 use crate::recent::{self, RecentWrites};
 use crate::spool::{Frame, Header};
 
@@ -71,6 +72,8 @@ pub(crate) struct ApplyWorker<'a> {
     pub(super) bounds: VisibilityBounds,
     pub(super) ddl: DdlState,
     pub(super) row_by_row: RowByRowState,
+    /// The copy of a global transaction that is being applied like any other transaction.
+    pub(super) copy: Option<(Lsn, CopyClaim)>,
     /// When the worker last resumed after waiting for a transaction.
     resumed: Instant,
     /// Whether the open transaction began with nothing in flight. Only its last statement checks the order then.
@@ -102,6 +105,7 @@ impl<'a> ApplyWorker<'a> {
             bounds: VisibilityBounds::default(),
             ddl: DdlState::default(),
             row_by_row: RowByRowState::default(),
+            copy: None,
             resumed: Instant::now(),
             first: false,
             applied_any: false,
@@ -248,7 +252,7 @@ impl<'a> ApplyWorker<'a> {
             return Ok(());
         }
         self.send_run().await?;
-        if let Some(header) = frame.header() {
+        if let Some(header) = self.recent.header(self.source.origin, &frame) {
             self.begin(&header).await?;
         }
         for message in frame.messages() {
@@ -336,12 +340,14 @@ impl<'a> ApplyWorker<'a> {
     }
 
     /// An origin whose commits wait for a quorum sends each transaction immediately. Those commits do not wait for the
-    /// apply, so transactions gather here instead and are applied in groups. An idle stream is not delayed.
+    /// apply, so transactions gather here instead and are applied in groups. An idle stream is not delayed,
+    /// and neither is any stream while votes may wait for it.
     async fn let_transactions_gather(&mut self) -> ApplyResult<()> {
         let node = &self.recent.node;
         let until = self.resumed + Duration::from_millis(node.config.gather_max_ms);
         if self.cursor.is_between_transactions()
             && node.activity.awaits_disk_only(self.source.origin)
+            && !self.recent.branches.are_in_use()
         {
             while Instant::now() < until {
                 self.wait(async {
@@ -388,6 +394,9 @@ impl<'a> ApplyWorker<'a> {
         node.applied.advance(origin, lsn);
         node.activity.applied(origin, lsn);
         node.metrics.applied(transactions, ineffective);
+        if let Some((_, claim)) = self.copy.take_if(|(copy, _)| *copy <= lsn) {
+            claim.committed();
+        }
     }
 
     /// Decodes a message of the spool.
@@ -422,7 +431,7 @@ impl<'a> ApplyWorker<'a> {
             self.session.execute("begin", &[Parameter::Binary(&previous)], Purpose::Other)?;
         }
         self.session.execute("share_definitions", &[], Purpose::Other)?;
-        Ok(())
+        self.record_copy(header)
     }
 
     /// Remembers that the transaction commits, and up to when it has certainly seen others.

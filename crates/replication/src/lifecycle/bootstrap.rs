@@ -56,6 +56,7 @@ pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
         ("the vector distance functions", include_str!("schema/vectors.sql")),
         ("the view of subscriptions", include_str!("sql/subscription.sql")),
         ("the records of orphans", include_str!("../orphans/sql/schema.sql")),
+        ("the records of global transactions", include_str!("schema/global.sql")),
         ("the event triggers", include_str!("schema/triggers.sql")),
         ("the dump exclusions", include_str!("schema/hide.sql")),
     ] {

@@ -21,6 +21,7 @@ use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::{
     OutcomeQuery, Position, PositionError, ReplicationService,
 };
+use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
@@ -36,6 +37,7 @@ use super::repair::verify::Comparisons;
 use super::spool::{Frame, Spool};
 use super::terms::{TermTracker, Verdict};
 use super::this_node::progress::AppliedPositions;
+use super::two_phase::{self, TwoPhase};
 use api::StatusBody;
 use orphan_periods::OrphanPeriod;
 
@@ -44,6 +46,7 @@ pub(crate) struct Subsystems {
     pub(crate) recent: Arc<RecentWrites>,
     pub(crate) durability: Arc<Durability>,
     pub(crate) comparisons: Arc<Comparisons>,
+    pub(crate) two_phase: Arc<TwoPhase>,
     pub(crate) positions: position::PositionSession,
 }
 
@@ -153,6 +156,16 @@ impl Handle {
     /// The agent's session for short statements that set nothing and wait for no lock.
     pub async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<Client>> {
         self.parts.recent.node.shared_sql().await
+    }
+
+    /// The coordinator of global transactions.
+    pub fn transactions(&self) -> Arc<dyn TransactionService> {
+        Arc::new(two_phase::Service(self.parts.two_phase.clone()))
+    }
+
+    /// Waits until this node has committed the global transactions that its decision log has committed so far.
+    pub async fn transactions_are_caught_up(&self) {
+        two_phase::await_decided(&self.parts.recent).await;
     }
 
     /// Whether a disk of this node is nearly full.

@@ -52,7 +52,7 @@ impl EndpointMarks {
         (self.is_in_range, self.is_exempt) = (false, true);
     }
 
-    /// The transaction publishes a marker about an ended term, and gets no stamp.
+    /// The transaction gets no stamp: it publishes a marker about an ended term, or is a global transaction.
     pub(super) fn clear(&mut self) {
         self.exempt();
         self.marked = None;

@@ -5,6 +5,7 @@
 //! before it.
 
 mod batching;
+mod copy;
 mod decoding;
 pub(crate) mod endpoint;
 mod endpoint_ranges;
@@ -43,7 +44,8 @@ use self::endpoint::EndpointMarks;
 use self::feedback::Feedback;
 use self::origin::StreamOrigin;
 use self::position::StreamPosition;
-use self::relations::{RelationCache, RelationKind};
+use self::relations::RelationCache;
+pub(crate) use self::relations::RelationKind;
 use self::streamed::StreamedTransactions;
 use self::syncer::Syncer;
 use crate::ddl::{self, SentTexts};
@@ -301,7 +303,7 @@ impl<'a> Publisher<'a> {
             self.event(event).await?;
         }
         self.show()?;
-        if self.hurry() && !self.batcher.is_bulk() {
+        if (self.hurry() || self.recent.branches.are_in_use()) && !self.batcher.is_bulk() {
             self.batcher.skip_delay();
             return Ok(());
         }
@@ -368,6 +370,10 @@ impl<'a> Publisher<'a> {
                 self.frame(body)
             }
             Some(b'Y') => Ok(()),
+            Some(b'O') => {
+                self.frame(body)?;
+                if self.origin.is_global() { Box::pin(self.begin_copy()).await } else { Ok(()) }
+            }
             _ => self.frame(body),
         }
     }
@@ -405,6 +411,10 @@ impl<'a> Publisher<'a> {
                 }
             }
             Message::Commit { commit_lsn, end_lsn, .. } => {
+                if self.origin.is_global() {
+                    // Raft has decided it, so it is never an orphan.
+                    self.endpoint.clear();
+                }
                 let is_local = matches!(self.open, OpenTransaction::Local { .. });
                 let may_wait = is_local && self.endpoint.may_wait();
                 if is_local && self.endpoint.may_await_visibility() {

@@ -3,7 +3,7 @@
 use synapsedb_core::ids::NodeId;
 
 use crate::terms::marker::REVERT_ORIGIN;
-use crate::this_node::origin::{is_internal, parse_origin_name};
+use crate::this_node::origin::{GLOBAL_ORIGIN, is_internal, parse_origin_name};
 
 /// The replication origin that the stream named most recently.
 #[derive(Default)]
@@ -37,6 +37,11 @@ impl StreamOrigin {
     /// Whether the open transaction came from outside the cluster, with a commit time from another clock.
     pub(super) fn is_external(&self) -> bool {
         self.is_external
+    }
+
+    /// Whether the open transaction is a global transaction that this node publishes.
+    pub(super) fn is_global(&self) -> bool {
+        self.is_external && self.name == GLOBAL_ORIGIN
     }
 
     /// Whether this is the origin under which orphans are reverted.

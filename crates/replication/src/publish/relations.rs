@@ -17,13 +17,25 @@ use crate::this_node::ThisNode;
 
 /// How the publisher treats the rows of a relation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RelationKind {
+pub(crate) enum RelationKind {
     /// They are replicated.
     Replicated,
     /// They belong to this node.
     Internal,
     /// They are DDL statements (`synapsedb.ddl`).
     Ddl,
+}
+
+impl RelationKind {
+    pub(crate) fn of(relation: &change::Relation) -> Self {
+        match (relation.schema.as_str(), relation.name.as_str()) {
+            ("synapsedb", "ddl") => Self::Ddl,
+            ("synapsedb", "probe" | "policy" | "global_object" | "sequence_taken")
+            | ("synapsedb", "orphan" | "orphan_statement") => Self::Replicated,
+            ("synapsedb", _) => Self::Internal,
+            _ => Self::Replicated,
+        }
+    }
 }
 
 /// A relation that the stream has described.
@@ -80,17 +92,10 @@ impl RelationCache {
 
     /// Adds or replaces a relation. `body` is the message from which `relation` was decoded.
     pub(super) fn insert(&mut self, relation: &change::Relation, body: &[u8]) {
-        let kind = match (relation.schema.as_str(), relation.name.as_str()) {
-            ("synapsedb", "ddl") => RelationKind::Ddl,
-            ("synapsedb", "probe" | "policy" | "global_object" | "sequence_taken")
-            | ("synapsedb", "orphan" | "orphan_statement") => RelationKind::Replicated,
-            ("synapsedb", _) => RelationKind::Internal,
-            _ => RelationKind::Replicated,
-        };
         let known = Relation {
             // A slice would keep the whole read buffer in memory.
             raw: Bytes::copy_from_slice(body),
-            kind,
+            kind: RelationKind::of(relation),
             row_use: RowUse::of(relation),
             is_policy: policies::is_policy(&relation.schema, &relation.name),
             is_probe: relation.schema == "synapsedb" && relation.name == "probe",

@@ -1,6 +1,7 @@
 //! The conflict history of this node. The publisher and the apply workers record recent writes in it, and it is rebuilt
 //! from the spools at startup. A write is pruned when every member has seen it.
 
+pub(crate) mod duplicates;
 pub(crate) mod foreign_keys;
 pub(crate) mod inherited;
 pub(crate) mod keys;
@@ -34,10 +35,12 @@ use synapsedb_core::policy::{self, Effect};
 use synapsedb_core::version::{RowVersion, VersionVector};
 use tokio::sync::watch;
 
-use super::spool::{Header, Spools};
+use super::global::branches::Branches;
+use super::spool::{Frame, Header, Spool, Spools};
 use super::terms::TermTracker;
 use super::this_node::ThisNode;
 use super::this_node::temporary_files::HistoryFile;
+use duplicates::Duplicates;
 use foreign_keys::OrphanCandidates;
 use keys::RowKeys;
 use orphans::OrphanChecks;
@@ -73,6 +76,8 @@ pub(crate) struct RecentWrites {
     pub(crate) rechecks: Rechecks,
     pub(crate) retries: Retries,
     pub(crate) terms: TermTracker,
+    pub(crate) branches: Arc<Branches>,
+    pub(crate) duplicates: Duplicates,
     /// See [`RecentWrites::catalog`].
     catalog: AtomicU64,
 }
@@ -110,6 +115,8 @@ impl RecentWrites {
             rechecks: Rechecks::default(),
             retries: Retries::default(),
             terms: TermTracker::new(node.clone(), spools.clone()),
+            branches: Arc::new(Branches::new(node.clone())),
+            duplicates: Duplicates::default(),
             catalog: AtomicU64::new(0),
             node,
             spools,
@@ -119,6 +126,23 @@ impl RecentWrites {
     /// The index itself, for a moment: never across an await.
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock()
+    }
+
+    /// The header in the first frame of a transaction of `origin`, with everything that the transaction had seen.
+    pub(crate) fn header(&self, origin: NodeId, frame: &Frame) -> Option<Header> {
+        let mut header = frame.header()?;
+        self.duplicates.complete(origin, &mut header);
+        Some(header)
+    }
+
+    /// The transactions in a spool that have no effect on this node: orphans, and skipped copies.
+    ///
+    /// # Errors
+    /// The spool cannot be read.
+    pub(crate) async fn absent(&self, spool: &Spool) -> Result<BTreeSet<Lsn>> {
+        let mut absent = self.terms.absent_orphans(spool).await?;
+        absent.extend(self.duplicates.skipped_of(spool.id().origin));
+        Ok(absent)
     }
 
     /// Grows when a table or a policy may have changed here: what is known of them is asked for anew.

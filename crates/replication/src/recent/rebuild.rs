@@ -41,6 +41,7 @@ pub(crate) async fn rebuild(recent: &RecentWrites, applied: &VersionVector) -> R
         return Ok(());
     }
     let client = recent.node.sql("history").await?;
+    recent.duplicates.load(&client).await?;
     let mut tables =
         LocalTables { client, known: HashMap::new(), again: false, beaten: Vec::new() };
     loop {
@@ -164,13 +165,13 @@ async fn read_spool(
     if is_own && spool.first_available() == Lsn::ZERO {
         recent.outcomes.spool_is_whole();
     }
-    let absent = recent.terms.absent_orphans(spool).await?;
+    let absent = recent.absent(spool).await?;
     let mut reader = spool.reader_after(spool.first_available())?;
     let mut by_raw: HashMap<Bytes, Option<TrackedRelation>> = HashMap::new();
     let mut current: HashMap<u32, Bytes> = HashMap::new();
     let mut open: Option<Header> = None;
     while let Some(frame) = reader.try_next()? {
-        if let Some(header) = frame.header() {
+        if let Some(header) = recent.header(origin, &frame) {
             if header.commit_lsn > part.through {
                 break;
             }

@@ -84,7 +84,7 @@ pub(crate) async fn last(
     let open = recent.spools.all().into_iter().map(|(origin, (_, spool))| (origin, spool));
     let mut spools = Vec::new();
     for (origin, spool) in ended.chain(open).collect::<Vec<_>>() {
-        spools.push((origin, recent.terms.absent_orphans(&spool).await?, spool));
+        spools.push((origin, recent.absent(&spool).await?, spool));
     }
     let read = move || {
         // The lives of an origin follow each other; of several origins the latest write counts.

@@ -68,6 +68,14 @@ impl ThisNode {
         others.map(|(node, member)| (node, member.incarnation)).collect()
     }
 
+    /// Whether gossip reports that the agent and the server of another member are running.
+    pub(crate) fn is_up(&self, member: NodeId) -> bool {
+        self.gossip.view().members.get(&member).is_some_and(|member| {
+            member.state == gossip::MemberState::Alive
+                && member.facts.as_ref().is_some_and(gossip::Facts::server_is_up)
+        })
+    }
+
     /// What is applied here, on disk, of one life of an origin.
     ///
     /// # Errors

@@ -25,9 +25,13 @@ pub(crate) fn parse_origin_name(name: &str) -> Option<(NodeId, Incarnation)> {
     Some((node.parse().ok()?, Incarnation(incarnation.parse().ok()?)))
 }
 
-/// Whether an origin is the product's own: what is written under it concerns this node only.
+/// The origin under which a node commits the global transactions that it publishes, in order to set their commit
+/// timestamps. Their rows are the node's own, like those of an origin outside the cluster.
+pub(crate) const GLOBAL_ORIGIN: &str = "synapsedb_global";
+
+/// Whether what is written under an origin concerns this node only.
 pub(crate) fn is_internal(name: &str) -> bool {
-    name.starts_with("synapsedb_")
+    name.starts_with("synapsedb_") && name != GLOBAL_ORIGIN
 }
 
 /// Takes an origin, which only one session may hold: one that was given up may take a moment to end, and so long it is

@@ -169,8 +169,9 @@ impl ApplyWorker<'_> {
                 Some(frame) => frame,
                 None => self.feed.next().await?,
             };
-            let header = frame
-                .header()
+            let header = self
+                .recent
+                .header(self.source.origin, &frame)
                 .context("the next frame in the spool does not begin a transaction")?;
             if !Box::pin(self.admit(&frame)).await? {
                 return Ok(());
@@ -312,6 +313,9 @@ impl ApplyWorker<'_> {
         self.session.fire_triggers_immediately(matches!(constraints, Constraints::Immediate));
         for sql in ["begin", timing, include_str!("../sql/share_definitions.sql")] {
             self.session.queue(sql, &[])?;
+        }
+        if !self.row_by_row.replay.is_active() {
+            self.record_copy(header)?;
         }
         let previous = self.cursor.sent().to_string();
         let guard = [Parameter::Text(previous.as_bytes())];

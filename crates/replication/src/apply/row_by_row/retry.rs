@@ -82,7 +82,7 @@ impl ApplyWorker<'_> {
             .get(origin)
             .context("the spool of the transaction's origin is not open")?;
         let mut reader = spool.reader_after(Lsn(commit_lsn.0.saturating_sub(1)))?;
-        let header = reader.try_next()?.and_then(|frame| frame.header());
+        let header = reader.try_next()?.and_then(|frame| self.recent.header(origin, &frame));
         Ok(header.filter(|header| header.commit_lsn == commit_lsn))
     }
 

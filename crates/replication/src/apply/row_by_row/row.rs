@@ -280,7 +280,7 @@ impl ApplyWorker<'_> {
     /// Whether the open transaction had not seen a delete.
     fn is_unseen(&self, delete: Option<RowVersion>) -> bool {
         let (Some(delete), Some(header)) = (delete, self.cursor.header()) else { return false };
-        delete.origin != self.writer() && delete.lsn > header.vector.get(delete.origin)
+        delete.origin != self.writer() && !header.vector.includes(delete.origin, delete.lsn)
     }
 
     /// An insert, or an update that does not change the key.

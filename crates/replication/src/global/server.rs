@@ -1,0 +1,48 @@
+//! The state of a global transaction in the local server.
+
+use anyhow::Result;
+use synapsedb_core::two_phase::Gid;
+use synapsedb_pg::client::Client;
+use synapsedb_pg::quote;
+use tokio_postgres::error::SqlState;
+
+use crate::this_node::ThisNode;
+
+/// Whether the transaction is prepared here.
+///
+/// # Errors
+/// The server reports an error.
+pub(crate) async fn is_prepared(node: &ThisNode, gid: &Gid) -> Result<bool> {
+    let (client, is_own) = (node.shared_sql().await?, gid.origin() == node.identity.node);
+    let sql = include_str!("sql/is_prepared.sql");
+    Ok(!client.query_again(sql, &[&gid.to_string(), &is_own]).await?.is_empty())
+}
+
+/// Those of these transactions that have no record of a commit here. A record is kept until its decision is pruned.
+///
+/// # Errors
+/// The server reports an error.
+pub(crate) async fn uncommitted(node: &ThisNode, gids: &[Gid]) -> Result<Vec<Gid>> {
+    let (client, gids) = (node.shared_sql().await?, gids.iter().map(Gid::to_string));
+    let rows = client
+        .query_again(include_str!("sql/uncommitted.sql"), &[&gids.collect::<Vec<_>>()])
+        .await?;
+    rows.iter().map(|row| Ok(row.get::<_, &str>(0).parse()?)).collect()
+}
+
+/// The statement that commits a prepared transaction.
+pub(crate) fn commit_statement(gid: &Gid) -> String {
+    format!("commit prepared {}", quote::literal(&gid.to_string()))
+}
+
+/// Rolls back a prepared transaction, if it exists.
+///
+/// # Errors
+/// The server reports another error.
+pub(crate) async fn roll_back(client: &Client, gid: &Gid) -> Result<()> {
+    let sql = format!("rollback prepared {}", quote::literal(&gid.to_string()));
+    match client.batch_execute(&sql).await {
+        Err(error) if error.code() != Some(&SqlState::UNDEFINED_OBJECT) => Err(error.into()),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,52 @@
+-- The global transactions that this node has committed, until their decisions are pruned. Each transaction inserts its
+-- own row, so the primary key keeps a node from committing it twice. Not replicated.
+create table if not exists synapsedb.global_commit (
+    gid text collate "C" primary key,
+    xid xid8 not null default pg_catalog.pg_current_xact_id()
+);
+
+-- The copies of global transactions that were skipped because another copy had been applied. Not replicated.
+create table if not exists synapsedb.duplicate_commit (
+    skipped_node integer,
+    skipped_lsn pg_lsn,
+    applied_node integer,
+    applied_lsn pg_lsn,
+    primary key (skipped_node, skipped_lsn, applied_node, applied_lsn)
+);
+
+-- Called by a router before PREPARE TRANSACTION. Returns false if the transaction needs no vote and can commit as usual.
+create or replace function synapsedb.prepare_global(gid text) returns boolean
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $prepare$
+declare
+    has_ddl boolean;
+    has_rows boolean;
+begin
+    if pg_current_xact_id_if_assigned() is null then
+        return false;
+    end if;
+    -- A row with another node's GID would make this node skip that transaction.
+    if split_part(gid, ':', 3) is distinct from (select node::text from synapsedb.node) then
+        raise exception 'invalid global transaction identifier "%"', gid using errcode = 'invalid_parameter_value';
+    end if;
+    -- The counter is cheaper than the locks, but can include earlier transactions.
+    if pg_stat_get_xact_tuples_inserted('synapsedb.ddl'::regclass) > 0 then
+        select bool_or(c.oid = 'synapsedb.ddl'::regclass),
+            bool_or(c.relnamespace not in ('pg_catalog'::regnamespace, 'synapsedb'::regnamespace))
+        into has_ddl, has_rows
+        from pg_locks l join pg_class c on c.oid = l.relation
+        where l.pid = pg_backend_pid() and l.mode = 'RowExclusiveLock' and c.relkind in ('r', 'p');
+        if has_ddl and has_rows then
+            raise exception 'cannot commit a transaction that changes both the schema and rows in this commit scope'
+                using errcode = 'feature_not_supported', detail = 'The transaction was rolled back.',
+                hint = 'Run the DDL in a transaction of its own, or use SET LOCAL synapsedb.commit_scope = ''local''.';
+        elsif has_ddl then
+            return false;
+        end if;
+    end if;
+    insert into synapsedb.global_commit (gid) values (prepare_global.gid);
+    -- The votes make the transaction durable on other nodes.
+    perform set_config('synchronous_commit', 'local', true);
+    return true;
+end
+$prepare$;
+grant execute on function synapsedb.prepare_global(text) to public;

@@ -1,0 +1,42 @@
+//! Publishes a global transaction that this node has committed as its origin or as a substitute.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use synapsedb_core::two_phase::Gid;
+
+use super::{OpenTransaction, Publisher};
+use crate::global::copy;
+
+/// The interval between checks for a commit that is in the WAL but not visible yet.
+const VISIBILITY_POLL: Duration = Duration::from_millis(1);
+
+impl Publisher<'_> {
+    /// Spools the GID as the first message of the open transaction.
+    pub(super) async fn begin_copy(&mut self) -> Result<()> {
+        let (_, xid) = self.begun;
+        let known = self.recent.branches.take_published(xid);
+        if !matches!(self.open, OpenTransaction::Local { .. }) {
+            return Ok(());
+        }
+        let gid = match known {
+            Some(gid) => Some(gid),
+            None => self.recorded_gid(xid).await?,
+        };
+        // Without a record, the decision has been pruned, so no other node has the transaction prepared.
+        gid.map_or(Ok(()), |gid| self.spool(&copy::message(&gid)))
+    }
+
+    /// The GID of a transaction that was committed before the agent or the stream restarted.
+    async fn recorded_gid(&mut self, xid: u32) -> Result<Option<Gid>> {
+        let client = self.relations.session(&self.recent.node).await?;
+        let (is_visible, xids) =
+            (include_str!("../recent/sql/visible_commits.sql"), vec![i64::from(xid)]);
+        while !client.query_one(is_visible, &[&xids]).await?.get::<_, bool>(0) {
+            tokio::time::sleep(VISIBILITY_POLL).await;
+        }
+        let row =
+            client.query_opt(include_str!("sql/recorded_gid.sql"), &[&xid.to_string()]).await?;
+        Ok(row.and_then(|row| row.get::<_, &str>(0).parse().ok()))
+    }
+}

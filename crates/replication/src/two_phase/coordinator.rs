@@ -1,0 +1,360 @@
+//! Coordinates the global transactions that ran on this node: collects the votes and proposes the decision.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use synapsedb_cluster::peers::CallError;
+use synapsedb_cluster::transaction_service::{BranchActivity, CommitFailure, CommitRequest};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::two_phase::coordinator::{Effect, Event, Response};
+use synapsedb_core::two_phase::{
+    Command, Condition, Coordinator, Gid, Participant, Proposal, Status, Vote, voters,
+};
+use synapsedb_core::version::VersionVector;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::change_set::ChangeSet;
+use super::decoder::Prepared;
+use super::protocol::{
+    Ballot, CALL_TIMEOUT, CHANGES, CommitCall, CommitProgress, POLL, RETRY_PAUSE, VOTE, VoteRequest,
+};
+use super::{TwoPhase, failure};
+use crate::global::branches::BranchState;
+use crate::global::server;
+use crate::this_node::clock;
+use crate::this_node::progress::progress_of;
+
+/// One transaction that this node coordinates.
+#[derive(Default)]
+struct Attempt {
+    result: watch::Sender<CommitProgress>,
+    /// The error for the client, if the transaction was chosen as a deadlock victim.
+    victim: watch::Sender<Option<CommitFailure>>,
+    changes: Mutex<Option<Arc<ChangeSet>>>,
+    /// Present while votes are being collected.
+    activity: Mutex<Option<BranchActivity>>,
+}
+
+/// The transactions that this node coordinates.
+#[derive(Default)]
+pub(super) struct Attempts(Mutex<BTreeMap<Gid, Arc<Attempt>>>);
+
+impl Attempts {
+    fn get(&self, gid: &Gid) -> Option<Arc<Attempt>> {
+        self.0.lock().get(gid).cloned()
+    }
+
+    /// The state of the votes on a transaction, while they are being collected.
+    pub(super) fn activity(&self, gid: &Gid) -> Option<BranchActivity> {
+        self.get(gid)?.activity.lock().clone()
+    }
+
+    /// Makes the transaction fail with `failure`, unless it commits first.
+    pub(super) fn interrupt(&self, gid: &Gid, failure: CommitFailure) {
+        if let Some(attempt) = self.get(gid) {
+            attempt.victim.send_replace(Some(failure));
+        }
+    }
+}
+
+/// Serves change sets to the voters.
+pub(super) fn serve(two_phase: &Arc<TwoPhase>) {
+    let owner = two_phase.clone();
+    two_phase.recent.node.peers.serve(CHANGES, move |_, body| {
+        let part = serde_json::from_slice(&body).map_err(|error| error.to_string()).and_then(
+            |(gid, offset): (Gid, u64)| {
+                let changes =
+                    owner.attempts.get(&gid).and_then(|attempt| attempt.changes.lock().clone());
+                let changes = changes.ok_or("the transaction has been decided")?;
+                changes.part(offset).map_err(|error| error.to_string())
+            },
+        );
+        Box::pin(std::future::ready(part))
+    });
+}
+
+/// Handles a router's call, and waits for the result for at most [`POLL`].
+pub(super) async fn call(two_phase: &Arc<TwoPhase>, call: CommitCall) -> CommitProgress {
+    let attempt = match call {
+        CommitCall::Poll(gid) => two_phase.attempts.get(&gid),
+        CommitCall::Start(request) => Some(start(two_phase, request)),
+    };
+    let Some(attempt) = attempt else { return CommitProgress::Unknown };
+    let mut result = attempt.result.subscribe();
+    let is_final = |progress: &CommitProgress| !matches!(progress, CommitProgress::Pending);
+    drop(timeout(POLL, result.wait_for(is_final)).await);
+    attempt.result.borrow().clone()
+}
+
+fn start(two_phase: &Arc<TwoPhase>, request: CommitRequest) -> Arc<Attempt> {
+    let attempt = Arc::new(Attempt::default());
+    two_phase.attempts.0.lock().insert(request.gid.clone(), attempt.clone());
+    let (owner, running) = (two_phase.clone(), attempt.clone());
+    two_phase.spawn(async move {
+        let started = Instant::now();
+        let branch = owner.recent.branches.prepared(&request.gid);
+        let result =
+            Run { two_phase: &owner, attempt: &running, request: &request, branch }.run().await;
+        (*running.changes.lock(), *running.activity.lock()) = (None, None);
+        running.result.send_replace(result);
+        // The router may be between two calls.
+        if started.elapsed() > POLL / 2 {
+            sleep(CALL_TIMEOUT).await;
+        }
+        owner.attempts.0.lock().remove(&request.gid);
+    });
+    attempt
+}
+
+/// The coordination of one transaction.
+struct Run<'a> {
+    two_phase: &'a TwoPhase,
+    attempt: &'a Attempt,
+    request: &'a CommitRequest,
+    branch: watch::Receiver<BranchState>,
+}
+
+impl Run<'_> {
+    async fn run(mut self) -> CommitProgress {
+        let (gid, recent) = (&self.request.gid, &self.two_phase.recent);
+        let (response, reason) = match self.vote_request().await {
+            Ok((request, changes)) => self.decide(&request, &changes).await,
+            Err(failure) => {
+                recent.node.raft.propose_decision(Command::Abort { gid: gid.clone() }.into());
+                (Response::Aborted, Some(failure))
+            }
+        };
+        match response {
+            Response::Committed => CommitProgress::Committed,
+            Response::Unknown => CommitProgress::Unknown,
+            Response::Aborted => {
+                *self.attempt.activity.lock() = None;
+                recent.branches.abandon(gid);
+                // The client's next transaction should not meet the locks of this one.
+                drop(timeout(POLL, self.branch.wait_for(|_| false)).await);
+                let victim = self.attempt.victim.borrow().clone();
+                CommitProgress::Aborted(victim.or(reason).unwrap_or_else(failure::aborted))
+            }
+        }
+    }
+
+    /// Waits for the decoded changes, and determines what the writer can have seen.
+    async fn vote_request(&self) -> Result<(VoteRequest, Arc<ChangeSet>), CommitFailure> {
+        let (gid, two_phase) = (&self.request.gid, self.two_phase);
+        let unavailable = |reason: &str| failure::unavailable(gid.origin(), reason);
+        let (mut progress, mut since) = (two_phase.decoder.progress(), Instant::now());
+        let Prepared { changes, last_commit } = loop {
+            if let Ok(taken) = timeout(POLL, two_phase.decoder.take(gid)).await {
+                break taken.ok_or_else(|| {
+                    unavailable("its agent or server restarted during the commit")
+                })??;
+            }
+            if std::mem::replace(&mut progress, two_phase.decoder.progress()) != progress {
+                since = Instant::now();
+            }
+            // Without a branch, the transaction has been aborted and rolled back.
+            if self.branch.has_changed().is_err() {
+                return Err(failure::aborted());
+            }
+            if since.elapsed() >= two_phase.vote_timeout() {
+                return Err(unavailable("the prepared transaction was not decoded in time"));
+            }
+            two_phase.recent.branches.keep_alive(gid);
+        };
+        let seen = timeout(two_phase.vote_timeout(), self.seen(last_commit)).await;
+        let seen =
+            seen.map_err(|_| unavailable("it has not published its earlier transactions in time"))?;
+        let seen = seen.map_err(|error| unavailable(&format!("{error:#}")))?;
+        let changes = Arc::new(changes);
+        *self.attempt.changes.lock() = Some(changes.clone());
+        two_phase.recent.branches.keep_alive(gid);
+        Ok((VoteRequest { gid: gid.clone(), seen, bytes: changes.len() }, changes))
+    }
+
+    /// A vector that covers everything before the PREPARE. It may cover later transactions too, because none of them
+    /// can have written a row that this transaction has locked.
+    async fn seen(&self, last_commit: Lsn) -> Result<VersionVector> {
+        let (gid, recent) = (&self.request.gid, &self.two_phase.recent);
+        let client = recent.node.shared_sql().await?;
+        let ((mut seen, ..), is_prepared, ()) = tokio::try_join!(
+            progress_of(&recent.node, &client),
+            server::is_prepared(&recent.node, gid),
+            recent.wait_decoded(last_commit, Duration::MAX),
+        )?;
+        // The server stops decoding a transaction that is rolled back, so its change set could be incomplete.
+        ensure!(is_prepared, "the prepared transaction was rolled back");
+        // The origin's own vote.
+        recent.branches.await_released().await;
+        seen.advance(gid.origin(), recent.spools.tails().get(gid.origin()));
+        Ok(seen)
+    }
+
+    /// Runs the state machine. Returns its response, and the best reason that a voter gave for a refusal.
+    async fn decide(
+        &mut self,
+        request: &VoteRequest,
+        changes: &ChangeSet,
+    ) -> (Response, Option<CommitFailure>) {
+        let (gid, two_phase) = (&self.request.gid, self.two_phase);
+        let raft = &two_phase.recent.node.raft;
+        let condition = Condition { voters: voters(&raft.state()), epoch: self.request.epoch };
+        let participants = vec![Participant {
+            voters: condition.voters.keys().copied().collect(),
+            scope: self.request.scope,
+        }];
+        let (mut coordinator, mut effects) =
+            Coordinator::start(clock::now(), gid.clone(), participants.clone());
+        let (pid, accepted) = (self.request.pid, vec![gid.origin()]);
+        *self.attempt.activity.lock() =
+            Some(BranchActivity::Coordinating { pid, participants, accepted, refused: vec![] });
+        let (mut decisions, mut victim) = (raft.decisions(), self.attempt.victim.subscribe());
+        decisions.mark_changed();
+        let (mut ballots, mut proposal, mut reason) = (FuturesUnordered::new(), None, None);
+        let (mut period, mut tick) =
+            (Instant::now(), tokio::time::interval_at(Instant::now() + POLL, POLL));
+        loop {
+            for effect in effects {
+                match effect {
+                    Effect::RequestVote(node) => {
+                        ballots.push(ask(two_phase, node, request, Some(changes), Duration::ZERO))
+                    }
+                    Effect::Propose(command) => {
+                        let condition =
+                            matches!(command, Command::Commit { .. }).then(|| condition.clone());
+                        raft.propose_decision(
+                            proposal.insert(Proposal { command, condition }).clone(),
+                        );
+                        (*self.attempt.activity.lock(), period) = (None, Instant::now());
+                    }
+                    Effect::Respond(response) => return (response, reason),
+                }
+            }
+            let event = tokio::select! {
+                Some((node, ballot)) = ballots.next(), if coordinator.is_voting() => match ballot {
+                    Ok(()) => {
+                        // Repeated requests keep the voter from aborting the transaction while others still vote.
+                        ballots.push(ask(two_phase, node, request, None, POLL));
+                        Some(self.voted(node, Vote::Yes))
+                    }
+                    Err(failure) => {
+                        reason = Some(failure::more_specific(reason, failure));
+                        Some(self.voted(node, Vote::No))
+                    }
+                },
+                Ok(()) = decisions.changed() => {
+                    effects = coordinator.step(clock::now(), Event::LogChanged(decisions.borrow().status(gid)));
+                    continue;
+                }
+                true = is_committed(&mut self.branch) => Some(Event::Committed),
+                true = async { victim.wait_for(Option::is_some).await.is_ok() }, if coordinator.is_voting() => Some(Event::Timeout),
+                _ = tick.tick() => self.tick(&coordinator, proposal.as_ref(), &mut period),
+            };
+            effects = event.map(|event| coordinator.step(clock::now(), event)).unwrap_or_default();
+        }
+    }
+
+    /// Repeats a proposal that may have been lost. Each voter has its own timeout, so only a decision can time out here.
+    fn tick(
+        &self,
+        coordinator: &Coordinator,
+        proposal: Option<&Proposal>,
+        period: &mut Instant,
+    ) -> Option<Event<'static>> {
+        let (gid, recent) = (&self.request.gid, &self.two_phase.recent);
+        if coordinator.is_voting() {
+            recent.branches.keep_alive(gid);
+            return None;
+        }
+        if recent.node.raft.decisions().borrow().status(gid) == Status::Undecided {
+            proposal
+                .into_iter()
+                .for_each(|proposal| recent.node.raft.propose_decision(proposal.clone()));
+        }
+        (period.elapsed() >= self.two_phase.vote_timeout() / 2).then(|| {
+            *period = Instant::now();
+            Event::Timeout
+        })
+    }
+
+    fn voted(&self, node: NodeId, vote: Vote) -> Event<'static> {
+        if let Some(BranchActivity::Coordinating { accepted, refused, .. }) =
+            &mut *self.attempt.activity.lock()
+            && !accepted.contains(&node)
+        {
+            if vote == Vote::Yes { accepted } else { refused }.push(node);
+        }
+        Event::Voted(node, vote)
+    }
+}
+
+/// Waits until the branch is dropped, and returns whether its transaction has committed.
+async fn is_committed(branch: &mut watch::Receiver<BranchState>) -> bool {
+    branch.wait_for(|state| state.is_committed).await.is_ok()
+}
+
+/// Requests a vote after `delay`, and waits for it while the voter makes progress. A voter that cannot be reached
+/// counts as refusing.
+async fn ask(
+    two_phase: &TwoPhase,
+    voter: NodeId,
+    request: &VoteRequest,
+    changes: Option<&ChangeSet>,
+    delay: Duration,
+) -> (NodeId, Result<(), CommitFailure>) {
+    if !delay.is_zero() {
+        sleep(delay).await;
+    }
+    // The voter fetches whatever the request does not contain.
+    let mut start = changes.and_then(|changes| changes.part(0).ok()).unwrap_or_default();
+    let (node, mut progress, mut since) = (&two_phase.recent.node, 0, Instant::now());
+    let result = loop {
+        let (has_timed_out, reason) =
+            match send(two_phase, voter, request, &std::mem::take(&mut start)).await {
+                Ok(Ballot::Yes) => break Ok(()),
+                Ok(Ballot::No(failure)) => break Err(failure),
+                Ok(Ballot::Pending(now)) => {
+                    if std::mem::replace(&mut progress, now) != now {
+                        since = Instant::now();
+                    }
+                    // The voter's own timeout expires first, and reports what it was waiting for.
+                    (
+                        since.elapsed() >= two_phase.vote_timeout() + 2 * POLL,
+                        "its vote timed out".to_owned(),
+                    )
+                }
+                Err(error) => {
+                    let is_lost =
+                        matches!(error.downcast_ref(), Some(CallError::Unreachable { .. }))
+                            || !node.is_up(voter);
+                    if !is_lost {
+                        sleep(RETRY_PAUSE).await;
+                    }
+                    (is_lost || since.elapsed() >= two_phase.vote_timeout(), format!("{error:#}"))
+                }
+            };
+        if has_timed_out {
+            break Err(failure::unavailable(voter, reason));
+        }
+    };
+    (voter, result)
+}
+
+async fn send(
+    two_phase: &TwoPhase,
+    voter: NodeId,
+    request: &VoteRequest,
+    start: &Bytes,
+) -> Result<Ballot> {
+    let peers = &two_phase.recent.node.peers;
+    Ok(serde_json::from_slice(
+        &peers.call_within(voter, VOTE, request.encode(start)?, CALL_TIMEOUT).await?,
+    )?)
+}
