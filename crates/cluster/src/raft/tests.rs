@@ -11,6 +11,8 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 use crate::peers::tests::{TestCluster, TestNode, counted, eventually, node};
 
+mod decisions;
+
 struct Node {
     raft: Handle,
     registry: Registry,

@@ -3,7 +3,6 @@
 //! The voter, the apply workers and the publisher share one [`Branch`] per GID. At most one statement is in progress
 //! for a branch. The caller retries a statement until it succeeds, except for a vote, which can fail.
 
-use super::copies::Copies;
 use super::decision_log::{Command, Status};
 use super::gid::Gid;
 use super::participant::Vote;
@@ -53,7 +52,7 @@ pub enum Event<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Wait until this node has applied everything that the writer had seen. Then lock the rows, check that the writer
-    /// had seen their versions ([`Copies::is_seen_by`]) and that the constraints hold, apply the changes and prepare.
+    /// had seen their versions, through any copy, and that the constraints hold, apply the changes and prepare.
     StartVote,
     /// Cancel the running vote, which still ends with [`Event::Prepared`] or [`Event::VoteFailed`].
     CancelVote,
@@ -75,7 +74,7 @@ pub enum CopyAction {
     Apply,
     /// Adopt the prepared transaction: run `COMMIT PREPARED` with the copy's timestamp and position.
     CommitPrepared,
-    /// Record the copy in [`Copies`] and advance the position, because the transaction has been applied.
+    /// Advance the position, because the transaction has been applied.
     Skip,
     /// Perform [`Effect::CancelVote`], and then wait as for [`Wait`](Self::Wait).
     CancelVote,
@@ -98,18 +97,17 @@ enum Phase {
 }
 
 impl Branch {
-    /// Reconstructs a branch after a restart of the agent or the server, from the GIDs in `pg_prepared_xacts` and the
-    /// copies in the spools up to the applied positions. The caller then sends [`Event::LogChanged`].
+    /// Reconstructs a branch after a restart of the agent or the server, from `pg_prepared_xacts` and the node's record
+    /// of the global transactions that it has committed. The caller then sends [`Event::LogChanged`].
     ///
     /// These facts are complete only after the caller has
     /// 1. terminated its previous sessions on the server, which could still prepare or commit;
-    /// 2. decoded the local WAL to its end, because this node's own copy may not have reached the spool;
-    /// 3. caught up with Raft, because the spools need not contain the copies of a pruned transaction.
-    pub fn recover(is_prepared: bool, copies: &Copies) -> Self {
-        match (is_prepared, copies.is_empty()) {
+    /// 2. caught up with Raft, because the record of an expired transaction is deleted.
+    pub fn recover(is_prepared: bool, is_committed: bool) -> Self {
+        match (is_prepared, is_committed) {
             (true, _) => Self(Phase::Prepared),
-            (false, false) => Self(Phase::Committed),
-            (false, true) => Self(Phase::Idle),
+            (false, true) => Self(Phase::Committed),
+            (false, false) => Self(Phase::Idle),
         }
     }
 
@@ -120,7 +118,8 @@ impl Branch {
     }
 
     /// Decides what an apply worker does with a copy that [`crate::delivery`] allows it to apply. A copy proves that
-    /// the transaction has committed, so the worker does not wait for the local decision log.
+    /// the transaction has committed, so the worker does not wait for the local decision log. The copy of an expired
+    /// transaction is treated like any other: it is the only copy, and this node has not committed the transaction.
     pub fn offer_copy(&mut self) -> CopyAction {
         let (phase, action) = match self.0 {
             Phase::Idle | Phase::Refused => (Phase::Committing, CopyAction::Apply),
@@ -185,7 +184,8 @@ impl Branch {
             {
                 (Phase::Committing, Some(Effect::Publish(commit.time)))
             }
-            // From here on the log prevents another vote, and no copy of an expired transaction can arrive.
+            // From here on the log prevents another vote, and a node that has committed an expired transaction
+            // has passed all its copies.
             (Phase::Refused, Status::Committed(_) | Status::Aborted | Status::Expired)
             | (Phase::Committed, Status::Expired) => (Phase::Idle, None),
             (phase, _) => (phase, None),

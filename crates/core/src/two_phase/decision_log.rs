@@ -1,6 +1,7 @@
 //! The decisions on global transactions, as a state machine for Raft to replicate.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +36,9 @@ pub enum Status<'a> {
     Committed(&'a Commit),
     /// The transaction has aborted.
     Aborted,
-    /// The transaction is at or below its origin's low-water mark and has no decision. Either every member has
-    /// committed it, or it can never commit. A node on which it is still prepared therefore presumes an abort.
+    /// The transaction is at or below its origin's low-water mark and has no decision. Either it can never commit,
+    /// or it has committed and its only copy is in the origin's stream. A node on which it is still prepared can
+    /// therefore roll it back.
     Expired,
 }
 
@@ -64,10 +66,12 @@ pub enum Command {
         /// How many substitutes the proposer knew of. Of several concurrent proposals, only the first takes effect.
         known: usize,
     },
-    /// Removes a decision for which [`is_prunable`](super::is_prunable) holds, and raises the low-water mark.
+    /// Removes a decision as a [`Sweep`](super::Sweep) has determined, and raises the low-water mark.
     Prune {
         /// The transaction.
         gid: Gid,
+        /// How many substitutes the proposer knew of. If another has been named since, the decision is kept.
+        known: usize,
     },
 }
 
@@ -102,7 +106,7 @@ impl DecisionLog {
                 }
                 Command::Abort { gid } => self.decide(gid, Decision::Abort),
                 Command::Substitute { gid, node, known } => self.substitute(gid, *node, *known),
-                Command::Prune { gid } => self.prune(gid),
+                Command::Prune { gid, known } => self.prune(gid, *known),
             };
         }
         changed
@@ -121,6 +125,15 @@ impl DecisionLog {
     /// The transactions whose decisions have not been pruned, oldest first.
     pub fn decided(&self) -> impl Iterator<Item = &Gid> {
         self.decisions.keys()
+    }
+
+    /// Like [`decided`](Self::decided), but only the transactions that are younger than `gid`, if it is given.
+    pub fn decided_after<'a>(
+        &'a self,
+        gid: Option<&Gid>,
+    ) -> impl Iterator<Item = &'a Gid> + use<'a> {
+        let start = gid.map_or(Bound::Unbounded, Bound::Excluded);
+        self.decisions.range::<Gid, _>((start, Bound::Unbounded)).map(|(gid, _)| gid)
     }
 
     /// The decision on a transaction, unless it has been pruned.
@@ -160,10 +173,12 @@ impl DecisionLog {
         is_accepted
     }
 
-    fn prune(&mut self, gid: &Gid) -> bool {
-        if self.decisions.remove(gid).is_none() {
-            return false;
-        }
+    fn prune(&mut self, gid: &Gid, known: usize) -> bool {
+        match self.decisions.get(gid) {
+            None => return false,
+            Some(Decision::Commit(commit)) if commit.substitutes.len() != known => return false,
+            Some(Decision::Commit(_) | Decision::Abort) => self.decisions.remove(gid),
+        };
         let mark = self.low_water_marks.entry(gid.origin()).or_insert(gid.time());
         *mark = gid.time().max(*mark);
         true

@@ -5,8 +5,8 @@
 //!    [`Participant`], and proposes a decision to the [`DecisionLog`].
 //! 3. On every node, a [`Branch`] serializes the vote, the apply workers and the effect of the decision.
 //! 4. The origin commits, which publishes a *copy* of the transaction in its stream. The other nodes commit when they
-//!    reach that copy. If the copy does not arrive, a substitute publishes another one; see [`Copies`].
-//! 5. The decision is pruned when no member needs it any more; see [`is_prunable`].
+//!    reach that copy. If the copy does not arrive, a substitute publishes another one.
+//! 5. The decision is pruned when no member needs it any more; see [`Sweep`].
 //!
 //! Messages and proposals may be lost, repeated or delayed, and a timeout may expire at any time. The protocol relies
 //! on the nodes to relay the stream of a lost node to each other, because a node that has committed a copy can no
@@ -14,7 +14,6 @@
 
 pub mod branch;
 pub mod coordinator;
-mod copies;
 mod decision_log;
 mod gid;
 mod participant;
@@ -23,9 +22,8 @@ mod pruning;
 
 pub use self::branch::Branch;
 pub use self::coordinator::Coordinator;
-pub use self::copies::Copies;
 pub use self::decision_log::{Command, Commit, Decision, DecisionLog, Status};
 pub use self::gid::{Gid, InvalidGid};
 pub use self::participant::{Participant, Scope, Vote};
 pub use self::proposal::{Condition, Proposal, voters};
-pub use self::pruning::{Progress, is_prunable};
+pub use self::pruning::{Pruning, Sweep};

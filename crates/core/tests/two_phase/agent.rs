@@ -1,13 +1,14 @@
 //! The model's agents, which pass events to the product code and perform its effects.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::branch::{self, Context, CopyAction};
 use synapsedb_core::two_phase::coordinator::{self, Response};
 use synapsedb_core::two_phase::{
-    Branch, Command, Coordinator, DecisionLog, Participant, Progress, Status, Vote, is_prunable,
+    Branch, Command, Coordinator, DecisionLog, Participant, Pruning, Status, Sweep, Vote,
 };
 
 use crate::invariants::{observe, require};
@@ -114,33 +115,46 @@ impl Model {
         Ok(())
     }
 
+    /// Prunes as early as any sweep could: every node is suspected to be down, and the streams end with the copies.
     pub fn prune(&mut self, world: &mut World, t: usize) -> Result<(), Violation> {
         let (log, gid) = (self.logs.get(world.log), self.gids[t].clone());
-        let survivors = || (0..3).filter(|n| !world.nodes[*n].is_lost);
-        let known = [0, 1, 2].map(|n| copies(world, world.nodes[n].positions, t));
-        let progress = |n: usize| {
-            let claims_all = self.scenario.bypasses(Rule::PruneAfterAllCopies);
-            let applied = self.vector(if claims_all { [3; 3] } else { world.nodes[n].positions });
-            (node_id(n), Progress { copies: &known[n], applied })
+        let members: BTreeSet<_> = (0..3).map(node_id).collect();
+        let horizon = Timestamp(i64::MAX);
+        let mut sweep = Sweep { horizon, voters: members.clone(), members, ..Sweep::default() };
+        match self.scenario.bypassed {
+            Some(Rule::PruneAfterMajority) => sweep.voters = [gid.origin()].into(),
+            Some(Rule::PruneAfterAllCommitted) => sweep.members.clear(),
+            _ => {}
+        }
+        let node = |id: NodeId| &world.nodes[usize::from(id.offset())];
+        let command = match sweep.decide(&gid, log.status(&gid), |id| has(node(id).committed, t)) {
+            Pruning::Keep => return Ok(()),
+            Pruning::Now(command) => command,
+            Pruning::AfterCopies(command) => {
+                let ends = copies(world, [3; 3], t).iter().collect();
+                if !sweep.have_all_passed(&ends, |id| Some(self.vector(node(id).positions)))
+                    && !self.scenario.bypasses(Rule::PruneAfterAllCopies)
+                {
+                    return Ok(());
+                }
+                command
+            }
         };
-        let reports: BTreeMap<_, _> = survivors().map(progress).collect();
-        let mut members: Vec<_> = (0..3).map(node_id).collect();
-        if self.scenario.bypasses(Rule::PruneAfterAllCommitted) {
-            members.retain(|member| *member == gid.origin());
-        }
-        if !is_prunable(&gid, log.status(&gid), Timestamp(i64::MAX), &members, &reports) {
-            return Ok(());
-        }
-        let index = self.commands.insert(Command::Prune { gid });
-        self.append(world, index)
+        self.propose(world, command)
     }
 
     /// Raft commits a command.
     pub fn append(&mut self, world: &mut World, index: u16) -> Result<(), Violation> {
         let key = (world.log, index);
         let next = self.log_transitions.get(&key).copied().unwrap_or_else(|| {
-            let command = Command::clone(&self.commands.get(index));
+            let mut command = Command::clone(&self.commands.get(index));
             let mut log = DecisionLog::clone(&self.logs.get(world.log));
+            if let Command::Prune { gid, known } = &mut command
+                && let Status::Committed(commit) = log.status(gid)
+                && self.scenario.bypasses(Rule::PruneKnowsSubstitutes)
+            {
+                *known = commit.substitutes.len();
+            }
             if let (Some(Rule::CompareAndSet), Command::Commit { .. } | Command::Abort { .. })
             | (Some(Rule::LowWaterMark), Command::Prune { .. }) =
                 (self.scenario.bypassed, &command)
@@ -229,14 +243,18 @@ impl Model {
             branch::Effect::RollbackPrepared => {
                 return self.start(world, n, t, Statement::Rollback);
             }
-            branch::Effect::Propose(command) => {
-                let index = self.commands.insert(command);
-                if !self.scenario.slow_raft {
-                    return self.append(world, index);
-                }
-                world.repeated_proposals |= 1 << index;
-            }
+            branch::Effect::Propose(command) => return self.propose(world, command),
         }
+        Ok(())
+    }
+
+    /// Proposes a command that is repeated until it arrives.
+    fn propose(&mut self, world: &mut World, command: Command) -> Result<(), Violation> {
+        let index = self.commands.insert(command);
+        if !self.scenario.slow_raft {
+            return self.append(world, index);
+        }
+        world.repeated_proposals |= 1 << index;
         Ok(())
     }
 }

@@ -132,6 +132,17 @@ fn commit_proposal_arrives_after_pruning() {
 }
 
 #[test]
+fn node_that_missed_a_pruned_commit_rolls_back_and_applies_the_copy() {
+    let script = [
+        VOTES_OF_A_AND_B,
+        &[DeliverRequest(C, T), Run(C, T), COMMIT_PROPOSAL, NotifyBranch(A, T), Receive(B, A)],
+        &[Prune(T), NotifyBranch(C, T)],
+    ];
+    let world = play(Scenario { pruning: true, ..SINGLE }, &script, &[]);
+    assert_eq!((world.nodes[C].committed, world.nodes[C].prepared), (0, 0));
+}
+
+#[test]
 fn update_survives_when_origin_and_substitute_both_publish() {
     let scenario = Scenario { local_writers: &[B], ..SINGLE };
     let start = [VOTES_OF_A_AND_B, &[COMMIT_PROPOSAL, NotifyBranch(A, T)], B_PUBLISHES_AND_UPDATES];

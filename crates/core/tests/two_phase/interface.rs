@@ -1,11 +1,13 @@
 //! Tests of what the model does not reach: text and JSON forms, batches, and several participants.
 
+use synapsedb_core::ids::{Epoch, Incarnation};
 use synapsedb_core::outcome::Id;
+use synapsedb_core::state::{self, Addresses, ClusterState};
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::coordinator::{Effect, Event, Response};
 use synapsedb_core::two_phase::{
-    Branch, Command, Commit, Coordinator, DecisionLog, Gid, Participant, Scope, Status, Vote,
-    branch, is_prunable,
+    Branch, Command, Commit, Condition, Coordinator, DecisionLog, Gid, Participant, Proposal,
+    Pruning, Scope, Status, Sweep, Vote, branch, voters,
 };
 
 use crate::model::node_id;
@@ -43,7 +45,8 @@ fn batch_is_applied_in_order_and_survives_serialization() {
         substitute(1),
         substitute(2),
         Command::Abort { gid: gid(3, 0) },
-        Command::Prune { gid: gid(3, 0) },
+        Command::Prune { gid: gid(3, 0), known: 0 },
+        Command::Prune { gid: gid(1, 0), known: 0 },
         Command::Commit { gid: gid(2, 0), time: Timestamp(6) },
     ];
     let json = serde_json::to_string(&batch).unwrap();
@@ -58,10 +61,57 @@ fn batch_is_applied_in_order_and_survives_serialization() {
 }
 
 #[test]
-fn recent_decision_is_not_pruned() {
-    let check =
-        |t| is_prunable(&gid(5, 0), Status::Aborted, Timestamp(t), &[], &Default::default());
-    assert!(!check(5) && check(6));
+fn pruning_expires_neither_recent_nor_prepared_transactions() {
+    let oldest_undecided = [(node_id(1), Timestamp(3))].into();
+    let sweep = Sweep { horizon: Timestamp(6), oldest_undecided, ..Sweep::default() };
+    let is_kept = |gid| sweep.decide(&gid, Status::Aborted, |_| false) == Pruning::Keep;
+    let gids = [gid(5, 0), gid(6, 0), gid(2, 1), gid(3, 1)];
+    assert_eq!(gids.map(is_kept), [false, true, false, true]);
+}
+
+#[test]
+fn pruning_waits_for_a_member_only_while_it_is_up() {
+    let commit = Commit { time: Timestamp(1), substitutes: vec![] };
+    let is_kept = |up: &[usize]| {
+        let (voters, up) =
+            ([0, 1, 2].map(node_id).into(), up.iter().copied().map(node_id).collect());
+        let sweep = Sweep { horizon: Timestamp(6), voters, up, ..Sweep::default() };
+        sweep.decide(&gid(1, 0), Status::Committed(&commit), |n| n != node_id(2)) == Pruning::Keep
+    };
+    assert!(is_kept(&[0, 1, 2]) && !is_kept(&[0, 1]));
+}
+
+#[test]
+fn commit_becomes_an_abort_when_its_condition_fails() {
+    let register = |n, incarnation| state::Command::RegisterMember {
+        node: node_id(n),
+        uuid: String::new(),
+        incarnation: Incarnation(incarnation),
+        addresses: Addresses::default(),
+        system_identifier: String::new(),
+        postgres_version: 0,
+    };
+    let primary =
+        |n, epoch| state::Command::SetPrimary { node: node_id(n), expected: Epoch(epoch) };
+    let mut before = ClusterState::default();
+    for command in [register(0, 1), register(1, 1), primary(0, 0)] {
+        before.apply(&command);
+    }
+    let commits = |origin, epoch: Option<u64>, changes: &[state::Command]| {
+        let mut after = before.clone();
+        for change in changes {
+            assert_eq!(after.apply(change), state::Outcome::Applied);
+        }
+        let command = Command::Commit { gid: gid(1, origin), time: Timestamp(2) };
+        let condition = Some(Condition { voters: voters(&before), epoch: epoch.map(Epoch) });
+        let result = Proposal { command: command.clone(), condition }.into_command(&after);
+        assert!(result == command || result == Command::Abort { gid: gid(1, origin) });
+        result == command
+    };
+    assert!(commits(0, Some(1), &[]) && commits(1, None, &[primary(1, 1)]));
+    assert!(!commits(1, Some(1), &[]), "the origin is not the primary");
+    assert!(!commits(0, Some(1), &[primary(1, 1), primary(0, 2)]), "the epoch has passed");
+    assert!(!commits(0, None, &[register(2, 1)]) && !commits(0, None, &[register(1, 2)]));
 }
 
 #[test]

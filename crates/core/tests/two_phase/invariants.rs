@@ -1,5 +1,7 @@
 //! The safety and progress properties. They use the model's own records, and never a branch's state.
 
+use synapsedb_core::two_phase::Status;
+
 use crate::model::Model;
 use crate::scenario::{R, T, U};
 use crate::world::{Violation, World, has};
@@ -49,8 +51,13 @@ pub fn check_progress(model: &Model, world: &World) -> Result<(), Violation> {
         // A local update is a third rival, which can defeat both global transactions.
         require(first.committed != 0, Violation::NoWinner)?;
     }
-    if model.scenario.pruning && survivors().count() == 3 {
-        require(model.logs.get(world.log).decided().next().is_none(), Violation::NotPruned)?;
+    if model.scenario.pruning {
+        let log = model.logs.get(world.log);
+        let is_needed = |gid| match log.status(gid) {
+            Status::Committed(commit) => !commit.substitutes.is_empty() && survivors().count() < 3,
+            _ => false,
+        };
+        require(log.decided().all(is_needed), Violation::NotPruned)?;
     }
     Ok(())
 }

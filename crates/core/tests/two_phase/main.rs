@@ -9,6 +9,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod agent;
+mod copies;
 mod histories;
 mod interface;
 mod invariants;

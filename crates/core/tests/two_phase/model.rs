@@ -9,7 +9,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::outcome::Id;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::{
-    Branch, Command, Coordinator, DecisionLog, Gid, Vote, branch, coordinator,
+    Branch, Command, Coordinator, DecisionLog, Gid, Status, Vote, branch, coordinator,
 };
 use synapsedb_core::version::VersionVector;
 
@@ -190,15 +190,12 @@ impl Model {
     fn crash(&mut self, world: &mut World, n: usize) {
         self.stop_agent(world, n);
         for t in 0..2 {
-            let mut spooled = world.nodes[n].positions;
-            if self.scenario.bypasses(Rule::RecoverOwnCopy) {
-                spooled[n] = 0;
-            }
-            let copies = crate::server::copies(world, spooled, t);
+            let is_recorded = self.logs.get(world.log).status(&self.gids[t]) != Status::Expired
+                && !self.scenario.bypasses(Rule::RecoverCommitted);
             let node = &mut world.nodes[n];
             let is_prepared =
                 has(node.prepared, t) && !self.scenario.bypasses(Rule::RecoverPrepared);
-            node.branches[t] = Branch::recover(is_prepared, &copies);
+            node.branches[t] = Branch::recover(is_prepared, is_recorded && has(node.committed, t));
             let survives = node.statements[t] == Some(Statement::Vote)
                 && self.scenario.bypasses(Rule::TerminateOldSessions);
             node.statements[t] = survives.then_some(Statement::AbandonedVote);

@@ -111,8 +111,20 @@ fn either_copy_counts_as_seen() {
 }
 
 #[test]
-fn pruning_waits_for_every_member() {
-    assert_necessary(Rule::PruneAfterAllCommitted, PRUNING, Violation::TwoOutcomes);
+fn pruning_waits_for_a_majority() {
+    let scenario = Scenario { pruning: true, ..RIVALS };
+    assert_necessary(Rule::PruneAfterMajority, scenario, Violation::LostUpdate);
+}
+
+#[test]
+fn late_pruning_spares_a_commit_with_a_new_substitute() {
+    let scenario = Scenario { slow_raft: true, ..PRUNING };
+    assert_necessary(Rule::PruneKnowsSubstitutes, scenario, Violation::AppliedTwice);
+}
+
+#[test]
+fn pruning_with_substitutes_waits_for_every_member() {
+    assert_necessary(Rule::PruneAfterAllCommitted, PRUNING, Violation::PartialCommit);
 }
 
 #[test]
@@ -126,8 +138,8 @@ fn recovery_reads_prepared_transactions() {
 }
 
 #[test]
-fn recovery_finds_own_copy() {
-    assert_necessary(Rule::RecoverOwnCopy, CRASH, Violation::AppliedTwice);
+fn recovery_reads_committed_transactions() {
+    assert_necessary(Rule::RecoverCommitted, CRASH, Violation::AppliedTwice);
 }
 
 #[test]

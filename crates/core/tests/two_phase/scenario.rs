@@ -32,7 +32,7 @@ pub struct Scenario {
     pub lossy: bool,
     /// How many timeouts can expire although the cluster is making progress.
     pub early_timeouts: u8,
-    /// Whether the nodes' decision logs lag, and the branches' proposals can be delayed and repeated.
+    /// Whether the nodes' decision logs lag, and the proposals of branches and pruning can be delayed and repeated.
     pub slow_raft: bool,
     /// Whether other events can occur while a commit or rollback is running. This always holds for a vote.
     pub slow_statements: bool,
@@ -68,10 +68,12 @@ pub enum Rule {
     NoVoteAfterApply,
     SkipSecondCopy,
     EitherCopyIsSeen,
+    PruneAfterMajority,
+    PruneKnowsSubstitutes,
     PruneAfterAllCommitted,
     PruneAfterAllCopies,
     RecoverPrepared,
-    RecoverOwnCopy,
+    RecoverCommitted,
     TerminateOldSessions,
 }
 

@@ -6,9 +6,10 @@ use synapsedb_core::delivery::{self, Delivery, TransactionPoint};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::branch::Event;
-use synapsedb_core::two_phase::{Copies, coordinator};
+use synapsedb_core::two_phase::{Status, coordinator};
 
 use crate::agent::clock;
+use crate::copies::Copies;
 use crate::invariants::{observe, require};
 use crate::model::{Model, node_id};
 use crate::scenario::{R, Rule, T, U};
@@ -95,7 +96,10 @@ impl Model {
             }
             Statement::Rollback => {
                 world.nodes[n].prepared &= !bit(t);
-                observe(world, t, false)?;
+                // An expired transaction may have committed. The progress check then demands that its copy is applied.
+                if self.logs.get(world.log).status(&self.gids[t]) != Status::Expired {
+                    observe(world, t, false)?;
+                }
                 return self.complete(world, n, t, Event::RolledBack);
             }
             Statement::Publish { time } => {

@@ -127,7 +127,7 @@ pub enum Violation {
     Diverged,
     /// In a final state without faults or timeouts, no transaction has committed.
     NoWinner,
-    /// In a final state with all nodes, a decision has not been pruned.
+    /// In a final state, a decision has not been pruned, other than a commit with substitutes while a node is lost.
     NotPruned,
     /// A sequence of actions can repeat forever.
     Livelock,
