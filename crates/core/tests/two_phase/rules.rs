@@ -124,7 +124,7 @@ fn late_pruning_spares_a_commit_with_a_new_substitute() {
 
 #[test]
 fn pruning_with_substitutes_waits_for_every_member() {
-    assert_necessary(Rule::PruneAfterAllCommitted, PRUNING, Violation::PartialCommit);
+    assert_necessary(Rule::PruneAfterAllCommitted, PRUNING, Violation::AppliedTwice);
 }
 
 #[test]
