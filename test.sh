@@ -46,6 +46,7 @@ THREADS=32
 QUICK_TESTS=(
     attached::a_server_that_fits_is_used
     backup::a_cluster_returns_to_a_backup_and_to_a_moment
+    txn_commands::users_prepared_transactions_are_listed_and_finished
     cli::up_makes_a_cluster_and_finds_it_again
     conflicts::the_later_of_two_inserts_stays
     ddl::a_table_lives_through_its_changes

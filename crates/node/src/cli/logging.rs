@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use tracing_subscriber::EnvFilter;
 
 /// The module path of each component that a log filter may name as `synapsedb::<component>`.
-const COMPONENT_PATHS: [(&str, &str); 24] = [
+const COMPONENT_PATHS: [(&str, &str); 25] = [
     ("abandoned", "synapsedb_ha::abandoned"),
     ("backup", "synapsedb_backup"),
     ("component", "synapsedb_cluster::component"),
@@ -28,6 +28,7 @@ const COMPONENT_PATHS: [(&str, &str); 24] = [
     ("switchover", "synapsedb_ha::switchover"),
     ("tasks", "synapsedb_cluster::runtime::tasks"),
     ("tls", "synapsedb_cluster::tls"),
+    ("transactions", "synapsedb_transactions"),
     ("upgrade", "synapsedb_ops::upgrade"),
     ("watchdog", "synapsedb_cluster::runtime::watchdog"),
 ];

@@ -30,6 +30,7 @@ mod sample;
 mod status;
 mod status_table;
 mod switchover;
+mod txn;
 mod up;
 mod update;
 mod verify;
@@ -54,8 +55,8 @@ const DIFFERENT: u8 = 4;
 
 /// Multi-master replication and high availability for stock PostgreSQL servers.
 ///
-/// Exit status: 0 success, 1 failure, 2 usage error, 3 degraded (status, repl, conflicts, orphans), 4 the nodes differ
-/// (verify).
+/// Exit status: 0 success, 1 failure, 2 usage error, 3 degraded (status, repl, conflicts, orphans, txn), 4 the nodes
+/// differ (verify).
 #[derive(Parser)]
 #[command(name = "synapsedb", version, disable_help_subcommand = true)]
 struct Cli {
@@ -83,6 +84,9 @@ enum Command {
     /// List, export or dismiss the transactions that a former primary committed too late
     #[command(subcommand)]
     Orphans(orphans::Command),
+    /// List, show or resolve prepared transactions
+    #[command(subcommand)]
+    Txn(txn::Command),
     /// Compare the rows of all nodes, and optionally repair differences
     Verify(verify::Arguments),
     /// Take, list, verify and expire backups
@@ -194,6 +198,7 @@ pub fn main() -> ExitCode {
         Command::Repl(arguments) => repl::run(&arguments),
         Command::Conflicts(command) => conflicts::run(&command),
         Command::Orphans(command) => orphans::run(&command),
+        Command::Txn(command) => txn::run(&command),
         Command::Verify(arguments) => verify::run(&arguments),
         Command::Backup(command) => backup::run(&command),
         Command::Restore(arguments) => restore::run(&arguments),

@@ -56,6 +56,7 @@ mod stale_reads;
 mod streaming;
 mod switchover;
 mod tls;
+mod txn_commands;
 mod update;
 mod upkeep;
 mod values;
