@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_core::lsn::Lsn;
 
+use super::data_dir::PARTIAL_COPY;
 use super::probe::{Probe, probe};
 use super::server::{Server, stop_leftover};
 use super::{Binaries, Config, OsUser, data_dir, target};
@@ -29,12 +30,9 @@ pub struct SourceServer {
     pub major: u32,
 }
 
-/// What the names of unfinished copies begin with.
-const PARTIAL: &str = "pgdata.copy-";
-
 /// Another directory for every attempt: what an attempt that was killed still writes must not meet the next.
 pub fn partial(config: &Config) -> Config {
-    let name = format!("{PARTIAL}{}", uuid::Uuid::new_v4().simple());
+    let name = format!("{PARTIAL_COPY}{}", uuid::Uuid::new_v4().simple());
     Config {
         data_dir: config.data_dir.with_file_name(name),
         listen: String::new(),
@@ -47,7 +45,7 @@ pub fn clear(config: &Config) {
     let timeout = Duration::from_millis(config.stop_timeout_ms);
     let parent = config.data_dir.parent().map(std::fs::read_dir);
     for entry in parent.into_iter().flatten().flatten().flatten() {
-        if entry.file_name().to_string_lossy().starts_with(PARTIAL) {
+        if entry.file_name().to_string_lossy().starts_with(PARTIAL_COPY) {
             let left = stop_leftover(&entry.path(), timeout)
                 .and_then(|_| Ok(std::fs::remove_dir_all(entry.path())?));
             if let Err(error) = left {
@@ -133,6 +131,9 @@ pub fn segment_name(timeline: u32, number: u64, segment_bytes: u64) -> String {
 }
 
 /// A server that runs on a copy and that only this process can reach.
+///
+/// Dropping the value stops the server and blocks until it has exited, so that neither an error nor a canceled future
+/// leaves it running.
 pub struct PrivateServer {
     server: Server,
     config: Config,
@@ -194,5 +195,11 @@ impl PrivateServer {
     /// Stops it in order.
     pub async fn stop(mut self) {
         self.server.stop(Duration::from_millis(self.config.stop_timeout_ms)).await;
+    }
+}
+
+impl Drop for PrivateServer {
+    fn drop(&mut self) {
+        self.server.stop_blocking(Duration::from_millis(self.config.stop_timeout_ms));
     }
 }

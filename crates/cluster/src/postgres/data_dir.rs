@@ -14,6 +14,8 @@ use crate::os::files::write_atomic;
 const CONF_FILE: &str = "synapsedb.conf";
 /// The file with the agent's access rules.
 const HBA_FILE: &str = "synapsedb_hba.conf";
+/// The prefix of the names of unfinished copies, which are siblings of the data directory.
+pub(super) const PARTIAL_COPY: &str = "pgdata.copy-";
 
 /// Makes the data directory if there is none, and writes the agent's settings. Blocks while `initdb` runs.
 ///

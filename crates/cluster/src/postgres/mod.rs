@@ -11,6 +11,7 @@ mod binaries;
 mod bootstrap;
 pub mod copy;
 mod data_dir;
+mod lock_file;
 mod os_user;
 mod password;
 mod probe;

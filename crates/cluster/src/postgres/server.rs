@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result};
 use rustix::process::Signal;
 use tokio::process::Child;
 
+use super::lock_file::{self, LockFile};
 use super::{Binaries, Config, OsUser, data_dir};
 use crate::os::process::Process;
 use crate::runtime::tick;
@@ -56,13 +57,6 @@ impl SuspensionDetector {
     }
 }
 
-/// The contents of `postmaster.pid` for a postmaster that is running on the data directory.
-struct PostmasterInfo {
-    process: Process,
-    port: Option<u16>,
-    socket_dir: String,
-}
-
 impl Server {
     /// The server that already runs on the data directory, stopped first if it listens elsewhere than configured;
     /// else a new one.
@@ -72,10 +66,14 @@ impl Server {
         binaries: &Binaries,
     ) -> Result<Self> {
         let log_from = config.log_file.metadata().map_or(0, |metadata| metadata.len());
-        if let Some(running) = running(&config.data_dir) {
-            let mut server = Self { process: running.process, child: None, log_from };
-            let socket_dir = config.socket_dir.display().to_string();
-            if running.port == Some(config.port) && running.socket_dir == socket_dir {
+        let stop_timeout = Duration::from_millis(config.stop_timeout_ms);
+        if let Some((process, lock)) = running(&config.data_dir) {
+            let mut server = Self { process, child: None, log_from };
+            // An interrupted operation may have left a private server, which has no TCP socket.
+            if lock.port == Some(config.port)
+                && lock.socket_dir == config.socket_dir
+                && lock.uses_tcp != config.listen.is_empty()
+            {
                 tracing::info!(pid = server.process.pid(), "adopted the running server");
                 return Ok(server);
             }
@@ -83,8 +81,13 @@ impl Server {
                 pid = server.process.pid(),
                 "restarting the running server because its addresses differ from the configuration"
             );
-            server.stop(Duration::from_millis(config.stop_timeout_ms)).await;
+            server.stop(stop_timeout).await;
         }
+        if let Some(process) = running_on_copy(config) {
+            tracing::info!(pid = process.pid(), "stopping the server of an interrupted operation");
+            Self { process, child: None, log_from }.stop(stop_timeout).await;
+        }
+        lock_file::release_stale(config).await?;
         let log = OpenOptions::new()
             .create(true)
             .append(true)
@@ -131,9 +134,7 @@ impl Server {
 
     /// Stops it: fast, then immediately, then by force.
     pub(super) async fn stop(&mut self, timeout: Duration) {
-        for (signal, wait) in
-            [(Signal::INT, timeout), (Signal::QUIT, IMMEDIATE), (Signal::KILL, IMMEDIATE)]
-        {
+        for (signal, wait) in shutdown_steps(timeout) {
             self.process.signal(signal);
             let gone = async {
                 match &mut self.child {
@@ -148,6 +149,30 @@ impl Server {
             tracing::warn!(pid = self.process.pid(), "the server did not stop within {wait:?}");
         }
     }
+
+    /// Like [`Server::stop`], but blocks. Returns immediately if the server has already exited.
+    pub(super) fn stop_blocking(&mut self, timeout: Duration) {
+        if !shut_down(self.process, timeout) {
+            tracing::warn!(pid = self.process.pid(), "could not stop the server");
+        }
+        if let Some(child) = &mut self.child {
+            // Reaps the zombie.
+            let _ = child.try_wait();
+        }
+    }
+}
+
+/// The signals that stop a server, and how long to wait after each.
+fn shutdown_steps(timeout: Duration) -> [(Signal, Duration); 3] {
+    [(Signal::INT, timeout), (Signal::QUIT, IMMEDIATE), (Signal::KILL, IMMEDIATE)]
+}
+
+/// Stops a postmaster, blocking. Returns whether it has exited.
+fn shut_down(process: Process, timeout: Duration) -> bool {
+    shutdown_steps(timeout).into_iter().any(|(signal, wait)| {
+        process.signal(signal);
+        process.wait_gone(wait)
+    })
 }
 
 /// Stops a server that a killed agent left on a data directory; blocks. Tells its pid if there was one.
@@ -155,15 +180,10 @@ impl Server {
 /// # Errors
 /// When it does not stop; the text names its pid.
 pub fn stop_leftover(data_dir: &Path, timeout: Duration) -> Result<Option<u32>> {
-    let Some(running) = running(data_dir) else { return Ok(None) };
-    let pid = running.process.pid();
-    for (signal, wait) in
-        [(Signal::INT, timeout), (Signal::QUIT, IMMEDIATE), (Signal::KILL, IMMEDIATE)]
-    {
-        running.process.signal(signal);
-        if running.process.wait_gone(wait) {
-            return Ok(Some(pid));
-        }
+    let Some((process, _)) = running(data_dir) else { return Ok(None) };
+    let pid = process.pid();
+    if shut_down(process, timeout) {
+        return Ok(Some(pid));
     }
     anyhow::bail!("could not stop the PostgreSQL server with PID {pid} on {}", data_dir.display())
 }
@@ -175,20 +195,18 @@ pub fn is_running(data_dir: &Path) -> bool {
 
 /// The postmaster on a data directory, if one runs. `postmaster.pid` alone proves nothing: after a crash its pid may
 /// belong to any process.
-fn running(data_dir: &Path) -> Option<PostmasterInfo> {
-    let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
-    let lines: Vec<&str> = text.lines().map(str::trim).collect();
-    let process = Process::find(lines.first()?.parse().ok()?)?;
-    let name = process.name()?;
-    // A postmaster works in its data directory.
-    let here = process.working_dir()? == data_dir.canonicalize().ok()?;
-    (here && (name.starts_with("postgres") || name.starts_with("postmaster"))).then(|| {
-        PostmasterInfo {
-            process,
-            port: lines.get(3).and_then(|port| port.parse().ok()),
-            socket_dir: lines.get(4).map(|dir| (*dir).to_owned()).unwrap_or_default(),
-        }
-    })
+fn running(data_dir: &Path) -> Option<(Process, LockFile)> {
+    let lock = LockFile::of_data_dir(data_dir)?;
+    Some((lock.postmaster(data_dir)?, lock))
+}
+
+/// The postmaster that occupies the configured socket while it runs on an unfinished copy of this node's data. A
+/// restore, reseed or upgrade leaves such a server behind when it is killed.
+fn running_on_copy(config: &Config) -> Option<Process> {
+    let lock = LockFile::of_socket(config)?;
+    let name = lock.data_dir.file_name()?;
+    let is_copy = name.to_string_lossy().starts_with(data_dir::PARTIAL_COPY);
+    lock.postmaster(&config.data_dir.with_file_name(name)).filter(|_| is_copy)
 }
 
 /// What sessions log when the server ends: never the reason of its end.

@@ -245,6 +245,107 @@ fn start_as_is(node: &Node) -> Process {
     process
 }
 
+/// Initializes the node's server, and returns the paths and contents that its lock files had while it ran.
+async fn initialize(node: &Node) -> [(PathBuf, String); 2] {
+    let running = node.start();
+    running.ready().await;
+    let socket_lock = node.config.socket_dir.join(format!(".s.PGSQL.{}.lock", node.config.port));
+    let files = [node.config.data_dir.join("postmaster.pid"), socket_lock].map(|path| {
+        let text = std::fs::read_to_string(&path).unwrap();
+        (path, text)
+    });
+    running.stop().await;
+    files
+}
+
+#[tokio::test]
+async fn lock_files_with_a_reused_pid_do_not_prevent_a_start() {
+    let node = Node::new();
+    let files = initialize(&node).await;
+    let other = Node::new();
+    let other_running = other.start();
+    other_running.ready().await;
+    let user = OsUser::for_server("postgres").unwrap();
+    let mut sleeper =
+        data_dir::command(Path::new("sleep"), user.as_ref()).arg("600").spawn().unwrap();
+    for pid in [sleeper.id(), other.postmaster().pid()] {
+        let unrelated = Process::find(pid).unwrap();
+        for (path, text) in &files {
+            std::fs::write(path, format!("{pid}\n{}", text.split_once('\n').unwrap().1)).unwrap();
+            user.iter().for_each(|user| user.own(path).unwrap());
+        }
+        let running = node.start();
+        running.ready().await;
+        running.stop().await;
+        assert!(unrelated.is_alive());
+    }
+    sleeper.kill().unwrap();
+    sleeper.wait().unwrap();
+    other_running.stop().await;
+}
+
+#[tokio::test]
+async fn the_socket_of_another_running_server_is_left_alone() {
+    let (owner, mut node) = (Node::new(), Node::new());
+    let private = Config { listen: String::new(), ..owner.config.clone() };
+    let owner_running = run(private);
+    let before = owner_running.ready().await;
+    (node.config.socket_dir, node.config.port) =
+        (owner.config.socket_dir.clone(), owner.config.port);
+    let running = node.start();
+    let is_refused = |health: &Health| {
+        health.not_ready().is_some_and(|reason| reason.contains(".lock\" already exists"))
+    };
+    running.until(is_refused).await;
+    running.stop().await;
+    let started = text(&owner_running.handle.local(), "SELECT pg_postmaster_start_time()::text");
+    assert_eq!(Some(started.await), before.postmaster_started);
+    owner_running.stop().await;
+}
+
+#[tokio::test]
+async fn a_private_server_stops_when_it_is_dropped() {
+    let node = Node::new();
+    let files = initialize(&node).await;
+    let server = copy::PrivateServer::start(node.config.clone()).await.unwrap();
+    let postmaster = node.postmaster();
+    drop(server);
+    assert!(!postmaster.is_alive());
+    assert!(files.iter().all(|(path, _)| !path.exists()));
+
+    // This server never becomes ready, so its start is canceled while the server runs.
+    let unready = Config { database: "missing".to_owned(), ..node.config.clone() };
+    let has_started = async {
+        while !files.iter().all(|(path, _)| path.exists()) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        node.postmaster()
+    };
+    let postmaster = tokio::select! {
+        started = copy::PrivateServer::start(unready) => panic!("{:?}", started.err()),
+        postmaster = has_started => postmaster,
+    };
+    assert!(!postmaster.is_alive());
+}
+
+#[tokio::test]
+async fn the_private_server_of_a_killed_operation_is_replaced() {
+    let node = Node::new();
+    initialize(&node).await;
+    let on_data = Config { listen: String::new(), ..node.config.clone() };
+    let on_copy = copy::partial(&node.config);
+    let mut cp = std::process::Command::new("cp");
+    assert!(cp.arg("-a").args([&on_data.data_dir, &on_copy.data_dir]).status().unwrap().success());
+    for config in [on_data, on_copy] {
+        let leftover = copy::PrivateServer::start(config).await.unwrap();
+        let running = node.start();
+        running.ready().await;
+        assert_eq!(text(&running.handle.local(), "SHOW listen_addresses").await, "127.0.0.1");
+        running.stop().await;
+        drop(leftover);
+    }
+}
+
 #[tokio::test]
 async fn nobody_there() {
     let node = Node::new();

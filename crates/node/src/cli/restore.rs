@@ -11,9 +11,10 @@ use synapsedb_backup::record::{self, Record, seconds};
 use synapsedb_backup::store::Store;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::pid_file::PidFile;
-use synapsedb_cluster::postgres::Mode;
+use synapsedb_cluster::postgres::{Mode, copy};
 use synapsedb_cluster::raft;
 use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::{self, Cluster};
 use synapsedb_ops::restore::multi_host::Restore;
 use synapsedb_ops::restore::{Plan, RestoredNode, Target, next_incarnation};
@@ -405,24 +406,10 @@ async fn restore(
         });
         nodes.push((config, next_incarnation(&plan.record, &known, order.id)?));
     }
-    let (done, all) = (std::cell::Cell::new(0), nodes.len() * plan.parts());
-    let progress = std::cell::RefCell::new(progress);
-    let fetched = nodes.into_iter().map(|(config, identity)| {
-        RestoredNode::fetch(plan, config, identity, |_, _| {
-            done.set(done.get() + 1);
-            let share = done.get() * 10 / all.max(1) * 10;
-            progress.borrow_mut().set_message(&match share {
-                100 => "Replaying the WAL".to_owned(),
-                share => format!("Fetching the backup: {share} %"),
-            });
-        })
-    });
-    let nodes = try_join_all(fetched).await?;
-    progress.borrow_mut().set_message("Initializing the restored nodes");
-    let used = nodes.iter().map(|node| node.used).max().unwrap_or_default();
-    let copied = SourceNode { node: plan.record.node, incarnation: plan.record.incarnation };
-    let mut short: Vec<_> =
-        try_join_all(nodes.iter().map(|node| node.begin(copied, used))).await?.concat();
+    let servers: Vec<_> = nodes.iter().map(|(config, _)| config.postgres.clone()).collect();
+    let staged = stage(plan, nodes, progress).await;
+    // The incomplete copies may have filled the disks that the nodes need to start again.
+    let (nodes, mut short) = staged.inspect_err(|_| servers.iter().for_each(copy::clear))?;
     let marker = cluster.data.join(MARKER);
     synapsedb_cluster::os::files::write_atomic(&marker, order.asked().as_bytes(), 0o644)?;
     for node in &nodes {
@@ -440,6 +427,32 @@ async fn restore(
     short.sort();
     short.dedup();
     Ok(short)
+}
+
+/// Creates the restored data of each node next to its current data. Also returns the sequences that have too few values.
+async fn stage(
+    plan: &Plan,
+    nodes: Vec<(AgentConfig, Identity)>,
+    progress: &mut Progress,
+) -> Result<(Vec<RestoredNode>, Vec<String>)> {
+    let (done, all) = (std::cell::Cell::new(0), nodes.len() * plan.parts());
+    let progress = std::cell::RefCell::new(progress);
+    let fetched = nodes.into_iter().map(|(config, identity)| {
+        RestoredNode::fetch(plan, config, identity, |_, _| {
+            done.set(done.get() + 1);
+            let share = done.get() * 10 / all.max(1) * 10;
+            progress.borrow_mut().set_message(&match share {
+                100 => "Replaying the WAL".to_owned(),
+                share => format!("Fetching the backup: {share} %"),
+            });
+        })
+    });
+    let nodes = try_join_all(fetched).await?;
+    progress.borrow_mut().set_message("Initializing the restored nodes");
+    let used = nodes.iter().map(|node| node.used).max().unwrap_or_default();
+    let copied = SourceNode { node: plan.record.node, incarnation: plan.record.incarnation };
+    let short = try_join_all(nodes.iter().map(|node| node.begin(copied, used))).await?.concat();
+    Ok((nodes, short))
 }
 
 #[cfg(test)]

@@ -523,6 +523,10 @@ async fn a_restore_without_room_changes_nothing() {
     let backup = names(&cluster).remove(0);
     let error = refused(&cluster, &["restore"], &[&backup, "--yes"]);
     assert!(error.to_lowercase().contains("no space left"), "{error}");
+    for entry in std::fs::read_dir(cluster.node(1).folder()).unwrap() {
+        let path = entry.unwrap().path();
+        assert!(!synapsedb_cluster::postgres::is_running(&path), "a server runs on {path:?}");
+    }
     disk.relieve().unwrap();
     cluster.start().await;
     cluster.all_show("select count(*) from roomy", &["1"]).await;
