@@ -130,6 +130,17 @@ pub fn segment_name(timeline: u32, number: u64, segment_bytes: u64) -> String {
     format!("{timeline:08X}{:08X}{:08X}", number / per_log, number % per_log)
 }
 
+/// The `max_prepared_transactions` in the control file. If the file is unreadable, the server reports that at startup.
+fn recorded_prepared_transactions(config: &Config, user: Option<&OsUser>) -> Option<u32> {
+    let major = data_dir::major_of(&config.data_dir).ok()?;
+    let binaries = Binaries::find(config.bin_dir.as_deref(), Some(major)).ok()?;
+    let mut command = data_dir::command(&binaries.program("pg_controldata"), user);
+    let output = command.arg("-D").arg(&config.data_dir).output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let value = text.lines().find_map(|line| line.strip_prefix("max_prepared_xacts setting:"))?;
+    value.trim().parse().ok()
+}
+
 /// A server that runs on a copy and that only this process can reach.
 ///
 /// Dropping the value stops the server and blocks until it has exited, so that neither an error nor a canceled future
@@ -157,8 +168,13 @@ impl PrivateServer {
         Self::begin(config, true).await
     }
 
-    async fn begin(config: Config, trusting: bool) -> Result<Self> {
+    async fn begin(mut config: Config, trusting: bool) -> Result<Self> {
         let user = OsUser::for_server(&config.os_user)?;
+        // Recovery fails unless it has room for all transactions that the source server had prepared.
+        let needed = recorded_prepared_transactions(&config, user.as_ref()).unwrap_or(0);
+        if needed > data_dir::prepared_transactions(&config) {
+            config.settings.insert("max_prepared_transactions".to_owned(), needed.to_string());
+        }
         let target = target(&config)?;
         let binaries = data_dir::prepare(&config, user.as_ref(), None)?;
         if trusting {

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
+use super::capacity::PREPARED_PER_CONNECTION;
 use super::{Binaries, Config, OsUser};
 use crate::os::files::write_atomic;
 
@@ -14,6 +15,10 @@ use crate::os::files::write_atomic;
 const CONF_FILE: &str = "synapsedb.conf";
 /// The file with the agent's access rules.
 const HBA_FILE: &str = "synapsedb_hba.conf";
+/// The limit of replication slots, and of replication origins.
+const SLOTS: u64 = 96;
+/// The largest `max_prepared_transactions` that PostgreSQL accepts.
+const PREPARED_MAX: u32 = 262_143;
 /// The prefix of the names of unfinished copies, which are siblings of the data directory.
 pub(super) const PARTIAL_COPY: &str = "pgdata.copy-";
 
@@ -31,7 +36,7 @@ pub(super) fn prepare(
     let major = if exists { Some(major_of(dir)?) } else { None };
     let binaries = Binaries::find(config.bin_dir.as_deref(), major)?;
     if exists {
-        write_settings(config, user, dir)?;
+        write_settings(config, user, dir, binaries.major)?;
     } else {
         make(config, user, password, &binaries)?;
     }
@@ -84,7 +89,7 @@ fn make(
     let removed = std::fs::remove_file(&password_file);
     made?;
     removed.with_context(|| format!("could not remove {}", password_file.display()))?;
-    write_settings(config, user, &partial)?;
+    write_settings(config, user, &partial, binaries.major)?;
     std::fs::rename(&partial, &config.data_dir).with_context(|| {
         format!("could not rename {} to {}", partial.display(), config.data_dir.display())
     })
@@ -138,8 +143,8 @@ fn initdb(
 }
 
 /// Writes the settings and the access rules, and has `postgresql.conf` include them.
-fn write_settings(config: &Config, user: Option<&OsUser>, dir: &Path) -> Result<()> {
-    for (name, text) in [(CONF_FILE, conf(config)), (HBA_FILE, hba(config))] {
+fn write_settings(config: &Config, user: Option<&OsUser>, dir: &Path, major: u32) -> Result<()> {
+    for (name, text) in [(CONF_FILE, conf(config, major)), (HBA_FILE, hba(config))] {
         let file = dir.join(name);
         write_atomic(&file, text.as_bytes(), 0o600)?;
         if let Some(user) = user {
@@ -160,15 +165,25 @@ fn write_settings(config: &Config, user: Option<&OsUser>, dir: &Path) -> Result<
     Ok(())
 }
 
+/// The `max_prepared_transactions` that the configuration gives the server.
+pub(super) fn prepared_transactions(config: &Config) -> u32 {
+    let given = |name: &str| config.settings.get(name).and_then(|value| value.parse::<u32>().ok());
+    given("max_prepared_transactions").unwrap_or_else(|| {
+        let connections = given("max_connections").unwrap_or(config.max_connections);
+        let default = connections.saturating_mul(PREPARED_PER_CONNECTION);
+        default.max(config.prepared_transactions_min).min(PREPARED_MAX)
+    })
+}
+
 /// The settings: defaults first, then the user's, then those on which replication rests.
-fn conf(config: &Config) -> String {
+fn conf(config: &Config, major: u32) -> String {
     let number = |value: u64| value.to_string();
     let defaults = [
         ("max_connections", number(u64::from(config.max_connections))),
         ("shared_buffers", format!("{}MB", config.shared_buffers_mb)),
-        ("max_replication_slots", number(96)),
+        ("max_replication_slots", number(SLOTS)),
         ("max_wal_senders", number(32)),
-        ("max_prepared_transactions", number(64)),
+        ("max_prepared_transactions", number(u64::from(prepared_transactions(config)))),
         ("wal_sender_timeout", "60s".to_owned()),
         // The sessions of a host that is lost would stay for two hours.
         ("tcp_keepalives_idle", number(10)),
@@ -176,6 +191,8 @@ fn conf(config: &Config) -> String {
         ("log_line_prefix", "%m [%p] %q%u@%d %a ".to_owned()),
         ("log_checkpoints", "off".to_owned()),
     ];
+    // Before PostgreSQL 18, max_replication_slots also limits the replication origins.
+    let origins = (major >= 18).then(|| ("max_active_replication_origins", number(SLOTS)));
     let fixed = [
         ("wal_level", "logical".to_owned()),
         ("track_commit_timestamp", "on".to_owned()),
@@ -192,7 +209,7 @@ fn conf(config: &Config) -> String {
     let mut text = "# Written by the SynapseDB agent at every start: set postgres.settings in agent.toml instead.\n"
         .to_owned();
     let given = config.settings.iter().map(|(name, value)| (name.as_str(), value.clone()));
-    for (name, value) in defaults.into_iter().chain(given).chain(fixed) {
+    for (name, value) in defaults.into_iter().chain(origins).chain(given).chain(fixed) {
         let value = value.replace('\\', "\\\\").replace('\'', "''");
         let _ = writeln!(text, "{name} = '{value}'");
     }

@@ -9,11 +9,13 @@ pub mod as_owner;
 mod attached;
 mod binaries;
 mod bootstrap;
+pub mod capacity;
 pub mod copy;
 mod data_dir;
 mod lock_file;
 mod os_user;
 mod password;
+pub mod prepared;
 mod probe;
 mod server;
 pub mod settings;
@@ -107,6 +109,8 @@ pub struct Config {
     pub replication_slots_min: u32,
     /// How many WAL senders an attached server must have.
     pub wal_senders_min: u32,
+    /// The `max_prepared_transactions` below which the node reports a warning.
+    pub prepared_transactions_min: u32,
     /// Time between two health probes, in milliseconds.
     pub probe_interval_ms: u64,
     /// Within what a probe must answer, in milliseconds.
@@ -147,6 +151,7 @@ impl Default for Config {
             hba: Vec::new(),
             replication_slots_min: 16,
             wal_senders_min: 16,
+            prepared_transactions_min: 64,
             probe_interval_ms: 500,
             probe_timeout_ms: 2_000,
             probe_failures_max: 2,
@@ -340,17 +345,23 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
         outlives: Arc::default(),
         admin_verifier: None,
     };
-    let task = Task::new(config, local, sender, metrics, handle.outlives.clone());
+    let task = Task::new(config.clone(), local, sender, metrics, handle.outlives.clone());
     let (told, needed) = (handle.clone(), handle.health());
+    let (monitored, (warn, warnings)) = (handle.clone(), watch::channel(Vec::new()));
     Ok(Component::new(handle)
         .with_task("postgres", |stop| task.run(stop))
+        .with_task("postgres capacity", |stop| capacity::monitor(config, monitored, warn, stop))
+        .with_warnings("postgres", move || warnings.borrow().clone())
         .with_metrics(registry)
         .with_status("postgres", move || told.status())
         .with_readiness_check("postgres", move || needed.borrow().not_ready()))
 }
 
 /// How the agent's superuser reaches the replicated database.
-fn target(config: &Config) -> Result<synapsedb_pg::Config> {
+///
+/// # Errors
+/// The password file cannot be read, or the URL is invalid.
+pub fn target(config: &Config) -> Result<synapsedb_pg::Config> {
     Ok(settings::pinned(&login(config)?))
 }
 

@@ -292,14 +292,16 @@ async fn the_socket_of_another_running_server_is_left_alone() {
     let before = owner_running.ready().await;
     (node.config.socket_dir, node.config.port) =
         (owner.config.socket_dir.clone(), owner.config.port);
+    node.config.listen.clear();
     let running = node.start();
     let is_refused = |health: &Health| {
         health.not_ready().is_some_and(|reason| reason.contains(".lock\" already exists"))
     };
     running.until(is_refused).await;
     running.stop().await;
-    let started = text(&owner_running.handle.local(), "SELECT pg_postmaster_start_time()::text");
-    assert_eq!(Some(started.await), before.postmaster_started);
+    let started =
+        text(&owner_running.handle.local(), "SELECT pg_postmaster_start_time()::text").await;
+    assert_eq!(Some(started), before.postmaster_started);
     owner_running.stop().await;
 }
 
@@ -344,6 +346,71 @@ async fn the_private_server_of_a_killed_operation_is_replaced() {
         running.stop().await;
         drop(leftover);
     }
+}
+
+#[tokio::test]
+async fn a_private_server_recovers_more_prepared_transactions_than_it_is_configured_for() {
+    let mut node = Node::new();
+    let running = node.start();
+    running.ready().await;
+    let local = running.handle.local();
+    let client = connect(&local).await.unwrap();
+    for gid in ["first", "second", "third"] {
+        client.batch_execute(&format!("BEGIN; PREPARE TRANSACTION '{gid}'")).await.unwrap();
+    }
+    running.stop().await;
+    node.config.settings.insert("max_prepared_transactions".to_owned(), "1".to_owned());
+    let server = copy::PrivateServer::start(node.config.clone()).await.unwrap();
+    let count = "SELECT count(*)::text FROM pg_prepared_xacts";
+    assert_eq!(text(&local, count).await, "3");
+    prepared::roll_back_all(&local).await.unwrap();
+    assert_eq!(text(&local, count).await, "0");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn rolling_back_global_transactions_keeps_those_of_users() {
+    let node = Node::new();
+    let running = node.start();
+    running.ready().await;
+    let local = running.handle.local();
+    let client = connect(&local).await.unwrap();
+    let global = format!("synapsedb1:1:1:{:032x}:synapsedb", 1);
+    for gid in [global.as_str(), "synapsedb1:mine"] {
+        client.batch_execute(&format!("BEGIN; PREPARE TRANSACTION '{gid}'")).await.unwrap();
+    }
+    prepared::roll_back_global(&local).await.unwrap();
+    assert_eq!(text(&local, "SELECT gid FROM pg_prepared_xacts").await, "synapsedb1:mine");
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn limits_that_are_too_low_for_two_phase_commit_are_reported() {
+    let mut node = Node::new();
+    node.config.max_connections = 30;
+    let running = node.start();
+    running.ready().await;
+    assert_eq!(text(&running.handle.local(), "SHOW max_prepared_transactions").await, "90");
+    assert_eq!(capacity::warnings(&node.config).await.unwrap(), [""; 0]);
+    running.stop().await;
+
+    for name in ["max_prepared_transactions", "max_replication_slots"] {
+        node.config.settings.insert(name.to_owned(), "1".to_owned());
+    }
+    let running = node.start();
+    running.ready().await;
+    let slot = "SELECT slot_name::text FROM pg_create_physical_replication_slot('other')";
+    text(&running.handle.local(), slot).await;
+    assert_eq!(
+        capacity::warnings(&node.attached("synapsedb_agent", "sesame")).await.unwrap(),
+        [
+            "max_prepared_transactions is 1, but two-phase commit needs at least 64: ALTER SYSTEM SET \
+             max_prepared_transactions = 90; then restart the server",
+            "max_replication_slots is 1, but two-phase commit needs at least 2: ALTER SYSTEM SET \
+             max_replication_slots = 4; then restart the server"
+        ]
+    );
+    running.stop().await;
 }
 
 #[tokio::test]

@@ -133,11 +133,17 @@ fn check_server(config: &AgentConfig) -> Result<ExitCode> {
             ));
         }
         Mode::Attached => {
-            match super::runtime()?.block_on(postgres::check_once(&config.postgres)) {
-                Ok(facts) => super::print_line(format_args!(
-                    "OK: PostgreSQL {} accepts connections",
-                    facts.version / 10_000
-                )),
+            let runtime = super::runtime()?;
+            match runtime.block_on(postgres::check_once(&config.postgres)) {
+                Ok(facts) => {
+                    let major = facts.version / 10_000;
+                    super::print_line(format_args!("OK: PostgreSQL {major} accepts connections"));
+                    for warning in
+                        runtime.block_on(postgres::capacity::warnings(&config.postgres))?
+                    {
+                        super::print_line(format_args!("Warning: {warning}"));
+                    }
+                }
                 Err(problems) => {
                     problems
                         .iter()

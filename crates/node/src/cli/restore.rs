@@ -429,7 +429,7 @@ async fn restore(
     Ok(short)
 }
 
-/// Creates the restored data of each node next to its current data. Also returns the sequences that have too few values.
+/// Creates the restored data of each node next to its current data. Also returns the sequences that are too short.
 async fn stage(
     plan: &Plan,
     nodes: Vec<(AgentConfig, Identity)>,

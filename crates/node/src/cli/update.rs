@@ -18,6 +18,7 @@ use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::{self, Cluster, Node};
 use synapsedb_ops::supervisor::{self, AGENT_STOP, FALLBACK, SERVER_STOP};
 use synapsedb_ops::upgrade;
+use synapsedb_replication::upgrade::block_global_commits;
 
 use super::node::agents::Agents;
 use super::node::{load, stop};
@@ -286,14 +287,25 @@ impl RollingUpdate<'_> {
         config: &AgentConfig,
         programs: &Binaries,
     ) -> Result<()> {
-        let place = stop(self.cluster, node)?;
         let major = postgres::major_of(&config.postgres.data_dir)?;
+        let runtime = super::runtime()?;
+        let mut block = None;
+        if major < programs.major && postgres::is_running(&config.postgres.data_dir) {
+            let server = postgres::target(&config.postgres)?;
+            let what = format!("Waiting for the prepared transactions of node {}", node.id);
+            self.agents.wait(&mut self.progress, &what, self.timeout, |_| {
+                block = Some(runtime.block_on(block_global_commits(&server))?);
+                Ok(())
+            })?;
+        }
+        let place = stop(self.cluster, node)?;
+        drop(block);
         if major < programs.major {
             self.progress.set_message(&format!(
                 "Upgrading the data of node {} from PostgreSQL {major} to {}",
                 node.id, programs.major
             ));
-            if let Err(error) = super::runtime()?.block_on(upgrade::run(config, programs)) {
+            if let Err(error) = runtime.block_on(upgrade::run(config, programs)) {
                 drop(place);
                 self.wait_healthy(node, SETTLED_WITHIN)
                     .with_context(|| format!("{error:#}. Run the update again"))?;

@@ -51,8 +51,9 @@ fn every_problem_is_told_with_its_line() {
                 mode, url, password_file, agent_role, role, role_verifier_file, database,
                 bin_dir, data_dir, socket_dir, listen, port, log_file, os_user, cluster_name,
                 max_connections, shared_buffers_mb, settings, hba, replication_slots_min,
-                wal_senders_min, probe_interval_ms, probe_timeout_ms, probe_failures_max,
-                start_timeout_ms, stop_timeout_ms, retry_min_ms, retry_max_ms
+                wal_senders_min, prepared_transactions_min, probe_interval_ms,
+                probe_timeout_ms, probe_failures_max, start_timeout_ms, stop_timeout_ms,
+                retry_min_ms, retry_max_ms
             agent.toml:14: postgres.port: is string "abc"; expected an integer from 0 to 65535
             agent.toml:15: postgres.mode: unknown value `attachd`; did you mean `attached`? allowed: managed, attached
             agent.toml:16: postgres.max_connections: is 3; allowed: an integer from 20 to 262143
@@ -232,8 +233,9 @@ fn the_environment_overrides_and_is_named_in_errors() {
                 mode, url, password_file, agent_role, role, role_verifier_file, database,
                 bin_dir, data_dir, socket_dir, listen, port, log_file, os_user, cluster_name,
                 max_connections, shared_buffers_mb, settings, hba, replication_slots_min,
-                wal_senders_min, probe_interval_ms, probe_timeout_ms, probe_failures_max,
-                start_timeout_ms, stop_timeout_ms, retry_min_ms, retry_max_ms
+                wal_senders_min, prepared_transactions_min, probe_interval_ms,
+                probe_timeout_ms, probe_failures_max, start_timeout_ms, stop_timeout_ms,
+                retry_min_ms, retry_max_ms
             environment SYNAPSEDB_POSTGRES__PORT: postgres.port: is string "many"; expected an integer from 0 to 65535"#]],
     );
 }

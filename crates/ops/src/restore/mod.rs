@@ -15,7 +15,7 @@ use synapsedb_backup::{orphan_periods, parts};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files::{publish_dir, remove};
 use synapsedb_cluster::postgres::copy::{self, PrivateServer};
-use synapsedb_cluster::postgres::{self, OsUser};
+use synapsedb_cluster::postgres::{self, OsUser, prepared};
 use synapsedb_core::ids::Incarnation;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
@@ -380,6 +380,9 @@ pub(crate) async fn replay(
 
 async fn take_over(server: &PrivateServer, role: &str) -> Result<()> {
     let target = server.target();
+    // Their locks would block a dump or a restore test. A global transaction that had committed by the recovery target
+    // is applied from the archive of received transactions.
+    prepared::roll_back_all(target).await?;
     let client = client::connect(&target.named("synapsedb restore")).await?;
     let password = target.password.as_deref().context("the agent's role has no password")?;
     let sql = format!("alter role {} password {}", quote::ident(role), quote::literal(password));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use synapsedb_cluster::postgres::prepared;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::{ClusterState, MemberStatus};
 use synapsedb_pg::client::Client;
@@ -34,8 +35,8 @@ pub(crate) async fn removed(this: &ThisNode) {
 }
 
 /// Takes back what was set on this server, so that nothing waits for a cluster to which it does not belong: the
-/// settings of its commits, the slot, the capture of DDL, the origins. The rows and the schema `synapsedb` stay. What
-/// cannot be taken back is told in the log.
+/// settings of its commits, its prepared global transactions, the slot, the capture of DDL, the origins. The rows and
+/// the schema `synapsedb` stay. What cannot be taken back is told in the log.
 ///
 /// To be called when the loops of replication have ended.
 pub(crate) async fn make_standalone(this: &ThisNode) {
@@ -48,13 +49,15 @@ pub(crate) async fn make_standalone(this: &ThisNode) {
     tracing::error!(
         "could not remove all cluster settings from this server: {why}. To use it as a standalone server, run: ALTER \
          SYSTEM RESET synchronous_standby_names, ALTER SYSTEM RESET synchronous_commit, SELECT \
-         pg_drop_replication_slot('{slot}')"
+         pg_drop_replication_slot('{slot}'), and ROLLBACK PREPARED for each synapsedb1 entry of pg_prepared_xacts"
     );
 }
 
 async fn remove_cluster_settings(this: &ThisNode) -> Result<()> {
     let client = this.sql("part").await?;
     settings::lift(&client).await?;
+    // No decision reaches this server any more. The other nodes finish these transactions without it.
+    prepared::roll_back_global(&this.postgres.local()).await?;
     client
         .batch_execute(include_str!("schema/reveal.sql"))
         .await

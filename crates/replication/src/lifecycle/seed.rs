@@ -8,6 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::postgres::prepared;
 use synapsedb_core::guard::CommitFingerprint;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
@@ -37,6 +38,8 @@ pub struct SourceNode {
 
 /// Changes the copy's identity. Answers what it holds of every origin but the copied node.
 ///
+/// The copy keeps its record of committed global transactions, which identifies the duplicates that it must skip.
+///
 /// # Errors
 /// The server refuses a statement. The copy is thrown away then.
 pub async fn adopt(
@@ -48,12 +51,7 @@ pub async fn adopt(
     client
         .batch_execute("set session_replication_role = replica; set client_min_messages = warning")
         .await?;
-    for row in client.query(include_str!("sql/seed_prepared.sql"), &[]).await? {
-        client
-            .batch_execute(row.get(0))
-            .await
-            .context("could not roll back a prepared transaction")?;
-    }
+    prepared::roll_back_all(server).await?;
     for sql in [include_str!("schema/schema.sql"), include_str!("schema/upkeep.sql")] {
         client.batch_execute(sql).await.context("could not install schema synapsedb")?;
     }
@@ -62,6 +60,13 @@ pub async fn adopt(
         .query_one(include_str!("sql/seed_inherit.sql"), &[&source])
         .await
         .context("could not record the origin of the copied rows")?;
+    // The new node uses the origin of global commits for its own writes. The existing rows move to a worker origin of
+    // the copied node, by which every reader attributes them to that node.
+    let inherited = format!("{}_w0", origin_name(copied.node, copied.incarnation));
+    client
+        .execute(include_str!("sql/seed_global_origin.sql"), &[&inherited])
+        .await
+        .context("could not record the origin of the copied global transactions")?;
     let (node, incarnation) = (i32::from(identity.node.get()), i64::from(identity.incarnation.0));
     let row = client
         .query_one(include_str!("sql/seed_node.sql"), &[&node, &incarnation])
@@ -111,6 +116,8 @@ pub async fn given(
 ) -> Result<Option<Vec<SequenceValue>>> {
     let Some((_, xid)) = last.content else { return Ok(None) };
     let client = client::connect(&server.named("synapsedb seed")).await?;
+    // A prepared transaction on the old server never releases its locks.
+    client.batch_execute("set lock_timeout = '1s'").await?;
     let met = client.query_one(include_str!("sql/commit_time.sql"), &[&xid.to_string()]).await?;
     let time = met.get::<_, Option<i64>>(0).map(Timestamp::from_unix_us);
     if !time.is_some_and(|time| last.is(last.commit_lsn, time, xid)) {

@@ -1,12 +1,14 @@
 //! Transfers the replication state to a server of a newer major version. The node keeps its incarnation.
 //!
-//! The transfer runs on servers that no other client can reach, while the agent is stopped.
+//! The transfer itself runs on servers that no other client can reach, while the agent is stopped.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::postgres::prepared;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
-use synapsedb_pg::{Config as PgConfig, client};
+use synapsedb_pg::Config as PgConfig;
+use synapsedb_pg::client::{self, Client};
 
 use super::seed;
 use crate::config::Config;
@@ -22,12 +24,49 @@ pub struct UpgradeState {
     applied: VersionVector,
 }
 
+/// Keeps a running server from preparing global transactions until it is dropped or the server stops.
+pub struct GlobalCommitBlock {
+    _session: Client,
+}
+
+/// Makes sure that a running server has no prepared transactions, which `pg_upgrade` rejects. Global transactions
+/// cannot simply be rolled back after the node has stopped, because their commits may rely on its votes.
+///
+/// # Errors
+/// A transaction is still prepared. The caller may try again.
+pub async fn block_global_commits(server: &PgConfig) -> Result<GlobalCommitBlock> {
+    let client = client::connect(&server.named("synapsedb upgrade")).await?;
+    // Checked first, so that commits are not blocked while the upgrade waits for a user.
+    if let Some(own) = prepared::list(&client).await?.iter().find(|found| !found.is_global()) {
+        bail!(not_finished(own));
+    }
+    client
+        .batch_execute(include_str!("sql/upgrade_block_global.sql"))
+        .await
+        .context("global transactions are still in progress (synapsedb txn ls)")?;
+    Ok(GlobalCommitBlock { _session: client })
+}
+
+fn not_finished(transaction: &prepared::PreparedTransaction) -> String {
+    let remedy = match transaction.is_global() {
+        true => "The node finishes it when it runs again; then repeat the upgrade",
+        false => "Finish it with COMMIT PREPARED or ROLLBACK PREPARED",
+    };
+    format!(
+        "pg_upgrade cannot transfer prepared transaction \"{}\" in database {}. {remedy}",
+        transaction.gid, transaction.database
+    )
+}
+
 /// Makes the old server ready to be upgraded. An agent can still go on with it afterwards.
 ///
 /// # Errors
 /// It has something that the other nodes would never get, or refuses.
 pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Result<UpgradeState> {
     let client = client::connect(&old.named("synapsedb upgrade")).await?;
+    if let Some(transaction) = prepared::list(&client).await?.first() {
+        bail!(not_finished(transaction));
+    }
     let slot = origin_name(identity.node, identity.incarnation);
     let mut spool = seed::own_spool(identity, &config.spool_dir, config.spool)?;
     let tail = spool.tail();

@@ -1,11 +1,13 @@
 -- How many transactions slot $1 has behind $2 that other nodes must get, and how many subscriptions there are.
 -- A message is known by its first byte: O for an origin, T for a truncate, I, U and D for rows with their table behind it.
+-- Transactions with the origin synapsedb_global are this node's own.
 select (select pg_catalog.count(*) from (
         select from pg_catalog.pg_logical_slot_peek_binary_changes($1::text::name, null, null,
             'proto_version', '1', 'publication_names', 'synapsedb')
         group by xid::text
         having pg_catalog.max(lsn) > $2::text::pg_lsn
-            and not pg_catalog.bool_or(substr(data, 1, 1) = 'O' and substr(data, 10, 10) = 'synapsedb_')
+            and not pg_catalog.bool_or(substr(data, 1, 1) = 'O' and substr(data, 10, 10) = 'synapsedb_'
+                and substr(data, 10, 17) <> 'synapsedb_global\000')
             and pg_catalog.bool_or(substr(data, 1, 1) = 'T' or substr(data, 1, 1) in ('I', 'U', 'D') and substr(data, 2, 4) not in (
                 select pg_catalog.oidsend(oid) from pg_catalog.pg_class
                 where relnamespace = 'synapsedb'::pg_catalog.regnamespace
