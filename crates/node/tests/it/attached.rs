@@ -6,10 +6,10 @@ use synapsedb_dev::{Cluster, eventually};
 
 use crate::{NOTICED, binary};
 
-const GOOD: &str = "wal_level = logical\ntrack_commit_timestamp = on\nmax_replication_slots = 20\n\
+pub(crate) const GOOD: &str = "wal_level = logical\ntrack_commit_timestamp = on\nmax_replication_slots = 20\n\
                     max_wal_senders = 20\nmax_worker_processes = 20\nfsync = off";
 
-async fn server(settings: &str) -> Postgres {
+pub(crate) async fn server(settings: &str) -> Postgres {
     let server =
         Postgres::start("the attached server", &programs(None).unwrap(), settings, "secret")
             .await
@@ -20,7 +20,7 @@ async fn server(settings: &str) -> Postgres {
 }
 
 /// A cluster of one node whose agent is attached to `server` with `password`.
-fn attached(server: &Server, password: &str) -> Cluster {
+pub(crate) fn attached(server: &Server, password: &str) -> Cluster {
     let cluster = binary().lay_out(1);
     let node = cluster.node(1);
     let url = format!("postgresql://postgres:{password}@127.0.0.1:{}/synapsedb", server.port);

@@ -15,7 +15,7 @@ use crate::{NOTICED, agent, binary, cluster};
 const CAUGHT_UP: Duration = Duration::from_secs(180);
 
 /// Waits until everybody knows that a node takes part, and all are ready.
-async fn takes_part(cluster: &Cluster, number: u16) {
+pub(crate) async fn takes_part(cluster: &Cluster, number: u16) {
     is_known(cluster, number).await;
     cluster.wait_ready().await;
 }

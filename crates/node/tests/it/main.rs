@@ -41,6 +41,7 @@ mod not_replicated;
 mod orphans;
 mod outcome;
 mod policies;
+mod prepared_operations;
 mod privileges;
 mod raft;
 mod released;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use synapsedb_dev::binary::root;
-use synapsedb_dev::client::Server;
+use synapsedb_dev::client::{Server, words};
 use synapsedb_dev::eventually;
 use synapsedb_dev::reaper::Reaper;
 
@@ -81,6 +81,7 @@ async fn data_of_83bfbad(released: &Released, nodes: &[Server]) {
         .await;
     }
     new_rows_replicate(nodes).await;
+    global_commits_work(nodes).await;
     released.run(&["restore", "kept", "--yes"]);
     for node in nodes {
         assert_eq!(node.value("select count(*) from notes").await, "43");
@@ -103,6 +104,26 @@ async fn data_of_111f9a1(nodes: &[Server]) {
         assert!(waits == "1" || applied == nodes[0].value("select count(*) from bad").await);
     }
     new_rows_replicate(nodes).await;
+}
+
+async fn global_commits_work(nodes: &[Server]) {
+    let session = Server::new("the write endpoint", ENDPOINTS[1]).session().await;
+    session.rows("set synapsedb.commit_scope = 'all'").await.unwrap();
+    eventually(
+        "the cluster has reached the protocol level of two-phase commit",
+        NOTICED,
+        async || {
+            let updated = session.rows("update accounts set balance = 8").await;
+            updated.map(drop).map_err(|error| words(&error))
+        },
+    )
+    .await;
+    let state =
+        "select balance, current_setting('max_prepared_transactions')::int > 64 from accounts";
+    for node in nodes {
+        eventually("the node has committed", NOTICED, async || node.shows(state, &["8|t"]).await)
+            .await;
+    }
 }
 
 async fn new_rows_replicate(nodes: &[Server]) {

@@ -17,13 +17,13 @@ use crate::{NOTICED, binary, skip};
 pub(crate) const UPGRADE: &str = "SYNAPSEDB_TEST_UPGRADE";
 
 /// A cluster that `synapsedb up` runs, from a file that can be replaced.
-struct Supervised {
-    cluster: Cluster,
+pub(crate) struct Supervised {
+    pub(crate) cluster: Cluster,
     installed: tempfile::TempDir,
 }
 
 impl Supervised {
-    async fn start(configure: impl Fn(&Node)) -> Self {
+    pub(crate) async fn start(configure: impl Fn(&Node)) -> Self {
         let installed = tempfile::tempdir_in(binary().path().parent().unwrap()).unwrap();
         let this = Self { cluster: binary().lay_out(3), installed };
         this.cluster.nodes().iter().for_each(configure);
