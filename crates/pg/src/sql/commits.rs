@@ -26,41 +26,116 @@ pub struct Shape {
     pub copies_in: bool,
     /// Before its first commit, it has a statement that may have to precede the transaction's first snapshot.
     pub precedes_snapshot: bool,
+    /// It is a single CALL or DO that may commit internally.
+    pub runs_routine: bool,
+}
+
+/// Where a query string commits or prepares a transaction that may have written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommitPoint {
+    /// Nowhere, or only in a statement that cannot run in a transaction block.
+    None,
+    /// In its only statement, which is COMMIT, END or PREPARE TRANSACTION.
+    Only,
+    /// In the last of several statements, which is COMMIT, END or PREPARE TRANSACTION.
+    Last {
+        /// The offset of that statement.
+        start: usize,
+        /// Whether that statement is inside a transaction block.
+        in_block: bool,
+    },
+    /// Implicitly at its end, and it behaves identically inside a transaction block.
+    AtEnd,
+    /// At its end, and possibly inside its only statement, which is CALL or DO.
+    Routine,
+    /// At any other position.
+    Elsewhere,
 }
 
 /// The words of one statement that decide its shape.
 #[derive(Default)]
 struct Words<'a> {
-    first: [&'a [u8]; 3],
+    first: [&'a [u8]; 5],
+    /// The offset of its first token.
+    start: usize,
     count: usize,
     previous: &'a [u8],
     concurrently: bool,
     from_client: bool,
     body_may_commit: bool,
+    /// The tokens are inside BEGIN ATOMIC, where a semicolon does not end the statement.
+    in_body: bool,
+    /// The number of open parentheses.
+    depth: u32,
+}
+
+/// The statements of a query string, without empty ones.
+fn statements(text: &[u8]) -> impl Iterator<Item = Words<'_>> {
+    let mut lexer = Lexer::new(text);
+    std::iter::from_fn(move || {
+        let mut words = Words::default();
+        for token in lexer.by_ref() {
+            if token.kind != Kind::Symbol(b';') || words.in_body {
+                if words.count == 0 {
+                    words.start = token.start;
+                }
+                words.push(token.kind, &text[token.start..token.end]);
+            } else if words.count > 0 {
+                break;
+            }
+        }
+        (words.count > 0).then_some(words)
+    })
+}
+
+impl CommitPoint {
+    /// Classifies a query string that starts inside or outside a transaction block.
+    pub fn of(text: &[u8], mut in_block: bool) -> Self {
+        let (mut may_have_written, mut has_ended) = (in_block, false);
+        let mut statements = statements(text).enumerate().peekable();
+        while let Some((index, words)) = statements.next() {
+            let is_last = statements.peek().is_none();
+            let commits = words.commits_block() && may_have_written;
+            match (commits, is_last) {
+                (true, true) if index == 0 => return Self::Only,
+                (true, true) if in_block || !has_ended => {
+                    return Self::Last { start: words.start, in_block };
+                }
+                (true, _) => return Self::Elsewhere,
+                (false, true) if index == 0 && !in_block => return words.commit_point(),
+                (false, _) => {}
+            }
+            if words.ends() && !words.is(1, &["prepared"]) {
+                (in_block, may_have_written, has_ended) = (words.chains(), false, true);
+            } else if words.is(0, &["begin", "start"]) {
+                in_block = true;
+            } else {
+                may_have_written |= !words.is(0, &["set", "reset", "show", "close", "deallocate"]);
+            }
+        }
+        match (may_have_written && !in_block, has_ended) {
+            (false, _) => Self::None,
+            (true, false) => Self::AtEnd,
+            (true, true) => Self::Elsewhere,
+        }
+    }
 }
 
 impl Shape {
     /// Classifies a query string. A string that PostgreSQL rejects may get any shape.
     pub fn of(text: &[u8]) -> Self {
-        let (mut shape, mut words) = (Self::default(), Words::default());
-        let (mut statements, mut ends, mut controls) = (0, false, false);
-        for token in Lexer::new(text).map(Some).chain([None]) {
-            match token.filter(|token| token.kind != Kind::Symbol(b';')) {
-                Some(token) => words.push(token.kind, &text[token.start..token.end]),
-                None if words.count == 0 => {}
-                None => {
-                    let words = std::mem::take(&mut words);
-                    statements += 1;
-                    shape.commits = words.commits();
-                    shape.copies_in |= words.is(0, &["copy"]) && words.from_client;
-                    shape.precedes_snapshot |= !ends && words.precedes_snapshot();
-                    ends |= words.ends();
-                    controls |=
-                        words.is(0, &["begin", "start", "savepoint", "release", "rollback"]);
-                }
-            }
+        let mut shape = Self::default();
+        let (mut count, mut ends, mut controls) = (0, false, false);
+        for words in statements(text) {
+            count += 1;
+            shape.commits = words.commits();
+            shape.runs_routine = count == 1 && words.commit_point() == CommitPoint::Routine;
+            shape.copies_in |= words.is(0, &["copy"]) && words.from_client;
+            shape.precedes_snapshot |= !ends && words.precedes_snapshot();
+            ends |= words.ends();
+            controls |= words.is(0, &["begin", "start", "savepoint", "release", "rollback"]);
         }
-        if statements > 1 {
+        if count > 1 {
             shape.commits = match (ends, controls) {
                 (true, _) => Commits::Explicitly,
                 (false, true) => Commits::Nothing,
@@ -80,7 +155,14 @@ impl<'a> Words<'a> {
             *place = piece;
         }
         self.count += 1;
+        self.depth += u32::from(kind == Kind::Symbol(b'('));
+        self.depth = self.depth.saturating_sub(u32::from(kind == Kind::Symbol(b')')));
         if kind == Kind::Word {
+            if is_any(piece, &["atomic"]) && is_any(self.previous, &["begin"]) {
+                self.in_body = self.creates_routine() && self.depth == 0;
+            } else if self.in_body && is_any(piece, &["end"]) {
+                self.in_body = !is_any(self.previous, &[";", "atomic"]);
+            }
             self.concurrently |= is_any(piece, &["concurrently"]);
             self.from_client |=
                 is_any(self.previous, &["from"]) && is_any(piece, &["stdin", "stdout"]);
@@ -97,8 +179,41 @@ impl<'a> Words<'a> {
 
     fn ends(&self) -> bool {
         let to_savepoint = self.is(1, &["to"]) || self.is(2, &["to"]);
-        self.is(0, &["commit", "end", "abort", "rollback"]) && !to_savepoint
-            || self.is(0, &["prepare"]) && self.is(1, &["transaction"])
+        self.is(0, &["commit", "end", "abort", "rollback"]) && !to_savepoint || self.prepares()
+    }
+
+    fn prepares(&self) -> bool {
+        self.is(0, &["prepare"]) && self.is(1, &["transaction"]) && !self.is(2, &["as", "("])
+    }
+
+    fn chains(&self) -> bool {
+        (1..=2).any(|at| self.is(at, &["and"]) && self.is(at + 1, &["chain"]))
+    }
+
+    fn creates_routine(&self) -> bool {
+        let kind = if self.is(1, &["or"]) { 3 } else { 1 };
+        self.is(0, &["create"]) && self.is(kind, &["function", "procedure"])
+    }
+
+    /// Whether it is PREPARE TRANSACTION, or a syntactically valid COMMIT or END.
+    fn commits_block(&self) -> bool {
+        let at = 1 + usize::from(self.is(1, &["work", "transaction"]));
+        let is_valid = match self.count - at {
+            0 => true,
+            2 => self.chains(),
+            3 => self.is(at, &["and"]) && self.is(at + 1, &["no"]) && self.is(at + 2, &["chain"]),
+            _ => false,
+        };
+        self.is(0, &["commit", "end"]) && is_valid || self.prepares()
+    }
+
+    /// Where it commits if it is the only statement, outside a transaction block.
+    fn commit_point(&self) -> CommitPoint {
+        match self.commits() {
+            Commits::AtEnd => CommitPoint::AtEnd,
+            Commits::Internally if self.is(0, &["do", "call"]) => CommitPoint::Routine,
+            Commits::Nothing | Commits::Internally | Commits::Explicitly => CommitPoint::None,
+        }
     }
 
     fn precedes_snapshot(&self) -> bool {
@@ -106,7 +221,7 @@ impl<'a> Words<'a> {
             word.get(.."transaction".len()).is_some_and(|start| is_any(start, &["transaction"]))
         };
         self.is(0, &["begin", "start", "lock"])
-            || self.is(0, &["set"]) && self.first.iter().any(names_transaction)
+            || self.is(0, &["set"]) && self.first[..3].iter().any(names_transaction)
     }
 
     fn commits(&self) -> Commits {
@@ -168,5 +283,52 @@ mod tests {
             Shape::of(b"set local transaction_isolation = serializable; end").precedes_snapshot
         );
         assert!(!Shape::of(b"commit; begin").precedes_snapshot);
+    }
+
+    #[test]
+    fn commit_points_depend_on_the_transaction_state() {
+        use CommitPoint::{AtEnd, Elsewhere, Last, None, Only, Routine};
+        let last = |start, in_block| Last { start, in_block };
+        for (text, outside, inside) in [
+            ("", None, None),
+            ("; END WORK AND NO CHAIN;", None, Only),
+            ("commit and chain", None, Only),
+            ("commit garbage", None, None),
+            ("commit prepared 'x'", None, None),
+            ("prepare transaction 'x'", None, Only),
+            ("prepare transaction as select", None, None),
+            ("vacuum", None, None),
+            ("create index concurrently on t (a)", None, None),
+            ("delete from t", AtEnd, None),
+            ("set a = b; delete from t", AtEnd, None),
+            ("create function f() returns int begin atomic select 1; end", AtEnd, None),
+            ("create procedure p() begin atomic end; commit", last(39, false), last(39, true)),
+            ("call p()", Routine, None),
+            ("begin; delete from t", None, None),
+            ("begin; delete from t; rollback", None, None),
+            ("begin; delete from t; commit;", last(22, true), last(22, true)),
+            ("delete from t; commit", last(15, false), last(15, true)),
+            ("commit; begin", None, Elsewhere),
+            ("rollback; delete from t", Elsewhere, Elsewhere),
+            ("rollback to s; delete from t", AtEnd, None),
+            ("delete from t; commit; begin", Elsewhere, Elsewhere),
+        ] {
+            let found = [false, true].map(|in_block| CommitPoint::of(text.as_bytes(), in_block));
+            assert_eq!(found, [outside, inside], "{text}");
+        }
+    }
+
+    #[test]
+    fn statements_that_set_the_commit_scope_are_recognized() {
+        use crate::sql::traits::{Flags, Traits};
+        for (text, sets) in [
+            ("SET LOCAL synapsedb.COMMIT_SCOPE = 'all'", true),
+            ("select set_config('synapsedb.commit_scope', 'all', true)", true),
+            ("do $$ begin set local synapsedb.commit_scope = 'all'; end $$", true),
+            ("alter role r set synapsedb.commit_scope = 'all'", false),
+            ("set a = b; select commit_scope from t", false),
+        ] {
+            assert_eq!(Traits::of(text.as_bytes()).flags.has(Flags::SETS_SCOPE), sets, "{text}");
+        }
     }
 }

@@ -1,9 +1,11 @@
 -- What changes settings of its session when a statement names it: functions that may do so, and the functions, tables and
 -- views that call them. With them the settings that they name ('setting'), and whether they may set others ('any').
+-- 'scope' means that one of them may set synapsedb.commit_scope, even if only for its transaction.
 SELECT pg_catalog.set_config('jit', 'off', true);
 SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 WITH RECURSIVE own AS MATERIALIZED (
     SELECT p.proname::text AS name, l.lanname IN ('sql', 'plpgsql') AS is_read,
+        coalesce(pg_catalog.pg_get_function_sqlbody(p.oid), p.prosrc) ~* 'set.*commit_scope' AS sets_scope,
         pg_catalog.regexp_replace(pg_catalog.regexp_replace(
             coalesce(pg_catalog.pg_get_function_sqlbody(p.oid), p.prosrc), '--[^\n]*|/\*([^*]|\*+[^*/])*\*+/', ' ', 'g'),
             'set_config\s*\(([^()'']|''[^'']*'')*,\s*true\s*\)', ' ', 'gi') AS text
@@ -13,9 +15,10 @@ WITH RECURSIVE own AS MATERIALIZED (
     WHERE n.nspname NOT IN ('pg_catalog', 'information_schema', 'synapsedb') AND l.lanname NOT IN ('internal', 'c')
 ),
 told AS MATERIALIZED (
-    SELECT name, text, text ~* 'set_config\s*\(\s*[^''\s]' OR text ~* '\mexecute\s+[^''\s]' OR NOT is_read AS is_any
+    SELECT name, text, sets_scope,
+        text ~* 'set_config\s*\(\s*[^''\s]' OR text ~* '\mexecute\s+[^''\s]' OR NOT is_read AS is_any
     FROM own
-    WHERE NOT is_read OR text ~* '\m(set_config|discard)\M'
+    WHERE NOT is_read OR sets_scope OR text ~* '\m(set_config|discard)\M'
         OR text ~* '(^|;|\m(begin|then|else|loop)\M)\s*(reset\M|set\s+(?!(local|transaction|constraints)\M))'
         OR text ~* '\mexecute\s+(?!(function|procedure|format|concat|pg_catalog\.format)\M|'')'
         OR text ~* '\mexecute\M' AND text ~* '(''|\$)\s*(set|reset|discard)\M'
@@ -54,6 +57,8 @@ SELECT DISTINCT 'setting', pg_catalog.lower(found[1])
 FROM told
 CROSS JOIN LATERAL pg_catalog.regexp_matches(text,
     '(?:set_config\s*\(\s*''|\m(?:set|reset)\s+(?:session\s+)?)([a-z_][a-z0-9_$]*\.[a-z0-9_$.]+)', 'gi') found
+UNION ALL
+SELECT 'scope', '' WHERE EXISTS (SELECT FROM told WHERE sets_scope)
 UNION ALL
 SELECT 'any', '' WHERE EXISTS (SELECT FROM told WHERE is_any)
 -- Asked by the router of synapsedb: in the server's log, a long statement stands without its session.

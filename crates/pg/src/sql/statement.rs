@@ -22,16 +22,19 @@ pub enum OwnSetting {
     Route,
     /// `synapsedb.report_token`
     ReportToken,
+    /// `synapsedb.commit_scope`. Unlike the other settings, its value is stored in the server session.
+    CommitScope,
 }
 
 impl OwnSetting {
     /// All of them, by their names without the class.
-    pub const ALL: [(&str, Self); 5] = [
+    pub const ALL: [(&str, Self); 6] = [
         ("consistency", Self::Consistency),
         ("token", Self::Token),
         ("last_route", Self::LastRoute),
         ("route", Self::Route),
         ("report_token", Self::ReportToken),
+        ("commit_scope", Self::CommitScope),
     ];
 
     /// Its name with its class.
@@ -42,6 +45,7 @@ impl OwnSetting {
             Self::LastRoute => "synapsedb.last_route",
             Self::Route => "synapsedb.route",
             Self::ReportToken => "synapsedb.report_token",
+            Self::CommitScope => "synapsedb.commit_scope",
         }
     }
 }

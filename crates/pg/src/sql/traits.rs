@@ -65,8 +65,10 @@ impl Flags {
 
     /// It may change a setting for the rest of its transaction only: SET LOCAL, `set_config` with `true`.
     pub const SETS_LOCALLY: Self = Self(1 << 16);
+    /// It may change `synapsedb.commit_scope`: a statement that changes settings mentions that name.
+    pub const SETS_SCOPE: Self = Self(1 << 17);
 
-    const NAMES: [(Self, &str); 17] = [
+    const NAMES: [(Self, &str); 18] = [
         (Self::MAY_SET, "MAY_SET"),
         (Self::SETS_UNNAMED, "SETS_UNNAMED"),
         (Self::MAY_HOLD, "MAY_HOLD"),
@@ -84,6 +86,7 @@ impl Flags {
         (Self::CHANNELS, "CHANNELS"),
         (Self::DEFINES, "DEFINES"),
         (Self::SETS_LOCALLY, "SETS_LOCALLY"),
+        (Self::SETS_SCOPE, "SETS_SCOPE"),
     ];
     const NONE: Self = Self(0);
 
@@ -138,10 +141,11 @@ impl Traits {
     pub fn of(text: &[u8]) -> Self {
         let mut lexer = Lexer::new(text);
         let (mut scan, mut statements) = (Scan::default(), 0_u32);
-        let mut flags = Flags::NONE;
+        let (mut flags, mut start) = (Flags::NONE, 0);
         for token in lexer.by_ref() {
             if token.kind == Kind::Symbol(b';') {
-                flags |= scan.finish();
+                flags |= scan.finish(&text[start..token.start]);
+                start = token.end;
                 continue;
             }
             if scan.tokens == 0 {
@@ -149,7 +153,7 @@ impl Traits {
             }
             scan.take(token, text);
         }
-        flags |= scan.finish();
+        flags |= scan.finish(&text[start..]);
         if statements > 1 {
             flags |= Flags::SEVERAL;
         }
@@ -204,10 +208,17 @@ enum Call {
 
 impl Scan {
     /// Ends the statement; its flags.
-    fn finish(&mut self) -> Flags {
-        let Self { mut flags, call, updates, has_settings_view, .. } = std::mem::take(self);
+    fn finish(&mut self, statement: &[u8]) -> Flags {
+        let Self { mut flags, verb, call, updates, has_settings_view, .. } = std::mem::take(self);
         if matches!(call, Call::Inside { .. }) || updates && has_settings_view {
             flags |= Flags::MAY_SET | Flags::SETS_UNNAMED;
+        }
+        // ALTER ROLE and ALTER DATABASE affect only new sessions.
+        if flags.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY))
+            && verb != Some(Keyword::Alter)
+            && mentions_commit_scope(statement)
+        {
+            flags |= Flags::SETS_SCOPE;
         }
         flags
     }
@@ -423,6 +434,11 @@ impl Scan {
             }
         }
     }
+}
+
+/// Whether SQL text or a parameter value contains the name of the setting `synapsedb.commit_scope`.
+pub fn mentions_commit_scope(text: &[u8]) -> bool {
+    contains(text, b"commit_scope")
 }
 
 /// Whether a part stands in a text.
