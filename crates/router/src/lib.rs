@@ -31,6 +31,7 @@ use rustls::RootCertStore;
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::replication_service::ReplicationService;
+use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_cluster::{gossip, peers, postgres, tls};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::ClusterState;
@@ -93,6 +94,8 @@ pub struct Environment {
     pub peers: Option<peers::Handle>,
     /// Says how far the members are, and what became of transactions.
     pub replication: Option<Arc<dyn ReplicationService>>,
+    /// Commits the transactions whose `synapsedb.commit_scope` is not `local`.
+    pub transactions: Option<Arc<dyn TransactionService>>,
     /// Answers clients that ask for TLS; without it they are told that there is none.
     pub tls: Option<tls::clients::Files>,
     /// The authorities that servers' certificates are checked against, unless the configuration names others.
@@ -110,6 +113,7 @@ impl Environment {
         cluster: &ClusterHandles,
         postgres: &postgres::Handle,
         replication: Arc<dyn ReplicationService>,
+        transactions: Arc<dyn TransactionService>,
         read_again: ConfigLoader,
         development: bool,
     ) -> Self {
@@ -121,6 +125,7 @@ impl Environment {
             local: Some(LocalServer::new(postgres)),
             peers: Some(peers.clone()),
             replication: Some(replication),
+            transactions: Some(transactions),
             tls: Some(tls.client_files(config.client_authority(), config.client_revocations())),
             authorities: tls.authorities(),
             read_again,
@@ -155,7 +160,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
         listeners.push(listen::all(read_listen, write_listen, split_listen)?);
     }
     let Environment { own, state, view, local, peers, replication, tls, .. } = environment;
-    let Environment { authorities, read_again, development, .. } = environment;
+    let Environment { transactions, authorities, read_again, development, .. } = environment;
     let tls = tls.map(|files| Certificates::load(files, &mut registry)).transpose()?;
     let dialer = Arc::new(Dialer::new(&config, authorities)?);
     let reloader = Reloader::new(ActiveConfig::new(config), read_again);
@@ -172,6 +177,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
         local,
         peers,
         replication,
+        transactions,
         draining,
         write_pause,
         permit,

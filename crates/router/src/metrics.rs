@@ -125,6 +125,7 @@ pub(crate) struct Metrics {
     misjudged: Counter,
     not_shown: Counter,
     outcomes: Family<ByOutcome, Counter>,
+    global_commits: Family<ByOutcome, Counter>,
 }
 
 impl Metrics {
@@ -142,53 +143,68 @@ impl Metrics {
             misjudged: Counter::default(),
             not_shown: Counter::default(),
             outcomes: Family::default(),
+            global_commits: Family::default(),
         };
+        metrics.add_to(registry);
+        metrics
+    }
+
+    fn add_to(&self, registry: &mut Registry) {
         registry.register(
             "synapsedb_router_sessions_opened",
             "Sessions started",
-            metrics.opened.clone(),
+            self.opened.clone(),
         );
         registry.register(
             "synapsedb_router_sessions_ended",
             "Sessions ended, by cause",
-            metrics.ended.clone(),
+            self.ended.clone(),
         );
         registry.register(
             "synapsedb_router_refused",
             "Connections rejected or closed before a session started",
-            metrics.refused.clone(),
+            self.refused.clone(),
         );
         registry.register(
             "synapsedb_router_connect_failures",
             "Failed attempts to connect to a node's PostgreSQL server",
-            metrics.connect_failures.clone(),
+            self.connect_failures.clone(),
         );
         registry.register(
             "synapsedb_router_cancels",
             "Cancel requests forwarded",
-            metrics.cancels.clone(),
+            self.cancels.clone(),
         );
         registry.register(
             "synapsedb_router_reads_repeated",
             "Reads retried on another node because their node was lost before it responded",
-            metrics.repeats.clone(),
+            self.repeats.clone(),
         );
         registry.register(
             "synapsedb_router_misjudged",
             "Statements of the split endpoint that were classified as reads but attempted to write; they wrote nothing",
-            metrics.misjudged.clone(),
+            self.misjudged.clone(),
         );
         registry.register(
             "synapsedb_router_not_shown",
             "Transactions rejected because no node reached the required consistency in time",
-            metrics.not_shown.clone(),
+            self.not_shown.clone(),
         );
         registry.register(
             "synapsedb_router_outcomes",
             "Commits and writes outside a transaction that were lost with their server connection, by outcome",
-            metrics.outcomes.clone(),
+            self.outcomes.clone(),
         );
-        metrics
+        registry.register(
+            "synapsedb_router_global_commits",
+            "Commits of write transactions with commit scope majority or all, by outcome",
+            self.global_commits.clone(),
+        );
+    }
+
+    /// `outcome` is `committed`, `aborted` or `unknown`.
+    pub(crate) fn global_commit(&self, outcome: &'static str) {
+        self.global_commits.get_or_create_owned(&ByOutcome { outcome }).inc();
     }
 
     pub(crate) fn not_shown(&self) {

@@ -390,6 +390,14 @@ impl Thread {
                         let _ = done.send(());
                     });
                 }
+                Command::CancelCommit(key_data, done) => {
+                    for entry in self.worker().sessions.borrow().values() {
+                        if entry.current.borrow().as_ref().is_some_and(|key| key.data == key_data) {
+                            entry.cancel_commit();
+                        }
+                    }
+                    let _ = done.send(());
+                }
                 Command::Look(done) => {
                     self.publish();
                     let _ = done.send(());
@@ -520,6 +528,9 @@ async fn cancel(worker: &Worker, pid: u32, key: &[u8]) {
     let target = {
         let sessions = worker.sessions.borrow();
         let entry = sessions.get(&pid).filter(|entry| entry.secret == key);
+        if let Some(entry) = entry {
+            entry.cancel_commit();
+        }
         entry.and_then(|entry| entry.current.borrow().clone())
     };
     let Some(target) = target else { return };

@@ -38,16 +38,27 @@ pub(crate) async fn pass_on(worker: &Rc<Worker>, pid: u32, key: Bytes) {
                 tracing::debug!(%node, "could not forward a cancel request: {error}");
             }
         }
-        None => every_server(servers, cluster, pid, &key).await,
+        None => {
+            let data = Bytes::from([&pid.to_be_bytes()[..], &key[..]].concat());
+            // During a global commit the backend is idle, and the session's agent must act instead.
+            servers.workers.cancel_commit(data.clone()).await;
+            servers.events.spawn(every_peer(Arc::clone(cluster), data.clone()));
+            every_server(servers, cluster, data).await;
+        }
     }
 }
 
+/// Forwards the cancel request of a session with a dedicated connection to all other agents.
+async fn every_peer(cluster: Arc<Cluster>, data: Bytes) {
+    let Some(peers) = &cluster.peers else { return };
+    let nodes: Vec<_> = cluster.state.borrow().active_nodes().collect();
+    let others = nodes.into_iter().filter(|node| *node != cluster.own);
+    futures_util::future::join_all(others.map(|node| peers.call(node, SERVICE, data.clone())))
+        .await;
+}
+
 /// A session that keeps one server connection has that one's process id and key: they match only the one meant.
-async fn every_server(servers: &Servers, cluster: &Cluster, pid: u32, key: &[u8]) {
-    let mut data = Vec::with_capacity(4 + key.len());
-    data.put_u32(pid);
-    data.put_slice(key);
-    let data = Bytes::from(data);
+async fn every_server(servers: &Servers, cluster: &Cluster, data: Bytes) {
     let addresses: Vec<Address> = {
         let state = cluster.state.borrow();
         let active =
@@ -79,8 +90,10 @@ pub(crate) fn serve(workers: &Arc<Workers>, peers: &peers::Handle) {
         Box::pin(async move {
             let (pid, key) = body.split_first_chunk().ok_or("incomplete cancel request")?;
             let (pid, key) = (u32::from_be_bytes(*pid), Bytes::copy_from_slice(key));
-            if let (Some(workers), Some(owner)) = (workers.upgrade(), pid::owner(pid)) {
-                workers.cancel(owner.worker, pid, key).await;
+            match (workers.upgrade(), pid::owner(pid)) {
+                (Some(workers), Some(owner)) => workers.cancel(owner.worker, pid, key).await,
+                (Some(workers), None) => workers.cancel_commit(body).await,
+                (None, _) => {}
             }
             Ok(Bytes::new())
         })

@@ -172,6 +172,12 @@ impl Handle {
         self.overview.cluster.server_has_failed(node)
     }
 
+    /// Announces that the deadlock detector is about to cancel a backend. If that backend reports 57014 within the next
+    /// few seconds, its client receives 40P01 with this detail instead.
+    pub fn expect_deadlock(&self, node: NodeId, pid: u32, detail: String) {
+        self.overview.workers.deadlock_victims.expect(node, pid, detail);
+    }
+
     /// Its sessions on servers.
     pub fn backends(&self) -> &Backends {
         &self.overview.workers.backends

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use synapsedb_cluster::replication_service::ReplicationService;
+use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_cluster::{gossip, peers, postgres};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::ClusterState;
@@ -55,6 +56,7 @@ pub(crate) struct Cluster {
     pub(crate) local: Option<LocalServer>,
     pub(crate) peers: Option<peers::Handle>,
     pub(crate) replication: Option<Arc<dyn ReplicationService>>,
+    pub(crate) transactions: Option<Arc<dyn TransactionService>>,
     /// This agent is stopping: no new session.
     pub(crate) draining: CancellationToken,
     /// Active during a switchover.

@@ -22,7 +22,7 @@ use super::connect_error::ConnectError;
 use super::dial::Address;
 use super::pending_responses::PendingResponses;
 use super::prepared::PreparedStatements;
-use super::settings::Settings;
+use super::settings::{Settings, is_local_scope};
 use crate::wire::messages;
 use crate::wire::socket::Socket;
 
@@ -52,6 +52,8 @@ pub(crate) struct Connection {
     pub(crate) expected: PendingResponses,
     /// Its session has opened an endpoint bracket in the WAL, which the router must close.
     pub(crate) is_bracketed: bool,
+    /// Whether `synapsedb.commit_scope` was other than `local` when it was opened, from whatever source.
+    pub(crate) starts_global: bool,
     /// As in the last ReadyForQuery.
     pub(crate) status: u8,
     /// Read, and the end of its message is still to come.
@@ -107,6 +109,16 @@ impl Connection {
     /// # Errors
     /// The connection broke, or the server's error.
     pub(crate) async fn ask(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, QueryError> {
+        self.unless_failed(async |server| server.exchange(sql).await)
+            .await
+            .map_err(QueryError::Broken)?
+    }
+
+    /// Runs an exchange of the router's own, and cuts the connection if the node fails before it has responded.
+    pub(super) async fn unless_failed<T>(
+        &mut self,
+        exchange: impl AsyncFnOnce(&mut Self) -> T,
+    ) -> io::Result<T> {
         let (node, mut failed, until) =
             (self.node(), self.failed.clone(), Instant::now() + FAILED_ASKED_FOR);
         let given_up = async {
@@ -120,12 +132,23 @@ impl Connection {
         };
         tokio::select! {
             biased;
-            answer = self.exchange(sql) => return answer,
+            answer = exchange(self) => return Ok(answer),
             Some(()) = given_up => {}
         }
         self.io.cut();
         self.is_cut = true;
-        Err(QueryError::Broken(io::Error::other(format!("node {node} is not responding"))))
+        Err(io::Error::other(format!("node {node} is not responding")))
+    }
+
+    /// Reads the initial commit scope, which can come from the role, the database or the server's configuration.
+    async fn read_initial_scope(&mut self) -> io::Result<()> {
+        self.starts_global = match self.exchange(include_str!("initial_scope.sql")).await {
+            Ok(rows) => rows.iter().flatten().flatten().any(|scope| !is_local_scope(scope)),
+            // The scope is then checked at every commit.
+            Err(QueryError::Refused(_)) => true,
+            Err(QueryError::Broken(error)) => return Err(error),
+        };
+        Ok(())
     }
 
     async fn exchange(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, QueryError> {
@@ -170,7 +193,7 @@ impl Connection {
     }
 
     /// Takes note of an ErrorResponse body with which the server ends the session.
-    fn note_last_words(&mut self, body: &[u8]) {
+    pub(super) fn note_last_words(&mut self, body: &[u8]) {
         if matches!(messages::error_field(body, b'V'), Some("FATAL" | "PANIC")) {
             let mut message = Vec::new();
             messages::put_message(&mut message, backend::ERROR_RESPONSE, &[body]);
@@ -222,7 +245,7 @@ enum AuthenticationError {
 }
 
 /// The fields of a DataRow in text.
-fn row(body: &Bytes) -> io::Result<Vec<Option<String>>> {
+pub(crate) fn row(body: &Bytes) -> io::Result<Vec<Option<String>>> {
     let row = backend::Row::parse(body)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
     let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
@@ -302,6 +325,9 @@ async fn login(
                 let mut server = new(io, cancel, reported, servers);
                 // A session that is ended at once says so right behind.
                 server.inbox = buffer.to_vec();
+                if parameters.iter().all(|(name, _)| name != "replication") {
+                    server.read_initial_scope().await.map_err(broken)?;
+                }
                 return Ok(NewConnection { server, notices });
             }
             _ => {}
@@ -325,6 +351,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         unnamed: None,
         expected: PendingResponses::default(),
         is_bracketed: false,
+        starts_global: false,
         status: b'I',
         inbox: Vec::new(),
         unsent: Vec::new(),

@@ -224,6 +224,17 @@ impl PendingResponses {
         self.cycles == 0 && !self.copying
     }
 
+    /// Whether the server has reported an error and skips all messages up to the next Sync.
+    pub(crate) fn is_skipping(&self) -> bool {
+        self.skipping
+    }
+
+    /// Whether the server will send no further response to the messages so far. No cycle of the client may be open.
+    pub(crate) fn is_drained(&self) -> bool {
+        let is_skipped = self.skipping && !self.is_hidden();
+        is_skipped || !self.marking && self.due.iter().all(|due| *due == PendingResponse::CopyEnd)
+    }
+
     /// Whether the server waits for the client's data.
     pub(crate) fn is_copying(&self) -> bool {
         self.copying

@@ -8,6 +8,7 @@ use std::task::{Context, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
 use synapsedb_core::ids::NodeId;
+use tokio_util::sync::CancellationToken;
 
 use super::cancel_key::CancelKey;
 use super::subscriber::Subscriber;
@@ -152,6 +153,8 @@ pub(crate) struct SessionEntry {
     pub(crate) prepared: Cell<usize>,
     /// Its part in shared listeners, if it has ever listened.
     pub(crate) subscriber: OnceCell<Rc<Subscriber>>,
+    /// Cancels its global commit, while one is in progress.
+    pub(crate) commit: RefCell<Option<CancellationToken>>,
     end: Cell<Option<EndRequest>>,
     missed: Cell<bool>,
     waker: RefCell<Option<Waker>>,
@@ -173,6 +176,7 @@ impl SessionEntry {
             is_moving: Cell::new(false),
             prepared: Cell::new(0),
             subscriber: OnceCell::new(),
+            commit: RefCell::default(),
             end: Cell::new(None),
             missed: Cell::new(false),
             waker: RefCell::default(),
@@ -189,6 +193,13 @@ impl SessionEntry {
             }
         }
         self.wake();
+    }
+
+    /// Cancels the session's global commit, if one is in progress.
+    pub(crate) fn cancel_commit(&self) {
+        if let Some(commit) = &*self.commit.borrow() {
+            commit.cancel();
+        }
     }
 
     /// Has the session look what there is for it.
@@ -217,11 +228,11 @@ impl SessionEntry {
     }
 
     /// Whether it has a transaction on a node. One that keeps its connection between transactions does not count: it
-    /// cannot move, so nobody waits for it.
+    /// cannot move, so nobody waits for it, except during a global commit.
     pub(crate) fn is_working_at(&self, node: NodeId) -> bool {
+        let is_pooled = self.pin.get().is_none() && !self.dedicated.get();
         self.activity.get() == Activity::Active
-            && self.pin.get().is_none()
-            && !self.dedicated.get()
+            && (is_pooled || self.commit.borrow().is_some())
             && self.node() == Some(node)
     }
 

@@ -14,6 +14,16 @@ pub(crate) type Settings = BTreeMap<String, String>;
 /// The settings that decide what may be set: they are reset first and set last.
 const AUTHORITY: [&str; 2] = ["session_authorization", "role"];
 
+pub(crate) const COMMIT_SCOPE: &str = "synapsedb.commit_scope";
+/// The value of [`COMMIT_SCOPE`] in the client's startup packet. Only clients that agree on it share connections, so
+/// that RESET never falls back to a weaker scope than the client has requested.
+pub(crate) const INITIAL_COMMIT_SCOPE: &str = "synapsedb.initial_commit_scope";
+
+/// Whether a value of [`COMMIT_SCOPE`] selects the local commit. The value is empty after RESET.
+pub(crate) fn is_local_scope(value: &str) -> bool {
+    value.is_empty() || value.eq_ignore_ascii_case("local")
+}
+
 /// Makes equal settings the same value, so that the hot path compares addresses.
 #[derive(Debug, Default)]
 pub(crate) struct Interner {
@@ -49,6 +59,7 @@ impl Interner {
 /// packet has no other value to go back to, so the client must want one for each.
 pub(crate) fn can_serve(startup: &Settings, wanted: &Settings) -> bool {
     startup.keys().all(|name| wanted.contains_key(name))
+        && startup.get(INITIAL_COMMIT_SCOPE) == wanted.get(INITIAL_COMMIT_SCOPE)
 }
 
 /// The statements that turn a connection with `applied` into one with `wanted`; empty when it has them.

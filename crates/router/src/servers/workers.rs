@@ -8,6 +8,7 @@ use synapsedb_core::ids::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
 use super::backends::Backends;
+use super::deadlock_victims::DeadlockVictims;
 use super::outages::Outages;
 use crate::wire::handover::Ticket;
 
@@ -15,6 +16,8 @@ use crate::wire::handover::Ticket;
 pub(crate) enum Command {
     /// Cancel what a session works on, if the secret is right; answers when the server has been told.
     Cancel { pid: u32, key: Bytes, done: oneshot::Sender<()> },
+    /// Cancel the global commit of the session whose dedicated server connection has this BackendKeyData body.
+    CancelCommit(Bytes, oneshot::Sender<()>),
     /// Publish what goes on; answers when that is done.
     Look(oneshot::Sender<()>),
     /// Carry out an order; answers when it is done.
@@ -81,13 +84,15 @@ pub(crate) struct Workers {
     commands: Vec<mpsc::UnboundedSender<Command>>,
     pub(crate) outages: Outages,
     pub(crate) backends: Backends,
+    pub(crate) deadlock_victims: DeadlockVictims,
 }
 
 impl Workers {
     /// So many workers, and for each what it is told.
     pub(crate) fn new(count: usize) -> (Self, Vec<mpsc::UnboundedReceiver<Command>>) {
         let (commands, told) = (0..count).map(|_| mpsc::unbounded_channel()).unzip();
-        (Self { commands, outages: Outages::default(), backends: Backends::default() }, told)
+        let (outages, backends, deadlock_victims) = Default::default();
+        (Self { commands, outages, backends, deadlock_victims }, told)
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -119,6 +124,11 @@ impl Workers {
         if worker.send(Command::Cancel { pid, key, done }).is_ok() {
             let _ = answered.await;
         }
+    }
+
+    /// Cancels the global commit of the session whose dedicated server connection has this BackendKeyData body.
+    pub(crate) async fn cancel_commit(&self, key_data: Bytes) {
+        self.ask(|done| Command::CancelCommit(key_data.clone(), done)).await;
     }
 
     /// Has a worker serve a client of the former agent.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use synapsedb_core::ids::NodeId;
 
+use super::commit_scope::ScopeState;
 use super::{ByteCounts, Checkout, Session, prepared_transaction};
 use crate::route::catch_up::{self, Placement};
 use crate::route::connect::{ConnectFailure, Requester, reach};
@@ -105,6 +106,7 @@ impl Session {
         pool.lent.set(pool.lent.get() + 1);
         self.stay_at(server.node());
         self.went_to(server.node());
+        self.scope = ScopeState::of(&server);
         *self.entry.current.borrow_mut() = Some(server.cancel.clone());
         let (flow, since) = self.flow(&server);
         Checkout { server, pool: Some(pool), flow, since }

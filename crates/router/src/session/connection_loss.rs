@@ -138,8 +138,8 @@ pub(super) struct LostConnection {
     fatal: Option<Bytes>,
     /// The session keeps its server connection.
     kept: bool,
-    /// All that is in flight is the beginning of a transaction block.
-    opens: bool,
+    /// Nothing in flight can commit: it begins a transaction block, or the router is withholding the commit.
+    cannot_commit: bool,
     traits: Flags,
 }
 
@@ -154,16 +154,17 @@ impl LostConnection {
             is_cut: server.passing > 0,
             fatal: server.fatal.clone(),
             kept: session.keeps_server(),
-            opens: session.requests.opens()
-                && server.expected.cycles() == 1
-                && !session.inbox.is_batch_open(),
+            cannot_commit: session.withholds_commit()
+                || session.requests.opens()
+                    && server.expected.cycles() == 1
+                    && !session.inbox.is_batch_open(),
             traits: session.traits,
         }
     }
 
     /// Whether what is in flight ends a transaction that may have written.
     fn may_have_committed(&self) -> bool {
-        let commits = (self.traits.has(Flags::END) || self.status == b'I') && !self.opens;
+        let commits = (self.traits.has(Flags::END) || self.status == b'I') && !self.cannot_commit;
         // What a function does is not known.
         commits && self.traits.has(Flags::WRITES.with(Flags::CALLS))
     }

@@ -51,11 +51,14 @@ struct SetterSnapshot {
     settings: Vec<String>,
     /// It may change others, too.
     is_any: bool,
+    /// It may change the commit scope.
+    sets_scope: bool,
 }
 
 impl SetterSnapshot {
     fn read(rows: Vec<Vec<Option<String>>>, definitions: u64) -> Self {
         let (mut names, mut settings, mut is_any) = (None::<Names>, Vec::new(), false);
+        let mut sets_scope = false;
         for row in rows {
             match &row[..] {
                 [Some(kind), Some(name)] if kind == "name" => {
@@ -63,10 +66,11 @@ impl SetterSnapshot {
                 }
                 [Some(kind), Some(name)] if kind == "setting" => settings.push(name.clone()),
                 [Some(kind), _] if kind == "any" => is_any = true,
+                [Some(kind), _] if kind == "scope" => sets_scope = true,
                 _ => {}
             }
         }
-        Self { definitions, since: Instant::now(), names, settings, is_any }
+        Self { definitions, since: Instant::now(), names, settings, is_any, sets_scope }
     }
 }
 
@@ -120,14 +124,26 @@ impl CustomSettings {
     /// Records the settings that a statement may change by calling functions, and returns the resulting traits.
     pub(super) fn note_calls(&mut self, worker: &Worker, text: &[u8]) -> Flags {
         let unnamed = Flags::MAY_SET.with(Flags::SETS_UNNAMED);
-        let Some(known) = self.setters.fresh(worker) else { return unnamed };
+        let Some(known) = self.setters.fresh(worker) else {
+            return unnamed.with(self.scope_calls(text));
+        };
         let Some(names) = &known.names else { return Flags::default() };
         if names.writing_in(&String::from_utf8_lossy(text)).is_none() {
             return Flags::default();
         }
         self.names.extend(known.settings.iter().cloned());
         self.has_unknown |= known.is_any;
-        unnamed
+        if known.sets_scope { unnamed.with(Flags::SETS_SCOPE) } else { unnamed }
+    }
+
+    /// Returns `SETS_SCOPE` if a statement may call a function that changes the commit scope, as last loaded.
+    pub(super) fn scope_calls(&self, text: &[u8]) -> Flags {
+        let known = self.setters.known.borrow();
+        let names = known.as_ref().filter(|known| known.sets_scope);
+        let names = names.and_then(|known| known.names.as_ref());
+        let calls =
+            names.is_some_and(|names| names.writing_in(&String::from_utf8_lossy(text)).is_some());
+        if calls { Flags::SETS_SCOPE } else { Flags::default() }
     }
 
     /// Whether the database may have functions that change settings.

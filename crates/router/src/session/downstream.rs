@@ -6,6 +6,7 @@ use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
 use super::Session;
+use super::commit_scope;
 use super::commit_warnings::CommitWarnings;
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::{SkippedMessage, Verdict};
@@ -94,6 +95,14 @@ pub(super) fn take<'a>(
     Ok(Output { onward: splice.finish(at), used: at })
 }
 
+/// Sends the client whole messages as if the server had sent them.
+pub(super) fn inject(session: &mut Session, server: &mut Connection, messages: &[u8]) {
+    let mut out = Vec::new();
+    if let Ok(taken) = take(session, server, messages, &mut out) {
+        session.unsent.extend_from_slice(taken.onward);
+    }
+}
+
 /// The messages whose content matters here; all others pass by their length.
 fn is_looked_at(tag: u8) -> bool {
     matches!(
@@ -180,7 +189,9 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
 }
 
 fn ready(session: &mut Session, server: &mut Connection, status: u8) -> Action {
-    if !server.expected.is_hidden() && session.wrapper.continues_after(status) {
+    let is_hidden = server.expected.is_hidden();
+    let resubmits = !is_hidden && session.wrapper.resubmits_after(status);
+    if !is_hidden && !resubmits && session.wrapper.continues_after(status) {
         return Action::Drop;
     }
     server.status = status;
@@ -189,7 +200,7 @@ fn ready(session: &mut Session, server: &mut Connection, status: u8) -> Action {
     if !lost.is_empty() {
         skipped(session, server, &lost);
     }
-    if !clients {
+    if !clients || resubmits {
         return Action::Drop;
     }
     session.warnings = CommitWarnings::default();
@@ -226,6 +237,10 @@ fn answers_marker(session: &mut Session, server: &mut Connection, tag: u8, body:
     match tag {
         backend::COMMAND_COMPLETE => {
             server.expected.marked();
+            true
+        }
+        backend::DATA_ROW if session.scope.is_probing() => {
+            session.scope.note_row(body);
             true
         }
         backend::DATA_ROW => {
@@ -290,7 +305,12 @@ fn failed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Action
         return Action::Drop;
     }
     // A COMMIT in front of which a marker fails is answered with that error, not with a ROLLBACK behind it.
-    session.hides_next_tag = hidden;
+    session.hides_next_tag = hidden && !session.wrapper.is_ending();
+    if let Some(error) =
+        deadlock(session, server, body).or_else(|| commit_scope::explain(session, body))
+    {
+        return Action::Replace(error);
+    }
     match session.prepared.with_client_names(body) {
         Some(body) => {
             let mut message = Vec::new();
@@ -299,6 +319,14 @@ fn failed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Action
         }
         None => Action::Pass,
     }
+}
+
+/// The error that replaces a cancellation by the deadlock detector.
+fn deadlock(session: &Session, server: &Connection, body: &[u8]) -> Option<Bytes> {
+    messages::error_field(body, b'C').filter(|sqlstate| *sqlstate == "57014")?;
+    let victims = &session.worker.servers.workers.deadlock_victims;
+    let detail = victims.take(server.node(), server.cancel.pid())?;
+    Some(messages::error("40P01", "deadlock detected", Some(&detail), None))
 }
 
 /// Reverts the bookkeeping for messages that the server has skipped after an error.

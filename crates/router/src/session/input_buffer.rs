@@ -34,6 +34,12 @@ impl InputBuffer {
         self.bytes.extend_from_slice(bytes);
     }
 
+    /// Inserts a request of the router's own before the client's input.
+    pub(super) fn push_front(&mut self, bytes: Vec<u8>) {
+        self.bytes.splice(..0, bytes);
+        self.fresh = true;
+    }
+
     /// Gives the bytes away, for as long as they are looked at.
     #[inline]
     pub(super) fn take(&mut self) -> Vec<u8> {

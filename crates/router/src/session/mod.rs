@@ -3,11 +3,13 @@
 
 mod checkout;
 mod client_statements;
+mod commit_scope;
 mod commit_warnings;
 mod connection_loss;
 mod custom_settings;
 mod downstream;
 pub(crate) mod drop_database;
+mod global_commit;
 pub(crate) mod handover;
 mod input_buffer;
 mod listen;
@@ -54,12 +56,13 @@ use crate::servers::session_entry::{
     Activity, EndRequest, Route, SessionEntry, Termination, draining, killed,
 };
 use crate::servers::session_state;
-use crate::servers::settings::Settings;
+use crate::servers::settings::{COMMIT_SCOPE, Settings};
 use crate::servers::traffic::Flow;
 use crate::wire::messages::Failure;
 use crate::wire::request::{Extent, extent};
 use crate::wire::socket::Socket;
 use client_statements::ClientStatements;
+use commit_scope::ScopeState;
 use commit_warnings::CommitWarnings;
 use custom_settings::CustomSettings;
 use input_buffer::InputBuffer;
@@ -102,6 +105,7 @@ pub(crate) struct Session {
     marking: MarkerState,
     wrapper: Wrapper,
     warnings: CommitWarnings,
+    scope: ScopeState,
     /// Something was said on the lent connection since the last look at what it has left there.
     active: bool,
     /// What the statements since then may have done.
@@ -192,6 +196,7 @@ impl Session {
             marking: MarkerState::default(),
             wrapper: Wrapper::default(),
             warnings: CommitWarnings::default(),
+            scope: ScopeState::default(),
             active: false,
             traits: Flags::default(),
             hides_next_tag: false,
@@ -317,6 +322,7 @@ impl Session {
         self.io.say(&hello).await?;
         self.entry.pin.set(self.baseline.dedicated);
         Ok(greeting.server.map(|(server, _)| {
+            self.scope = ScopeState::of(&server);
             let (flow, since) = self.flow(&server);
             Checkout { server, pool: None, flow, since }
         }))
@@ -441,17 +447,14 @@ impl Session {
                 return None;
             }
         }
-        let names: BTreeSet<String> = {
-            let of_two = |name: &&String| name.contains('.');
-            let known = self.wanted.keys().chain(checkout.server.applied.keys()).filter(of_two);
-            self.custom.names().iter().chain(known).cloned().collect()
-        };
+        let names = self.custom_names(&checkout.server);
         let interner = &self.worker.servers.settings;
         let found =
             session_state::look(&mut checkout.server, &self.account.user, &names, interner).await;
         self.traits = Flags::default();
         self.parse_state.end_transaction();
         self.active = false;
+        let scope_of = if found.is_ok() { ScopeState::of } else { ScopeState::unknown };
         match found {
             Ok(found) => {
                 self.reported.report_set(
@@ -490,10 +493,30 @@ impl Session {
         }
         if self.keeps_server() {
             self.resume_pinned(&mut checkout.server).await;
+            self.scope = scope_of(&checkout.server);
             return Some(checkout);
         }
         self.give_back(checkout);
         None
+    }
+
+    /// The custom settings that the session may have on its server connection.
+    fn custom_names(&self, server: &Connection) -> BTreeSet<String> {
+        let of_two = |name: &&String| name.contains('.');
+        let known = self.wanted.keys().chain(server.applied.keys()).filter(of_two);
+        let scope = self.traits.has(Flags::SETS_SCOPE).then(|| COMMIT_SCOPE.to_owned());
+        self.custom.names().iter().chain(known).cloned().chain(scope).collect()
+    }
+
+    /// Records a Query that has been passed on, or that the router responds to itself.
+    fn query_sent(&mut self, server: &mut Connection) {
+        // A Query drops the unnamed statement, but the client has not sent the one that ends a hidden block.
+        if !self.wrapper.is_ending() {
+            self.unnamed.clear();
+        }
+        server.unnamed = None;
+        self.inbox.set_batch_open(false);
+        server.expected.query();
     }
 
     /// Prepares a connection that stays with the client for its next transaction.

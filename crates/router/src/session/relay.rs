@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use synapsedb_pg::sql::traits::Flags;
 
+use super::commit_scope::Commit;
 use super::{Checkout, Session, downstream, upstream};
 use crate::config::Endpoint;
 use crate::metrics::EndedBy;
@@ -31,6 +32,8 @@ pub(super) enum StopReason {
     MustCatchUp,
     /// The next request needs an endpoint bracket that its own connection cannot open.
     NeedsBracket,
+    /// The next message ends a write transaction whose commit scope is not `local`.
+    GlobalCommit(Commit),
     Violation(Failure),
 }
 
@@ -58,7 +61,9 @@ impl Session {
                 return Poll::Pending;
             }
             self.entry.stalled.set(None);
-            let up = match self.poll_up(cx, server) {
+            // After a global commit, the connection is released before the next request is read.
+            let has_responded = std::mem::take(&mut self.scope.has_responded);
+            let up = match if has_responded { Ok(true) } else { self.poll_up(cx, server) } {
                 Ok(progress) => progress,
                 Err(turn) => return Poll::Ready(turn),
             };
@@ -66,7 +71,10 @@ impl Session {
                 Ok(progress) => progress,
                 Err(turn) => return Poll::Ready(turn),
             };
-            self.wrapper.send_end(&self.inbox, server);
+            self.wrapper.send_end(&mut self.inbox, server);
+            if self.scope.finishes_probe(server) {
+                self.inbox.set_fresh(true);
+            }
             if self.leaves_open(server) {
                 return Poll::Ready(StopReason::LeftOpen);
             }
@@ -89,6 +97,7 @@ impl Session {
         server.status == b'I'
             && self.inbox.is_between_requests()
             && !self.inbox.is_fresh()
+            && !self.scope.is_probing()
             && server.is_quiet()
     }
 
@@ -141,7 +150,7 @@ impl Session {
         let worker = Rc::clone(&self.worker);
         let mut spliced = worker.spliced.borrow_mut();
         spliced.clear();
-        if !self.inbox.is_passing() && self.pacing.holds_back(server) {
+        if !self.inbox.is_passing() && self.holds_back(server) {
             return self.collect(cx);
         }
         let must_catch_up = self.must_catch_up(server);
@@ -194,7 +203,12 @@ impl Session {
         if std::mem::take(&mut self.marking.awaits_bracket) {
             return Err(StopReason::NeedsBracket);
         }
-        Ok(true)
+        self.scope.commit.take().map_or(Ok(true), |commit| Err(StopReason::GlobalCommit(commit)))
+    }
+
+    /// Whether the client's next message must wait.
+    pub(super) fn holds_back(&self, server: &Connection) -> bool {
+        self.pacing.holds_back(server) || self.scope.is_probing() || self.wrapper.must_resubmit()
     }
 
     /// Whether there may be something to pass on to the server, and room for it there.

@@ -83,6 +83,8 @@ impl Session {
         more: &[u8],
     ) {
         match (is_first, self.entry.route.get().to) {
+            // The beginning of the request was sent before the commit scope was checked.
+            _ if self.scope.probe.is_some() || self.scope.is_skipping => self.retry.forbid(),
             (true, Endpoint::Read) if server.status == b'I' => {
                 let bytes_max = match self.pacing.is_guess() {
                     // On the primary all of it must run.

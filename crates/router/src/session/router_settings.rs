@@ -1,5 +1,5 @@
-//! The session settings that the router implements (`synapsedb.consistency`, `.token`, `.report_token`, `.route` and
-//! `.last_route`), and the statements about them in the simple and the extended query protocol.
+//! The session settings that the router implements (`synapsedb.consistency`, `.token`, `.report_token`, `.route`,
+//! `.last_route` and `.commit_scope`), and the statements about them in the simple and the extended query protocol.
 //!
 //! SET and RESET are forwarded, so that the server checks them like any other. SHOW is rewritten to a query that
 //! returns the router's value. For a prepared SHOW the server receives a placeholder with the same columns, and each
@@ -16,6 +16,7 @@ use synapsedb_pg::sql::statement::{self, OwnSetting, OwnStatement};
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use super::Session;
+use super::commit_scope::parse_scope;
 use super::split::Hint;
 use super::startup_settings::StartupSettings;
 use super::statements::{Statement, StatementInfo};
@@ -34,6 +35,8 @@ pub(super) enum SettingValue {
     Token(VersionVector),
     ReportToken(bool),
     Route(Hint),
+    /// A valid commit scope, which the server session stores.
+    CommitScope,
 }
 
 /// Why one of the router's settings cannot take a value. Clients receive it with SQLSTATE 22023.
@@ -49,6 +52,10 @@ pub(crate) enum SettingError {
     Token(String),
     #[error("invalid value for parameter \"synapsedb.report_token\": \"{0}\" (expected on or off)")]
     ReportToken(String),
+    #[error(
+        "invalid value for parameter \"synapsedb.commit_scope\": \"{0}\" (expected local, majority or all)"
+    )]
+    CommitScope(String),
     #[error("parameter \"synapsedb.last_route\" cannot be changed")]
     LastRoute,
     #[error(
@@ -83,6 +90,7 @@ pub(super) fn parse_value(setting: OwnSetting, value: &str) -> Result<SettingVal
         },
         OwnSetting::LastRoute => Err(SettingError::LastRoute),
         OwnSetting::Route => Hint::parse(value).map(SettingValue::Route),
+        OwnSetting::CommitScope => parse_scope(value).map(|_| SettingValue::CommitScope),
     }
 }
 
@@ -104,6 +112,10 @@ impl Session {
                 }
                 lead.push_str(&format!("{}=", server.node()));
                 format!("{} || pg_catalog.pg_current_wal_insert_lsn()", quote::literal(&lead))
+            }
+            OwnSetting::CommitScope => {
+                let value = "pg_catalog.current_setting('synapsedb.commit_scope', true)";
+                format!("coalesce(nullif(pg_catalog.lower({value}), ''), 'local')")
             }
             OwnSetting::LastRoute => quote::literal(&self.last_route(server)) + "::text",
             OwnSetting::Route => {
@@ -167,6 +179,7 @@ impl Session {
                 SettingValue::Token(token) => self.reading.must_see(&token),
                 SettingValue::ReportToken(reports) => self.token_report.set_enabled(reports),
                 SettingValue::Route(hint) => self.set_hint(Some(hint))?,
+                SettingValue::CommitScope => {}
             },
         }
         Ok(())
@@ -307,10 +320,7 @@ impl Forwarder<'_, '_> {
         self.splice.drop(self.at, self.at + HEADER_BYTES + length);
         put_message(self.splice.output(), b'Q', &[sql.as_ref(), b"\0"]);
         self.at += HEADER_BYTES + length;
-        self.session.unnamed.clear();
-        self.server.unnamed = None;
-        self.session.inbox.set_batch_open(false);
-        self.server.expected.query();
+        self.session.query_sent(self.server);
     }
 
     /// Takes a Parse of the unnamed statement. Whether a stand-in goes on in its place.

@@ -1,5 +1,5 @@
-//! Extracts the router's own settings from a startup packet. Servers do not need them, and packets that differ only in
-//! these settings become equal.
+//! Extracts the router's own settings from a startup packet. Servers need only the commit scope, so packets that differ
+//! only in the other settings become equal.
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::statement::OwnSetting;
@@ -9,6 +9,7 @@ use super::split::Hint;
 use crate::config::Endpoint;
 use crate::servers::baseline::Parameters;
 use crate::servers::session_entry::Route;
+use crate::servers::settings::{COMMIT_SCOPE, INITIAL_COMMIT_SCOPE};
 use crate::wire::messages::Failure;
 
 /// Settings with their values, as they stood in the packet.
@@ -32,6 +33,12 @@ pub(crate) fn take(parameters: &mut Parameters) -> StartupSettings {
         }
         (None, _) => true,
     });
+    let scope = startup_settings.iter().rfind(|(setting, _)| *setting == OwnSetting::CommitScope);
+    if let Some((_, scope)) = scope {
+        let scope = if scope.is_empty() { "local".to_owned() } else { scope.to_ascii_lowercase() };
+        let names = [COMMIT_SCOPE, INITIAL_COMMIT_SCOPE];
+        parameters.extend(names.map(|name| (name.to_owned(), scope.clone())));
+    }
     startup_settings
 }
 
@@ -107,7 +114,8 @@ pub(crate) fn check(startup_settings: &StartupSettings, endpoint: Endpoint) -> R
             Ok(
                 SettingValue::Consistency(_)
                 | SettingValue::Token(_)
-                | SettingValue::ReportToken(_),
+                | SettingValue::ReportToken(_)
+                | SettingValue::CommitScope,
             ) => None,
             Err(why) => Some(why),
         });
@@ -134,7 +142,8 @@ pub(crate) fn place(
             Ok(
                 SettingValue::Consistency(_)
                 | SettingValue::Token(_)
-                | SettingValue::ReportToken(_),
+                | SettingValue::ReportToken(_)
+                | SettingValue::CommitScope,
             )
             | Err(_) => None,
         }

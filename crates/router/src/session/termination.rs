@@ -63,6 +63,9 @@ impl Session {
                     Box::pin(self.stopped(StopReason::Violation(failure), checkout)).await
                 }
             },
+            StopReason::GlobalCommit(commit) => {
+                Box::pin(self.commit_globally(commit, checkout)).await
+            }
             StopReason::MustCatchUp => match self.catch_up(&checkout).await {
                 Ok(()) => Ok(Some(checkout)),
                 Err(ended) => {
@@ -173,7 +176,7 @@ impl Session {
         self.active = false;
         self.traits = Flags::default();
         self.prepared.clear_used();
-        (self.marking, self.wrapper, self.warnings) = Default::default();
+        (self.marking, self.wrapper, self.warnings, self.scope) = Default::default();
         self.entry.stalled.set(None);
         self.entry.current.borrow_mut().take();
         if self.baseline.dedicated.is_none() {

@@ -50,7 +50,7 @@ impl TokenReport {
     }
 
     /// Tells the client its token, and that the server is ready.
-    fn send(&mut self, token: &VersionVector, out: &mut Vec<u8>) {
+    pub(super) fn send(&mut self, token: &VersionVector, out: &mut Vec<u8>) {
         if !self.kept_ready {
             return;
         }

@@ -2,6 +2,9 @@
 //!
 //! The query string is sent unchanged. The server's last CommandComplete is withheld until the commit has succeeded,
 //! which is when the server would have sent it.
+//!
+//! If the commit scope may be global, the wrapper does not commit by itself. It *resubmits* the COMMIT as the client's
+//! next request, which is then intercepted like any other.
 
 use synapsedb_pg::wire::backend;
 
@@ -19,6 +22,19 @@ pub(super) struct Wrapper {
     unsent_end: Option<&'static str>,
     /// The last CommandComplete, and the ParameterStatus messages after it.
     withheld: Vec<u8>,
+    /// How the request in progress continues if it leaves a transaction block open.
+    resubmission: Option<Resubmission>,
+    /// The resubmitted Query, until the client is between two messages.
+    unsent_query: Option<Vec<u8>>,
+}
+
+/// The commit that follows a request as a separate Query.
+#[derive(Debug)]
+pub(super) struct Resubmission {
+    /// The statement that was cut off the client's query string. Without one, a hidden COMMIT follows.
+    pub(super) statement: Option<Vec<u8>>,
+    /// The router began the block before the request, and must roll it back if the request fails.
+    pub(super) is_hidden_block: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,14 +43,57 @@ enum Phase {
     Inactive,
     /// The server responds to the client's request.
     Running,
+    /// Like `Running`, but the server would not delay the last CommandComplete until the commit.
+    Passing,
     /// The server responds to the statement that ends the block.
     Ending,
+    /// Like `Ending`, but the statement is the client's.
+    EndingVisibly,
 }
 
 impl Wrapper {
     /// BEGIN was sent, and the client's request follows.
     pub(super) fn start(&mut self) {
         self.phase = Phase::Running;
+    }
+
+    /// Starts a request whose commit is resubmitted.
+    pub(super) fn start_resubmitting(&mut self, resubmission: Resubmission, is_query: bool) {
+        let withholds = is_query && resubmission.statement.is_none();
+        self.phase = if withholds { Phase::Running } else { Phase::Passing };
+        self.resubmission = Some(resubmission);
+    }
+
+    /// Whether the request in progress will be followed by a resubmitted commit.
+    pub(super) fn will_resubmit(&self) -> bool {
+        self.resubmission.is_some()
+    }
+
+    /// Whether the request in progress runs in a hidden block because of the commit scope.
+    pub(super) fn is_hidden_for_scope(&self) -> bool {
+        self.resubmission.as_ref().is_some_and(|resubmission| resubmission.is_hidden_block)
+    }
+
+    /// Whether the resubmitted Query must precede the client's next message.
+    pub(super) fn must_resubmit(&self) -> bool {
+        self.unsent_query.is_some()
+    }
+
+    /// Takes the server's ReadyForQuery. Returns whether the commit is resubmitted, so that the client must not see it.
+    pub(super) fn resubmits_after(&mut self, status: u8) -> bool {
+        let Some(Resubmission { statement, is_hidden_block }) = self.resubmission.take() else {
+            return false;
+        };
+        if status != b'T' {
+            if !is_hidden_block {
+                self.phase = Phase::Inactive;
+            }
+            return false;
+        }
+        self.phase = if statement.is_some() { Phase::EndingVisibly } else { Phase::Ending };
+        let text = statement.as_deref().unwrap_or(b"commit");
+        put_message(self.unsent_query.insert(Vec::new()), b'Q', &[text, b"\0"]);
+        true
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -47,7 +106,7 @@ impl Wrapper {
 
     /// Takes the server's ReadyForQuery. Returns whether the block is still open, so that the client must not see it.
     pub(super) fn continues_after(&mut self, status: u8) -> bool {
-        if !self.is_active() || status == b'I' {
+        if matches!(self.phase, Phase::Inactive | Phase::EndingVisibly) || status == b'I' {
             self.phase = Phase::Inactive;
             return false;
         }
@@ -81,9 +140,13 @@ impl Wrapper {
     }
 
     /// Queues the end of the hidden block once it is due and the client is between two messages.
-    pub(super) fn send_end(&mut self, inbox: &InputBuffer, server: &mut Connection) {
+    pub(super) fn send_end(&mut self, inbox: &mut InputBuffer, server: &mut Connection) {
+        if let Some(query) = self.unsent_query.take_if(|_| !inbox.is_passing()) {
+            inbox.push_front(query);
+        }
         if let Some(sql) = self.unsent_end.take_if(|_| !inbox.is_passing()) {
             put_message(&mut server.unsent, b'Q', &[sql.as_bytes(), b"\0"]);
+            server.unnamed = None;
         }
     }
 }

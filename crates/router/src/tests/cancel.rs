@@ -50,3 +50,21 @@ async fn a_late_cancel_request_does_not_hit_the_next_client() {
     other.batch_execute("select pg_sleep(1)").await.unwrap();
     running.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deadlock_victim_receives_40p01_once() {
+    let server = Server::start();
+    let running = start(config(), &[server.address()], Some(1));
+    let client = running.connect(Endpoint::Write).await;
+    client.batch_execute("begin; savepoint s").await.unwrap();
+    let pid = backend_pid(&client).await as u32;
+    running.handle.expect_deadlock(node(1), pid, "The cycle.".to_owned());
+    let cancel = "rollback to s; select pg_cancel_backend(pg_backend_pid()), pg_sleep(60)";
+    let error = client.batch_execute(cancel).await.unwrap_err();
+    assert_eq!(code(&error), Some(&SqlState::T_R_DEADLOCK_DETECTED));
+    assert_eq!(error.as_db_error().unwrap().detail(), Some("The cycle."));
+    let error = client.batch_execute(cancel).await.unwrap_err();
+    assert_eq!(code(&error), Some(&SqlState::QUERY_CANCELED));
+    drop(client);
+    running.end().await;
+}

@@ -99,6 +99,7 @@ fn start_with(
         local: Some(LocalServer { control, socket: None, reserved: None, admin: None }),
         peers: None,
         replication: None,
+        transactions: None,
         tls: Some(files.clone()),
         authorities: tls::authorities(cluster.file.path()).unwrap(),
         read_again: Box::new(move || {

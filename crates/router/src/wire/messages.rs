@@ -53,6 +53,18 @@ impl Failure {
     }
 }
 
+/// An ErrorResponse that ends a statement.
+pub(crate) fn error(
+    sqlstate: &str,
+    message: &str,
+    detail: Option<&str>,
+    hint: Option<&str>,
+) -> Bytes {
+    let mut buffer = BytesMut::new();
+    wire::error_response(&mut buffer, "ERROR", sqlstate, message, detail, hint);
+    buffer.freeze()
+}
+
 /// Appends a message whose body is `parts`.
 pub(crate) fn put_message(buffer: &mut Vec<u8>, tag: u8, parts: &[&[u8]]) {
     let length: usize = parts.iter().map(|part| part.len()).sum();

@@ -29,24 +29,28 @@ const PORTALS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct MarkerState {
     /// A statement that may write was sent since the session was last idle outside a transaction block.
-    wrote: bool,
+    pub(super) wrote: bool,
     /// A complete request without a response may begin or end a transaction block.
     has_pending_control: bool,
+    /// An extended-protocol statement that may commit was sent since the last request had its response.
+    may_have_committed: bool,
     /// The next request waits until a second connection has opened a bracket.
     pub(crate) awaits_bracket: bool,
-    batch: Batch,
+    pub(super) batch: Batch,
     portals: Vec<Portal>,
 }
 
 /// The extended-protocol messages since the last Sync.
 #[derive(Debug, Default)]
-struct Batch {
+pub(super) struct Batch {
     /// Whether a transaction block is open after them, if they begin or end one.
-    in_block: Option<bool>,
+    pub(super) in_block: Option<bool>,
+    /// The router has begun that block, to keep a routine from committing.
+    pub(super) is_hidden_block: bool,
     bound: bool,
-    executed: bool,
+    pub(super) executed: bool,
     /// The last Execute started COPY FROM STDIN, whose data has not ended.
-    copies_in: bool,
+    pub(super) copies_in: bool,
 }
 
 /// A portal whose execution changes the transaction state or starts COPY FROM STDIN.
@@ -74,13 +78,35 @@ impl MarkerState {
         self.batch.copies_in = false;
     }
 
+    /// Whether the open batch runs in a block that the client has not begun.
+    pub(crate) fn is_hidden_block(&self) -> bool {
+        self.batch.is_hidden_block
+    }
+
+    /// The wrapper takes over the batch's transaction, which will have ended before the client's next request.
+    pub(super) fn end_hidden_block(&mut self) {
+        (self.batch.in_block, self.batch.is_hidden_block) = (Some(false), false);
+    }
+
+    /// Whether an extended-protocol statement in progress may have committed.
+    pub(crate) fn may_have_committed(&self) -> bool {
+        self.may_have_committed
+    }
+
+    /// The router has ended the transaction itself.
+    pub(crate) fn ended(&mut self, is_chained: bool) {
+        self.batch = Batch { in_block: Some(is_chained), ..Batch::default() };
+        self.may_have_committed = false;
+        self.portals.clear();
+    }
+
     /// The last outstanding ReadyForQuery has arrived.
     pub(crate) fn responded(&mut self, status: u8, is_batch_open: bool) {
         self.has_pending_control = false;
         if is_batch_open {
             return;
         }
-        self.batch = Batch::default();
+        (self.batch, self.may_have_committed) = (Batch::default(), false);
         if status == b'I' {
             self.wrote = false;
             self.portals.clear();
@@ -97,7 +123,7 @@ impl Session {
     }
 
     /// Whether a statement with these traits may write.
-    fn may_write(&self, traits: Flags) -> bool {
+    pub(super) fn may_write(&self, traits: Flags) -> bool {
         traits.has(WROTE)
             || self.hides_write()
             || self.worker.markers.may_queries_write(&self.account.database)
@@ -144,6 +170,16 @@ impl Session {
     }
 }
 
+/// Whether a single statement with these traits is COMMIT, END or PREPARE TRANSACTION.
+pub(super) fn ends_with_changes(traits: Flags) -> bool {
+    traits.has(Flags::COMMITS) || traits.has(Flags::END) && traits.has(Flags::WRITES)
+}
+
+/// The shape of a prepared statement whose text is unknown.
+pub(super) fn unknown_shape() -> Shape {
+    Shape { runs_routine: true, ..Shape::default() }
+}
+
 /// The shape of a prepared statement, as far as the extended protocol needs it.
 pub(super) fn prepared_shape<'a>(traits: Flags, text: impl FnOnce() -> &'a [u8]) -> Shape {
     if traits.has(Flags::UTILITY) && traits.has(WROTE) {
@@ -167,7 +203,7 @@ impl Forwarder<'_, '_> {
         if !ends && (in_block == Some(true) || !writes && !executed) {
             return Plan::Nothing;
         }
-        let is_commit = seen.has(Flags::COMMITS) && !seen.has(Flags::SEVERAL) && !is_opaque;
+        let is_commit = ends_with_changes(seen) && !seen.has(Flags::SEVERAL) && !is_opaque;
         let shape = if is_commit { Shape::default() } else { Shape::of(text) };
         let commits = if is_opaque { Commits::Explicitly } else { shape.commits };
         if commits == Commits::Nothing && !is_commit && !executed {
@@ -231,6 +267,7 @@ impl Forwarder<'_, '_> {
         }
         self.session.marking.wrote |= self.session.may_write(traits);
         self.session.marking.batch.bound = true;
+        self.session.marking.may_have_committed |= shape.commits == Commits::Internally;
         true
     }
 
@@ -252,7 +289,15 @@ impl Forwarder<'_, '_> {
         let portal = marking.portals.iter().find(|portal| *portal.name == *name);
         let (traits, copies_in) =
             portal.map_or((Flags::default(), false), |portal| (portal.traits, portal.copies_in));
-        if traits.has(Flags::COMMITS) && marking.wrote && self.session.marks_endpoint() {
+        if traits.has(Flags::END) && self.session.may_be_global() {
+            // A probe must not send a Sync here.
+            self.session.inbox.set_batch_open(true);
+            if !self.intercept_commit(traits) {
+                return false;
+            }
+        }
+        let marking = &self.session.marking;
+        if ends_with_changes(traits) && marking.wrote && self.session.marks_endpoint() {
             // In a failed transaction the marker would raise an error, and the server would skip the COMMIT.
             if self.is_busy() {
                 return false;
@@ -264,8 +309,9 @@ impl Forwarder<'_, '_> {
         let batch = &mut self.session.marking.batch;
         (batch.executed, batch.copies_in) = (!traits.has(Flags::END), copies_in);
         if traits.has(CONTROL) {
-            batch.in_block = Some(traits.has(Flags::BEGIN));
+            (batch.in_block, batch.is_hidden_block) = (Some(traits.has(Flags::BEGIN)), false);
         }
+        self.session.marking.may_have_committed |= traits.has(Flags::END);
         true
     }
 
@@ -299,7 +345,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// Whether a transaction block is open at the current message, unless an error makes the server skip it.
-    fn is_in_block(&self) -> Option<bool> {
+    pub(super) fn is_in_block(&self) -> Option<bool> {
         let marking = &self.session.marking;
         let is_known = !marking.has_pending_control || !self.is_busy();
         marking.batch.in_block.or(is_known.then_some(self.server.status != b'I'))
@@ -317,14 +363,14 @@ impl Forwarder<'_, '_> {
     }
 
     /// Inserts a Query whose response is hidden. No other request may be in progress.
-    fn prelude(&mut self, sql: &str) {
+    pub(super) fn prelude(&mut self, sql: &str) {
         put_message(self.splice.output_at(self.at), b'Q', &[sql.as_bytes(), b"\0"]);
         self.server.unnamed = None;
         self.server.expected.prelude();
     }
 
     /// Inserts a statement into the batch, and leaves nothing of it on the connection.
-    fn run_once(&mut self, sql: &str) {
+    pub(super) fn run_once(&mut self, sql: &str) {
         let out = self.splice.output_at(self.at);
         put_message(out, b'C', &[b"S", NAME, b"\0"]);
         put_message(out, b'P', &[NAME, b"\0", sql.as_bytes(), b"\0\0\0"]);

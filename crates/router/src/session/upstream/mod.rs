@@ -2,17 +2,17 @@
 //! connection lacks, and records the responses and session state that each message will cause.
 
 mod endpoint_marker;
+mod interception;
 mod outcome_marker;
 mod prepare;
 
 use std::rc::Rc;
 
 use bytes::BufMut as _;
-use synapsedb_pg::sql::commits::Shape;
 use synapsedb_pg::sql::traits::Flags;
 
 pub(super) use self::endpoint_marker::MarkerState;
-use self::endpoint_marker::{Plan, prepared_shape};
+use self::endpoint_marker::{Plan, prepared_shape, unknown_shape};
 use super::statements::{self, NAME_PREFIX, Statement};
 use super::{Session, router_settings};
 use crate::servers::account::add;
@@ -60,15 +60,19 @@ pub(super) fn take<'a>(
     while up.at < data.len() {
         let passed = up.session.inbox.pass(data.len() - up.at);
         if passed > 0 {
+            if up.session.scope.drops_input {
+                up.splice.drop(up.at, up.at + passed);
+                up.session.scope.drops_input = up.session.inbox.is_passing();
+            }
             up.at += passed;
             continue;
         }
-        if up.session.pacing.holds_back(up.server) {
+        if up.session.holds_back(up.server) {
             break;
         }
         let Some((tag, length)) = header(&data[up.at..])? else { break };
         match up.message(tag, length)? {
-            Step::Next => {}
+            Step::Next => up.session.scope.probe = None,
             Step::More => break,
             Step::Terminate => {
                 terminated = true;
@@ -98,6 +102,12 @@ pub(super) struct Forwarder<'a, 'b> {
 
 impl<'a> Forwarder<'a, '_> {
     fn message(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
+        if self.session.scope.is_skipping {
+            if !matches!(tag, b'S' | b'X') {
+                return Ok(self.drop_message(length));
+            }
+            self.session.scope.is_skipping = false;
+        }
         // Only the data of its COPY may come between a wrapped request and the end of the wrapper.
         let is_data = matches!(tag, b'd' | b'c' | b'f');
         if self.session.wrapper.is_active() && !is_data && self.is_busy() {
@@ -143,15 +153,15 @@ impl<'a> Forwarder<'a, '_> {
             }
             b'F' => {
                 // A FunctionCall commits like the query that calls the function.
+                if let Some(step) = self.intercept_query(Some(b"select"), Flags::CALLS, length) {
+                    return Ok(step);
+                }
                 let plan = self.plan_query(b"select", Flags::CALLS, false);
                 if plan == Plan::Wait {
                     return Ok(self.wait());
                 }
                 self.precede_query(plan, false);
-                self.fence();
-                self.server.expected.query();
-                self.session.traits = self.session.traits.with(ANYTHING);
-                Ok(self.pass(length))
+                Ok(self.pass_function_call(length))
             }
             b'c' | b'f' => {
                 self.session.marking.copy_ended();
@@ -164,6 +174,13 @@ impl<'a> Forwarder<'a, '_> {
             b'X' => Ok(Step::Terminate),
             other => Err(violation(format!("invalid frontend message type {other}"))),
         }
+    }
+
+    fn pass_function_call(&mut self, length: usize) -> Step {
+        self.fence();
+        self.server.expected.query();
+        self.session.traits = self.session.traits.with(ANYTHING);
+        self.pass(length)
     }
 
     fn execute(&mut self, length: usize) -> Step {
@@ -196,8 +213,11 @@ impl<'a> Forwarder<'a, '_> {
     }
 
     fn query(&mut self, length: usize) -> Result<Step, Failure> {
-        if length > self.session.worker.query_bytes_max() {
+        if length > self.session.worker.query_bytes_max() && !self.examines_long_query(length) {
             self.too_long();
+            if let Some(step) = self.intercept_query(None, ANYTHING, length) {
+                return Ok(step);
+            }
             let head = &self.data[self.at + HEADER_BYTES..];
             let plan = self.plan_query(&head[..head.len().min(length)], ANYTHING, true);
             if plan == Plan::Wait {
@@ -208,7 +228,9 @@ impl<'a> Forwarder<'a, '_> {
             let Some(body) = self.body(length) else { return Ok(Step::More) };
             let text = body.strip_suffix(b"\0").unwrap_or(body);
             let (seen, before) = (self.session.worker.traits(text), self.session.traits);
-            self.session.note_text(text, seen);
+            // A hidden COMMIT must not make the transaction look as if it had run a utility statement.
+            let is_hidden = self.session.wrapper.is_ending();
+            self.session.note_text(text, if is_hidden { Flags::END } else { seen });
             if let Some(sql) = self.session.refusal(|| text, seen) {
                 self.replace_query(&sql, length);
                 return Ok(Step::Next);
@@ -225,6 +247,9 @@ impl<'a> Forwarder<'a, '_> {
                 return Ok(self.wait());
             }
             let is_opaque = self.session.reads_differently(seen);
+            if let Some(step) = self.intercept_query((!is_opaque).then_some(text), seen, length) {
+                return Ok(step);
+            }
             let plan = (!self.resolves_query(seen, before))
                 .then(|| self.plan_query(text, seen, is_opaque));
             if plan == Some(Plan::Wait) {
@@ -242,11 +267,7 @@ impl<'a> Forwarder<'a, '_> {
         }
         self.fence();
         self.session.requests.query();
-        // A Query drops the unnamed statement.
-        self.session.unnamed.clear();
-        self.server.unnamed = None;
-        self.session.inbox.set_batch_open(false);
-        self.server.expected.query();
+        self.session.query_sent(self.server);
         add(&self.session.account.counters.queries, 1);
         Ok(self.pass(length))
     }
@@ -333,7 +354,7 @@ impl<'a> Forwarder<'a, '_> {
             return Ok(self.wait());
         }
         let Some(statement) = self.session.prepared.get(name).cloned() else {
-            if !self.mark_bind(portal, Flags::CALLS, Shape::default()) {
+            if !self.mark_bind(portal, Flags::CALLS, unknown_shape()) {
                 return Ok(self.wait());
             }
             self.refuse_our_names(name)?;
@@ -405,9 +426,11 @@ impl<'a> Forwarder<'a, '_> {
     /// Binds the unnamed statement; the names are so many bytes of the message's body.
     fn bind_unnamed(&mut self, portal: &[u8], length: usize, names: usize) -> Step {
         let traits = self.session.unnamed.traits();
-        let shape = prepared_shape(traits, || self.session.unnamed.text());
-        // The text of a very long statement is not kept.
-        let known = if self.session.unnamed.body().is_empty() { Flags::CALLS } else { traits };
+        let (known, shape) = match self.session.unnamed.body().is_empty() {
+            // The text of a very long statement is not kept.
+            true => (Flags::CALLS, unknown_shape()),
+            false => (traits, prepared_shape(traits, || self.session.unnamed.text())),
+        };
         if !self.mark_bind(portal, known, shape) {
             return self.wait();
         }

@@ -51,13 +51,19 @@ impl Forwarder<'_, '_> {
 
     /// A Bind of a statement with these traits comes.
     /// Returns false if it must wait for earlier responses.
-    pub(super) fn mark_bind(&mut self, portal: &[u8], mut traits: Flags, shape: Shape) -> bool {
-        if !self.precede_bind(traits, shape) {
+    pub(super) fn mark_bind(&mut self, portal: &[u8], mut traits: Flags, mut shape: Shape) -> bool {
+        if traits.has(Flags::SEVERAL) {
+            // A prepared statement is one statement: this END closes BEGIN ATOMIC.
+            traits.remove(Flags::END.with(Flags::COMMITS));
+        }
+        if !self.intercept_bind(traits, &mut shape) || !self.precede_bind(traits, shape) {
             return false;
         }
         let is_first = self.session.requests.bind(traits);
         // A portal with a name would outlive the marker's, which has none.
-        let commits = traits.has(Flags::COMMITS) && portal.is_empty();
+        // If the commit scope may be global, no marker may precede the probe, which waits for the Execute.
+        let commits =
+            traits.has(Flags::COMMITS) && portal.is_empty() && !self.session.may_be_global();
         let failed = self.server.status == b'E';
         let releases = self.session.traits.has(Flags::MAY_RELEASE);
         let settled = self.server.expected.is_settled();
@@ -81,6 +87,12 @@ impl Forwarder<'_, '_> {
 
     /// A Sync comes. Returns false if it must wait for earlier responses.
     pub(super) fn mark_sync(&mut self) -> bool {
+        let Some(is_intercepted) = self.intercept_sync() else { return false };
+        if is_intercepted {
+            self.end_batch();
+            self.session.requests.sync(false);
+            return true;
+        }
         let Some(commits) = self.sync_commits() else { return false };
         let settled = self.server.expected.is_settled();
         let session = &self.session;
@@ -104,6 +116,7 @@ impl Forwarder<'_, '_> {
         session.traits.has(WROTE)
             && !session.requests.is_marked()
             && !session.pacing.is_on_reader()
+            && !session.wrapper.is_ending()
             && !session.keeps_server()
             && session.worker.markers.resolves
             && session.worker.markers.may_mark(&session.account.database)

@@ -1,0 +1,156 @@
+//! Tracks whether a session's `synapsedb.commit_scope` may be other than `local`, and words the related errors.
+//!
+//! The server session stores the value, so SET LOCAL, savepoints, RESET and role defaults behave as for any parameter.
+//! The router only tracks whether the value *may* be global. If so, it reads the value with a *probe* before each
+//! commit (see `upstream::interception`). The markers fail if the router has missed a change.
+
+use bytes::Bytes;
+use synapsedb_core::two_phase::Scope;
+use synapsedb_pg::sql::traits::Flags;
+
+use super::Session;
+use super::router_settings::SettingError;
+use crate::servers::connection::{self, Connection};
+use crate::servers::settings::{COMMIT_SCOPE, is_local_scope};
+use crate::wire::messages::{self, error_field};
+
+pub(super) const USE_LOCAL: &str =
+    "Run SET LOCAL synapsedb.commit_scope = 'local' first to commit without a vote.";
+pub(super) const USE_LOCAL_SESSION: &str =
+    "Run SET synapsedb.commit_scope = 'local' by itself first to commit without a vote.";
+/// The invalid boolean with which the markers fail.
+const MISSED: &str = "\"synapsedb.commit_scope is not local\"";
+
+/// Parses a value of `synapsedb.commit_scope`; `None` is `local`.
+///
+/// # Errors
+/// The value is invalid.
+pub(super) fn parse_scope(value: &str) -> Result<Option<Scope>, SettingError> {
+    match value.to_ascii_lowercase().as_str() {
+        "majority" => Ok(Some(Scope::Majority)),
+        "all" => Ok(Some(Scope::All)),
+        local if is_local_scope(local) => Ok(None),
+        _ => Err(SettingError::CommitScope(value.to_owned())),
+    }
+}
+
+/// The result of a probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Probe {
+    /// The transaction has failed, so the scope is unknown.
+    Failed,
+    Local,
+    Global {
+        value: String,
+        has_written: bool,
+    },
+}
+
+/// An intercepted statement that ends a write transaction in a global scope. It is the first message of the input.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Commit {
+    /// The traits of the statement: COMMIT, COMMIT AND CHAIN or PREPARE TRANSACTION.
+    pub(super) traits: Flags,
+    /// Whether the transaction is a block, rather than an implicit transaction.
+    pub(super) in_block: bool,
+}
+
+/// The state of the commit scope on the session's current server connection.
+#[derive(Debug, Default)]
+pub(super) struct ScopeState {
+    /// The session's value was not `local` when the state was last determined.
+    is_global: bool,
+    /// RESET selects a scope other than `local`.
+    pub(super) resets_to_global: bool,
+    is_probing: bool,
+    /// The result of the probe that precedes the client's next message.
+    pub(super) probe: Option<Probe>,
+    pub(super) commit: Option<Commit>,
+    /// The router has just responded to a commit itself.
+    pub(super) has_responded: bool,
+    /// A commit by Execute has failed, so the router skips the client's messages up to the next Sync.
+    pub(super) is_skipping: bool,
+    /// The rest of the current client message is dropped.
+    pub(super) drops_input: bool,
+}
+
+impl ScopeState {
+    /// For a connection whose settings are known.
+    pub(super) fn of(server: &Connection) -> Self {
+        let value = server.applied.get(COMMIT_SCOPE);
+        let is_global = value.map_or(server.starts_global, |value| !is_local_scope(value));
+        Self { is_global, resets_to_global: server.starts_global, ..Self::default() }
+    }
+
+    /// For a connection whose settings could not be read.
+    pub(super) fn unknown(server: &Connection) -> Self {
+        Self { is_global: true, ..Self::of(server) }
+    }
+
+    pub(super) fn start_probe(&mut self) {
+        (self.is_probing, self.probe) = (true, None);
+    }
+
+    pub(super) fn is_probing(&self) -> bool {
+        self.is_probing
+    }
+
+    /// Takes the DataRow of a hidden statement. The probe's row is the last.
+    pub(super) fn note_row(&mut self, body: &[u8]) {
+        let row = connection::row(&Bytes::copy_from_slice(body)).unwrap_or_default();
+        let [value, Some(has_written)] = &row[..] else { return };
+        self.probe = Some(match value.clone().filter(|value| !is_local_scope(value)) {
+            Some(value) => Probe::Global { value, has_written: has_written == "t" },
+            None => Probe::Local,
+        });
+    }
+
+    /// Whether the response to the probe has just ended.
+    pub(super) fn finishes_probe(&mut self, server: &Connection) -> bool {
+        if !self.is_probing || !server.expected.is_drained() || server.passing > 0 {
+            return false;
+        }
+        self.is_probing = false;
+        if self.probe.is_none() || server.expected.is_skipping() {
+            self.probe = Some(Probe::Failed);
+        }
+        true
+    }
+}
+
+impl Session {
+    /// Whether a commit on the current server connection may have a scope other than `local`.
+    pub(super) fn may_be_global(&self) -> bool {
+        (self.traits.has(Flags::SETS_SCOPE) || self.may_stay_global())
+            && !self.entry.route.get().guarded
+    }
+
+    /// Whether the scope may be other than `local` after the current transaction.
+    pub(super) fn may_stay_global(&self) -> bool {
+        let may_change = self.scope.resets_to_global || self.traits.has(Flags::SETS_SCOPE);
+        self.scope.is_global || may_change && self.traits.has(Flags::MAY_SET)
+    }
+
+    /// Whether nothing in progress can commit, because the router has not passed on the commit.
+    pub(super) fn withholds_commit(&self) -> bool {
+        let is_stopped = self.scope.is_probing || self.scope.probe.is_some();
+        (is_stopped || self.wrapper.will_resubmit()) && !self.marking.may_have_committed()
+    }
+}
+
+/// The error that replaces a server's ErrorResponse whose real cause is the commit scope.
+pub(super) fn explain(session: &Session, body: &[u8]) -> Option<Bytes> {
+    let is_hidden = session.wrapper.is_hidden_for_scope() || session.marking.is_hidden_block();
+    let (message, hint) = match error_field(body, b'C')? {
+        "2D000" if is_hidden => (
+            "a procedure or DO block cannot end a transaction unless synapsedb.commit_scope is \"local\"",
+            USE_LOCAL_SESSION,
+        ),
+        "22P02" if error_field(body, b'M')?.contains(MISSED) => (
+            "cannot commit because synapsedb.commit_scope was changed in a way that the router cannot detect",
+            "Set the scope with SET or SET LOCAL in a statement of the client.",
+        ),
+        _ => return None,
+    };
+    Some(messages::error("0A000", message, Some("The transaction was rolled back."), Some(hint)))
+}

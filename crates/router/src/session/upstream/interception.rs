@@ -1,0 +1,289 @@
+//! Intercepts every commit of a session whose commit scope may be global.
+//!
+//! Every write transaction is made to end with a COMMIT of its own: the wrapper resubmits one after an autocommit
+//! request, or the one that was cut off the end of a query string. That COMMIT waits for a probe. It then continues as
+//! usual if the scope is `local` or nothing was written, and is passed to `global_commit` otherwise. A request that
+//! commits at any other point is refused unless the scope is `local`.
+
+use synapsedb_pg::sql::commits::{CommitPoint, Shape};
+use synapsedb_pg::sql::traits::{Flags, mentions_commit_scope};
+
+use super::endpoint_marker::{Plan, ends_with_changes};
+use super::{Forwarder, NAMES_BYTES_MAX, Step};
+use crate::servers::account::add;
+use crate::session::commit_scope::{Commit, Probe, USE_LOCAL_SESSION};
+use crate::session::router_settings::raise;
+use crate::session::statements;
+use crate::session::wrapper::Resubmission;
+use crate::wire::messages::{HEADER_BYTES, put_message, second_text};
+
+const PROBE: &str = include_str!("../scope_probe.sql");
+/// A Query up to this size is buffered and examined even if it exceeds `router.query_bytes_max`.
+const QUERY_BYTES_MAX: usize = 16 << 20;
+
+impl Forwarder<'_, '_> {
+    /// Whether a Query that exceeds `router.query_bytes_max` is examined nevertheless.
+    pub(super) fn examines_long_query(&mut self, length: usize) -> bool {
+        if !self.session.may_be_global() && mentions_commit_scope(self.head(length)) {
+            self.session.traits = self.session.traits.with(Flags::SETS_SCOPE);
+        }
+        self.session.may_be_global() && length <= QUERY_BYTES_MAX
+    }
+
+    /// Handles a Query, or a FunctionCall as the equivalent query. Returns `None` if the message continues as usual.
+    /// `text` is `None` if it is too long, or if the server reads it differently.
+    pub(super) fn intercept_query(
+        &mut self,
+        text: Option<&[u8]>,
+        seen: Flags,
+        length: usize,
+    ) -> Option<Step> {
+        if !self.session.may_be_global() {
+            return None;
+        }
+        let Some(in_block) = self.is_in_block() else { return Some(self.wait()) };
+        let in_batch = self.session.inbox.is_batch_open();
+        let is_implicit = in_batch && self.session.marking.batch.executed && !in_block;
+        let is_hidden = self.session.marking.is_hidden_block();
+        self.session.marking.wrote |= text.is_none() || self.session.may_write(seen);
+        let point = match text {
+            Some(text) if !is_implicit && !is_hidden => CommitPoint::of(text, in_block),
+            Some(_) | None => CommitPoint::Elsewhere,
+        };
+        let is_explicit = matches!(point, CommitPoint::Only | CommitPoint::Last { .. });
+        if point == CommitPoint::None || !is_explicit && !self.session.marking.wrote {
+            return None;
+        }
+        if self.is_busy() {
+            return Some(self.wait());
+        }
+        let sets_scope = text.is_some_and(|text| self.sets_scope(text, seen));
+        let text = text.unwrap_or_default();
+        match point {
+            CommitPoint::None => None,
+            CommitPoint::Elsewhere => {
+                let is_open = in_block || is_implicit;
+                // The probe shows the scope of the current transaction only.
+                let may_change = sets_scope || is_open && self.session.may_stay_global();
+                self.refuse_unless_local(may_change || is_hidden, length)
+            }
+            _ if in_batch => self.close_batch(point, length),
+            CommitPoint::Only => (!self.intercept_commit(seen)).then(|| self.wait()),
+            CommitPoint::Last { start, in_block } => {
+                let statement = Some(text[start..].to_vec());
+                let resubmission = Resubmission { statement, is_hidden_block: !in_block };
+                Some(self.wrap_query(&text[..start], seen, resubmission, length))
+            }
+            CommitPoint::AtEnd | CommitPoint::Routine => {
+                if point == CommitPoint::Routine && !sets_scope {
+                    match self.probe() {
+                        None => return Some(self.wait()),
+                        Some(Probe::Local) => return None,
+                        Some(Probe::Failed) => return self.refuse_unless_local(true, length),
+                        Some(Probe::Global { .. }) => {}
+                    }
+                }
+                let resubmission = Resubmission { statement: None, is_hidden_block: true };
+                Some(self.wrap_query(text, seen, resubmission, length))
+            }
+        }
+    }
+
+    /// Handles a Bind before it is sent. Returns false if it must wait.
+    pub(super) fn intercept_bind(&mut self, traits: Flags, shape: &mut Shape) -> bool {
+        // The name of the setting can be a parameter of `set_config`.
+        let mut sets_scope =
+            traits.has(Flags::SETS_UNNAMED) && mentions_commit_scope(self.bind_head());
+        if shape.runs_routine {
+            let name = second_text(self.bind_head()).unwrap_or_default();
+            let named = self.session.prepared.get(name);
+            let text = named.map_or(self.session.unnamed.text(), |one| statements::text(&one.body));
+            sets_scope |= self.sets_scope(text, traits);
+        }
+        if sets_scope {
+            self.session.traits = self.session.traits.with(Flags::SETS_SCOPE);
+        }
+        if !shape.runs_routine || !self.session.may_be_global() {
+            return true;
+        }
+        let Some(in_block) = self.is_in_block() else { return false };
+        if in_block {
+            return true;
+        }
+        let Some(probe) = self.probe() else { return false };
+        if probe != Probe::Failed && (sets_scope || probe != Probe::Local) {
+            // Inside a block, the routine cannot commit.
+            self.run_once("begin");
+            let batch = &mut self.session.marking.batch;
+            (batch.in_block, batch.is_hidden_block) = (Some(true), true);
+            *shape = Shape::default();
+        }
+        true
+    }
+
+    /// Handles a statement that may end the transaction, by Query or Execute. Returns false if it must wait.
+    pub(super) fn intercept_commit(&mut self, traits: Flags) -> bool {
+        if !ends_with_changes(traits) || !self.session.may_be_global() {
+            return true;
+        }
+        match self.probe() {
+            None => false,
+            Some(Probe::Global { has_written: true, .. }) => {
+                let in_block = self.is_in_block() == Some(true);
+                self.session.scope.commit = Some(Commit { traits, in_block });
+                false
+            }
+            Some(Probe::Global { .. } | Probe::Local | Probe::Failed) => true,
+        }
+    }
+
+    /// Keeps a Sync from committing. Returns whether it did; `None` if the Sync must wait for earlier responses.
+    pub(super) fn intercept_sync(&mut self) -> Option<bool> {
+        let marking = &self.session.marking;
+        let is_hidden_block = marking.is_hidden_block();
+        if !self.session.may_be_global()
+            || marking.batch.copies_in
+            || self.server.expected.is_copying()
+        {
+            return Some(false);
+        }
+        let commits = marking.wrote && marking.batch.executed && !self.is_in_block()?;
+        if !commits && !is_hidden_block {
+            return Some(false);
+        }
+        if self.is_busy() {
+            return None;
+        }
+        if !is_hidden_block {
+            // BEGIN adopts the implicit transaction. After an error the server skips it.
+            self.run_once("begin");
+        }
+        self.session.marking.end_hidden_block();
+        let resubmission = Resubmission { statement: None, is_hidden_block };
+        self.session.wrapper.start_resubmitting(resubmission, false);
+        Some(true)
+    }
+
+    /// Drops the current message, including the part that has not arrived yet.
+    pub(super) fn drop_message(&mut self, length: usize) -> Step {
+        let start = self.at;
+        let step = self.pass(length);
+        self.splice.drop(start, self.at);
+        self.session.scope.drops_input = self.session.inbox.is_passing();
+        step
+    }
+
+    /// The scope at the current message; `None` if the message must wait for the probe or for earlier responses.
+    fn probe(&mut self) -> Option<Probe> {
+        if self.session.scope.probe.is_some() || self.is_busy() {
+            return self.session.scope.probe.clone();
+        }
+        let (expected, batch) = (&self.server.expected, &self.session.marking.batch);
+        let has_failed = self.server.status == b'E' && !batch.executed && batch.in_block.is_none();
+        if has_failed || expected.is_skipping() || expected.is_copying() {
+            return Some(Probe::Failed);
+        }
+        self.send_probe();
+        None
+    }
+
+    fn send_probe(&mut self) {
+        self.run_once(PROBE);
+        if self.session.inbox.is_batch_open() {
+            put_message(self.splice.output(), b'H', &[]);
+        } else {
+            put_message(self.splice.output(), b'S', &[]);
+            self.server.expected.hidden_sync();
+        }
+        self.session.retry.forbid();
+        self.session.scope.start_probe();
+    }
+
+    /// Sends the Sync that the client has omitted before a Query, unless the server is going to skip the Query.
+    fn close_batch(&mut self, point: CommitPoint, length: usize) -> Option<Step> {
+        match self.probe() {
+            None => {}
+            Some(Probe::Failed) if point == CommitPoint::Only => return None,
+            Some(Probe::Failed) => return self.refuse_unless_local(true, length),
+            Some(Probe::Local | Probe::Global { .. }) => {
+                self.session.inbox.set_batch_open(false);
+                self.end_batch();
+                self.send_probe();
+            }
+        }
+        Some(self.wait())
+    }
+
+    /// Sends a Query or FunctionCall whose commit is resubmitted.
+    fn wrap_query(
+        &mut self,
+        text: &[u8],
+        seen: Flags,
+        resubmission: Resubmission,
+        length: usize,
+    ) -> Step {
+        let executed = self.executed(text, seen);
+        let text = self.with_server_names(text, &executed);
+        if resubmission.is_hidden_block {
+            self.prelude("begin");
+        }
+        self.session.wrapper.start_resubmitting(resubmission, true);
+        self.precede_query(Plan::Nothing, true);
+        if self.data[self.at] == b'F' {
+            return self.pass_function_call(length);
+        }
+        self.session.requests.query();
+        add(&self.session.account.counters.queries, 1);
+        self.replace_query(text, length);
+        Step::Next
+    }
+
+    /// Replaces a request that cannot be intercepted with an error, unless its scope is certainly `local`.
+    fn refuse_unless_local(&mut self, may_change: bool, length: usize) -> Option<Step> {
+        // In an open batch, the probe also shows whether the server is going to skip the request.
+        if !may_change || self.session.inbox.is_batch_open() {
+            match self.probe() {
+                None => return Some(self.wait()),
+                Some(Probe::Local) if !may_change => return None,
+                Some(Probe::Failed) if self.server.expected.is_skipping() => return None,
+                Some(Probe::Local | Probe::Global { .. } | Probe::Failed) => {}
+            }
+        }
+        if self.session.marking.is_hidden_block() {
+            let resubmission = Resubmission { statement: None, is_hidden_block: true };
+            self.session.wrapper.start_resubmitting(resubmission, true);
+        }
+        let sql = raise(
+            "0A000",
+            "cannot run this query string unless synapsedb.commit_scope is \"local\"",
+            "The string may commit before its end, or the router cannot analyze it. It was not executed.",
+            &format!("Send each transaction as a separate query string. {USE_LOCAL_SESSION}"),
+        );
+        self.session.hides_next_tag = false;
+        self.precede_query(Plan::Nothing, false);
+        self.fence();
+        put_message(self.splice.output_at(self.at), b'Q', &[sql.as_bytes(), b"\0"]);
+        self.session.requests.query();
+        self.session.query_sent(self.server);
+        Some(self.drop_message(length))
+    }
+
+    /// Whether a text may itself select a global scope.
+    fn sets_scope(&self, text: &[u8], seen: Flags) -> bool {
+        let resets = || text.windows(5).any(|word| word.eq_ignore_ascii_case(b"reset"));
+        seen.with(self.session.custom.scope_calls(text)).has(Flags::SETS_SCOPE)
+            || self.session.scope.resets_to_global && seen.has(Flags::MAY_SET) && resets()
+    }
+
+    /// The part of the current message's body that has arrived, up to `length` bytes.
+    fn head(&self, length: usize) -> &[u8] {
+        let body = &self.data[self.at + HEADER_BYTES..];
+        &body[..body.len().min(length)]
+    }
+
+    /// The beginning of the current Bind message's body.
+    fn bind_head(&self) -> &[u8] {
+        let length = self.data[self.at + 1..].first_chunk().copied().map_or(0, u32::from_be_bytes);
+        self.head((length as usize).saturating_sub(4).min(NAMES_BYTES_MAX))
+    }
+}
