@@ -1,0 +1,260 @@
+//! `synapsedb.commit_scope` in the router: every way to commit either takes a vote or is refused, and the client
+//! receives what a server would send.
+
+use synapsedb_dev::client::Server;
+use synapsedb_dev::{Cluster, eventually};
+
+use crate::router_transparency::script::{
+    Part, Step, bind, bind_to, describe, execute, parse, q, raw, run, sync, x,
+};
+use crate::router_transparency::wire::{Wire, cancel};
+use crate::{NOTICED, binary, failover};
+
+const MAJORITY: [(&str, &str); 1] = [("options", "-c synapsedb.commit_scope=majority")];
+const SCHEMA: &str = "create table t (id int primary key);
+    create table child (id int primary key, parent int references t deferrable initially deferred);
+    create procedure add(int) language sql as 'insert into t values ($1)';
+    create procedure add_and_commit(int) language plpgsql as 'begin insert into t values ($1); commit; end'";
+
+async fn cluster() -> Cluster {
+    let cluster = binary().lay_out(3);
+    cluster.switch_split_on();
+    cluster.start().await;
+    failover::pause(&cluster).await;
+    cluster.write_endpoint().sql(SCHEMA).await;
+    cluster.all_show("select count(*) from child", &["0"]).await;
+    cluster
+}
+
+/// The number of transactions that the routers have committed by vote.
+async fn global_commits(cluster: &Cluster) -> f64 {
+    let mut sum = 0.0;
+    for node in cluster.nodes() {
+        sum += node.metric("synapsedb_router_global_commits_total", "outcome=\"committed\"").await;
+    }
+    sum
+}
+
+/// A client that checks each response, and the number of votes that each request takes.
+struct Client<'a> {
+    cluster: &'a Cluster,
+    wire: Wire,
+}
+
+impl<'a> Client<'a> {
+    async fn login(cluster: &'a Cluster, server: &Server, startup: &[(&str, &str)]) -> Self {
+        let (wire, lines) = Wire::login(server, startup).await;
+        assert_eq!(wire.status, b'I', "{lines:?}");
+        Self { cluster, wire }
+    }
+
+    /// `expected` lists the messages, separated by commas. Errors and notices are reduced to their SQLSTATE.
+    async fn expect(&mut self, step: Step, expected: &str, votes: u8) -> String {
+        let before = global_commits(self.cluster).await;
+        let lines = step.on(&mut self.wire).await;
+        let reduce = |line: &String| match line.split_once(" C=") {
+            Some((_, rest)) => format!("{} {}", &line[..1], &rest[..5]),
+            None => line.clone(),
+        };
+        let shown = lines.iter().filter(|line| !line.starts_with(['T', 'S', 'G']));
+        assert_eq!(shown.map(reduce).collect::<Vec<_>>().join(", "), expected, "{lines:?}");
+        assert_eq!(global_commits(self.cluster).await - before, f64::from(votes), "{lines:?}");
+        lines.concat()
+    }
+
+    async fn query(&mut self, sql: &str, expected: &str, votes: u8) -> String {
+        self.expect(q(sql), expected, votes).await
+    }
+
+    /// Checks the scope that SHOW reports, and that a write is committed in that scope.
+    async fn has_scope(&mut self, scope: &str) {
+        self.query("show synapsedb.commit_scope", &format!("D {scope}, C SELECT 1, Z I"), 0).await;
+        let sql = "insert into t select coalesce(max(id), 0) + 1 from t";
+        self.query(sql, "C INSERT 0 1, Z I", u8::from(scope != "local")).await;
+    }
+}
+
+/// Runs each statement by Parse, Bind and Execute, and ends with one Sync.
+fn batch(statements: &[&str]) -> Vec<Part> {
+    let parts = statements.iter().flat_map(|sql| [parse("", sql), bind("", &[]), execute("", 0)]);
+    parts.chain([sync()]).collect()
+}
+
+async fn simple_protocol(client: &mut Client<'_>) {
+    client.query("insert into t values (1)", "C INSERT 0 1, Z I", 1).await;
+    client.query("select count(*) from t", "D 1, C SELECT 1, Z I", 0).await;
+    client.query("begin; select 1; commit", "C BEGIN, D 1, C SELECT 1, C COMMIT, Z I", 0).await;
+    let string = "begin; insert into t values (2); commit;";
+    client.query(string, "C BEGIN, C INSERT 0 1, C COMMIT, Z I", 1).await;
+    client.query(string, "C BEGIN, E 23505, Z E", 0).await;
+    client.query("commit", "C ROLLBACK, Z I", 0).await;
+    let begin = "begin isolation level repeatable read; insert into t values (3)";
+    client.query(begin, "C BEGIN, C INSERT 0 1, Z T", 0).await;
+    client.query("commit and chain", "C COMMIT, Z T", 1).await;
+    client.query("show transaction_isolation", "D repeatable read, C SHOW, Z T", 0).await;
+    client.query("insert into t values (4)", "C INSERT 0 1, Z T", 0).await;
+    client.query("end", "C COMMIT, Z I", 1).await;
+    client
+        .query(
+            "insert into t values (5); insert into t values (5)",
+            "C INSERT 0 1, E 23505, Z I",
+            0,
+        )
+        .await;
+    client.query("insert into child values (1, 99)", "E 23503, Z I", 0).await;
+    client.query("call add(5)", "C CALL, Z I", 1).await;
+    let copy = [raw(b'Q', b"copy t from stdin\0"), raw(b'd', b"6\n"), raw(b'c', b"")];
+    client.expect(x(copy), "C COPY 1, Z I", 1).await;
+    client.query("vacuum t", "C VACUUM, Z I", 0).await;
+}
+
+async fn extended_protocol(client: &mut Client<'_>) {
+    let statements = [parse("add", "insert into t values ($1)"), parse("end", "commit"), sync()];
+    client.expect(x(statements), "1, 1, Z I", 0).await;
+    client.expect(run("add", &["7"]), "2, C INSERT 0 1, Z I", 1).await;
+    let add = |id| [bind("add", &[id]), execute("", 0), sync()];
+    let pipeline = ["8", "8", "9"].into_iter().flat_map(add);
+    let expected = "2, C INSERT 0 1, Z I, 2, E 23505, Z I, 2, C INSERT 0 1, Z I";
+    client.expect(x(pipeline), expected, 2).await;
+    client.query("begin; insert into t values (10)", "C BEGIN, C INSERT 0 1, Z T", 0).await;
+    let commit = [bind_to("p", "end", &[]), describe(b'P', "p"), execute("p", 0), sync()];
+    client.expect(x(commit), "2, n, C COMMIT, Z I", 1).await;
+    let two = ["begin", "insert into t values (11)", "commit", "insert into t values (12)"];
+    let expected = "1, 2, C BEGIN, 1, 2, C INSERT 0 1, 1, 2, C COMMIT, 1, 2, C INSERT 0 1, Z I";
+    client.expect(x(batch(&two)), expected, 2).await;
+    let failing =
+        ["begin", "insert into child values (1, 99)", "commit", "insert into t values (99)"];
+    let expected = "1, 2, C BEGIN, 1, 2, C INSERT 0 1, 1, 2, E 23503, Z I";
+    client.expect(x(batch(&failing)), expected, 0).await;
+    let deferred = batch(&["insert into child values (1, 99)"]);
+    client.expect(x(deferred), "1, 2, C INSERT 0 1, E 23503, Z I", 0).await;
+    client.expect(x(batch(&["call add(13)"])), "1, 2, C CALL, Z I", 1).await;
+    // As libpq does: the server ignores the first Sync.
+    client.wire.send(&x(batch(&["copy t from stdin"])).into_bytes()).await;
+    client.wire.through(b'G').await;
+    client.expect(x([raw(b'd', b"14\n"), raw(b'c', b""), sync()]), "C COPY 1, Z I", 1).await;
+    client.expect(x(batch(&["vacuum t"])), "1, 2, C VACUUM, Z I", 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_kind_of_commit_takes_a_vote_at_every_endpoint() {
+    let cluster = cluster().await;
+    let other_node = [("options", "-c synapsedb.commit_scope=all -c synapsedb.route=node:2")];
+    for (server, startup, is_pinned) in [
+        (cluster.write_endpoint(), MAJORITY, false),
+        (cluster.write_endpoint(), MAJORITY, true),
+        (cluster.split_endpoint(), MAJORITY, false),
+        (cluster.read_endpoint(), other_node, false),
+    ] {
+        let mut client = Client::login(&cluster, &server, &startup).await;
+        if is_pinned {
+            client.query("prepare pin as select", "C PREPARE, Z I", 0).await;
+        }
+        simple_protocol(&mut client).await;
+        extended_protocol(&mut client).await;
+        cluster.all_show("select count(*), max(id) from t", &["14|14"]).await;
+        client.query("delete from t", "C DELETE 14, Z I", 1).await;
+        cluster.all_show("select count(*) from t", &["0"]).await;
+    }
+    cluster.all_show("select count(*) from pg_prepared_xacts", &["0"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_scope_is_set_per_transaction_session_or_database() {
+    let cluster = cluster().await;
+    let server = cluster.write_endpoint();
+    let mut client = Client::login(&cluster, &server, &[]).await;
+    client.has_scope("local").await;
+    client.query("set synapsedb.commit_scope = most", "E 22023, Z I", 0).await;
+    let sql =
+        |scope| format!("begin; set local synapsedb.commit_scope = {scope}; delete from t; commit");
+    client.query(&sql("most"), "C BEGIN, C SET, C DELETE 1, E 22023, Z I", 0).await;
+    client.query(&sql("'all'"), "C BEGIN, C SET, C DELETE 1, C COMMIT, Z I", 1).await;
+    client.has_scope("local").await;
+    let set = parse("", "select set_config($1, $2, true)");
+    let mut parts = vec![set, bind("", &["synapsedb.commit_scope", "all"]), execute("", 0)];
+    parts.extend(batch(&["delete from t"]));
+    client.expect(x(parts), "1, 2, D all, C SELECT 1, 1, 2, C DELETE 1, Z I", 1).await;
+    client.query("set synapsedb.commit_scope = majority", "C SET, Z I", 0).await;
+    client.has_scope("majority").await;
+    client.query(&sql("local"), "C BEGIN, C SET, C DELETE 1, C COMMIT, Z I", 0).await;
+    client.has_scope("majority").await;
+    client.query("discard all", "C DISCARD ALL, Z I", 0).await;
+    client.has_scope("local").await;
+
+    let mut client = Client::login(&cluster, &server, &MAJORITY).await;
+    client.query("set synapsedb.commit_scope = local", "C SET, Z I", 0).await;
+    client.has_scope("local").await;
+    client.query("reset all", "C RESET, Z I", 0).await;
+    client.has_scope("majority").await;
+
+    let alter = format!("alter database {} set synapsedb.commit_scope = 'all'", server.database);
+    cluster.node(1).agent_server().sql(&alter).await;
+    let show = "select current_setting('synapsedb.commit_scope', true)";
+    cluster.all_show(show, &["all"]).await;
+    let routed = async || {
+        let (mut wire, _) = Wire::login(&server, &[]).await;
+        let lines = wire.query(show).await;
+        if lines.contains(&"D all".to_owned()) { Ok(()) } else { Err(format!("{lines:?}")) }
+    };
+    eventually("new sessions have the database's scope", NOTICED, routed).await;
+    let mut client = Client::login(&cluster, &server, &[]).await;
+    client.has_scope("all").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commits_that_cannot_take_a_vote_are_refused() {
+    let cluster = cluster().await;
+    let mut server = cluster.write_endpoint();
+    let mut client = Client::login(&cluster, &server, &MAJORITY).await;
+    for (sql, expected) in [
+        ("call add_and_commit(1)", "E 0A000, Z I"),
+        ("do 'begin insert into t values (1); commit; end'", "E 0A000, Z I"),
+        ("insert into t values (1); commit; insert into t values (2)", "E 0A000, Z I"),
+        (
+            "begin; insert into t values (1); prepare transaction 'x'",
+            "C BEGIN, C INSERT 0 1, E 0A000, Z I",
+        ),
+        ("insert into t values (1); notify c", "C INSERT 0 1, E 0A000, Z I"),
+    ] {
+        let response = client.query(sql, expected, 0).await;
+        assert!(response.contains("synapsedb.commit_scope = 'local'"), "{response}");
+    }
+    client.expect(x(batch(&["call add_and_commit(1)"])), "1, 2, E 0A000, Z I", 0).await;
+
+    // The name is computed, so only the marker can detect the change.
+    let mut unaware = Client::login(&cluster, &server, &[]).await;
+    let hidden =
+        "select set_config('synapsedb.commit_' || 'scope', 'all', true); insert into t values (1)";
+    unaware.query(hidden, "D all, C SELECT 1, E 0A000, Z I", 0).await;
+
+    client.query("select count(*) from t", "D 0, C SELECT 1, Z I", 0).await;
+    client.query("set synapsedb.commit_scope = local", "C SET, Z I", 0).await;
+    client.query("call add_and_commit(1)", "C CALL, Z I", 0).await;
+    cluster.all_show("select count(*) from pg_prepared_xacts", &["0"]).await;
+
+    server.database = "postgres".to_owned();
+    let mut client = Client::login(&cluster, &server, &MAJORITY).await;
+    let response = client.query("create temp table u ()", "E 0A000, Z I", 0).await;
+    assert!(response.contains("is not replicated"), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancel_request_aborts_a_commit_that_waits_for_votes() {
+    let cluster = cluster().await;
+    let server = cluster.read_endpoint();
+    let startup = [("options", "-c synapsedb.commit_scope=all -c synapsedb.route=node:1")];
+    let mut client = Client::login(&cluster, &server, &startup).await;
+    let blocker = cluster.node(2).session().await;
+    blocker.rows("begin; lock t").await.unwrap();
+    client.wire.send(&q("insert into t values (1)").into_bytes()).await;
+    let prepared = "select count(*) from pg_prepared_xacts";
+    let is_prepared = async || cluster.node(1).shows(prepared, &["1"]).await;
+    eventually("the transaction is prepared", NOTICED, is_prepared).await;
+    cancel(server.port, client.wire.pid, &client.wire.key).await;
+    let lines = client.wire.answer(1).await;
+    assert!(matches!(&lines[..], [error, _] if error.contains("C=57014")), "{lines:?}");
+    drop(blocker);
+    cluster.all_show(prepared, &["0"]).await;
+    client.query("insert into t values (1)", "C INSERT 0 1, Z I", 1).await;
+}
