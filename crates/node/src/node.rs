@@ -99,6 +99,7 @@ async fn start(
         cluster,
         &postgres,
         service,
+        replication.transactions(),
         read_again,
         development,
     );

@@ -9,6 +9,7 @@ mod bad_input;
 mod causality;
 mod chaos;
 mod cli;
+mod commit_scope;
 mod configuration;
 mod conflicts;
 mod convergence;

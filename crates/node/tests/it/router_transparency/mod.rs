@@ -8,7 +8,7 @@ mod markers;
 mod own;
 mod protocol;
 mod random;
-mod script;
+pub mod script;
 mod sessions;
 mod state;
 mod statements;
