@@ -132,6 +132,7 @@ pub fn may_end_at(
 
 /// Decides on the first unresolved orphan of a term. A later orphan may have read an earlier one, so an orphan is
 /// replayed if it or any later orphan may have been acknowledged, and nothing is replayed after a discarded orphan.
+/// A prepared transaction follows only the orphans that committed before its PREPARE.
 pub fn dispose(
     follows_discarded: bool,
     acknowledged_ahead: bool,

@@ -71,6 +71,8 @@ pub struct Config {
     pub lock_timeout_ms: u64,
     /// How long a vote on a global transaction may make no progress.
     pub vote_timeout_ms: u64,
+    /// How long a former primary delays reverting its orphans for prepared transactions; then it rolls them back.
+    pub prepared_timeout_ms: u64,
     /// Rows of `synapsedb.conflict` that are kept at most.
     pub conflict_rows_max: u64,
     /// Days for which rows of `synapsedb.conflict` are kept.
@@ -154,6 +156,7 @@ impl Default for Config {
             foreign_key_parents_max: 10_000,
             lock_timeout_ms: 10_000,
             vote_timeout_ms: 5_000,
+            prepared_timeout_ms: 3_600_000,
             conflict_rows_max: 100_000,
             conflict_keep_days: 30,
             probe_interval_ms: 2000,

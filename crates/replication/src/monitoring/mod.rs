@@ -91,6 +91,7 @@ impl Handle {
     /// What is wrong though this node does its work, a sentence each: rows that it has otherwise than the others.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = status::warnings(&self.parts);
+        warnings.extend(self.stranded_warning());
         let discarded = self.parts.recent.node.metrics.unresolved_orphans.get();
         if discarded > 0 {
             warnings.push(format!(

@@ -10,6 +10,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::term::Term;
 
 use super::Handle;
+use crate::orphans::stranded;
 
 impl Handle {
     /// This member may pass writes of `epoch` until `until_ms` on the lease clock; 0 revokes the permit.
@@ -49,6 +50,21 @@ impl Handle {
             Some(_) => bail!("it contains transactions that the cluster did not accept"),
             None => Ok(()),
         }
+    }
+
+    /// The number of transactions that users have prepared on this node. Global transactions do not count.
+    ///
+    /// # Errors
+    /// The server reports an error.
+    pub async fn count_prepared_by_users(&self) -> Result<u64> {
+        let client = self.shared_sql().await?;
+        Ok(stranded::prepared_by_users(&client).await?.len() as u64)
+    }
+
+    /// The warning about transactions that remain prepared here since this node was the primary.
+    pub(super) fn stranded_warning(&self) -> Option<String> {
+        let gids = self.parts.recent.terms.stranded.borrow();
+        (!gids.is_empty()).then(|| format!("it holds {}", stranded::describe(&gids)))
     }
 
     /// Terminates the clients' sessions whose locks block the agent's sessions with an application name like `name`.

@@ -3,7 +3,7 @@
 //! **Invariant:** an orphan takes effect on every node through one transaction of a primary, or on no node.
 //!
 //! **Layers:** `table` ← `staging` ← `export` · `export_body` · `references` ← `replay` · `snapshot` ←
-//! `resolve` · `affected_rows` ← `revert` · `api`
+//! `resolve` · `affected_rows` · `stranded` ← `revert` · `api`
 
 mod affected_rows;
 pub(crate) mod api;
@@ -15,4 +15,5 @@ pub(crate) mod resolve;
 pub(crate) mod revert;
 pub(crate) mod snapshot;
 mod staging;
+pub(crate) mod stranded;
 mod table;

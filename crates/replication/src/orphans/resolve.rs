@@ -140,12 +140,14 @@ impl Resolver<'_> {
         }
         let mut replayer = Replayer::new(self.recent, &client, *term);
         replayer.note_replayed(&recorded.keys().copied().collect::<Vec<_>>()).await?;
-        let mut follows_discarded = recorded.values().any(|replayed| !replayed);
+        let mut first_discarded =
+            recorded.iter().find_map(|(lsn, replayed)| (!replayed).then_some(*lsn));
         let is_acknowledged = |orphan: &Orphan| orphan.acknowledgment == Acknowledgment::Possible;
         let last_acknowledged = pending.iter().rposition(|(_, orphan)| is_acknowledged(orphan));
         for (place, (lsn, orphan)) in pending.iter().enumerate() {
             anyhow::ensure!(self.may_write(), "this node no longer takes writes");
             let ahead = last_acknowledged.is_some_and(|last| place <= last);
+            let follows_discarded = first_discarded.is_some_and(|first| first < orphan.read_before);
             let record = PendingOrphan { client: &client, term, spool, lsn: *lsn, orphan };
             let reason = match term::dispose(follows_discarded, ahead, is_complete) {
                 _ if recorded.contains_key(lsn) => None,
@@ -158,7 +160,7 @@ impl Resolver<'_> {
             };
             if let Some(reason) = reason {
                 record.discard(&reason).await?;
-                follows_discarded = true;
+                first_discarded = first_discarded.or(Some(*lsn));
             }
             self.progress.entry(term.id).or_default().recorded = *lsn;
         }

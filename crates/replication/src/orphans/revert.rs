@@ -1,10 +1,10 @@
-//! A former primary's loop: it reverts its orphans, and closes each ended term once no session of that term is left.
+//! A former primary's loop: it reverts its orphans, and closes each ended term once none of its transactions is left.
 //!
 //! The stream has no old rows to revert to. The node therefore applies the other nodes' transactions exactly up to a
 //! snapshot of the primary, and replaces the affected rows by those of the snapshot in one transaction.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use synapsedb_cluster::replication_service::ReplicationService as _;
@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::affected_rows::AffectedRows;
 use super::snapshot::{Snapshot, TableName};
+use super::stranded::{self, StrandedTransactions};
 use super::table;
 use crate::monitoring::{Handle, orphan_periods};
 use crate::recent::RecentWrites;
@@ -33,8 +34,6 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const POSITION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the apply workers may take to reach a position before the attempt is repeated.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Within this time after it responds, a server has started the requests that were waiting in its sockets.
-const STARTED_WITHIN: Duration = Duration::from_secs(1);
 /// How long a local session may block the replacement before it is terminated.
 const BLOCKED_MAX: Duration = Duration::from_secs(1);
 const ORIGIN_TRIES_MAX: u32 = 250;
@@ -54,18 +53,25 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
     let here = recent.node.identity.node;
     let (_, spool) = recent.spools.get(here).context("the local spool is not open")?;
     let reverter = Reverter { recent, replication, here, spool };
-    let (mut states, mut ended_since) = (recent.node.raft.watch(), BTreeMap::new());
+    let (mut states, mut stranded) = (recent.node.raft.watch(), StrandedTransactions::default());
     loop {
         states.mark_unchanged();
         let has_current_state = recent.node.raft.has_current_state();
         let scan = recent.terms.scan(&reverter.spool, Lsn(u64::MAX)).await?;
         let (orphans, unclosed) = (scan.unreverted().collect::<Vec<_>>(), scan.unclosed());
         drop(scan);
+        let gids = stranded.check(recent, &unclosed, !orphans.is_empty()).await?;
         if orphans.iter().any(|(_, orphan)| orphan.has_ddl) {
             reverter.report(orphans.len(), &format!(
                 "DDL cannot be reverted; run `synapsedb node reseed {here}` once `synapsedb orphans ls` lists them"
             ));
             sleep(RETRY_PAUSE).await;
+        } else if !orphans.is_empty() && !gids.is_empty() {
+            // They hold table locks, and one that commits during the revert would count as reverted.
+            reverter.report(
+                orphans.len(),
+                &format!("reverting them waits for {}", stranded::describe(&gids)),
+            );
         } else if !orphans.is_empty() {
             reverter.attempt(orphans.len()).await;
         } else if recent.terms.is_checked()
@@ -85,7 +91,9 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
                 states.changed().await.context("the cluster state is no longer available")?;
                 continue;
             }
-            reverter.close(&unclosed, &mut ended_since).await?;
+            if stranded.is_complete() && gids.is_empty() {
+                reverter.close(&unclosed).await?;
+            }
         }
         sleep(INTERVAL).await;
     }
@@ -241,25 +249,12 @@ impl Reverter<'_> {
         Ok(())
     }
 
-    /// Closes the terms of which no request can still be running.
-    async fn close(
-        &self,
-        terms: &[Epoch],
-        ended_since: &mut BTreeMap<Epoch, Instant>,
-    ) -> Result<()> {
-        let asked = Instant::now();
-        let client = self.recent.node.shared_sql().await?;
-        let oldest_ms: i64 =
-            client.query_one(include_str!("sql/oldest_statement.sql"), &[]).await?.get(0);
-        let running = Duration::from_millis(u64::try_from(oldest_ms).unwrap_or(0));
+    /// Declares that no transaction of these terms can still commit.
+    async fn close(&self, terms: &[Epoch]) -> Result<()> {
         for term in terms {
-            if asked
-                > *ended_since.entry(*term).or_insert_with(Instant::now) + STARTED_WITHIN + running
-            {
-                let client = self.connect().await?;
-                client.batch_execute("begin").await?;
-                self.commit(&client, Marker::Closed(*term)).await?;
-            }
+            let client = self.connect().await?;
+            client.batch_execute("begin").await?;
+            self.commit(&client, Marker::Closed(*term)).await?;
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! The messages about terms that the publisher writes into the spool.
 
 use synapsedb_core::ids::Epoch;
+use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::pgoutput;
 
 /// The prefix of these messages.
@@ -26,6 +27,9 @@ pub(crate) enum Acknowledgment {
 pub(crate) enum Marker {
     /// The transaction went through the endpoint in this term.
     Stamp(Epoch, Acknowledgment),
+    /// A stamp for a transaction that was prepared at this position. Another session committed it, and may have been
+    /// told so.
+    PreparedStamp(Epoch, Lsn),
     /// The node no longer contains any earlier orphan.
     Reverted,
     /// No session can still commit a transaction of this term.
@@ -39,6 +43,7 @@ impl Marker {
             Self::Stamp(term, Acknowledgment::Possible) => format!("local {term}"),
             Self::Stamp(term, Acknowledgment::Impossible) => format!("quorum {term}"),
             Self::Stamp(term, Acknowledgment::Replay) => format!("replay {term}"),
+            Self::PreparedStamp(term, lsn) => format!("prepared {term} {lsn}"),
             Self::Reverted => "reverted 0".to_owned(),
             Self::Closed(term) => format!("closed {term}"),
         }
@@ -52,12 +57,13 @@ impl Marker {
     /// The marker that a pgoutput message holds, if any.
     pub(crate) fn decode(raw: &[u8]) -> Option<Self> {
         let content = pgoutput::logical_content(raw, PREFIX)?;
-        let (kind, term) = std::str::from_utf8(content).ok()?.split_once(' ')?;
-        let term = Epoch(term.parse().ok()?);
+        let mut words = std::str::from_utf8(content).ok()?.split(' ');
+        let (kind, term) = (words.next()?, Epoch(words.next()?.parse().ok()?));
         match kind {
             "local" => Some(Self::Stamp(term, Acknowledgment::Possible)),
             "quorum" => Some(Self::Stamp(term, Acknowledgment::Impossible)),
             "replay" => Some(Self::Stamp(term, Acknowledgment::Replay)),
+            "prepared" => Some(Self::PreparedStamp(term, words.next()?.parse().ok()?)),
             "reverted" => Some(Self::Reverted),
             "closed" => Some(Self::Closed(term)),
             _ => None,
@@ -75,6 +81,7 @@ mod tests {
             Marker::Stamp(Epoch(7), Acknowledgment::Possible),
             Marker::Stamp(Epoch(8), Acknowledgment::Impossible),
             Marker::Stamp(Epoch(9), Acknowledgment::Replay),
+            Marker::PreparedStamp(Epoch(9), Lsn(1 << 33)),
             Marker::Reverted,
             Marker::Closed(Epoch(10)),
         ] {

@@ -15,12 +15,17 @@ use super::rows::RowSet;
 use crate::ddl;
 use crate::spool::Spool;
 
+/// The prefix of the message with which the copy of a global transaction begins.
+const GLOBAL_PREFIX: &str = "synapsedb.global";
+
 /// A transaction that no other node applies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Orphan {
     pub(crate) term: Epoch,
     pub(crate) acknowledgment: Acknowledgment,
     pub(crate) has_ddl: bool,
+    /// It may have read the orphans that committed before this position: its commit, or its PREPARE.
+    pub(crate) read_before: Lsn,
 }
 
 /// The orphans of one incarnation of one node, as far as its stream has been read.
@@ -34,6 +39,8 @@ pub(crate) struct Scan {
     orphans: BTreeMap<Lsn, Orphan>,
     /// The position of the last [`Marker::Reverted`].
     reverted: Lsn,
+    /// The positions of all such markers that may follow one of `orphans`.
+    reverts: BTreeSet<Lsn>,
     /// The rows of the orphans after that position, by the OID of their table.
     rows: HashMap<u32, RowSet>,
     /// The last transaction that was examined.
@@ -49,6 +56,7 @@ struct Summary {
     has_rows: bool,
     has_ddl: bool,
     touches_orphan: bool,
+    is_global: bool,
 }
 
 impl Scan {
@@ -64,7 +72,9 @@ impl Scan {
         let unfinished = ends.iter().filter(|(term, _)| !finished.contains_key(term));
         let position = unfinished.map(|(_, end)| *end).min().unwrap_or_default();
         let closed = finished.keys().copied().collect();
-        *self = Self { ends, finished, closed, orphans, position, ..Self::default() };
+        let mut reverts = std::mem::take(&mut self.reverts);
+        reverts.retain(|revert| orphans.range(..*revert).next().is_some());
+        *self = Self { ends, finished, closed, orphans, reverts, position, ..Self::default() };
     }
 
     /// Examines the transactions up to `through`, as far as the spool has them.
@@ -95,6 +105,12 @@ impl Scan {
     pub(crate) fn unreverted(&self) -> impl DoubleEndedIterator<Item = (Lsn, Orphan)> + '_ {
         let later = self.orphans.range(self.reverted..).map(|(lsn, orphan)| (*lsn, *orphan));
         later.filter(|(_, orphan)| !self.finished.contains_key(&orphan.term))
+    }
+
+    /// Whether the node contained an orphan when its stream ended at `position`.
+    pub(super) fn had_unreverted_at(&self, position: Lsn) -> bool {
+        let last = self.orphans.range(..=position).next_back();
+        last.is_some_and(|(lsn, _)| self.reverts.range(*lsn..=position).next().is_none())
     }
 
     /// The orphans that their node has reverted.
@@ -129,6 +145,7 @@ impl Scan {
             }
             match pgoutput::decode(&raw)? {
                 Message::LogicalMessage { prefix: ddl::PREFIX, .. } => summary.has_ddl = true,
+                Message::LogicalMessage { prefix: GLOBAL_PREFIX, .. } => summary.is_global = true,
                 Message::Change(change) => {
                     for id in relations_of(&change) {
                         let relation = reader.relation(id)?;
@@ -145,16 +162,28 @@ impl Scan {
     }
 
     async fn classify(&mut self, spool: &Spool, lsn: Lsn, summary: &Summary) -> Result<()> {
-        let has_ddl = summary.has_ddl;
+        let acknowledged = |term, read_before| Orphan {
+            term,
+            acknowledgment: Acknowledgment::Possible,
+            has_ddl: summary.has_ddl,
+            read_before,
+        };
         let is_beyond = |term: &Epoch| {
             self.ends.get(term).is_some_and(|end| lsn > *end) && !self.closed.contains(term)
         };
         let orphan = match summary.marker {
+            // Raft has decided that it commits on every node.
+            _ if summary.is_global => None,
             Some(Marker::Stamp(term, acknowledgment)) if is_beyond(&term) => {
-                Some(Orphan { term, acknowledgment, has_ddl })
+                Some(Orphan { acknowledgment, ..acknowledged(term, lsn) })
+            }
+            Some(Marker::PreparedStamp(term, prepared)) if is_beyond(&term) => {
+                // A deferred trigger runs after the router's marker, and may change a row of a later orphan.
+                Some(acknowledged(term, if summary.touches_orphan { lsn } else { prepared }))
             }
             Some(Marker::Reverted) => {
                 self.reverted = lsn;
+                self.reverts.insert(lsn);
                 self.rows.clear();
                 None
             }
@@ -163,13 +192,12 @@ impl Scan {
                 None
             }
             // A direct write that builds on an orphan cannot take effect without it.
-            Some(Marker::Stamp(..)) | None => {
+            Some(Marker::Stamp(..) | Marker::PreparedStamp(..)) | None => {
                 let last = self.unreverted().next_back().filter(|_| summary.touches_orphan);
-                let acknowledgment = Acknowledgment::Possible;
-                last.map(|(_, last)| Orphan { term: last.term, acknowledgment, has_ddl })
+                last.map(|(_, last)| acknowledged(last.term, lsn))
             }
         };
-        if let Some(orphan) = orphan.filter(|_| summary.has_rows || has_ddl) {
+        if let Some(orphan) = orphan.filter(|_| summary.has_rows || summary.has_ddl) {
             self.add_rows(spool, lsn).await?;
             self.orphans.insert(lsn, orphan);
         }
@@ -208,4 +236,29 @@ pub(crate) fn relations_of(change: &Change<'_>) -> Vec<u32> {
 /// The agent writes its probe row directly, also while an endpoint's procedure marks every commit of the node.
 fn is_probe(relation: &Relation) -> bool {
     relation.schema == "synapsedb" && relation.name == "probe"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_revert_does_not_hide_the_orphans_of_an_earlier_position() {
+        let orphan = |lsn| {
+            let (acknowledgment, read_before) = (Acknowledgment::Possible, Lsn(lsn));
+            (Lsn(lsn), Orphan { term: Epoch(1), acknowledgment, has_ddl: false, read_before })
+        };
+        let mut scan = Scan {
+            ends: [(Epoch(1), Lsn(5))].into(),
+            finished: [(Epoch(1), Lsn(50))].into(),
+            orphans: [10, 30].map(orphan).into(),
+            reverts: [20, 40].map(Lsn).into(),
+            ..Scan::default()
+        };
+        let contained =
+            |scan: &Scan| [9, 10, 19, 20, 30, 40].map(|at| scan.had_unreverted_at(Lsn(at)));
+        assert_eq!(contained(&scan), [false, true, true, false, true, false]);
+        scan.set_ends([(Epoch(1), Lsn(5)), (Epoch(3), Lsn(60))].into());
+        assert_eq!(contained(&scan), [false, true, true, false, true, false]);
+    }
 }

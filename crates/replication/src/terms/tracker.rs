@@ -60,6 +60,8 @@ pub struct TermTracker {
     scans: Mutex<BTreeMap<(NodeId, Incarnation), SharedScan>>,
     pub(crate) limit: ApplyLimit,
     pub(crate) own: watch::Sender<OwnState>,
+    /// The GIDs of users' transactions that were prepared here in a term that has ended.
+    pub(crate) stranded: watch::Sender<Vec<String>>,
     /// On the primary: up to where it has replayed or discarded each node's acknowledged orphans.
     pub(crate) resolved: watch::Sender<VersionVector>,
 }
@@ -75,6 +77,7 @@ impl TermTracker {
             scans: Mutex::default(),
             limit: ApplyLimit::default(),
             own: watch::Sender::default(),
+            stranded: watch::Sender::default(),
             resolved: watch::Sender::default(),
         }
     }
@@ -146,7 +149,7 @@ impl TermTracker {
             None => stamp(&last_frame(spool, lsn).await?),
         };
         Ok(match marker {
-            Some(Marker::Stamp(term, _)) => Some(term),
+            Some(Marker::Stamp(term, _) | Marker::PreparedStamp(term, _)) => Some(term),
             Some(Marker::Reverted | Marker::Closed(_)) | None => None,
         })
     }
@@ -210,6 +213,21 @@ impl TermTracker {
             return Ok(false);
         }
         Ok(self.scan(spool, lsn).await?.orphans().contains_key(&lsn))
+    }
+
+    /// Whether `origin` contained orphans when its stream ended at `through`, so that a transaction that ran there may
+    /// have read them. This node must have applied or published the stream up to that position.
+    ///
+    /// # Errors
+    /// The spool is not open or cannot be read.
+    pub async fn has_unreverted_orphans(&self, origin: NodeId, through: Lsn) -> Result<bool> {
+        let Some((_, spool)) = self.spools.get(origin) else {
+            bail!("the spool of node {origin} is not open");
+        };
+        if self.ends(spool.id()).values().all(|end| through <= *end) {
+            return Ok(false);
+        }
+        Ok(self.scan(&spool, through).await?.had_unreverted_at(through))
     }
 
     /// The orphans of a spool whose changes this node does not contain: it never applied them, or has reverted them.
