@@ -8,7 +8,8 @@ use synapsedb_core::outcome::CommitDurability;
 
 use super::endpoint_ranges::EndpointRanges;
 
-/// The prefix of the transactional message that marks an endpoint transaction. Its content is `synchronous_commit`.
+/// The prefix of the transactional message that marks an endpoint transaction. Its content is `synchronous_commit`,
+/// or `prepared` before a PREPARE TRANSACTION.
 pub(crate) const PREFIX: &str = "synapsedb.endpoint";
 
 /// The endpoint markers that apply to the transaction being decoded.
@@ -23,6 +24,8 @@ pub(super) struct EndpointMarks {
     is_exempt: bool,
     /// Whether it resolves an orphan.
     pub(super) is_replay: bool,
+    /// Where it was prepared, if it was.
+    pub(super) prepared_at: Option<Lsn>,
 }
 
 impl EndpointMarks {
@@ -38,6 +41,7 @@ impl EndpointMarks {
             is_applied_class: false,
             is_exempt: false,
             is_replay: false,
+            prepared_at: None,
         })
     }
 
@@ -45,6 +49,7 @@ impl EndpointMarks {
     pub(super) fn begin(&mut self, commit_lsn: Lsn) {
         (self.is_in_range, self.marked) = (self.ranges.contains(commit_lsn), None);
         (self.is_applied_class, self.is_exempt, self.is_replay) = (false, false, false);
+        self.prepared_at = None;
     }
 
     /// The transaction is the agent's own, so no range applies to it.
@@ -59,7 +64,11 @@ impl EndpointMarks {
     }
 
     /// The transaction contains a marker. Of several markers, the weakest counts.
-    pub(super) fn mark(&mut self, content: &[u8]) {
+    pub(super) fn mark(&mut self, lsn: Lsn, content: &[u8]) {
+        if content == b"prepared" {
+            // The session that commits it has a class of its own.
+            (self.prepared_at, self.is_applied_class) = (Some(lsn), true);
+        }
         let promise =
             std::str::from_utf8(content).map_or(CommitDurability::Local, CommitDurability::of);
         self.is_applied_class |= content == b"remote_apply";

@@ -430,7 +430,7 @@ impl<'a> Publisher<'a> {
             Message::LogicalMessage { transactional, prefix, lsn, content } => {
                 match (prefix, transactional) {
                     (outcome::PREFIX, _) => self.mark(body)?,
-                    (endpoint::PREFIX, true) => self.endpoint.mark(content),
+                    (endpoint::PREFIX, true) => self.endpoint.mark(lsn, content),
                     (endpoint_ranges::PREFIX, false) => {
                         self.endpoint.ranges.message(lsn, content)?
                     }

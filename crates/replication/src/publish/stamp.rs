@@ -16,6 +16,9 @@ impl Publisher<'_> {
         let Some(promise) = self.endpoint.promise().filter(|_| is_spooled) else { return Ok(()) };
         let (state, own) = (self.recent.node.raft.state(), &self.recent.node.identity);
         let Some(term) = state.terms.latest_of(own.node, own.incarnation) else { return Ok(()) };
+        if let Some(lsn) = self.endpoint.prepared_at {
+            return self.spool(&Marker::PreparedStamp(term.id, lsn).encode());
+        }
         let acknowledgment = match promise {
             _ if self.endpoint.is_replay => Acknowledgment::Replay,
             CommitDurability::Members if self.durability.always_awaits_majority(&state) => {
