@@ -12,7 +12,7 @@ use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::lease::TakeoverReports;
 use synapsedb_core::version::VersionVector;
 use synapsedb_router::Permit;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::member::{CLOSE, CloseResponse, Member, SPOOLED};
 use super::term;
@@ -23,6 +23,10 @@ const ATTEMPT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(20);
 /// How often sessions that block the apply workers are terminated once `failover.catch_up_ms` has passed.
 const BLOCKERS_ENDED_EVERY: Duration = Duration::from_millis(200);
+
+const NO_WRITES_YET: &str = "this node is the primary but does not accept writes yet";
+const GLOBAL_TRANSACTIONS_MISSING: &str =
+    "it has not committed all decided global transactions (see `synapsedb txn ls`)";
 
 /// Returns when this node may take the writes of its epoch, with a sentence for the history if that is news.
 pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
@@ -35,9 +39,26 @@ pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
             sleep(BLOCKERS_ENDED_EVERY).await;
         }
     };
+    let taken_over = async {
+        let news = take_over(member, epoch, patience).await?;
+        await_global_transactions(member).await;
+        Some(news)
+    };
     tokio::select! {
-        news = take_over(member, epoch, patience) => news,
+        news = taken_over => news,
         never = end_blockers => never,
+    }
+}
+
+/// Waits until the global transactions that Raft has decided to commit are committed here. They may lie beyond the end
+/// of the previous term, and are never orphans, so `failover.catch_up_ms` does not limit the wait.
+async fn await_global_transactions(member: &Member) {
+    let mut caught_up = std::pin::pin!(member.replication.transactions_are_caught_up());
+    if timeout(ATTEMPT, &mut caught_up).await.is_err() {
+        member
+            .held_up
+            .send_replace(Some(format!("{NO_WRITES_YET}: {GLOBAL_TRANSACTIONS_MISSING}")));
+        caught_up.await;
     }
 }
 
@@ -80,9 +101,7 @@ async fn take_over(member: &Member, epoch: Epoch, patience: Duration) -> Option<
             }
         }
         if begun.elapsed() >= patience.min(ATTEMPT) {
-            member.held_up.send_replace(Some(format!(
-                "this node is the primary but does not accept writes yet: {lacking}"
-            )));
+            member.held_up.send_replace(Some(format!("{NO_WRITES_YET}: {lacking}")));
         }
         sleep(PAUSE).await;
     }
@@ -150,6 +169,14 @@ async fn catch_up(
     let answers: Result<BTreeMap<NodeId, VersionVector>> =
         join_all(closed.keys().map(ask)).await.into_iter().collect();
     let answers = answers?;
+    let mut target = VersionVector::new();
+    answers.values().for_each(|spooled| target.merge(spooled));
+    if !term::has_begun(&state, epoch) && may_hold_stranded_transactions(member).await? {
+        // Once the term has begun, such a transaction commits within it. Its conflicts must be found before that.
+        member.replication.wait_for_position(member.me, target.clone(), ATTEMPT).await?;
+        let caught_up = timeout(ATTEMPT, member.replication.transactions_are_caught_up()).await;
+        caught_up.map_err(|_| anyhow!(GLOBAL_TRANSACTIONS_MISSING))?;
+    }
     check_no_orphans(member).await?;
     if !term::is_wanted(member) {
         term::abandon(member).await?;
@@ -158,8 +185,6 @@ async fn catch_up(
         // A late transaction of this node's earlier term may have been stamped meanwhile.
         check_no_orphans(member).await?;
     }
-    let mut target = VersionVector::new();
-    answers.values().for_each(|spooled| target.merge(spooled));
     let state = member.raft.state();
     for term in state.terms.ended().filter(|term| member.replication.follows(term)) {
         // Nothing after the end concerns the endpoint, and the former primary may keep taking direct writes.
@@ -173,6 +198,12 @@ async fn catch_up(
         .wait_for_position(member.me, target, ATTEMPT)
         .await
         .map_err(anyhow::Error::from)
+}
+
+/// Whether a user's transaction may still be prepared here from an earlier term of this node.
+async fn may_hold_stranded_transactions(member: &Member) -> Result<bool> {
+    let has_ended_term = member.raft.state().terms.ended().any(|term| term.node == member.me);
+    Ok(has_ended_term && timeout(ATTEMPT, member.replication.count_prepared_by_users()).await?? > 0)
 }
 
 async fn check_no_orphans(member: &Member) -> Result<()> {

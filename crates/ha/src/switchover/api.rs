@@ -64,6 +64,8 @@ pub struct SwitchedBody {
     pub before: Option<u16>,
     /// How long writes have waited.
     pub waited_ms: u64,
+    /// What a forced switchover has left for the operator to do, or null.
+    pub warning: Option<String>,
 }
 
 #[derive(OpenApi)]
@@ -106,6 +108,10 @@ async fn switchover(
             primary: done.to.get(),
             before: done.from.map(NodeId::get),
             waited_ms: u64::try_from(done.waited.as_millis()).unwrap_or(u64::MAX),
+            warning: match done.from.filter(|_| body.force) {
+                Some(from) => component.warning_about(from).await,
+                None => None,
+            },
         })
         .into_response(),
         Err(error) => error.into_response(),

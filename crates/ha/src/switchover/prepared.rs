@@ -1,4 +1,6 @@
 //! Counts the primary's prepared transactions. They exist only on its server, so a switchover waits for them.
+//!
+//! Global transactions do not count: Raft decides them, and the next primary commits them during its takeover.
 
 use std::time::Duration;
 
@@ -36,11 +38,15 @@ impl Switchover {
     }
 
     pub(super) async fn prepared_here(&self) -> Result<u64> {
-        let count = async {
-            let client = self.replication.shared_sql().await?;
-            let row = client.query_one(include_str!("prepared.sql"), &[]).await?;
-            anyhow::Ok(row.get::<_, i64>(0).unsigned_abs())
-        };
-        tokio::time::timeout(TIMEOUT, count).await?
+        tokio::time::timeout(TIMEOUT, self.replication.count_prepared_by_users()).await?
+    }
+
+    /// The warning for a forced switchover that leaves prepared transactions on `node`.
+    pub(super) async fn warning_about(&self, node: NodeId) -> Option<String> {
+        let count = self.prepared_at(node).await.ok().filter(|count| *count > 0)?;
+        Some(format!(
+            "{count} prepared transaction(s) remain on node {node}, and are rolled back if a write conflicts with \
+             them; list them with `synapsedb txn ls` and finish them with `synapsedb txn resolve`"
+        ))
     }
 }

@@ -35,5 +35,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
             done["primary"], done["waited_ms"]
         )),
     }
+    if let (Output::Table, Some(warning)) = (arguments.output, done["warning"].as_str()) {
+        print_line(format_args!("Warning: {warning}."));
+    }
     Ok(ExitCode::SUCCESS)
 }
