@@ -8,6 +8,7 @@ use synapsedb_pg::wire::backend;
 use super::Session;
 use super::commit_scope;
 use super::commit_warnings::CommitWarnings;
+use super::{Session, unknown_gid};
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::{SkippedMessage, Verdict};
 use crate::wire::messages::{self, HEADER_BYTES};
@@ -166,7 +167,10 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
                 session.inbox.set_batch_open(true);
             }
             session.may_go_on(server);
-            fate
+            let Action::Pass = fate else { return fate };
+            let replacement =
+                unknown_gid::error_for(body, &session.worker.routes.cluster.state.borrow());
+            replacement.map_or(Action::Pass, Action::Replace)
         }
         backend::PARAMETER_STATUS => {
             backend::parameter_status(body).map_or(Action::Pass, |(name, value)| {

@@ -30,6 +30,7 @@ mod statement_pooling;
 pub(crate) mod statements;
 mod termination;
 mod token_report;
+mod unknown_gid;
 mod unnamed;
 mod upstream;
 pub(crate) mod worker;
