@@ -64,6 +64,7 @@ mod upkeep;
 mod values;
 mod verify;
 mod volume;
+mod xa;
 
 use std::time::Duration;
 
