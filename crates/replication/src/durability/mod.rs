@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use synapsedb_core::deadlock::CommitQuorum;
 use synapsedb_core::durability::{Class, OnLostQuorum, Quorum, is_outside_quorum, needed, reached};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
@@ -34,6 +35,10 @@ use super::this_node::ThisNode;
 
 /// How long the peers are asked to hurry after a session that waited for them was seen.
 const HURRY_MS: u64 = 10_000;
+
+/// Acknowledgments of class `quorum` that take longer than this could be mistaken for a wait of class `applied`. It is
+/// less than the time for which the deadlock detector observes a wait.
+const DURABLE_WAIT_MAX_MS: u64 = 100;
 
 /// What a peer has of this node's transactions, as commit LSNs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -221,6 +226,25 @@ impl Durability {
         let others = members.peers.keys().filter_map(|other| known.get(other));
         let connected = others.filter(|other| other.connected).map(|other| Some(progress(other)));
         is_outside_quorum(&own, connected, members.needed)
+    }
+
+    /// The connected peers that commits of class `applied` wait for. The server does not show the class of a waiting
+    /// commit, so this is `None` unless commits of class `quorum` complete promptly.
+    pub(crate) fn commit_quorum(&self) -> Option<CommitQuorum> {
+        let view = *self.view.lock();
+        if view.apply >= view.flush || view.durable_waiting_ms > Some(DURABLE_WAIT_MAX_MS) {
+            return None;
+        }
+        let members = self.members();
+        let (acks, _) = self.acks(&members);
+        let position = reached(acks.iter().map(|ack| ack.visible), members.needed)?;
+        let ahead = acks.iter().filter(|ack| ack.visible > position).count();
+        let known = self.peers.lock();
+        let is_behind = |node: &NodeId| {
+            known.get(node).is_some_and(|peer| peer.connected && peer.ack.visible <= position)
+        };
+        let peers = members.peers.into_keys().filter(is_behind).collect();
+        Some(CommitQuorum { peers, needed: members.needed.saturating_sub(1 + ahead) })
     }
 
     /// Up to where a majority of the voters has this node's transactions on disk.

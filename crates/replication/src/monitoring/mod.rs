@@ -10,6 +10,7 @@ pub(crate) mod position;
 pub(crate) mod probe;
 pub(crate) mod status;
 mod takeover;
+mod waits;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
