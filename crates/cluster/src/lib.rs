@@ -5,7 +5,7 @@
 //! `Config`, `Handle`, `new`), `task.rs` (its loop) and `api.rs` (its routes and their JSON). See [`component`].
 //!
 //! **Layers:** `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `http` ←
-//! `planned` · `postgres` · `tls` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ←
+//! `postgres` · `tls` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ←
 //! `handles` · `members` · `replication_service` · `transaction_service`
 
 pub mod component;
@@ -19,7 +19,6 @@ pub mod members;
 pub mod metrics;
 pub mod os;
 pub mod peers;
-pub mod planned;
 pub mod postgres;
 pub mod raft;
 pub mod replication_service;

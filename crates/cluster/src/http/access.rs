@@ -1,13 +1,15 @@
 //! Access control. Reads are open to everyone unless they are restricted. A modifying request must come from this host
 //! or present the cluster's API token.
 
+use std::convert::Infallible;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::extract::connect_info::Connected;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
@@ -27,6 +29,20 @@ pub enum ReadAccess {
     Open,
     /// Who may change something, too.
     Token,
+}
+
+/// Extracts whether the client may make changes. A read-only route shows sensitive fields only to such a client.
+#[derive(Clone, Copy, Debug)]
+pub struct Privileged(pub bool);
+
+impl<S: Sync> FromRequestParts<S> for Privileged {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        let caller = parts.extensions.get::<ConnectInfo<Caller>>().map(|info| info.0.0.ip());
+        let access = parts.extensions.get::<Arc<AccessPolicy>>();
+        Ok(Self(access.is_some_and(|access| access.authorize(caller, &parts.headers).is_ok())))
+    }
 }
 
 /// What stays open when reads are closed: load balancers and supervisors have no token, and learn nothing of the data.
@@ -77,7 +93,12 @@ pub(super) fn around(router: axum::Router, access: AccessPolicy) -> axum::Router
     router.layer(from_fn_with_state(Arc::new(access), check))
 }
 
-async fn check(State(access): State<Arc<AccessPolicy>>, request: Request, next: Next) -> Response {
+async fn check(
+    State(access): State<Arc<AccessPolicy>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    request.extensions_mut().insert(access.clone());
     let caller = request.extensions().get::<ConnectInfo<Caller>>().map(|info| info.0.0.ip());
     let changes = !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     let open = match (changes, access.reads) {
@@ -85,10 +106,10 @@ async fn check(State(access): State<Arc<AccessPolicy>>, request: Request, next: 
         (false, ReadAccess::Token) => ALWAYS_OPEN.contains(&request.uri().path()),
         (true, _) => false,
     };
-    if open || access.development || is_from_here(caller, request.headers()) {
+    if open {
         return next.run(request).await;
     }
-    match access.admits(request.headers()) {
+    match access.authorize(caller, request.headers()) {
         Ok(()) => next.run(request).await,
         Err(why) => refuse(if changes { "make changes" } else { "read" }, &why),
     }
@@ -116,6 +137,15 @@ fn refuse(what: &str, why: &TokenError) -> Response {
 }
 
 impl AccessPolicy {
+    /// Whether the client may do everything; if not, why.
+    fn authorize(&self, caller: Option<IpAddr>, headers: &HeaderMap) -> Result<(), TokenError> {
+        if self.development || is_from_here(caller, headers) {
+            Ok(())
+        } else {
+            self.admits(headers)
+        }
+    }
+
     /// Whether a request shows a token that counts; if not, why.
     fn admits(&self, headers: &HeaderMap) -> Result<(), TokenError> {
         let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());

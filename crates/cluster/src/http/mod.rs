@@ -26,7 +26,7 @@ mod task;
 mod tests;
 
 use access::AccessPolicy;
-pub use access::ReadAccess;
+pub use access::{Privileged, ReadAccess};
 pub use api::ReadyCheck;
 use task::Task;
 

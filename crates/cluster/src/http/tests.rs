@@ -37,11 +37,11 @@ fn start(config: Config) -> RunningApi {
     };
     let stop = CancellationToken::new();
     let mut components = Components::new(stop.clone());
-    components.add(crate::planned::deadlock());
     let raft = axum::Router::new().route("/raft/status", get(|| async { "{}" }));
     let gossip = axum::Router::new()
         .route("/gossip/members", get(|| async { "{}" }))
         .route("/gossip/panic", get(panics))
+        .route("/gossip/privileged", get(async |Privileged(is): Privileged| is.to_string()))
         .route("/gossip/slow", get(sleeps))
         .route("/gossip/echo", axum::routing::post(|body: String| async { body }));
     components.add(
@@ -171,13 +171,14 @@ async fn a_route_on_the_wrong_port_names_the_right_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_still_to_come_says_so() {
+async fn a_route_learns_whether_its_client_is_privileged() {
     let running = start(config());
-    for (port, method, path) in
-        [(Port::Deadlock, "GET", "/deadlock/graph"), (Port::Deadlock, "GET", "/deadlock/stats")]
-    {
-        let (status, code, message) = running.error(port, method, path).await;
-        assert_eq!((status, code.as_str()), (501, "not_implemented"), "{path}: {message}");
+    for (header, expected) in [("", "true"), ("Origin: http://other.example\r\n", "false")] {
+        let request = format!(
+            "GET /gossip/privileged HTTP/1.1\r\nHost: node\r\nConnection: close\r\n{header}\r\n"
+        );
+        let (status, _, body) = running.raw(Port::Gossip, request).await;
+        assert_eq!((status, body.as_str()), (200, expected));
     }
     running.end().await;
 }
@@ -192,7 +193,6 @@ async fn every_refusal_has_one_shape() {
         (Port::Raft, "GET", "/raft/nothing", 404, "not_found"),
         (Port::Raft, "POST", "/health", 405, "method_not_allowed"),
         (Port::Raft, "POST", "/raft/status", 405, "method_not_allowed"),
-        (Port::Deadlock, "POST", "/deadlock/graph", 405, "method_not_allowed"),
         (Port::Gossip, "GET", "/gossip/panic", 500, "internal"),
         (Port::Gossip, "GET", "/gossip/slow", 503, "timeout"),
     ] {
@@ -247,12 +247,10 @@ async fn a_taken_port_is_named() {
 #[test]
 fn the_document_names_each_path_and_where_it_is() {
     let addresses = Port::ALL.into_iter().map(|port| (port, Config::default().address(port)));
-    let mut components = Components::new(CancellationToken::new());
-    components.add(crate::planned::deadlock());
-    let described = components.take_api_surface().routes.into_iter();
-    let mut documents: Vec<_> = described.map(|(port, _, document)| (port, document)).collect();
-    documents.push((Port::Raft, crate::raft::api::document()));
-    documents.push((Port::Gossip, crate::gossip::api::document()));
+    let documents = vec![
+        (Port::Raft, crate::raft::api::document()),
+        (Port::Gossip, crate::gossip::api::document()),
+    ];
     let document = openapi::document(documents, &addresses.collect());
     let json: Value = serde_json::from_str(&document.to_json().unwrap()).unwrap();
     assert!(json["openapi"].as_str().unwrap().starts_with("3.1"));
@@ -264,8 +262,6 @@ fn the_document_names_each_path_and_where_it_is() {
         "/openapi.json",
         "/raft/status",
         "/gossip/members",
-        "/deadlock/graph",
-        "/deadlock/stats",
     ] {
         assert!(json["paths"][path].is_object(), "{path}");
     }
