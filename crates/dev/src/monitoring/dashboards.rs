@@ -11,6 +11,7 @@ const fn sometimes(expression: &'static str, legend: &'static str, quiet: &'stat
 }
 
 const NO_CLIENT: &str = "no client has connected yet";
+const NO_GLOBAL_TRANSACTION: &str = "no transaction has used two-phase commit yet";
 
 /// All dashboards.
 pub const DASHBOARDS: &[Dashboard] = &[CLUSTER, REPLICATION, ROUTER, CONTROL];
@@ -160,6 +161,40 @@ const REPLICATION: Dashboard = Dashboard {
             title: "Sessions that wait for other members",
             unit: "none",
             queries: &[always("synapsedb_replication_durability_waiting_sessions", "{{node}}")],
+        },
+        Panel {
+            title: "Global transactions",
+            unit: "ops",
+            queries: &[sometimes(
+                "sum by (result) (rate(synapsedb_transactions_total[1m]))",
+                "{{result}}",
+                NO_GLOBAL_TRANSACTION,
+            )],
+        },
+        Panel {
+            title: "Two-phase commit latency, 99th percentile",
+            unit: "s",
+            queries: &[sometimes(
+                "histogram_quantile(0.99, sum by (node, le) (rate(synapsedb_transactions_commit_seconds_bucket[1m])))",
+                "{{node}}",
+                NO_GLOBAL_TRANSACTION,
+            )],
+        },
+        Panel {
+            title: "Prepared global transactions",
+            unit: "none",
+            queries: &[
+                always("synapsedb_transactions_prepared", "{{node}}"),
+                always(
+                    "max(synapsedb_transactions_oldest_prepared_seconds)",
+                    "age of the oldest (s)",
+                ),
+            ],
+        },
+        Panel {
+            title: "Global deadlocks",
+            unit: "none",
+            queries: &[always("sum(increase(synapsedb_deadlock_victims_total[5m]))", "victims")],
         },
     ],
 };
