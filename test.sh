@@ -50,6 +50,7 @@ QUICK_TESTS=(
     cli::up_makes_a_cluster_and_finds_it_again
     conflicts::the_later_of_two_inserts_stays
     ddl::a_table_lives_through_its_changes
+    deadlocks::rings_lose_their_youngest_transaction
     drivers::psql
     durability::a_commit_of_class_quorum_is_on_the_disk_of_a_majority
     failover::a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers

@@ -44,7 +44,6 @@ def sql(*statements: str) -> str:
 
 
 ROWS = r"\(\d+ rows?\)"
-NOT_BUILT = '"not_implemented"'
 INSERT_ORDER = """INSERT INTO orders (user_id, product_name, amount)
 SELECT id, 'Test Product', 99.99 FROM users WHERE username = 'txn_user';"""
 SIMILARITY = """SELECT title,
@@ -67,8 +66,8 @@ EVERYWHERE = [
     Command("curl http://localhost:8084/raft/status", '"leader":[123]'),
     Command("curl http://localhost:8088/raft/status", '"leader":[123]'),
     Command("curl http://localhost:8081/gossip/members", '"alive"'),
-    Command("curl http://localhost:8082/deadlock/graph", NOT_BUILT),
-    Command("curl http://localhost:8082/deadlock/stats", NOT_BUILT),
+    Command("curl http://localhost:8082/deadlock/graph", '"waits":'),
+    Command("curl http://localhost:8082/deadlock/stats", '"detector":[123]'),
     Command("curl http://localhost:8083/backup/status", '"store":"/'),
     Command("curl http://localhost:8404/stats", "(?i)manager3|node3"),
     Command(

@@ -12,11 +12,10 @@ use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::data_runtime::DataRuntime;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::watchdog;
-use synapsedb_cluster::{
-    duplicate_agent, gossip, http, members, peers, planned, postgres, raft, tls,
-};
+use synapsedb_cluster::{duplicate_agent, gossip, http, members, peers, postgres, raft, tls};
 use synapsedb_core::durability::Class;
 use synapsedb_core::state::Addresses;
+use synapsedb_deadlock as deadlock;
 use synapsedb_ha::{Dependencies, abandoned, failover, lease, switchover};
 use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::remote_seed;
@@ -112,13 +111,29 @@ async fn start(
     agent.add(abandoned::new(config.failover, dependencies));
 
     data.within(|| agent.add(backup::new(config.backup, dir, cluster, &postgres, &replication)));
-    agent.add(planned::deadlock());
+    agent.add(deadlock::new(deadlock_dependencies(cluster, &replication, &router)));
 
     // Serves the routes, metrics and status of every component added before.
     let surface = agent.take_api_surface();
     agent.add(http::new(config.http, identity.clone(), development, surface)?);
     router.take_over(identity.uuid);
     Ok(HandoverComponents { postgres, router })
+}
+
+fn deadlock_dependencies(
+    cluster: &ClusterHandles,
+    replication: &replication::Handle,
+    router: &router::Handle,
+) -> deadlock::Dependencies {
+    let router = router.clone();
+    deadlock::Dependencies {
+        cluster: cluster.clone(),
+        replication: replication.clone(),
+        transactions: replication.transactions(),
+        expect_deadlock: Box::new(move |node, pid, detail| {
+            router.expect_deadlock(node, pid, detail)
+        }),
+    }
 }
 
 /// How a node takes part in the cluster.

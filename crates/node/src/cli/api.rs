@@ -103,6 +103,7 @@ pub(super) fn get_all<'c>(
 fn request<'a>(method: Method, node: &'a Node, path: &str) -> Request<'a> {
     let port = match Port::of_path(path) {
         Some(Port::Backup) => node.ports.backup,
+        Some(Port::Deadlock) => node.ports.deadlock,
         _ => node.ports.raft,
     };
     Request::new(method, node, port, path)

@@ -10,6 +10,7 @@ const COMPONENT_PATHS: [(&str, &str); 25] = [
     ("backup", "synapsedb_backup"),
     ("component", "synapsedb_cluster::component"),
     ("config", "synapsedb_ops::config"),
+    ("deadlock", "synapsedb_deadlock"),
     ("failover", "synapsedb_ha::failover"),
     ("gossip", "synapsedb_cluster::gossip"),
     ("http", "synapsedb_cluster::http"),

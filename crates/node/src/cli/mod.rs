@@ -12,6 +12,7 @@ mod hints;
 mod history;
 mod http;
 mod init;
+mod locks;
 mod logging;
 mod login;
 mod logs;
@@ -87,6 +88,8 @@ enum Command {
     /// List, show or resolve prepared transactions
     #[command(subcommand)]
     Txn(txn::Command),
+    /// Show lock waits and deadlocks on all nodes
+    Locks(locks::Arguments),
     /// Compare the rows of all nodes, and optionally repair differences
     Verify(verify::Arguments),
     /// Take, list, verify and expire backups
@@ -199,6 +202,7 @@ pub fn main() -> ExitCode {
         Command::Conflicts(command) => conflicts::run(&command),
         Command::Orphans(command) => orphans::run(&command),
         Command::Txn(command) => txn::run(&command),
+        Command::Locks(arguments) => locks::run(&arguments),
         Command::Verify(arguments) => verify::run(&arguments),
         Command::Backup(command) => backup::run(&command),
         Command::Restore(arguments) => restore::run(&arguments),

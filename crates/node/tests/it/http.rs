@@ -1,4 +1,4 @@
-//! The HTTP ports: what every one of them answers, and what those of later components say.
+//! The routes that all HTTP ports share, and their errors.
 
 use serde_json::Value;
 use synapsedb_dev::{HttpPort, eventually};
@@ -41,6 +41,9 @@ async fn the_description_names_every_route_that_answers() {
     for path in ["/backup/status", "/backup/list", "/backup/create", "/backup/restore/{id}"] {
         assert!(paths.contains_key(path), "{path} is not described: {:?}", paths.keys());
     }
+    for path in ["/deadlock/graph", "/deadlock/stats"] {
+        assert!(paths.contains_key(path), "{path} is not described: {:?}", paths.keys());
+    }
     for reference in document.to_string().split("\"#/").skip(1) {
         let pointer = format!("/{}", reference.split('"').next().unwrap());
         assert!(document.pointer(&pointer).is_some(), "{pointer} is not defined");
@@ -49,21 +52,6 @@ async fn the_description_names_every_route_that_answers() {
     assert_eq!(status, 200);
     let (status, _) = node.try_http(HttpPort::Gossip, "/gossip/members").await.unwrap();
     assert_eq!(status, 200);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_built_yet_says_so() {
-    let cluster = shared().await;
-    for path in ["/deadlock/graph", "/deadlock/stats"] {
-        let (status, text) = cluster.node(2).try_http(HttpPort::Deadlock, path).await.unwrap();
-        let body: Value = serde_json::from_str(&text).unwrap();
-        assert_eq!(
-            (status, body["code"].as_str()),
-            (501, Some("not_implemented")),
-            "{path}: {text}"
-        );
-        assert!(body["message"].is_string());
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,6 +15,7 @@ mod conflicts;
 mod convergence;
 mod corruption;
 mod ddl;
+mod deadlocks;
 mod degraded;
 mod disk;
 mod doors;
