@@ -36,6 +36,7 @@ pub mod shared;
 pub mod sim;
 pub mod template;
 pub mod tidy;
+pub mod transactions;
 pub(crate) mod turns;
 
 pub use binary::{Binary, binary};
