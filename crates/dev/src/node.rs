@@ -25,6 +25,8 @@ mod own_clock;
 mod slow_disk;
 mod walsender;
 
+pub use frozen::Frozen;
+
 /// How long an agent may take to stop when asked.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a killed process may take to vanish.

@@ -2,23 +2,37 @@
 
 use rustix::process::Signal;
 
-use super::Node;
+use super::{KILL_TIMEOUT, Node};
 use crate::process;
 
 /// The processes, which go on when this is dropped.
-struct Frozen(Vec<u32>);
+pub struct Frozen(Vec<u32>);
 
 impl Node {
     /// Stops the postmaster and all its sessions (SIGSTOP), until the answer is dropped.
     ///
     /// # Panics
     /// When no server runs.
-    pub async fn freeze_postgres(&self) -> impl Drop + use<> {
+    pub async fn freeze_postgres(&self) -> Frozen {
         let sessions = self.agent_server().rows("select pid from pg_stat_activity").await;
         let sessions = sessions.iter().filter_map(|pid| pid.parse().ok());
         let all: Vec<_> = process::postmaster(&self.pgdata()).into_iter().chain(sessions).collect();
         all.iter().for_each(|pid| process::send(*pid, Signal::STOP));
         Frozen(all)
+    }
+}
+
+impl Frozen {
+    /// Kills the processes, so that they never run the statements that they have received meanwhile.
+    ///
+    /// # Panics
+    /// If one of them does not exit.
+    pub fn kill(mut self) {
+        let all = std::mem::take(&mut self.0);
+        all.iter().for_each(|pid| process::send(*pid, Signal::KILL));
+        for pid in all {
+            assert!(process::wait_gone(pid, KILL_TIMEOUT), "process {pid} outlived SIGKILL");
+        }
     }
 }
 

@@ -60,6 +60,7 @@ mod streaming;
 mod switchover;
 mod tls;
 mod txn_commands;
+mod two_phase;
 mod update;
 mod upkeep;
 mod values;
