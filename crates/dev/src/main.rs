@@ -118,6 +118,8 @@ enum Measured {
     Shapes(bench::shapes::Options),
     /// Commits through the write endpoint, compared with PgBouncer and streaming replication.
     Commit(bench::commit::Options),
+    /// Two-phase commit, compared with commits of class `quorum`.
+    Transactions(bench::transactions::Options),
     /// The statements on their way through the router, beside PgBouncer and HAProxy.
     Router(bench::router::Options),
     /// Migrations that make many tables, beside a plain server.
@@ -220,6 +222,7 @@ fn bench(subject: Measured) -> Result<()> {
         Measured::Replication(options) => async_run(bench::run(binary, options)),
         Measured::Shapes(options) => async_run(bench::shapes::run(binary, options)),
         Measured::Commit(options) => async_run(bench::commit::run(binary, options)),
+        Measured::Transactions(options) => async_run(bench::transactions::run(binary, options)),
         Measured::Router(options) => async_run(bench::router::run(binary, options)),
         Measured::Schema(options) => async_run(bench::schema::run(binary, options)),
         Measured::Backup(options) => async_run(bench::backup::run(binary, options)),

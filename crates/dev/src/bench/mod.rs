@@ -16,6 +16,7 @@ pub mod router;
 pub mod schema;
 pub mod shapes;
 mod system;
+pub mod transactions;
 mod writer;
 
 use std::path::PathBuf;
