@@ -17,7 +17,6 @@ exempt=(
     scripts/test-docker.sh
     tests/integration/sql.py
     tests/integration/test_deployment_guide.py
-    tests/integration/test_full_system.py
 )
 
 scripts() {

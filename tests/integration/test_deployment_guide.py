@@ -113,7 +113,10 @@ EVERYWHERE = [
     Command("curl http://localhost:8083/backup/list", '"backups":'),
     Command("curl -X POST http://localhost:8083/backup/restore/BACKUP_ID", "backup BACKUP_ID does not exist"),
     Command("netstat -tulpn | grep :5432", r":5432\s"),
-    Command("python tests/integration/test_full_system.py", r"(?s)replication +PASS.*performance +PASS.* passed, 0 failed"),
+    Command(
+        "python tests/integration/test_full_system.py",
+        r"(?s)replication +PASS.*transactions +PASS.*deadlocks +PASS.*performance +PASS.* passed, 0 failed",
+    ),
 ]
 
 SUBSCRIPTION = 'docker exec synapsedb-postgres1 psql -U synapsedb -d synapsedb -c "SELECT {} FROM pglogical.subscription;"'

@@ -3,8 +3,8 @@
 
     python tests/integration/test_full_system.py [NAME ...]
 
-Without options it talks to the ports of ./start.sh and of docker-compose.yml. A part that is not built yet is skipped and
-counted as such, never passed. The failover check kills the server of the primary, which the cluster survives.
+Without options it talks to the ports of ./start.sh and of docker-compose.yml. A part that is not built yet is skipped
+and counted as such, never passed. The failover check kills the server of the primary, which the cluster survives.
 """
 
 from __future__ import annotations
@@ -22,12 +22,16 @@ import urllib.error
 import urllib.request
 import uuid
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from sql import Session, SqlError
 
 ROOT = Path(__file__).resolve().parents[2]
+SUCCESS = "00000"
+PREPARED = "select count(*) from pg_prepared_xacts where gid like 'synapsedb%'"
 
 
 class Skipped(Exception):
@@ -51,6 +55,13 @@ class Cluster:
 
     def url(self, port: int) -> str:
         return f"postgresql://synapsedb:{self.password}@{self.host}:{port}/synapsedb"
+
+    def writer(self, node: int, scope: str) -> Session:
+        """A session at the read endpoint that runs on a node, counted from 0, and commits in this scope."""
+        session = Session(self.read)
+        session.run(f"set synapsedb.route = 'node {node + 1}'")
+        session.run(f"set synapsedb.commit_scope = '{scope}'")
+        return session
 
     def ask(self, node: int, path: str, offset: int = 0) -> tuple[int, str]:
         """GET of a route of a node, which is counted from 0: status and body."""
@@ -105,14 +116,92 @@ def replication(cluster: Cluster) -> str:
     count = len(cluster.nodes)
     for number, url in enumerate(cluster.nodes, 1):
         with Session(url) as session:
-            session.run(f"insert into {made} (username, node) select 'user ' || n, {number} from generate_series(1, 100) n")
-    cluster.show(f"select count(*), count(distinct id), count(distinct node) from {made}", f"{100 * count}|{100 * count}|{count}")
+            users = f"select 'user ' || n, {number} from generate_series(1, 100) n"
+            session.run(f"insert into {made} (username, node) {users}")
+    counts = f"select count(*), count(distinct id), count(distinct node) from {made}"
+    cluster.show(counts, f"{100 * count}|{100 * count}|{count}")
     with Session(cluster.nodes[-1]) as session:
         session.run(f"update {made} set username = 'changed' where node = 1")
         session.run(f"delete from {made} where node = {count}")
-    cluster.show(f"select count(*), count(*) filter (where username = 'changed') from {made}", f"{100 * (count - 1)}|100")
+    changed = f"select count(*), count(*) filter (where username = 'changed') from {made}"
+    cluster.show(changed, f"{100 * (count - 1)}|100")
     drop(cluster, made)
     return f"{100 * count} rows from {count} nodes are on each of them"
+
+
+def sqlstate(session: Session) -> str:
+    """The SQLSTATE of the oldest statement whose response has not been read."""
+    try:
+        session.answer()
+    except SqlError as error:
+        return error.state
+    return SUCCESS
+
+
+def race(cluster: Cluster, statements: list[str]) -> None:
+    """Runs one statement on each of the first nodes, and commits them concurrently. Exactly one must commit."""
+    with ExitStack() as stack:
+        rivals = [stack.enter_context(cluster.writer(node, "majority")) for node in range(len(statements))]
+        for rival, statement in zip(rivals, statements, strict=True):
+            rival.run("begin")
+            rival.run(statement)
+        for rival in rivals:
+            rival.send("commit")
+        states = sorted(sqlstate(rival) for rival in rivals)
+    assert states == [SUCCESS] + ["40001"] * (len(rivals) - 1), f"the commits of {statements} returned {states}"
+
+
+def constraints(cluster: Cluster) -> None:
+    """Unique and foreign key constraints hold between concurrent transactions on different nodes."""
+    parents = table(cluster, "parents", "id int primary key, name text unique")
+    children = table(cluster, "children", f"id int primary key, parent int references {parents} on delete cascade")
+    race(cluster, [f"insert into {parents} values ({node}, 'taken')" for node in range(len(cluster.nodes))])
+    cluster.show(f"select count(*) from {parents}", "1")
+    race(cluster, [f"delete from {parents}", f"insert into {children} select 1, id from {parents}"])
+    # Either the parent and the child exist, or neither does.
+    cluster.show(f"select (select count(*) from {parents}) = (select count(*) from {children})", "t")
+    cluster.show(PREPARED, "0")
+    cluster.show(f"select count(*) from synapsedb.conflict where table_name in ('{parents}', '{children}')", "0")
+    drop(cluster, children)
+    drop(cluster, parents)
+
+
+def transfers(cluster: Cluster) -> int:
+    """All nodes transfer money between the same two accounts, and no update is lost. Returns the number of commits."""
+    accounts = table(cluster, "accounts", "id int primary key, balance int")
+    ledger = table(cluster, "ledger", "id int primary key")
+    with Session(cluster.nodes[0]) as session:
+        session.run(f"insert into {accounts} values (1, 0), (2, 0)")
+    cluster.show(f"select count(*) from {accounts}", "2")
+    per_node, deadline = 10, time.monotonic() + 120
+
+    def write(node: int) -> None:
+        with cluster.writer(node, "majority" if node else "all") as session:
+            done = 0
+            while done < per_node:
+                assert time.monotonic() < deadline, f"node {node + 1} has committed only {done} transfers"
+                try:
+                    session.run("begin")
+                    balance = int(session.value(f"select balance from {accounts} where id = 1 for update"))
+                    session.run(f"update {accounts} set balance = {balance - 1} where id = 1")
+                    session.run(f"update {accounts} set balance = balance + 1 where id = 2")
+                    session.run(f"insert into {ledger} values ({node * per_node + done})")
+                    session.run("commit")
+                    done += 1
+                except SqlError as error:
+                    if error.state not in ("40001", "40P01"):
+                        raise
+                    session.run("rollback")
+
+    with ThreadPoolExecutor(len(cluster.nodes)) as pool:
+        list(pool.map(write, range(len(cluster.nodes))))
+    total = per_node * len(cluster.nodes)
+    books = f"select balance, (select count(*) from {ledger}) from {accounts} order by id"
+    cluster.show(books, f"{-total}|{total}\n{total}|{total}")
+    cluster.show(PREPARED, "0")
+    drop(cluster, ledger)
+    drop(cluster, accounts)
+    return total
 
 
 def transactions(cluster: Cluster) -> str:
@@ -131,7 +220,9 @@ def transactions(cluster: Cluster) -> str:
     cluster.show(f"select count(*), sum(amount) from {orders} join {users} u on u.id = user_id", "10|999.90")
     drop(cluster, orders)
     drop(cluster, users)
-    return "10 were committed whole, 10 undone whole"
+    constraints(cluster)
+    total = transfers(cluster)
+    return f"commits and rollbacks are atomic; constraints hold across nodes; {total} global transfers lost no update"
 
 
 def consensus(cluster: Cluster) -> str:
@@ -145,7 +236,8 @@ def consensus(cluster: Cluster) -> str:
         time.sleep(0.1)
     members = told[0]["state"]["members"]
     assert len(members) >= len(cluster.nodes), f"{len(members)} members are known"
-    return f"leader {told[0]['leader']} in term {told[0]['term']}, primary {told[0]['state']['primary']}, seen alike by all"
+    leader, term, state = told[0]["leader"], told[0]["term"], told[0]["state"]
+    return f"leader {leader} in term {term}, primary {state['primary']}, seen alike by all"
 
 
 def vectors(cluster: Cluster) -> str:
@@ -248,9 +340,13 @@ def failover(cluster: Cluster) -> str:
     assert written and longest < 30, f"no write for {longest:.1f} s"
     # A write whose answer was lost may be there, too.
     unknown = ",".join(map(str, set(range(written[-1])) - set(written)))
-    cluster.show(f"select count(*) from {made} where id <= {written[-1]} and id not in ({unknown})", str(len(written)), 90)
+    acknowledged = f"select count(*) from {made} where id <= {written[-1]} and id not in ({unknown})"
+    cluster.show(acknowledged, str(len(written)), 90)
     drop(cluster, made)
-    return f"the server of node {old} was killed: {len(written)} acknowledged writes are on all nodes, none for {longest:.1f} s"
+    return (
+        f"the server of node {old} was killed: {len(written)} acknowledged writes are on all nodes,"
+        f" none for {longest:.1f} s"
+    )
 
 
 def conflicts(cluster: Cluster) -> str:
@@ -279,18 +375,11 @@ def conflicts(cluster: Cluster) -> str:
     recorded = 0
     for url in cluster.nodes:
         with Session(url) as session:
-            recorded = max(recorded, int(session.value(f"select count(*) from synapsedb.conflict where table_name = '{made}'")))
+            logged = session.value(f"select count(*) from synapsedb.conflict where table_name = '{made}'")
+            recorded = max(recorded, int(logged))
     assert recorded, "no node has recorded a conflict"
     drop(cluster, made)
     return f"two nodes changed the same 20 rows at once: all nodes agree and have recorded {recorded} conflicts"
-
-
-def built(cluster: Cluster, path: str, offset: int) -> None:
-    """A component whose routes answer 501 is skipped; one that is there needs a check here."""
-    status, body = cluster.ask(0, path, offset)
-    if status == 501:
-        raise Skipped("not built yet")
-    raise AssertionError(f"{path} answers {status}, but nobody has written its check: {body[:200]}")
 
 
 def backups(cluster: Cluster) -> str:
@@ -331,9 +420,63 @@ def health(cluster: Cluster) -> str:
     return f"{count} nodes are ready and see each other alive"
 
 
+def deadlock_ring(cluster: Cluster, rows: str, size: int) -> None:
+    """Builds a cycle through `size` nodes that no server can see by itself. Exactly one transaction must fail.
+
+    On each node, a reader waits for the row of that node's writer. The writer's commit waits for its vote on the next
+    node, where the reader has locked the same row.
+    """
+    with ExitStack() as stack:
+        readers = [stack.enter_context(cluster.writer(node, "local")) for node in range(size)]
+        writers = [stack.enter_context(cluster.writer(node, "all")) for node in range(size)]
+        for node, reader in enumerate(readers):
+            reader.run("begin")
+            reader.run(f"select from {rows} where id = {(node - 1) % size} for update")
+        for node, writer in enumerate(writers):
+            writer.run("begin")
+            writer.run(f"update {rows} set value = value + 1 where id = {node}")
+        for node, reader in enumerate(readers):
+            reader.send(f"select from {rows} where id = {node} for update")
+            reader.send("rollback")
+        for writer in writers:
+            writer.send("commit")
+        commits = [sqlstate(writer) for writer in writers]
+        states = sorted(commits + [sqlstate(reader) for reader in readers])
+    assert states == [SUCCESS] * (2 * size - 1) + ["40P01"], f"a deadlock across {size} nodes ended with {states}"
+    values = ",".join("1" if state == SUCCESS else "0" for state in commits)
+    cluster.show(f"select string_agg(value::text, ',' order by id) from {rows}", values)
+    cluster.show(PREPARED, "0")
+
+
+def long_wait(cluster: Cluster, rows: str) -> None:
+    """A commit whose vote waits for longer than the detector needs, but without a cycle, must succeed."""
+    with cluster.writer(1, "local") as reader, cluster.writer(0, "all") as writer:
+        reader.run("begin")
+        reader.run(f"select from {rows} where id = 0 for update")
+        writer.run("begin")
+        writer.run(f"update {rows} set value = value + 1 where id = 0")
+        writer.send("commit")
+        time.sleep(2.5)
+        reader.run("commit")
+        writer.answer()
+
+
 def deadlocks(cluster: Cluster) -> str:
-    built(cluster, "/deadlock/graph", 2)
-    return ""
+    count = len(cluster.nodes)
+    for size in range(2, count + 1):
+        rows = table(cluster, "deadlocks", "id int primary key, value int")
+        with Session(cluster.nodes[0]) as session:
+            session.run(f"insert into {rows} select n, 0 from generate_series(0, {size - 1}) n")
+        cluster.show(f"select count(*) from {rows}", str(size))
+        deadlock_ring(cluster, rows, size)
+        if size == count:
+            long_wait(cluster, rows)
+            cluster.show(PREPARED, "0")
+        drop(cluster, rows)
+    for path in ("/deadlock/graph", "/deadlock/stats"):
+        status, body = cluster.ask(0, path, 2)
+        assert status == 200 and isinstance(json.loads(body), dict), f"{path} returns {status}: {body[:200]}"
+    return f"cycles across 2 to {count} nodes lost one transaction each, with 40P01; a long wait was left alone"
 
 
 def performance(cluster: Cluster) -> str:

@@ -157,13 +157,20 @@ async fn the_twelve_checks_of_the_guide_pass_where_something_is_built() {
     let output = tokio::task::spawn_blocking(move || python.output()).await.unwrap().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    for check in
-        ["replication", "transactions", "consensus", "vectors", "failover", "conflicts", "health"]
-    {
+    for check in [
+        "replication",
+        "transactions",
+        "consensus",
+        "vectors",
+        "failover",
+        "conflicts",
+        "health",
+        "deadlocks",
+    ] {
         let line = said.lines().find(|line| line.starts_with(check));
         assert!(line.is_some_and(|line| line.contains(" PASS ")), "{said}");
     }
-    assert!(said.ends_with("9 passed, 0 failed, 3 skipped\n"), "{said}");
+    assert!(said.ends_with("10 passed, 0 failed, 2 skipped\n"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
