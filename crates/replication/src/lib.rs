@@ -9,6 +9,8 @@
 //!
 //! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `global` ← `terms` ← `recent` ← `durability` ← `lifecycle` ←
 //! `publish` · `stream` · `apply` ← `repair` · `replay` ← `two_phase` ← `monitoring` ← `orphans` ← `task`
+//! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `terms` ← `recent` ← `durability` ← `lifecycle` ← `publish` ·
+//! `stream` · `apply` ← `replay` · `repair` ← `monitoring` ← `orphans` ← `task`
 
 mod apply;
 mod config;
@@ -21,6 +23,7 @@ mod orphans;
 mod publish;
 mod recent;
 mod repair;
+mod replay;
 pub mod spool;
 mod stream;
 mod task;

@@ -13,8 +13,8 @@ use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 
 use super::snapshot::{ReadRequest, Rows, Snapshot, TableName};
-use super::staging::StagedChunks;
 use super::table::{self, Table};
+use crate::replay::staging::{self, StagedChunks};
 use crate::spool::Spool;
 use crate::terms::changes::ChangeReader;
 use crate::terms::rows::{Key, RowSet};
@@ -185,7 +185,7 @@ impl AffectedRows {
                     keys.map(|keys| table.has_key_in(rows.columns(), &keys)).transpose()?;
                 let filter = filter.as_deref().unwrap_or("true");
                 let delete = format!("delete from only {quoted} t where {filter}");
-                table::execute(client, table::statement(&quoted, &delete, &[])).await?;
+                table::execute(client, staging::statement(&quoted, &delete, &[])).await?;
             }
             for keys in batches(rows) {
                 let (columns, key_columns) = (columns.clone(), rows.columns().to_vec());
@@ -220,7 +220,7 @@ async fn insert_rows(
             }
         };
         let insert = table::insert(quoted, columns, &rows);
-        table::execute(client, table::statement(quoted, &insert, &staged)).await?;
+        table::execute(client, staging::statement(quoted, &insert, &staged)).await?;
         inserted += rows.len();
     }
 }

@@ -7,10 +7,9 @@ use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::quote;
 
-use super::staging::LargeValues;
-use super::table;
 use crate::ddl::{self, Ddl};
 use crate::recent::old_values;
+use crate::replay::staging::{self, LargeValues};
 use crate::terms::changes::ChangeReader;
 
 /// The size at which a part of the SQL text is complete.
@@ -48,7 +47,7 @@ pub(super) async fn next_part(client: &Client, reader: &mut ChangeReader) -> Res
         changes += 1;
         let staged = large.stage(client).await?;
         if !staged.is_empty() {
-            let last = as_owner::bind(&format!("{statement};\n"), &table::arguments(&staged));
+            let last = as_owner::bind(&format!("{statement};\n"), &staging::arguments(&staged));
             return Ok(Some(Part { text, last: Some(last), changes }));
         }
         text.push_str(&statement);

@@ -7,7 +7,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
 use tokio_postgres::Row;
 
-use super::staging::CHUNK_BYTES;
+use crate::replay::staging::CHUNK_BYTES;
 
 /// The JSON object `{"statements": …}` for a row whose only column is UTF-8 text as `bytea`, or NULL.
 pub(super) fn response(row: Row) -> Response {

@@ -4,12 +4,13 @@
 //!
 //! **Layers:** `table` ← `staging` ← `export` · `export_body` · `references` ← `replay` · `snapshot` ←
 //! `resolve` · `affected_rows` · `stranded` ← `revert` · `api`
+//! **Layers:** `table` ← `export` · `export_body` ← `replay` · `snapshot` ← `resolve` · `affected_rows` ← `revert` ·
+//! `api`
 
 mod affected_rows;
 pub(crate) mod api;
 mod export;
 mod export_body;
-mod references;
 mod replay;
 pub(crate) mod resolve;
 pub(crate) mod revert;

@@ -22,6 +22,7 @@ use crate::apply::is_passing;
 use crate::monitoring::Handle;
 use crate::recent::RecentWrites;
 use crate::repair::api::sql_words;
+use crate::replay;
 use crate::spool::{Header, Spool, SpoolError};
 use crate::terms::changes::ChangeReader;
 use crate::terms::marker::Acknowledgment;
@@ -132,7 +133,7 @@ impl Resolver<'_> {
         pending: &[(Lsn, Orphan)],
         is_complete: bool,
     ) -> Result<()> {
-        let client = table::connect(&self.recent.node, "replay").await?;
+        let client = replay::connect(&self.recent.node, "replay", "5s").await?;
         let (id, node) = (term.id.0.cast_signed(), i32::from(term.node.get()));
         let mut recorded = BTreeMap::<Lsn, bool>::new();
         for row in client.query(include_str!("sql/recorded.sql"), &[&id, &node]).await? {

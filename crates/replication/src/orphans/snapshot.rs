@@ -19,11 +19,11 @@ use synapsedb_pg::quote;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 
-use super::staging::{self, CHUNK_BYTES};
 use super::table::{self, Table};
 use crate::monitoring::Handle;
 use crate::recent::RecentWrites;
 use crate::repair::api::sql_words;
+use crate::replay::staging::{self, CHUNK_BYTES};
 use crate::terms::changes::ChangeReader;
 use crate::terms::rows::Key;
 

@@ -4,74 +4,40 @@ use std::collections::HashMap;
 
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
-use synapsedb_cluster::postgres::as_owner::{self, Argument, OwnerStatement};
+use synapsedb_cluster::postgres::as_owner::{self, OwnerStatement};
 use synapsedb_core::change::{Relation, ReplicaIdentity};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 use tokio_postgres::types::ToSql;
 
+use crate::replay::staging::literal;
 use crate::terms::rows::{Key, RowSet};
 use crate::this_node::ThisNode;
 
-/// What replaying and reverting need to know of a table.
+/// What reverting needs to know of a table.
 #[derive(Debug, Deserialize)]
 pub(super) struct Table {
     pub(super) schema: String,
     pub(super) name: String,
     has_identity_index: bool,
     pub(super) has_policy: bool,
-    pub(super) has_deferrable_index: bool,
     columns: Vec<Column>,
-    pub(super) foreign_keys: Vec<ForeignKey>,
     #[serde(skip)]
     places: HashMap<String, usize>,
 }
 
-/// A column of a table or of a foreign key.
+/// A column of a table.
 #[derive(Debug, Deserialize)]
 pub(super) struct Column {
     pub(super) name: String,
     type_name: String,
-    /// The equality operator of an index or constraint on the column. Without one, values are compared as text.
+    /// The equality operator of an index on the column. Without one, values are compared as text.
     equal: Option<String>,
-    #[serde(default)]
     in_primary_key: bool,
-    #[serde(default)]
-    pub(super) is_generated: bool,
-    #[serde(default)]
-    pub(super) is_always_identity: bool,
-}
-
-/// A foreign key from or to a table.
-#[derive(Debug, Deserialize)]
-pub(super) struct ForeignKey {
-    pub(super) name: String,
-    pub(super) parent: ForeignKeySide,
-    pub(super) child: ForeignKeySide,
-}
-
-/// The referenced or the referencing table of a foreign key.
-#[derive(Debug, Deserialize)]
-pub(super) struct ForeignKeySide {
-    /// Quoted and qualified.
-    pub(super) table: String,
-    pub(super) is_partitioned: bool,
-    /// Whether it is the described table or one of its ancestors.
-    pub(super) is_this: bool,
-    pub(super) columns: Vec<Column>,
+    is_generated: bool,
 }
 
 impl Column {
-    /// SQL that is true if the column of the row `t` equals `literal`.
-    pub(super) fn equals(&self, literal: &str) -> String {
-        match &self.equal {
-            Some(equal) => {
-                format!("t.{} {equal} {literal}::{}", quote::ident(&self.name), self.type_name)
-            }
-            None => format!("{} = {}", literal_of(&self.name), self.normalized(literal)),
-        }
-    }
-
     /// SQL for the literal as the server itself prints it.
     fn normalized(&self, literal: &str) -> String {
         format!("pg_catalog.format('%L', {literal}::{})", self.type_name)
@@ -112,11 +78,6 @@ impl Table {
     pub(super) fn column(&self, name: &str) -> Result<&Column> {
         let missing = || format!("column \"{name}\" of table {} does not exist", self.quoted());
         Ok(&self.columns[*self.places.get(name).with_context(missing)?])
-    }
-
-    /// How many columns are not generated.
-    pub(super) fn stored_count(&self) -> usize {
-        self.columns.iter().filter(|column| !column.is_generated).count()
     }
 
     /// The names of the columns that an INSERT specifies.
@@ -183,11 +144,6 @@ impl Table {
     }
 }
 
-/// A value as an untyped SQL literal.
-pub(super) fn literal(value: Option<&str>) -> String {
-    value.map_or("NULL".to_owned(), quote::literal)
-}
-
 /// SQL for a column of the row `t`, printed as a literal by the type's output function.
 fn literal_of(column: &str) -> String {
     format!("pg_catalog.format('%L', t.{})", quote::ident(column))
@@ -215,27 +171,6 @@ pub(super) fn insert(table: &str, columns: &[String], rows: &[String]) -> String
 pub(super) async fn connect(node: &ThisNode, purpose: &str) -> Result<Client> {
     let settings = [("session_replication_role", "replica"), ("lock_timeout", "5s")];
     Ok(node.sql_with(purpose, &settings).await?)
-}
-
-/// Runs a statement on `table` that returns one column of type text. The transaction must end with [`commit`].
-pub(super) async fn query(client: &Client, table: &str, statement: &str) -> Result<Vec<String>> {
-    rows(client, OwnerStatement::new(table, statement, &[])).await
-}
-
-/// The arguments for the placeholders of a statement, from the expressions of [`super::staging`].
-pub(super) fn arguments(staged: &[String]) -> Vec<Argument<'_>> {
-    staged.iter().map(|expression| Argument::Expression(expression.as_str())).collect()
-}
-
-/// A statement on `table` whose placeholders stand for staged text.
-pub(super) fn statement(table: &str, sql: &str, staged: &[String]) -> OwnerStatement {
-    OwnerStatement::with_arguments(table, sql, &arguments(staged))
-}
-
-/// As [`query`], for the result of [`statement`].
-pub(super) async fn rows(client: &Client, statement: OwnerStatement) -> Result<Vec<String>> {
-    let rows = client.query_typed(&statement.deferred().rows(&["text"]), &[]).await?;
-    Ok(rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
 }
 
 /// Runs a statement that returns no rows. The transaction must end with [`commit`].

@@ -4,25 +4,27 @@
 //! The chunks are transaction-local settings, so a transaction must be open.
 
 use std::borrow::Cow;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Result;
+use synapsedb_cluster::postgres::as_owner::{Argument, OwnerStatement};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 use tokio_postgres::types::Type;
 
 /// The maximum size of a chunk, and the size from which a value is staged.
-pub(super) const CHUNK_BYTES: usize = 256 << 10;
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 /// The chunks that have been sent for the next statement.
 #[derive(Default)]
-pub(super) struct StagedChunks {
+pub(crate) struct StagedChunks {
     sent: i32,
     taken: i32,
 }
 
 impl StagedChunks {
     /// Sends a chunk.
-    pub(super) async fn push(&mut self, client: &Client, chunk: &str) -> Result<()> {
+    pub(crate) async fn push(&mut self, client: &Client, chunk: &str) -> Result<()> {
         self.sent += 1;
         let sql = include_str!("sql/stage_chunk.sql");
         client.query_typed(sql, &[(&self.sent, Type::INT4), (&chunk, Type::TEXT)]).await?;
@@ -30,7 +32,7 @@ impl StagedChunks {
     }
 
     /// An SQL expression for the text that was sent since the last call. It can be evaluated only once.
-    pub(super) fn expression(&mut self) -> String {
+    pub(crate) fn expression(&mut self) -> String {
         let (first, last) = ((self.taken + 1).to_string(), self.sent.to_string());
         self.taken = self.sent;
         let range = [("first", first.as_str()), ("last", last.as_str())];
@@ -40,27 +42,37 @@ impl StagedChunks {
 
 /// The large values of one statement, in the order of their placeholders.
 #[derive(Default)]
-pub(super) struct LargeValues<'a>(Vec<Cow<'a, str>>);
+pub(crate) struct LargeValues<'a>(Vec<Cow<'a, str>>);
 
 impl<'a> LargeValues<'a> {
     /// The literal for a value, or a placeholder if the value is large. The statement must use it only once.
-    pub(super) fn literal(&mut self, text: Option<Cow<'a, str>>) -> String {
+    pub(crate) fn literal(&mut self, text: Option<Cow<'a, str>>) -> String {
         match text {
             Some(text) if text.len() >= CHUNK_BYTES => {
                 self.0.push(text);
                 format!("${}", self.0.len())
             }
-            text => super::table::literal(text.as_deref()),
+            text => literal(text.as_deref()),
         }
     }
 
     /// Sends the values, quoted as by [`quote::literal`], and returns an SQL expression for each literal.
-    pub(super) async fn stage(&self, client: &Client) -> Result<Vec<String>> {
+    pub(crate) async fn stage(&self, client: &Client) -> Result<Vec<String>> {
+        self.stage_counting(client, &AtomicU64::default()).await
+    }
+
+    /// Like [`LargeValues::stage`], and adds the number of chunks to `progress` as they are sent.
+    pub(super) async fn stage_counting(
+        &self,
+        client: &Client,
+        progress: &AtomicU64,
+    ) -> Result<Vec<String>> {
         let (mut staged, mut expressions) = (StagedChunks::default(), Vec::new());
         for text in &self.0 {
             staged.push(client, if text.contains('\\') { " E'" } else { "'" }).await?;
             for chunk in chunks(text) {
                 staged.push(client, &chunk.replace('\'', "''").replace('\\', "\\\\")).await?;
+                progress.fetch_add(1, Ordering::Relaxed);
             }
             staged.push(client, "'").await?;
             expressions.push(staged.expression());
@@ -69,8 +81,23 @@ impl<'a> LargeValues<'a> {
     }
 }
 
+/// A value as an untyped SQL literal.
+pub(crate) fn literal(value: Option<&str>) -> String {
+    value.map_or("NULL".to_owned(), quote::literal)
+}
+
+/// The arguments for the placeholders of a statement, from the expressions for staged text.
+pub(crate) fn arguments(staged: &[String]) -> Vec<Argument<'_>> {
+    staged.iter().map(|expression| Argument::Expression(expression.as_str())).collect()
+}
+
+/// A statement on `table` whose placeholders stand for staged text.
+pub(crate) fn statement(table: &str, sql: &str, staged: &[String]) -> OwnerStatement {
+    OwnerStatement::with_arguments(table, sql, &arguments(staged))
+}
+
 /// Splits a text at character boundaries into chunks of at most [`CHUNK_BYTES`].
-pub(super) fn chunks(mut text: &str) -> Vec<&str> {
+pub(crate) fn chunks(mut text: &str) -> Vec<&str> {
     let mut chunks = Vec::new();
     while !text.is_empty() {
         let mut end = text.len().min(CHUNK_BYTES);

@@ -1,0 +1,27 @@
+//! Repeats a decoded transaction under row locks, and refuses it instead of resolving conflicts. Votes on global
+//! transactions and the replay of orphans both use this.
+//!
+//! **Invariant:** a replayed transaction finds every row that it changes, and violates no constraint. The caller learns
+//! the version of every replaced row, and decides whether the transaction had seen it.
+//!
+//! **Layers:** `refusal` · `staging` ← `session` ← `target` ← `batch` · `check_queue` ← `statement` · `constraints` ←
+//! `transaction` ← `versions` ← `truncate` ← `vote`
+
+mod batch;
+mod check_queue;
+mod constraints;
+mod refusal;
+mod session;
+pub(crate) mod staging;
+mod statement;
+mod target;
+mod transaction;
+mod truncate;
+mod versions;
+mod vote;
+
+pub(crate) use refusal::VoteError;
+pub(crate) use session::connect;
+pub(crate) use statement::StoredVersion;
+pub(crate) use transaction::{Replay, WrittenRows};
+pub(crate) use vote::VoteSession;

@@ -1,0 +1,67 @@
+//! Repeats a `TRUNCATE` in a vote, unless it would remove a row that the transaction had not seen.
+
+use anyhow::Result;
+use synapsedb_cluster::postgres::as_owner::OwnerStatement;
+use synapsedb_pg::quote;
+
+use super::session::{Access, Session};
+use super::staging::LargeValues;
+use super::statement::StoredVersion;
+use super::versions::VersionCheck;
+use crate::recent::RecentWrites;
+
+/// The number of pages that one statement scans.
+const PAGES_PER_STATEMENT: usize = 128;
+
+/// Truncates the tables with these quoted names, and their partitions. As in an apply worker, sequences are not reset.
+pub(super) async fn truncate(
+    recent: &RecentWrites,
+    session: &mut Session,
+    versions: &mut VersionCheck,
+    names: &[String],
+) -> Result<()> {
+    let Some((first, others)) = names.split_first() else { return Ok(()) };
+    // Partitions cannot be added afterward. Those that the transaction does not name are locked below.
+    let only: Vec<_> = names.iter().map(|name| format!("only {name}")).collect();
+    session.query(&format!("lock table {} in access exclusive mode", only.join(", "))).await?;
+    let sql = include_str!("sql/truncated_tables.sql");
+    let mut list = Vec::new();
+    for row in session.client.query_again(sql, &[&names]).await? {
+        let only = if row.get(2) { "" } else { "only " };
+        list.push(format!("{only}{}", quote::qualified(row.get(0), row.get(1))));
+    }
+    let list = list.join(", ");
+    session.query(&format!("lock table {list} in access exclusive mode")).await?;
+    if !versions.has_seen_all(recent).await? {
+        for row in session.client.query_again(sql, &[&names]).await? {
+            let table = quote::qualified(row.get(0), row.get(1));
+            let access = Access { schema: row.get(0), table: &table, has_user_code: false };
+            check_rows(recent, session, versions, access, row.get(3)).await?;
+        }
+    }
+    let statement = OwnerStatement::new(first, &format!("truncate {list}"), &[]);
+    let statement = others.iter().fold(statement, |statement, name| statement.also(name));
+    session.query(&statement.deferred().count()).await.map(drop)
+}
+
+async fn check_rows(
+    recent: &RecentWrites,
+    session: &mut Session,
+    versions: &mut VersionCheck,
+    access: Access<'_>,
+    pages: i64,
+) -> Result<()> {
+    let (version, none) = (StoredVersion::sql(access.table, "o.writer"), LargeValues::default());
+    for first in (0..usize::try_from(pages)?).step_by(PAGES_PER_STATEMENT) {
+        let (first, end) = (first.to_string(), (first + PAGES_PER_STATEMENT).to_string());
+        let parts =
+            [("table", access.table), ("version", &version), ("first", &first), ("end", &end)];
+        let sql = quote::fill(include_str!("sql/page_versions.sql"), &parts);
+        let mut rows = Vec::new();
+        for row in session.query_table(access, &sql, &none, StoredVersion::WIDTH).await? {
+            rows.push((StoredVersion::parse(&row, 0)?, None));
+        }
+        versions.check_versions(recent, access.table, None, &rows).await?;
+    }
+    Ok(())
+}
