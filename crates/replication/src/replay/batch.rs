@@ -15,7 +15,7 @@ use crate::recent::old_values;
 /// The largest number of rows in a statement.
 pub(super) const ROWS_MAX: usize = 1000;
 /// The same for updates and deletes that need a scan of the table per statement.
-const SCANNED_ROWS_MAX: usize = 50_000;
+const SCANNED_ROWS_MAX: usize = 20_000;
 /// The size of the messages at which all batches are written.
 const BYTES_MAX: usize = 2 << 20;
 const BATCHES_MAX: usize = 256;

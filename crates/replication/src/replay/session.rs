@@ -46,6 +46,8 @@ pub(crate) async fn connect(
         // Rows are then written in the order of their changes, which satisfied the unique indexes at the origin.
         ("enable_seqscan", "off"),
         ("enable_mergejoin", "off"),
+        // The planner must expect a batch to fit into a hash table.
+        ("work_mem", "16MB"),
         // The checks of deferrable constraints read this backend's own index statistics.
         ("max_parallel_workers_per_gather", "0"),
         // Conflicts are expected, and their statements contain row values.

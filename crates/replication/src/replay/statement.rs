@@ -1,8 +1,8 @@
 //! Generates the statement that writes a batch of changes.
 //!
 //! Each row of its result has one column per [`Check`] of the table, with the value to verify or null. For an update
-//! or a delete there follow the number of the change, the [`StoredVersion`] of the replaced row, and the old values that
-//! [`Shape::Delete`] requests.
+//! or a delete there follow the number of the change, the [`StoredVersion`] of the replaced row, and the old values
+//! that [`Shape::Delete`] requests.
 
 use std::borrow::Cow;
 

@@ -43,14 +43,18 @@ impl VersionCheck {
         let WrittenRows { target, replaced, created } = rows;
         self.check_versions(recent, &target.table, Some(target), replaced).await?;
         let Some(keys) = &target.row_keys else { return Ok(()) };
-        // A policy can keep a row's version although it has used a later write.
+        if keys.policy().is_none() && !recent.history().has_policy_changes(keys.table) {
+            return Ok(());
+        }
+        // A policy resolves all writes to a row together, including those that have left no version.
+        let mut rows: BTreeSet<_> = replaced.iter().filter_map(|(_, row)| *row).collect();
+        if !created.iter().all(|row| rows.contains(row)) {
+            self.await_decoded(recent).await?;
+            rows.extend(created);
+        }
         let history = recent.history();
-        if keys.policy().is_some() || history.has_policy_changes(keys.table) {
-            let mut rows =
-                replaced.iter().filter_map(|(_, row)| *row).chain(created.iter().copied());
-            if rows.any(|row| !history.writes_unseen(row, &self.writer()).is_empty()) {
-                bail!(changed(&target.table));
-            }
+        if rows.into_iter().any(|row| !history.writes_unseen(row, &self.writer()).is_empty()) {
+            bail!(changed(&target.table));
         }
         Ok(())
     }
