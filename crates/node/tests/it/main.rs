@@ -67,6 +67,7 @@ mod values;
 mod verify;
 mod volume;
 mod xa;
+mod vote_shapes;
 
 use std::time::Duration;
 

@@ -1,0 +1,354 @@
+//! Votes on global transactions: every kind of table and change is prepared as the origin wrote it, and row versions
+//! and constraints hold against writes that the origin has not seen.
+
+use synapsedb_dev::client::{Session, words};
+use synapsedb_dev::shared::Borrowed;
+use synapsedb_dev::{Cluster, Node, Shared, eventually};
+use tokio::sync::{Mutex, MutexGuard};
+
+use crate::failover::pause;
+use crate::{NOTICED, binary};
+
+static CLUSTER: Shared = Shared::new();
+/// The tests hold back replication, so they take turns.
+static TURN: Mutex<()> = Mutex::const_new(());
+
+/// A node applies a row of `gate`, and whatever follows it, only while no session holds advisory lock 7 there.
+const GATE: &str = "create table gate (n int);
+    create function wait_at_gate() returns trigger language plpgsql as $$ begin
+        while not pg_try_advisory_xact_lock_shared(7) loop perform pg_sleep(0.05); end loop;
+        return new;
+    end $$;
+    create trigger wait_at_gate before insert on gate for each row execute function wait_at_gate();
+    alter table gate enable replica trigger wait_at_gate";
+
+struct Votes {
+    cluster: Borrowed,
+    /// The node behind the write endpoint.
+    origin: u16,
+    _turn: MutexGuard<'static, ()>,
+}
+
+impl Votes {
+    /// The cluster, after all nodes have applied `setup`.
+    async fn with(setup: &str) -> Self {
+        let turn = TURN.lock().await;
+        let configure = |cluster: &Cluster| {
+            for node in cluster.nodes() {
+                node.configure("router.write_wait_ms", 60_000);
+                node.configure("replication.row_timeout_ms", 600_000);
+            }
+        };
+        let cluster = CLUSTER.configured(binary(), configure).await;
+        if cluster.node(1).value("select to_regclass('gate') is null").await == "t" {
+            pause(&cluster).await;
+            cluster.write_endpoint().sql(GATE).await;
+        }
+        let port = cluster.write_endpoint().value("show port").await;
+        let origin = cluster.nodes().iter().find(|node| node.server().port.to_string() == port);
+        let votes = Self { origin: origin.unwrap().number(), cluster, _turn: turn };
+        votes.origin().sql(setup).await;
+        votes.catch_up(votes.origin()).await;
+        votes
+    }
+
+    fn origin(&self) -> &Node {
+        self.cluster.node(self.origin)
+    }
+
+    fn voter(&self) -> &Node {
+        self.cluster.node(self.origin % 3 + 1)
+    }
+
+    /// Waits until all nodes have applied what this node has committed.
+    async fn catch_up(&self, node: &Node) {
+        node.sql("insert into gate select coalesce(max(n), 0) + 1 from gate").await;
+        self.cluster.all_show_as(node.number(), "select max(n) from gate").await;
+    }
+
+    async fn try_commit(&self, sql: &str) -> Result<(), String> {
+        let session = self.cluster.write_endpoint().session().await;
+        for statement in ["set synapsedb.commit_scope = 'all'", "begin", sql] {
+            session.rows(statement).await.unwrap_or_else(|error| panic!("{}", words(&error)));
+        }
+        session.rows("commit").await.map(drop).map_err(|error| words(&error))
+    }
+
+    /// Commits on all nodes. On a saturated machine, a vote can time out.
+    async fn commit(&self, sql: &str) {
+        eventually(sql, NOTICED, async || self.try_commit(sql).await).await;
+    }
+
+    async fn assert_equal(&self, tables: &[&str]) {
+        for table in tables {
+            let checksum = format!("select count(*), sum(hashtext(t::text)) from {table} t");
+            self.cluster.all_show_as(self.origin, &checksum).await;
+        }
+    }
+
+    /// Commits `rival` on a voter. The origin does not apply it while the returned session is open.
+    async fn commit_unseen(&self, rival: &str) -> Session {
+        let gate = self.origin().session().await;
+        gate.rows("select pg_advisory_lock(7)").await.unwrap();
+        self.voter().sql("insert into gate values (0)").await;
+        self.voter().sql(rival).await;
+        gate
+    }
+
+    /// Asserts that `sql` loses to a rival that it has not seen, with an error that mentions `name`.
+    async fn assert_loses(&self, rival: &str, sql: &str, name: &str) {
+        let gate = self.commit_unseen(rival).await;
+        eventually(sql, NOTICED, async || {
+            let error = self.try_commit(sql).await.expect_err(sql);
+            if error.contains("40001") && error.contains(name) { Ok(()) } else { Err(error) }
+        })
+        .await;
+        drop(gate);
+        self.catch_up(self.voter()).await;
+    }
+
+    /// Begins a transaction on a voter.
+    async fn open_rival(&self, sql: &str) -> Session {
+        let rival = self.voter().session().await;
+        rival.rows(&format!("begin; set constraints all immediate; {sql}")).await.unwrap();
+        rival
+    }
+
+    /// Asserts that the vote on `sql` waits for an uncommitted rival, and fails when that rival commits.
+    async fn assert_waits_and_loses(&self, rival: &str, sql: &str) {
+        let rival = self.open_rival(rival).await;
+        let waits = "select count(*) from pg_stat_activity
+            where application_name = 'synapsedb vote' and wait_event_type = 'Lock'";
+        let agent = self.voter().agent_server();
+        let mut commit = std::pin::pin!(self.try_commit(sql));
+        let early = tokio::select! {
+            result = &mut commit => Some(result),
+            () = eventually("the vote waits", NOTICED, async || agent.shows(waits, &["1"]).await) => None,
+        };
+        assert!(early != Some(Ok(())), "{sql}");
+        rival.rows("commit").await.unwrap();
+        let result = match early {
+            Some(timed_out) => timed_out,
+            None => commit.await,
+        };
+        let error = result.expect_err(sql);
+        assert!(error.contains("40001"), "{error}");
+        self.catch_up(self.voter()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_kind_of_column_and_key_is_prepared_as_the_origin_wrote_it() {
+    let votes = Votes::with(
+        "create type mood as enum ('calm', 'tense');
+         create domain positive as int not null check (value > 0);
+         create table typed (id numeric primary key, m mood, p positive, c char(3), b bit(3), j json, a text[],
+             twice numeric generated always as (id * 2) stored);
+         create table numbered (id int generated always as identity primary key, title text, body text);
+         alter table numbered alter body set storage external;
+         insert into numbered (title, body) select 'old', repeat(n::text, 10000) from generate_series(1, 3) n;
+         create table seats (id int primary key, seat text unique);
+         insert into seats values (1, 'a'), (2, 'b');
+         create table by_index (code text not null unique, n int);
+         alter table by_index replica identity using index by_index_code_key;
+         create table no_columns ();
+         create table emptied (id int primary key) partition by hash (id);
+         create table emptied_0 partition of emptied for values with (modulus 1, remainder 0);
+         insert into emptied values (1), (2)",
+    )
+    .await;
+    for sql in [
+        r#"insert into typed values (1, 'calm', 1, 'a', '101', '{"a":  1}', array['it''s \', null, '$1']),
+               (2, null, 2, null, null, null, null);
+           update typed set id = 1.0 where id = 1; update typed set p = 5; delete from typed where id = 2;
+           insert into typed (id, p) values (2.0, 3)"#,
+        "update numbered set title = 'new'; update numbered set id = default where body like '2%';
+         insert into numbered (body) values ('it''s \\' || repeat('€', 1000000))",
+        "update seats set seat = 'spare' where id = 1; update seats set seat = 'a' where id = 2;
+         update seats set seat = 'b' where id = 1; update seats set id = id + 10",
+        "insert into by_index values ('a', 1), ('b', 2); update by_index set code = 'c' where n = 1;
+         delete from by_index where n = 2; insert into no_columns default values",
+        "insert into emptied values (3); truncate emptied; insert into emptied values (1)",
+    ] {
+        votes.commit(sql).await;
+    }
+    let tables = ["typed", "numbered", "seats", "by_index", "no_columns", "emptied"];
+    votes.assert_equal(&tables).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_and_interleaved_changes_are_prepared() {
+    let votes = Votes::with(
+        "create table orders (id int primary key, n int);
+         create table lines (id int primary key, parent int references orders on delete cascade);
+         create index on lines (parent);
+         insert into orders select generate_series(1, 6000, 2), 0",
+    )
+    .await;
+    let upserts = "do $$ begin for i in 1..6000 loop
+            insert into orders values (i, 0) on conflict (id) do update set n = 1;
+            insert into lines values (i, i);
+            update orders set n = n + 1 where id = i;
+        end loop; end $$";
+    votes.commit(upserts).await;
+    votes.assert_equal(&["orders", "lines"]).await;
+    votes.commit("delete from orders where id > 10").await;
+    votes.assert_equal(&["orders", "lines"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_of_a_table_runs_as_its_owner() {
+    let votes = Votes::with(
+        "create role vote_owner; grant vote_owner to current_user;
+         create schema owned authorization vote_owner; set role vote_owner;
+         create function owned.is_small(int) returns bool language plpgsql immutable as 'begin return $1 < 9; end';
+         set search_path = owned;
+         create function owned.is_valid(int) returns bool language plpgsql immutable
+             as 'begin return is_small($1); end';
+         create table owned.t (id int primary key check (owned.is_valid(id)), writer text);
+         create function owned.sign() returns trigger language plpgsql
+             as 'begin new.writer := current_user; return new; end';
+         create trigger sign before insert on owned.t for each row execute function owned.sign();
+         alter table owned.t enable replica trigger sign;
+         reset role; reset search_path",
+    )
+    .await;
+    votes.commit("set local search_path = owned; insert into t values (1, 'client')").await;
+    eventually("the voter commits", NOTICED, async || {
+        votes.voter().shows("select writer from owned.t", &["vote_owner"]).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_without_a_key_are_found_by_their_values_and_locked_duplicates_are_skipped() {
+    let votes = Votes::with(
+        "create table bag (n int, note text);
+         insert into bag values (1, 'twin'), (1, 'twin'), (2, null), (3, null), (9, 'single')",
+    )
+    .await;
+    let rival = votes.open_rival("select from bag where n = 1 limit 1 for update").await;
+    votes.commit("delete from bag where ctid = (select min(ctid) from bag where n = 1)").await;
+    drop(rival);
+    votes
+        .commit("update bag set n = n + 1 where n < 9; update bag set n = n + 1 where n < 9")
+        .await;
+    votes.cluster.all_show("select n from bag order by n", &["3", "4", "5", "9"]).await;
+    let (rival, sql) = ("update bag set n = 10 where n = 9", "update bag set n = 11 where n = 9");
+    votes.assert_loses(rival, sql, "bag").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unseen_row_version_is_a_conflict_and_an_unseen_neighbor_is_not() {
+    let votes = Votes::with(
+        "create table counters (id int primary key, n int);
+         insert into counters select generate_series(1, 3), 0",
+    )
+    .await;
+    let add = "update counters set n = n + 1 where id = 1";
+    let in_savepoint = format!("begin; savepoint s; {add}; release s; commit");
+    for (rival, sql) in [
+        (add, add),
+        (&in_savepoint, "delete from counters where id = 1"),
+        ("delete from counters where id = 3", "update counters set n = 1 where id = 3"),
+        ("insert into counters values (4, 0)", "truncate counters"),
+    ] {
+        votes.assert_loses(rival, sql, "counters").await;
+    }
+    votes.assert_waits_and_loses(add, add).await;
+    let gate = votes.commit_unseen("update counters set n = 7 where id = 2").await;
+    votes.commit(add).await;
+    drop(gate);
+    votes.cluster.all_show("select n from counters order by id", &["4", "7", "0"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn under_a_policy_an_unseen_write_is_a_conflict_although_its_row_is_gone() {
+    let votes = Votes::with(
+        "create table claims (id int primary key, n int); select synapsedb.set_policy('claims', 'first_write_wins')",
+    )
+    .await;
+    let rival = "insert into claims values (1, 0); delete from claims";
+    votes.assert_loses(rival, "insert into claims values (1, 1)", "claims").await;
+    votes.commit("insert into claims values (1, 1); update claims set n = 2").await;
+    votes.cluster.all_show("select n from claims", &["2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_rewrite_does_not_hide_an_unseen_write() {
+    let votes = Votes::with(
+        "create table widened (id int primary key, n int); insert into widened values (1, 0), (2, 0)",
+    )
+    .await;
+    let gate = votes.commit_unseen("update widened set n = 1 where id = 1").await;
+    votes.origin().sql("alter table widened alter n type bigint").await;
+    votes.commit("update widened set n = 2 where id = 2").await;
+    let error = votes.try_commit("update widened set n = 2 where id = 1").await.unwrap_err();
+    assert!(error.contains("40001"), "{error}");
+    drop(gate);
+    votes.cluster.all_show("select n from widened order by id", &["1", "2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_keys_hold_against_unseen_and_uncommitted_writes() {
+    let votes = Votes::with(
+        "create table parents (id bigint primary key, note text) partition by hash (id);
+         create table parents_0 partition of parents for values with (modulus 1, remainder 0);
+         create table children (id int primary key,
+             parent int constraint has_parent references parents on delete cascade deferrable initially deferred);
+         insert into parents select generate_series(1, 6) union select 9999999999;
+         insert into children values (1, 1)",
+    )
+    .await;
+    let child = |id: u8| format!("insert into children values ({id}, {id})");
+    let delete = |id: u8| format!("delete from parents where id = {id}");
+    votes.assert_loses("insert into children values (11, 1)", &delete(1), "has_parent").await;
+    votes.assert_loses(&delete(2), &child(2), "has_parent").await;
+    votes.assert_waits_and_loses(&child(3), &delete(3)).await;
+    votes.assert_waits_and_loses(&delete(4), &child(4)).await;
+    // A child's lock on its parent does not exclude an update of the parent's other columns.
+    let rival = votes.open_rival(&child(5)).await;
+    votes.commit("update parents set note = 'new' where id = 5").await;
+    drop(rival);
+    votes.commit(&format!("{}; insert into parents values (7)", child(7))).await;
+    votes.commit("delete from parents where id in (1, 9999999999)").await;
+    votes.cluster.all_show("select id from children order by id", &["3", "7"]).await;
+    votes.assert_equal(&["parents"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unique_and_exclusion_constraints_hold_whether_deferrable_or_not() {
+    for (table, constraint) in [
+        ("names", "unique (n)"),
+        ("names_deferred", "unique (n) deferrable initially deferred"),
+        ("slots", "exclude using gist (int4range(n, n + 1) with &&)"),
+        ("slots_deferred", "exclude using gist (int4range(n, n + 1) with &&) deferrable"),
+    ] {
+        let setup = format!(
+            "create table {table} (id int primary key, n int, constraint {table}_rule {constraint})"
+        );
+        let votes = Votes::with(&setup).await;
+        let insert = |id: u8, n: u8| format!("insert into {table} values ({id}, {n})");
+        votes.assert_loses(&insert(1, 1), &insert(2, 1), &format!("{table}_rule")).await;
+        votes.assert_waits_and_loses(&insert(3, 3), &insert(4, 3)).await;
+        let unrelated = votes.open_rival(&insert(5, 5)).await;
+        votes.commit(&insert(6, 6)).await;
+        drop(unrelated);
+        votes
+            .cluster
+            .all_show(&format!("select id from {table} order by id"), &["1", "3", "6"])
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_of_deferrable_constraints_can_be_swapped() {
+    let votes = Votes::with(
+        "create table ranks (id int primary key deferrable, rank int unique deferrable, name text);
+         insert into ranks values (1, 1, 'a'), (2, 2, 'b')",
+    )
+    .await;
+    votes.commit("update ranks set rank = 3 - rank").await;
+    votes.commit("update ranks set id = 3 - id").await;
+    votes.cluster.all_show("select * from ranks order by id", &["1|1|b", "2|2|a"]).await;
+}
