@@ -111,6 +111,10 @@ async fn start(
     agent.add(abandoned::new(config.failover, dependencies));
 
     data.within(|| agent.add(backup::new(config.backup, dir, cluster, &postgres, &replication)));
+    let (transactions, service) = (replication.transactions(), Arc::new(replication.clone()));
+    data.within(|| {
+        agent.add(synapsedb_transactions::new(cluster, &postgres, transactions, service))
+    });
     agent.add(deadlock::new(deadlock_dependencies(cluster, &replication, &router)));
 
     // Serves the routes, metrics and status of every component added before.

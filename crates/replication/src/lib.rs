@@ -9,8 +9,6 @@
 //!
 //! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `global` ← `terms` ← `recent` ← `durability` ← `lifecycle` ←
 //! `publish` · `stream` · `apply` ← `repair` · `replay` ← `two_phase` ← `monitoring` ← `orphans` ← `task`
-//! **Layers:** `spool` ← `config` ← `ddl` · `this_node` ← `terms` ← `recent` ← `durability` ← `lifecycle` ← `publish` ·
-//! `stream` · `apply` ← `replay` · `repair` ← `monitoring` ← `orphans` ← `task`
 
 mod apply;
 mod config;

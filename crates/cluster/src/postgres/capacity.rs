@@ -1,5 +1,8 @@
 //! Warns when a limit of the server is too low for two-phase commit. Replication does not depend on these limits, so
 //! the node remains ready.
+//!
+//! A server with `max_prepared_transactions = 0`, which is PostgreSQL's default, has two-phase commit turned off. Only
+//! the check of the configuration and the error of a global commit report that; the status of the node is unaffected.
 
 use std::time::Duration;
 
@@ -50,6 +53,13 @@ async fn query(config: &Config, target: &synapsedb_pg::Config) -> Result<Vec<Str
     Ok(warnings.collect())
 }
 
+async fn status_warnings(config: &Config, target: &synapsedb_pg::Config) -> Result<Vec<String>> {
+    let warnings = query(config, target).await?;
+    let is_off =
+        warnings.iter().any(|warning| warning.starts_with("max_prepared_transactions is 0,"));
+    Ok(if is_off { Vec::new() } else { warnings })
+}
+
 /// Keeps `warnings` up to date until `stop` is canceled.
 pub(super) async fn monitor(
     config: Config,
@@ -63,7 +73,7 @@ pub(super) async fn monitor(
             let mut pause = CHECK_INTERVAL;
             let is_ready = health.borrow_and_update().is_ready();
             if is_ready {
-                match query(&config, &server.local).await {
+                match status_warnings(&config, &server.local).await {
                     Ok(found) => drop(warnings.send_replace(found)),
                     Err(error) => {
                         tracing::debug!("could not check the limits of the server: {error:#}");

@@ -166,7 +166,7 @@ const REPLICATION: Dashboard = Dashboard {
             title: "Global transactions",
             unit: "ops",
             queries: &[sometimes(
-                "sum by (result) (rate(synapsedb_transactions_total[1m]))",
+                "sum by (outcome) (rate(synapsedb_router_global_commits_total[1m]))",
                 "{{result}}",
                 NO_GLOBAL_TRANSACTION,
             )],
@@ -184,9 +184,9 @@ const REPLICATION: Dashboard = Dashboard {
             title: "Prepared global transactions",
             unit: "none",
             queries: &[
-                always("synapsedb_transactions_prepared", "{{node}}"),
+                always("synapsedb_transactions_prepared{kind=\"global\"}", "{{node}}"),
                 always(
-                    "max(synapsedb_transactions_oldest_prepared_seconds)",
+                    "max(synapsedb_transactions_oldest_prepared_seconds{kind=\"global\"})",
                     "age of the oldest (s)",
                 ),
             ],

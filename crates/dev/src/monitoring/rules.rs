@@ -151,7 +151,7 @@ pub const ALERTS: &[Alert] = &[
     },
     Alert {
         name: "TransactionInDoubt",
-        watched: "synapsedb_transactions_oldest_prepared_seconds",
+        watched: "synapsedb_transactions_oldest_prepared_seconds{kind=\"global\"}",
         condition: "> 30",
         lasting: "1m",
         severity: "critical",

@@ -59,15 +59,15 @@ mod stale_reads;
 mod streaming;
 mod switchover;
 mod tls;
-mod txn_commands;
 mod two_phase;
+mod txn_commands;
 mod update;
 mod upkeep;
 mod values;
 mod verify;
 mod volume;
-mod xa;
 mod vote_shapes;
+mod xa;
 
 use std::time::Duration;
 

@@ -283,9 +283,9 @@ async fn a_major_upgrade_waits_for_prepared_transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_attached_server_without_prepared_transactions_starts_with_a_warning() {
+async fn an_attached_server_with_too_few_prepared_transactions_starts_with_a_warning() {
     let server =
-        server(&format!("{GOOD}\nmax_connections = 100\nmax_prepared_transactions = 0")).await;
+        server(&format!("{GOOD}\nmax_connections = 100\nmax_prepared_transactions = 10")).await;
     let cluster = attached(server.server(), "secret");
     let node = cluster.node(1);
     node.start();

@@ -6,7 +6,7 @@ use synapsedb_pg::pgoutput;
 use crate::spool::Frame;
 
 /// The prefix of that message. Only the publisher writes it; users' messages are never spooled.
-const PREFIX: &str = "synapsedb.global";
+pub(crate) const PREFIX: &str = "synapsedb.global";
 
 /// The first message of a copy.
 pub(crate) fn message(gid: &Gid) -> Vec<u8> {

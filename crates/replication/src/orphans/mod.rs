@@ -2,10 +2,8 @@
 //!
 //! **Invariant:** an orphan takes effect on every node through one transaction of a primary, or on no node.
 //!
-//! **Layers:** `table` ← `staging` ← `export` · `export_body` · `references` ← `replay` · `snapshot` ←
-//! `resolve` · `affected_rows` · `stranded` ← `revert` · `api`
-//! **Layers:** `table` ← `export` · `export_body` ← `replay` · `snapshot` ← `resolve` · `affected_rows` ← `revert` ·
-//! `api`
+//! **Layers:** `table` ← `export` · `export_body` ← `replay` · `snapshot` ← `resolve` · `affected_rows` · `stranded` ←
+//! `revert` · `api`
 
 mod affected_rows;
 pub(crate) mod api;
@@ -15,6 +13,5 @@ mod replay;
 pub(crate) mod resolve;
 pub(crate) mod revert;
 pub(crate) mod snapshot;
-mod staging;
 pub(crate) mod stranded;
 mod table;

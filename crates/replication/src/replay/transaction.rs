@@ -43,6 +43,8 @@ pub(crate) struct WrittenRows {
     pub(super) replaced: Vec<(StoredVersion, Option<Digest>)>,
     /// The digests of the new rows.
     pub(super) created: Vec<Digest>,
+    /// The digests of their unique values, each with that of its row.
+    pub(super) claimed: Vec<(Digest, Digest)>,
 }
 
 impl WrittenRows {
@@ -117,7 +119,12 @@ impl Replay {
         let mut written = Vec::new();
         for batch in self.pending.take() {
             let target = self.tables[batch.table].clone();
-            let mut rows = WrittenRows { target, replaced: Vec::new(), created: Vec::new() };
+            let mut rows = WrittenRows {
+                target,
+                replaced: Vec::new(),
+                created: Vec::new(),
+                claimed: Vec::new(),
+            };
             let (session, checks) = (&mut self.session, &mut self.checks);
             let writer =
                 BatchWriter { recent, session, checks, table: batch.table, written: &mut rows };
@@ -184,7 +191,10 @@ impl BatchWriter<'_> {
         let changes: Vec<_> = changes.collect::<Result<_>>()?;
         let mut rest: VecDeque<_> = changes.iter().map(RowChange::of).collect();
         if let Some(keys) = &target.row_keys {
-            self.written.created.extend(rest.iter().filter_map(|row| keys.row(row.new?)));
+            for (new, row) in rest.iter().filter_map(|row| row.new.zip(keys.row(row.new?))) {
+                self.written.created.push(row);
+                self.written.claimed.extend(keys.claims(new).map(|value| (value, row)));
+            }
         }
         let mut size = rest.len();
         while !rest.is_empty() {

@@ -40,9 +40,12 @@ pub(super) struct VersionCheck {
 impl VersionCheck {
     /// Checks the rows of a batch.
     pub(super) async fn check(&mut self, recent: &RecentWrites, rows: &WrittenRows) -> Result<()> {
-        let WrittenRows { target, replaced, created } = rows;
+        let WrittenRows { target, replaced, created, .. } = rows;
         self.check_versions(recent, &target.table, Some(target), replaced).await?;
         let Some(keys) = &target.row_keys else { return Ok(()) };
+        if self.meets_removed_row(recent, keys.table, rows) {
+            bail!(changed(&target.table));
+        }
         if keys.policy().is_none() && !recent.history().has_policy_changes(keys.table) {
             return Ok(());
         }
@@ -57,6 +60,19 @@ impl VersionCheck {
             bail!(changed(&target.table));
         }
         Ok(())
+    }
+
+    /// Whether an unseen transaction has used and released a key or a unique value that the rows take. The server shows
+    /// no trace of that, but the origin would have to resolve a conflict. An apply worker handles what is missed here.
+    fn meets_removed_row(&self, recent: &RecentWrites, table: Digest, rows: &WrittenRows) -> bool {
+        let (history, writer) = (recent.history(), self.writer());
+        !history.is_quiet()
+            && (rows.created.iter().any(|row| history.is_deleted_unseen(*row, &writer))
+                || rows
+                    .claimed
+                    .iter()
+                    .any(|(value, row)| !history.claims_unseen(*value, *row, &writer).is_empty())
+                || history.is_truncated_unseen(table, &writer))
     }
 
     /// Checks versions of rows of a table. Where a version does not identify its writer, the spools are searched for

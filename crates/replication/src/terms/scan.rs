@@ -13,10 +13,8 @@ use super::changes::ChangeReader;
 use super::marker::{Acknowledgment, Marker};
 use super::rows::RowSet;
 use crate::ddl;
+use crate::global::copy;
 use crate::spool::Spool;
-
-/// The prefix of the message with which the copy of a global transaction begins.
-const GLOBAL_PREFIX: &str = "synapsedb.global";
 
 /// A transaction that no other node applies.
 #[derive(Clone, Copy, Debug)]
@@ -145,7 +143,7 @@ impl Scan {
             }
             match pgoutput::decode(&raw)? {
                 Message::LogicalMessage { prefix: ddl::PREFIX, .. } => summary.has_ddl = true,
-                Message::LogicalMessage { prefix: GLOBAL_PREFIX, .. } => summary.is_global = true,
+                Message::LogicalMessage { prefix: copy::PREFIX, .. } => summary.is_global = true,
                 Message::Change(change) => {
                     for id in relations_of(&change) {
                         let relation = reader.relation(id)?;

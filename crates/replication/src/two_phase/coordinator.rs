@@ -194,6 +194,8 @@ impl Run<'_> {
         // The origin's own vote.
         recent.branches.await_released().await;
         seen.advance(gid.origin(), recent.spools.tails().get(gid.origin()));
+        let has_orphans = recent.terms.has_unreverted_orphans(gid.origin(), seen.get(gid.origin()));
+        ensure!(!has_orphans.await?, "it has not reverted its orphans yet");
         Ok(seen)
     }
 

@@ -11,7 +11,6 @@ mod coordinator;
 mod decoder;
 mod failure;
 mod finisher;
-mod metrics;
 mod protocol;
 mod recovery;
 mod rivals;
@@ -23,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use tokio::runtime;
@@ -41,7 +41,7 @@ pub(crate) struct TwoPhase {
     sessions: vote_sessions::VoteSessions,
     finisher: finisher::Finisher,
     recovery: recovery::Recovery,
-    metrics: metrics::Metrics,
+    commit_seconds: Histogram,
     /// Routers call from their own threads.
     runtime: runtime::Handle,
     stopped: Shutdown,
@@ -49,6 +49,9 @@ pub(crate) struct TwoPhase {
 
 impl TwoPhase {
     pub(crate) fn new(recent: Arc<RecentWrites>, registry: &mut Registry) -> Self {
+        let commit_seconds = Histogram::new(exponential_buckets(0.000_5, 2.0, 16));
+        let help = "Time from the PREPARE of a global transaction to its commit";
+        registry.register("synapsedb_transactions_commit_seconds", help, commit_seconds.clone());
         Self {
             recent,
             announced: service::Announcements::default(),
@@ -57,7 +60,7 @@ impl TwoPhase {
             sessions: vote_sessions::VoteSessions::default(),
             finisher: finisher::Finisher::default(),
             recovery: recovery::Recovery::default(),
-            metrics: metrics::Metrics::register(registry),
+            commit_seconds,
             runtime: runtime::Handle::current(),
             stopped: Shutdown::new(),
         }

@@ -75,7 +75,7 @@ pub(super) async fn run(two_phase: &TwoPhase) {
 async fn sweep(two_phase: &TwoPhase, suspects: Option<&BTreeSet<Gid>>) -> Result<BTreeSet<Gid>> {
     let recent = &two_phase.recent;
     let client = recent.node.shared_sql().await?;
-    let (mut found, mut count, mut oldest) = (BTreeSet::new(), 0, 0.0_f64);
+    let mut found = BTreeSet::new();
     for row in client.query_again(include_str!("sql/prepared.sql"), &[]).await? {
         let gid = row.get::<_, &str>(0).parse::<Gid>().ok();
         // Any role can prepare a transaction under another node's GID, but that is not a vote.
@@ -83,7 +83,6 @@ async fn sweep(two_phase: &TwoPhase, suspects: Option<&BTreeSet<Gid>>) -> Result
         else {
             continue;
         };
-        (count, oldest) = (count + 1, oldest.max(row.get(2)));
         if recent.branches.contains(&gid) {
             continue;
         }
@@ -94,7 +93,6 @@ async fn sweep(two_phase: &TwoPhase, suspects: Option<&BTreeSet<Gid>>) -> Result
             found.insert(gid);
         }
     }
-    two_phase.metrics.prepared(count, oldest);
     duplicates::prune(recent, &client).await?;
     Ok(found)
 }

@@ -46,12 +46,10 @@ impl TransactionService for Service {
         let task = self.0.spawn(commit(self.0.clone(), request));
         Box::pin(async move {
             let result = task.await.ok().flatten().unwrap_or_else(|| Err(failure::unknown(&gid)));
-            self.0.metrics.count(
-                result.as_ref().map(|_| started.elapsed()).map_err(|failure| &*failure.sqlstate),
-            );
-            if result.is_err() {
+            match result {
+                Ok(_) => self.0.commit_seconds.observe(started.elapsed().as_secs_f64()),
                 // The origin's decoder may have stopped.
-                self.0.announced.0.lock().remove(&gid.origin());
+                Err(_) => drop(self.0.announced.0.lock().remove(&gid.origin())),
             }
             result
         })

@@ -194,9 +194,8 @@ impl Vote<'_> {
             }
         }
         self.set_activity(BranchActivity::Voting { pid: None });
-        recent.own_commits.wait_visible(&recent.node, seen.get(self.here())).await?;
         anyhow::ensure!(
-            !recent.terms.has_unreverted_orphans(gid.origin(), seen.get(gid.origin())),
+            !recent.terms.has_unreverted_orphans(gid.origin(), seen.get(gid.origin())).await?,
             "node {} has not reverted its orphans yet",
             gid.origin()
         );

@@ -5,10 +5,8 @@ use bytes::{BufMut as _, Bytes};
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
-use super::Session;
-use super::commit_scope;
 use super::commit_warnings::CommitWarnings;
-use super::{Session, unknown_gid};
+use super::{Session, commit_scope, unknown_gid};
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::{SkippedMessage, Verdict};
 use crate::wire::messages::{self, HEADER_BYTES};

@@ -20,6 +20,7 @@ language plpgsql security definer set search_path = pg_catalog, pg_temp as $prep
 declare
     has_ddl boolean;
     has_rows boolean;
+    has_rows_or_truncate boolean;
 begin
     if pg_current_xact_id_if_assigned() is null then
         return false;
@@ -28,20 +29,21 @@ begin
     if split_part(gid, ':', 3) is distinct from (select node::text from synapsedb.node) then
         raise exception 'invalid global transaction identifier "%"', gid using errcode = 'invalid_parameter_value';
     end if;
-    -- The counter is cheaper than the locks, but can include earlier transactions.
-    if pg_stat_get_xact_tuples_inserted('synapsedb.ddl'::regclass) > 0 then
-        select bool_or(c.oid = 'synapsedb.ddl'::regclass),
-            bool_or(c.relnamespace not in ('pg_catalog'::regnamespace, 'synapsedb'::regnamespace))
-        into has_ddl, has_rows
-        from pg_locks l join pg_class c on c.oid = l.relation
-        where l.pid = pg_backend_pid() and l.mode = 'RowExclusiveLock' and c.relkind in ('r', 'p');
-        if has_ddl and has_rows then
-            raise exception 'cannot commit a transaction that changes both the schema and rows in this commit scope'
-                using errcode = 'feature_not_supported', detail = 'The transaction was rolled back.',
-                hint = 'Run the DDL in a transaction of its own, or use SET LOCAL synapsedb.commit_scope = ''local''.';
-        elsif has_ddl then
-            return false;
-        end if;
+    -- The locks show which tables were written. A deferred trigger on any table can still write to others.
+    select bool_or(c.oid = 'synapsedb.ddl'::regclass),
+        bool_or(c.is_users and l.mode = 'RowExclusiveLock'), bool_or(c.is_users)
+    into has_ddl, has_rows, has_rows_or_truncate
+    from pg_lock_status() l cross join lateral (
+        select oid, relnamespace not in ('pg_catalog'::regnamespace, 'synapsedb'::regnamespace)
+            and (relpersistence = 'p' or relhastriggers) as is_users
+        from pg_class where oid = l.relation and relkind in ('r', 'p') offset 0) c
+    where l.pid = pg_backend_pid() and l.mode in ('RowExclusiveLock', 'AccessExclusiveLock');
+    if has_ddl and has_rows then
+        raise exception 'cannot commit a transaction that changes both the schema and rows in this commit scope'
+            using errcode = 'feature_not_supported', detail = 'The transaction was rolled back.',
+            hint = 'Run the DDL in a transaction of its own, or use SET LOCAL synapsedb.commit_scope = ''local''.';
+    elsif has_ddl or has_rows_or_truncate is not true then
+        return false;
     end if;
     insert into synapsedb.global_commit (gid) values (prepare_global.gid);
     -- The votes make the transaction durable on other nodes.

@@ -429,7 +429,8 @@ call synapsedb.ensure_view('synapsedb.given', $query$
     where d.deptype = 'o' and d.dbid = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
         and k.owner is distinct from d.refobjid and coalesce(i.schema, '') not in ('synapsedb', 'pg_synapsedb')
         -- What was made here is known: who has only now become the owner of something unknown got it from somebody.
-        and (pg_catalog.pg_xact_commit_timestamp_origin(d.xmin)).roident = 0
+        and (pg_catalog.pg_xact_commit_timestamp_origin(d.xmin)).roident
+            in (0, pg_catalog.pg_replication_origin_oid('synapsedb_global'))
         and d.xmin is distinct from (
             select a.xmin from pg_catalog.pg_attribute a
             where d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass and a.attrelid = d.objid order by a.attnum limit 1)

@@ -17,6 +17,6 @@ select distinct w.voter::bigint, p.gid
 from waits w
 join locks h on h.pid is null and (h.transactionid = w.transactionid
     or h.locktype = 'relation' and (h.database, h.relation) = (w.database, w.relation)
-        and 'AccessExclusiveLock' in (h.mode, w.mode))
+        and ('AccessExclusiveLock' in (h.mode, w.mode) or (w.mode, h.mode) = ('ShareLock', 'RowExclusiveLock')))
 join locks x on x.pid is null and x.virtualtransaction = h.virtualtransaction
 join pg_catalog.pg_prepared_xacts p on p.transaction = x.transactionid

@@ -18,6 +18,7 @@ use crate::session::Session;
 use crate::wire::messages::{Failure, put_message};
 
 const MARKER: &str = include_str!("../endpoint_marker.sql");
+const PREPARE_MARKER: &str = include_str!("../prepare_marker.sql");
 const OPEN_BRACKET: &str = include_str!("../bracket_open.sql");
 /// The name of the router's portal, and of its statement where that is prepared for a single use.
 const NAME: &[u8] = b"__synapsedb_marker";
@@ -67,7 +68,8 @@ pub(super) enum Plan {
     Nothing,
     /// The responses to earlier requests, which determine the transaction state.
     Wait,
-    Marker,
+    /// The marker, before a statement with these traits.
+    Marker(Flags),
     Wrapper,
     Bracket,
 }
@@ -225,7 +227,7 @@ impl Forwarder<'_, '_> {
         }
         match commits {
             _ if in_batch => Plan::Bracket,
-            Commits::Nothing if is_open => Plan::Marker,
+            Commits::Nothing if is_open => Plan::Marker(seen),
             Commits::AtEnd if !is_open => Plan::Wrapper,
             Commits::Nothing | Commits::AtEnd => Plan::Nothing,
             Commits::Internally | Commits::Explicitly => Plan::Bracket,
@@ -236,8 +238,8 @@ impl Forwarder<'_, '_> {
     pub(super) fn precede_query(&mut self, plan: Plan, controls: bool) {
         match plan {
             Plan::Nothing | Plan::Wait => {}
-            Plan::Marker => {
-                self.endpoint_marker();
+            Plan::Marker(traits) => {
+                self.mark_before(traits);
                 put_message(self.splice.output(), b'S', &[]);
                 self.server.expected.hidden_sync();
             }
@@ -303,7 +305,7 @@ impl Forwarder<'_, '_> {
                 return false;
             }
             if self.server.status != b'E' || marking.batch.executed {
-                self.endpoint_marker();
+                self.mark_before(traits);
             }
         }
         let batch = &mut self.session.marking.batch;
@@ -342,6 +344,14 @@ impl Forwarder<'_, '_> {
         let statement = worker.markers.endpoint_statement(&worker.statements);
         self.ensure(&statement);
         self.run(&statement.name);
+    }
+
+    /// Inserts the markers that precede a statement with these traits, which ends the transaction.
+    fn mark_before(&mut self, traits: Flags) {
+        self.endpoint_marker();
+        if ends_with_changes(traits) && !traits.has(Flags::COMMITS) {
+            self.run_once(PREPARE_MARKER);
+        }
     }
 
     /// Whether a transaction block is open at the current message, unless an error makes the server skip it.
