@@ -65,6 +65,7 @@ QUICK_TESTS=(
     sequences::serial_and_identity_columns_do_not_collide
     switchover::a_switchover_costs_no_client_an_error
     tls::a_stranger_is_refused_and_counted
+    two_phase::workloads::writers_on_all_nodes_lose_no_update_and_break_no_constraint
     update::clients_keep_their_sessions_while_all_agents_are_exchanged
     verify::what_differs_is_named_and_mended
 )

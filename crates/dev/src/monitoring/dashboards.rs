@@ -167,7 +167,7 @@ const REPLICATION: Dashboard = Dashboard {
             unit: "ops",
             queries: &[sometimes(
                 "sum by (outcome) (rate(synapsedb_router_global_commits_total[1m]))",
-                "{{result}}",
+                "{{outcome}}",
                 NO_GLOBAL_TRANSACTION,
             )],
         },

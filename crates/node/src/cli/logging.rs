@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use tracing_subscriber::EnvFilter;
 
 /// The module path of each component that a log filter may name as `synapsedb::<component>`.
-const COMPONENT_PATHS: [(&str, &str); 25] = [
+const COMPONENT_PATHS: [(&str, &str); 26] = [
     ("abandoned", "synapsedb_ha::abandoned"),
     ("backup", "synapsedb_backup"),
     ("component", "synapsedb_cluster::component"),

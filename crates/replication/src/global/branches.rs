@@ -385,7 +385,7 @@ impl CopyClaim {
 
     /// Announces that the prepared transaction is rolled back in order to be applied; see [`Branches::await_released`].
     pub(crate) fn release(&self) {
-        self.branches.released.send_modify(|released| drop(released.insert(self.gid.clone())));
+        self.branches.released.send_if_modified(|released| released.insert(self.gid.clone()));
     }
 
     pub(crate) fn is_released(&self) -> bool {

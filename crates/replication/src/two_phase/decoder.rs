@@ -261,7 +261,9 @@ impl Reader<'_> {
                 relation.schema == "synapsedb" && relation.name == "global_commit";
             let (raw, kind) = (Bytes::copy_from_slice(raw), RelationKind::of(&relation));
             self.relations.insert(relation.id, Relation { raw, kind, is_global_commit });
-            self.open.iter_mut().for_each(|open| drop(open.described.remove(&relation.id)));
+            if let Some(open) = &mut self.open {
+                open.described.remove(&relation.id);
+            }
         }
         Ok(())
     }
