@@ -20,6 +20,8 @@ DAY = 86400
 MINUTES = 3000
 ZERO, ONE = f"0x{MINUTES}", f"1x{MINUTES}"
 
+PREPARED_AGE = "synapsedb_transactions_oldest_prepared_seconds,kind='global'"
+
 PER_NODE = {
     "up": ONE,
     "synapsedb_postgres_ready": ONE,
@@ -35,7 +37,7 @@ PER_NODE = {
     "synapsedb_replication_durability_quorum_lost": ZERO,
     "synapsedb_replication_durability_degraded": ZERO,
     "synapsedb_orphans_unresolved": ZERO,
-    "synapsedb_transactions_oldest_prepared_seconds": ZERO,
+    PREPARED_AGE: ZERO,
     "synapsedb_deadlock_victims_total": ZERO,
     "synapsedb_backup_failed_total": ZERO,
     "synapsedb_backup_last_timestamp_seconds": ZERO,
@@ -105,7 +107,7 @@ SCENARIOS = [
     fault("ClockIsOff", "synapsedb_replication_clock_skew_waits_total", COUNTS),
     fault("QuorumLost", "synapsedb_replication_durability_quorum_lost", RISES),
     fault("DurabilityDegraded", "synapsedb_replication_durability_degraded", RISES),
-    fault("TransactionInDoubt", "synapsedb_transactions_oldest_prepared_seconds", "0x10 60+60x100"),
+    fault("TransactionInDoubt", PREPARED_AGE, "0x10 60+60x100"),
     fault("FrequentGlobalDeadlocks", "synapsedb_deadlock_victims_total", COUNTS),
     fault("ClientsWait", "synapsedb_router_wait_longest_seconds", "0x10 8x100"),
     fault("ClientsRefused", "synapsedb_router_refused_total,reason='no_node'", COUNTS),
