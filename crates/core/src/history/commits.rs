@@ -51,6 +51,10 @@ pub(crate) struct Commits {
     first_latest: usize,
     /// After a failed write: how many commits must be in memory before the next attempt.
     retry_at: usize,
+    /// The latest time of a commit in memory, or of one that was pruned from there.
+    newest: Option<Timestamp>,
+    /// No commit in memory is more than this many microseconds older than one before it.
+    disorder: i64,
 }
 
 impl Commits {
@@ -96,10 +100,44 @@ impl Commits {
         earliest: Timestamp,
         latest: Timestamp,
     ) -> impl DoubleEndedIterator<Item = (usize, Commit)> {
+        self.between_from(0, earliest, latest)
+    }
+
+    /// The same among the commits from the index `first` on.
+    pub(super) fn between_from(
+        &self,
+        first: usize,
+        earliest: Timestamp,
+        latest: Timestamp,
+    ) -> impl DoubleEndedIterator<Item = (usize, Commit)> {
         let overlaps =
             move |chunk: &Chunk| *chunk.times.start() <= latest && *chunk.times.end() >= earliest;
-        let candidates = self.select(0..self.len(), overlaps);
+        let stored = self.select(first..self.first_latest.saturating_sub(self.first), overlaps);
+        let start = self.bisect(|time| time.0.saturating_add(self.disorder) < earliest.0);
+        let end = self.bisect(|time| time.0.saturating_sub(self.disorder) <= latest.0);
+        let candidates = stored.chain(self.select(start.max(first)..end, overlaps));
         candidates.filter(move |(_, commit)| (earliest..=latest).contains(&commit.time))
+    }
+
+    /// An index in memory where `is_early` changes from true to false. Unlike `partition_point`, this allows several.
+    fn bisect(&self, is_early: impl Fn(Timestamp) -> bool) -> usize {
+        let (mut low, mut high) = (0, self.latest.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            if is_early(self.latest[middle].time) { low = middle + 1 } else { high = middle }
+        }
+        (self.first_latest + low).saturating_sub(self.first)
+    }
+
+    fn measure_disorder(&mut self) {
+        (self.newest, self.disorder) = (None, 0);
+        (0..self.latest.len()).for_each(|at| self.note_time(self.latest[at].time));
+    }
+
+    fn note_time(&mut self, time: Timestamp) {
+        let newest = self.newest.map_or(time, |newest| newest.max(time));
+        self.disorder = self.disorder.max(newest.0.saturating_sub(time.0));
+        self.newest = Some(newest);
     }
 
     /// The commits with these indexes. Only chunks that are `wanted` are read.
@@ -122,6 +160,7 @@ impl Commits {
     /// Appends a commit.
     pub(super) fn push(&mut self, commit: Commit, overflow: Option<&Overflow>) {
         self.latest.push_back(commit);
+        self.note_time(commit.time);
         if let Some(overflow) = overflow
             && self.latest.len() > (overflow.entries_max / 4).max(self.retry_at).max(1)
         {
@@ -149,6 +188,7 @@ impl Commits {
         }
         self.latest.drain(..count);
         self.first_latest += count;
+        self.measure_disorder();
         Some(())
     }
 
@@ -175,6 +215,7 @@ impl Commits {
                 self.latest.push_front(commit);
                 self.first_latest = number;
             }
+            self.measure_disorder();
         }
         self.latest[number - self.first_latest].alone = false;
     }

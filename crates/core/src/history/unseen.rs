@@ -1,6 +1,6 @@
 //! Determines exactly which row versions a transaction had not seen, for a vote on that transaction.
 //!
-//! The search starts from the commits that the transaction had not seen, so it does not depend on the order of commit
+//! The search covers the commits that the transaction had not seen, so it does not depend on the order of commit
 //! times. Pruned commits do not matter: the transaction's origin has applied them, which it could not have done for a
 //! row that the prepared transaction locks there.
 
@@ -31,8 +31,15 @@ impl History {
         let mut unseen = BTreeSet::new();
         for (&node, commits) in &self.commits {
             let first = commits.count_through(writer.seen_through(node));
-            for commit in commits.range(first..commits.len()) {
-                let time = commit.time;
+            let times: BTreeSet<_> = if stamps.len() < commits.len() - first {
+                let times = stamps.iter().map(|stamp| stamp.time);
+                times
+                    .filter(|time| commits.between_from(first, *time, *time).next().is_some())
+                    .collect()
+            } else {
+                commits.range(first..commits.len()).map(|commit| commit.time).collect()
+            };
+            for time in times {
                 let same_time = stamps.range(Stamp { time, node: None }..);
                 for stamp in same_time.take_while(|stamp| stamp.time == time) {
                     let is_of_another = stamp.node.is_some_and(|other| {
@@ -81,6 +88,16 @@ mod tests {
         assert!(!is_unseen(&commits, 9_000_000, Some(2)));
         assert!(!is_unseen(&commits, 7, Some(1)), "the transaction's own origin");
         assert!(!is_unseen(&commits, 1, Some(2)), "a pruned commit");
+    }
+
+    #[test]
+    fn a_stamp_is_found_among_many_commits_whose_times_are_out_of_order() {
+        let time = |lsn: u64| (10 * lsn + 41 * (lsn % 5)).cast_signed();
+        let commits: Vec<_> = (1..100).map(|lsn| (2, lsn, time(lsn))).collect();
+        for lsn in 1..100 {
+            assert_eq!(is_unseen(&commits, time(lsn), Some(2)), lsn > 10, "{lsn}");
+        }
+        assert!(!is_unseen(&commits, 505, Some(2)));
     }
 
     #[test]

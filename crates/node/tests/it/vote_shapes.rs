@@ -154,7 +154,14 @@ async fn every_kind_of_column_and_key_is_prepared_as_the_origin_wrote_it() {
          create table no_columns ();
          create table emptied (id int primary key) partition by hash (id);
          create table emptied_0 partition of emptied for values with (modulus 1, remainder 0);
-         insert into emptied values (1), (2)",
+         insert into emptied values (1), (2);
+         create table emptied_too (id int references emptied) partition by hash (id);
+         create table emptied_too_0 partition of emptied_too for values with (modulus 1, remainder 0);
+         insert into emptied_too values (1);
+         create domain known_mood as mood;
+         create table by_mood (m known_mood primary key, plain mood unique, other known_mood unique deferrable);
+         create table moody (id int primary key, m mood references by_mood (plain) on delete cascade);
+         create table written (locations int unique deferrable, numbers int)",
     )
     .await;
     for sql in [
@@ -168,12 +175,17 @@ async fn every_kind_of_column_and_key_is_prepared_as_the_origin_wrote_it() {
          update seats set seat = 'b' where id = 1; update seats set id = id + 10",
         "insert into by_index values ('a', 1), ('b', 2); update by_index set code = 'c' where n = 1;
          delete from by_index where n = 2; insert into no_columns default values",
-        "insert into emptied values (3); truncate emptied; insert into emptied values (1)",
+        "insert into emptied values (3); truncate emptied, emptied_too; insert into emptied values (1)",
+        "insert into by_mood values ('calm', 'calm'), ('tense', 'tense');
+         insert into moody values (1, 'calm'), (2, 'tense');
+         update by_mood set other = m; delete from by_mood where m::mood = 'calm'",
+        "insert into written values (1, 1), (2, 2); update written set locations = 3 - locations",
     ] {
         votes.commit(sql).await;
     }
     let tables = ["typed", "numbered", "seats", "by_index", "no_columns", "emptied"];
     votes.assert_equal(&tables).await;
+    votes.assert_equal(&["emptied_too", "by_mood", "moody", "written"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -182,7 +194,8 @@ async fn large_and_interleaved_changes_are_prepared() {
         "create table orders (id int primary key, n int);
          create table lines (id int primary key, parent int references orders on delete cascade);
          create index on lines (parent);
-         insert into orders select generate_series(1, 6000, 2), 0",
+         insert into orders select generate_series(1, 6000, 2), 0;
+         create table heap as select n, repeat('x', 200) as filler from generate_series(1, 20000) n",
     )
     .await;
     let upserts = "do $$ begin for i in 1..6000 loop
@@ -194,6 +207,13 @@ async fn large_and_interleaved_changes_are_prepared() {
     votes.assert_equal(&["orders", "lines"]).await;
     votes.commit("delete from orders where id > 10").await;
     votes.assert_equal(&["orders", "lines"]).await;
+    // With a scan per change, this would take many minutes.
+    let merge = "merge into heap using generate_series(1, 22000) s on n = s
+        when matched and n % 2 = 0 then delete when matched then update set n = -n
+        when not matched then insert values (s, 'new')";
+    let commit = votes.commit(merge);
+    tokio::time::timeout(std::time::Duration::from_secs(120), commit).await.expect(merge);
+    votes.assert_equal(&["heap"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -218,6 +238,19 @@ async fn code_of_a_table_runs_as_its_owner() {
         votes.voter().shows("select writer from owned.t", &["vote_owner"]).await
     })
     .await;
+    // The check of a foreign key must not evaluate the other table's domain, which fails for any other role.
+    let keys = "create table public.guarded (id int primary key); insert into public.guarded values (1), (2);
+        grant references on public.guarded to vote_owner; set role vote_owner;
+        create domain owned.mine as int check (value is null or current_user = 'vote_owner');
+        create domain owned.nested as owned.mine;
+        create table owned.child (id int primary key, parent owned.nested references public.guarded);
+        create table owned.parent (id owned.nested primary key); insert into owned.parent values (1);
+        reset role; create table public.follower (id int primary key references owned.parent)";
+    votes.origin().sql(keys).await;
+    votes.catch_up(votes.origin()).await;
+    let sql = "set local role vote_owner; insert into owned.child values (1, 1); delete from owned.parent; reset role";
+    votes.commit(sql).await;
+    votes.cluster.all_show("select count(*) from owned.child", &["1"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -236,6 +269,13 @@ async fn rows_without_a_key_are_found_by_their_values_and_locked_duplicates_are_
     votes.cluster.all_show("select n from bag order by n", &["3", "4", "5", "9"]).await;
     let (rival, sql) = ("update bag set n = 10 where n = 9", "update bag set n = 11 where n = 9");
     votes.assert_loses(rival, sql, "bag").await;
+    // An equal row that the writer has not seen is another row.
+    let rival = "delete from bag where n = 3; insert into bag values (3, 'twin')";
+    votes.assert_loses(rival, "delete from bag where n = 3", "bag").await;
+    let gate = votes.commit_unseen("insert into bag values (4, null)").await;
+    votes.commit("delete from bag where n = 4").await;
+    drop(gate);
+    votes.cluster.all_show("select n from bag where n < 9 order by n", &["3", "4", "5"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -314,6 +354,13 @@ async fn foreign_keys_hold_against_unseen_and_uncommitted_writes() {
     votes.commit("delete from parents where id in (1, 9999999999)").await;
     votes.cluster.all_show("select id from children order by id", &["3", "7"]).await;
     votes.assert_equal(&["parents"]).await;
+    // A foreign key that is added while the vote waits, after the voter has described the table.
+    votes.origin().sql("create table late (id int primary key)").await;
+    votes.catch_up(votes.origin()).await;
+    votes.commit("insert into late values (3)").await;
+    votes.cluster.all_show("select id from late", &["3"]).await;
+    let add = "alter table late add foreign key (id) references children";
+    votes.assert_waits_and_loses(add, "insert into late values (99)").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

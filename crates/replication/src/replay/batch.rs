@@ -18,6 +18,8 @@ pub(super) const ROWS_MAX: usize = 1000;
 const SCANNED_ROWS_MAX: usize = 20_000;
 /// The size of the messages at which all batches are written.
 const BYTES_MAX: usize = 2 << 20;
+/// The same while a batch needs a scan.
+const SCANNED_BYTES_MAX: usize = 16 << 20;
 const BATCHES_MAX: usize = 256;
 
 /// The kind of statement that writes a change.
@@ -50,11 +52,15 @@ pub(super) struct Batch {
 #[derive(Default)]
 pub(super) struct PendingBatches {
     batches: Vec<Batch>,
-    /// By table and hash of a key, the last batch that removes or writes that key.
-    last_of_key: HashMap<(usize, u64), usize>,
+    /// By table and hash of a key, the last batch that removes that key.
+    removed: HashMap<(usize, u64), usize>,
+    /// The same for the last batch that writes it.
+    written: HashMap<(usize, u64), usize>,
     /// The last batch that fires triggers, which no change may overtake.
     barrier: usize,
     bytes: usize,
+    /// Whether a batch needs a scan of its table. Other batches that are full then wait for it.
+    has_scan: bool,
 }
 
 impl<'a> RowChange<'a> {
@@ -89,12 +95,9 @@ impl PendingBatches {
         raw: &Bytes,
     ) -> bool {
         let shape = row.shape(target);
-        let old = row.old.and_then(|old| key_hash(target, old, old));
-        let new = row.new.and_then(|new| key_hash(target, new, row.old.unwrap_or(new)));
-        let last_of = |key: Option<u64>| self.last_of_key.get(&(table, key?)).copied();
-        // A statement does not see the rows that it writes, but may reuse a key that it has released.
-        let mut first = self.barrier;
-        first = first.max(last_of(old).map_or(0, |last| last + 1)).max(last_of(new).unwrap_or(0));
+        let old = row.old.map(|old| key_hash(target, old, old));
+        let new = row.new.map(|new| key_hash(target, new, row.old.unwrap_or(new)));
+        let mut first = self.barrier.max(self.first_allowed((table, target), old, new));
         if target.definition.fires {
             first = first.max(self.batches.len().saturating_sub(1));
         } else if !may_overtake(target, &shape) {
@@ -102,8 +105,11 @@ impl PendingBatches {
         }
         let is_scanned =
             target.key.is_none() && target.search_index.is_empty() && shape != Shape::Insert;
-        let fits =
-            |at: &usize| self.batches[*at].table == table && self.batches[*at].shape == shape;
+        let rows_max = if is_scanned { SCANNED_ROWS_MAX } else { ROWS_MAX };
+        let fits = |at: &usize| {
+            let batch = &self.batches[*at];
+            batch.table == table && batch.shape == shape && batch.messages.len() < rows_max
+        };
         let position = (first..self.batches.len()).find(fits).unwrap_or(self.batches.len());
         if position == self.batches.len() {
             self.batches.push(Batch { table, shape, messages: Vec::new() });
@@ -111,13 +117,39 @@ impl PendingBatches {
         if target.definition.fires {
             self.barrier = position;
         }
-        self.last_of_key.extend(old.into_iter().chain(new).map(|key| ((table, key), position)));
+        for (batches, key) in [(&mut self.removed, old), (&mut self.written, new)] {
+            if let Some(key) = key {
+                let last = batches.entry((table, key)).or_default();
+                *last = position.max(*last);
+            }
+        }
         self.batches[position].messages.push(raw.clone());
         self.bytes += raw.len();
-        let rows_max = if is_scanned { SCANNED_ROWS_MAX } else { ROWS_MAX };
-        self.batches[position].messages.len() >= rows_max
-            || self.bytes >= BYTES_MAX
+        self.has_scan |= is_scanned;
+        let is_full = self.batches[position].messages.len() >= rows_max;
+        (is_full && is_scanned == self.has_scan)
+            || self.bytes >= if self.has_scan { SCANNED_BYTES_MAX } else { BYTES_MAX }
             || self.batches.len() >= BATCHES_MAX
+    }
+
+    /// The first batch that may remove the key `old` and write the key `new`.
+    fn first_allowed(
+        &self,
+        (table, target): (usize, &Target),
+        old: Option<u64>,
+        new: Option<u64>,
+    ) -> usize {
+        let removed = |key: Option<u64>| self.removed.get(&(table, key?)).copied();
+        let written = |key: Option<u64>| self.written.get(&(table, key?)).copied();
+        let first = if target.key.is_some() {
+            // A statement does not see the rows that it writes, but may reuse a key that it has released.
+            let after_old = removed(old).max(written(old)).map(|last| last + 1);
+            after_old.max(removed(new)).max(written(new))
+        } else {
+            // Equal rows can be removed in any order. A statement leaves changes of its own rows to the next one.
+            written(old).max(removed(new))
+        };
+        first.unwrap_or(0)
     }
 
     /// Removes and returns all batches.
@@ -134,18 +166,22 @@ fn may_overtake(target: &Target, shape: &Shape) -> bool {
             key.iter().all(|place| target.column(*place).has_unique_text)
                 && (indexes <= 1 || matches!(shape, Shape::Delete(_)))
         }
-        None => indexes == 0 && *shape == Shape::Insert,
+        None => indexes == 0 || matches!(shape, Shape::Delete(_)),
     }
 }
 
-/// Rows whose hashes collide are merely kept in order.
-fn key_hash(target: &Target, row: &[Value<'_>], old: &[Value<'_>]) -> Option<u64> {
+/// Without a key, all values are hashed. Rows whose hashes collide are merely kept in order.
+fn key_hash(target: &Target, row: &[Value<'_>], old: &[Value<'_>]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    for place in target.key.as_ref()? {
-        let value = if row[*place] == Value::Unchanged { old[*place] } else { row[*place] };
+    let mut add = |place: usize| {
+        let value = if row[place] == Value::Unchanged { old[place] } else { row[place] };
         if let Value::Text(text) = value {
             text.hash(&mut hasher);
         }
+    };
+    match &target.key {
+        Some(key) => key.iter().copied().for_each(&mut add),
+        None => (0..row.len()).for_each(&mut add),
     }
-    Some(hasher.finish())
+    hasher.finish()
 }

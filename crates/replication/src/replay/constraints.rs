@@ -14,7 +14,9 @@ use super::check_queue::CheckQueue;
 use super::refusal::Refusal;
 use super::session::{Access, Session, text};
 use super::staging::LargeValues;
-use super::target::{Check, DeferrableConstraint, ForeignKey, ForeignKeySide, Target};
+use super::target::{
+    Check, DeferrableConstraint, ForeignKey, ForeignKeySide, Target, without_domain,
+};
 
 /// Index scans, and the entries that they returned.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -79,7 +81,8 @@ async fn verify_foreign_key(
         }
     }
     let (parents, children) = (matching(&key.parent, &in_parent), matching(&key.child, &in_child));
-    let list = value_list(values.iter());
+    let source = if matches!(check, Check::Referenced(_)) { &key.parent } else { &key.child };
+    let list = value_list(&typed_nulls(key, source, &key.parent)?, values.iter());
     let sql =
         format!("select v.column1::text from {list} where not exists ({parents} for key share)");
     let mut missing = Vec::new();
@@ -90,7 +93,7 @@ async fn verify_foreign_key(
     if missing.is_empty() {
         return Ok(());
     }
-    let list = value_list(missing.into_iter());
+    let list = value_list(&typed_nulls(key, source, &key.child)?, missing.into_iter());
     // With LIMIT, the planner would scan a table without an index once per value.
     let sql = format!(
         "select ''::text from {list} where exists ({children}) having pg_catalog.count(*) > 0"
@@ -102,10 +105,36 @@ async fn verify_foreign_key(
     Ok(())
 }
 
-/// Lists of constants as a table `v`, whose first column is their number.
-fn value_list<'v>(values: impl Iterator<Item = &'v String>) -> String {
+/// Null values that give the values from `source` their types in a query on `queried`.
+///
+/// The query has the privileges of the owner of `queried`, so it must not use a domain, a cast or even the name of a
+/// type that the other owner controls. It uses only built-in types and those of its own columns.
+fn typed_nulls(
+    key: &ForeignKey,
+    source: &ForeignKeySide,
+    queried: &ForeignKeySide,
+) -> Result<String> {
+    let table = quote::qualified(&queried.schema, &queried.name);
+    let mut nulls = Vec::new();
+    for (from, own) in source.columns.iter().zip(&queried.columns) {
+        nulls.push(match (&from.built_in_type, &own.built_in_type) {
+            (Some(name), Some(_)) => format!("null::{name}"),
+            _ if from.base_type == own.base_type => {
+                without_domain(&format!("(null::{table}).{}", quote::ident(&own.name)))
+            }
+            _ => bail!(Refusal::Unsupported(format!(
+                "foreign key \"{}\" cannot be checked because it compares a user-defined type with another type",
+                key.name
+            ))),
+        });
+    }
+    Ok(nulls.join(", "))
+}
+
+/// Lists of literals as a table `v`, whose first column is their number. They get the types of `nulls`.
+fn value_list<'v>(nulls: &str, values: impl Iterator<Item = &'v String>) -> String {
     let rows = values.enumerate().map(|(number, value)| format!("({number}, {value})"));
-    format!("(values {}) v", rows.collect::<Vec<_>>().join(", "))
+    format!("(values (null, {nulls}), {} offset 1) v", rows.collect::<Vec<_>>().join(", "))
 }
 
 fn matching(side: &ForeignKeySide, conditions: &[String]) -> String {
@@ -153,8 +182,10 @@ fn probe_sql(target: &Target, constraint: &DeferrableConstraint, locations: &[St
     let predicate = format!("({})", constraint.predicate.as_deref().unwrap_or("true"));
     let (mut elements, mut conflicts) = (Vec::new(), Vec::new());
     let mut is_constrained = predicate.clone();
+    // The table cannot have an alias, because an expression may refer to its whole row by name.
+    let alias = if target.relation.name == "written" { "written_row" } else { "written" };
     for (number, element) in constraint.elements.iter().enumerate() {
-        let (expression, written) = (&element.expression, format!("written.e{number}"));
+        let (expression, written) = (&element.expression, format!("{alias}.e{number}"));
         elements.push(format!("{expression} as e{number}"));
         let conflict = element.operator.apply(expression, &written, element.collation.as_deref());
         if constraint.nulls_equal {
@@ -166,7 +197,8 @@ fn probe_sql(target: &Target, constraint: &DeferrableConstraint, locations: &[St
         }
     }
     let locations = quote::literal(&as_owner::array(locations.iter().map(Some)));
-    let parts: [(&str, &str); 6] = [
+    let parts: [(&str, &str); 7] = [
+        ("written", alias),
         ("table", &target.table),
         ("locations", &locations),
         ("elements", &elements.join(", ")),

@@ -297,8 +297,8 @@ fn checked_values(target: &Target, shape: &Shape) -> Vec<String> {
 fn watched(target: &Target, check: Check) -> String {
     let definition = &target.definition;
     match check {
-        Check::Referencing(key) => typed_literals(&definition.foreign_keys[key].child),
-        Check::Referenced(key) => typed_literals(&definition.foreign_keys[key].parent),
+        Check::Referencing(key) => key_literals(&definition.foreign_keys[key].child),
+        Check::Referenced(key) => key_literals(&definition.foreign_keys[key].parent),
         Check::Deferrable(constraint) => {
             let columns = definition.deferrable[constraint].columns.iter();
             let columns: Vec<_> = columns.map(|name| format!("t.{}", quote::ident(name))).collect();
@@ -307,17 +307,12 @@ fn watched(target: &Target, check: Check) -> String {
     }
 }
 
-/// SQL for the values of a foreign key as a list of SQL constants, or null if one of them is null.
-fn typed_literals(side: &ForeignKeySide) -> String {
-    let (mut names, mut arguments) = (Vec::new(), Vec::new());
-    for column in &side.columns {
-        let name = format!("t.{}", quote::ident(&column.name));
-        arguments.push(format!("{name}, {}", quote::literal(&column.type_name)));
-        names.push(name);
-    }
-    let pattern = vec!["%L::%s"; names.len()].join(", ");
-    let (names, arguments) = (names.join(", "), arguments.join(", "));
+/// SQL for the values of a foreign key as a list of untyped literals, or null if one of them is null.
+fn key_literals(side: &ForeignKeySide) -> String {
+    let names = side.columns.iter().map(|column| format!("t.{}", quote::ident(&column.name)));
+    let names = names.collect::<Vec<_>>().join(", ");
+    let pattern = vec!["%L"; side.columns.len()].join(", ");
     format!(
-        "case pg_catalog.num_nulls({names}) when 0 then pg_catalog.format('{pattern}', {arguments}) {BYTEWISE} end"
+        "case pg_catalog.num_nulls({names}) when 0 then pg_catalog.format('{pattern}', {names}) {BYTEWISE} end"
     )
 }

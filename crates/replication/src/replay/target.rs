@@ -16,6 +16,8 @@ pub(super) struct Target {
     /// Quoted and qualified.
     pub(super) table: String,
     pub(super) definition: Definition,
+    /// See [`signatures`]. It was read before the definition.
+    pub(super) signature: String,
     /// For each place, the position in [`Definition::columns`].
     positions: Vec<usize>,
     /// The local columns that the relation lacks, other than generated columns.
@@ -63,7 +65,7 @@ pub(super) struct Column {
     pub(super) missing: Option<String>,
 }
 
-/// An operator, with the casts that select it whatever the types of its operands are.
+/// An operator, with the casts that select it whatever the types of its operands are. A polymorphic operand has none.
 #[derive(PartialEq, Deserialize)]
 pub(super) struct Operator {
     left_cast: String,
@@ -94,7 +96,10 @@ pub(super) struct ForeignKeySide {
 #[derive(PartialEq, Deserialize)]
 pub(super) struct ForeignKeyColumn {
     pub(super) name: String,
-    pub(super) type_name: String,
+    /// The OID of its type, or of the type under all its domains.
+    pub(super) base_type: u32,
+    /// The name of that type, if it came with the server.
+    pub(super) built_in_type: Option<String>,
     /// Compares two values of this side.
     pub(super) equal: Operator,
     pub(super) parent_equals_child: Operator,
@@ -140,8 +145,22 @@ impl Operator {
     pub(super) fn apply(&self, left: &str, right: &str, collation: Option<&str>) -> String {
         let Self { left_cast, name, right_cast } = self;
         let collate = collation.map(|name| format!(" collate {name}")).unwrap_or_default();
-        format!("({left}){left_cast} {name} (({right}){right_cast}{collate})")
+        let [left, right] = [(left, left_cast), (right, right_cast)].map(|(operand, cast)| {
+            if cast.is_empty() { without_domain(operand) } else { format!("({operand}){cast}") }
+        });
+        format!("{left} {name} ({right}{collate})")
     }
+}
+
+/// SQL for a value in the type under its domains, without naming that type. The planner removes the `CASE`.
+pub(super) fn without_domain(value: &str) -> String {
+    format!("(case when true then {value} end)")
+}
+
+/// For each of these quoted names, a text that changes with the table's constraints, indexes, triggers and rules.
+pub(super) async fn signatures(session: &Session, tables: &[&str]) -> Result<Vec<String>> {
+    let rows = session.client.query_again(include_str!("sql/signatures.sql"), &[&tables]).await?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
 }
 
 impl Definition {
@@ -177,6 +196,7 @@ impl Target {
         let Relation { schema, name, .. } = relation;
         let table = quote::qualified(schema, name);
         session.query(&format!("lock table only {table} in row exclusive mode")).await?;
+        let signature = signatures(session, &[&table]).await?.concat();
         let definition = Definition::load(session, relation).await?;
         if let Some(key) = definition.foreign_keys.iter().find(|key| key.is_temporal) {
             let name = &key.name;
@@ -200,6 +220,7 @@ impl Target {
             search_index: Vec::new(),
             table,
             definition,
+            signature,
             positions,
             local_keys,
         };

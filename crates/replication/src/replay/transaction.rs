@@ -17,7 +17,7 @@ use super::constraints;
 use super::refusal::Refusal;
 use super::session::{Session, text};
 use super::statement::{Statement, StoredVersion};
-use super::target::{Definition, Target};
+use super::target::{Definition, Target, signatures};
 use crate::recent::RecentWrites;
 
 /// Replays transactions one after the other. The caller begins and ends each of them in the session, and must run
@@ -38,8 +38,7 @@ pub(crate) struct Replay {
 /// The rows that a batch has written, which are now locked.
 pub(crate) struct WrittenRows {
     pub(super) target: Arc<Target>,
-    /// The versions that were updated or deleted, with the digests of their rows. Rows without any key are omitted:
-    /// they were found by all their values, and equal rows are interchangeable.
+    /// The versions that were updated or deleted, with the digests of their rows if they have a key.
     pub(super) replaced: Vec<(StoredVersion, Option<Digest>)>,
     /// The digests of the new rows.
     pub(super) created: Vec<Digest>,
@@ -53,9 +52,10 @@ impl WrittenRows {
         &self.target.table
     }
 
-    /// The versions that the transaction must have seen.
+    /// The replaced versions, unless the table has no key and its equal rows are interchangeable.
     pub(crate) fn versions(&self) -> impl Iterator<Item = &StoredVersion> {
-        self.replaced.iter().map(|(version, _)| version)
+        let has_key = self.target.key.is_some() || self.target.row_keys.is_some();
+        self.replaced.iter().filter(move |_| has_key).map(|(version, _)| version)
     }
 }
 
@@ -139,11 +139,14 @@ impl Replay {
     /// # Errors
     /// A constraint is violated, a table has changed, or the server reports an error.
     pub(crate) async fn verify(&mut self, recent: &RecentWrites) -> Result<()> {
-        if recent.catalog() != self.catalog {
-            for target in &self.tables {
-                if Definition::load(&self.session, &target.relation).await? != target.definition {
-                    bail!(Refusal::redefined(&target.table));
-                }
+        // The version of the catalog rises only when DDL is decoded. By now, the locks on the tables exclude more DDL.
+        let names: Vec<_> = self.tables.iter().map(|target| target.table.as_str()).collect();
+        for (target, signature) in self.tables.iter().zip(signatures(&self.session, &names).await?)
+        {
+            if recent.catalog() != self.catalog || signature != target.signature {
+                self.described.remove(&target.relation);
+                let definition = Definition::load(&self.session, &target.relation).await?;
+                ensure!(definition == target.definition, Refusal::redefined(&target.table));
             }
         }
         constraints::verify(&mut self.session, &self.tables, std::mem::take(&mut self.checks)).await
@@ -239,11 +242,9 @@ impl BatchWriter<'_> {
             }
             let number: usize = text(&result, target.checks.len())?.parse()?;
             let row = rows.get(number).context("the server returned an unknown change")?;
-            if target.key.is_some() || target.row_keys.is_some() {
-                let version = StoredVersion::parse(&result, target.checks.len() + 1)?;
-                let digest = target.row_keys.as_ref().and_then(|keys| keys.row(row.old?));
-                self.written.replaced.push((version, digest));
-            }
+            let version = StoredVersion::parse(&result, target.checks.len() + 1)?;
+            let digest = target.row_keys.as_ref().and_then(|keys| keys.row(row.old?));
+            self.written.replaced.push((version, digest));
             results[number] = Some(result);
         }
         Ok(results)

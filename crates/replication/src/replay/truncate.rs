@@ -1,9 +1,11 @@
 //! Repeats a `TRUNCATE` in a vote, unless it would remove a row that the transaction had not seen.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use synapsedb_cluster::postgres::as_owner::OwnerStatement;
 use synapsedb_pg::quote;
+use tokio_postgres::Row;
 
+use super::refusal::Refusal;
 use super::session::{Access, Session};
 use super::staging::LargeValues;
 use super::statement::StoredVersion;
@@ -20,28 +22,37 @@ pub(super) async fn truncate(
     versions: &mut VersionCheck,
     names: &[String],
 ) -> Result<()> {
-    let Some((first, others)) = names.split_first() else { return Ok(()) };
-    // Partitions cannot be added afterward. Those that the transaction does not name are locked below.
+    let Some(first) = names.first() else { return Ok(()) };
     let only: Vec<_> = names.iter().map(|name| format!("only {name}")).collect();
     session.query(&format!("lock table {} in access exclusive mode", only.join(", "))).await?;
     let sql = include_str!("sql/truncated_tables.sql");
-    let mut list = Vec::new();
-    for row in session.client.query_again(sql, &[&names]).await? {
-        let only = if row.get(2) { "" } else { "only " };
-        list.push(format!("{only}{}", quote::qualified(row.get(0), row.get(1))));
-    }
-    let list = list.join(", ");
+    let list = table_list(&session.client.query_again(sql, &[&names]).await?);
     session.query(&format!("lock table {list} in access exclusive mode")).await?;
-    if !versions.has_seen_all(recent).await? {
-        for row in session.client.query_again(sql, &[&names]).await? {
-            let table = quote::qualified(row.get(0), row.get(1));
+    // Partitions could be attached until now.
+    let tables = session.client.query_again(sql, &[&names]).await?;
+    ensure!(table_list(&tables) == list, Refusal::redefined(first));
+    let has_seen_all = versions.has_seen_all(recent).await?;
+    let mut statement = OwnerStatement::new(first, &format!("truncate {list}"), &[]);
+    for row in tables {
+        let table = quote::qualified(row.get(0), row.get(1));
+        if !has_seen_all {
             let access = Access { schema: row.get(0), table: &table, has_user_code: false };
             check_rows(recent, session, versions, access, row.get(3)).await?;
         }
+        if table != *first {
+            statement = statement.also(&table);
+        }
     }
-    let statement = OwnerStatement::new(first, &format!("truncate {list}"), &[]);
-    let statement = others.iter().fold(statement, |statement, name| statement.also(name));
     session.query(&statement.deferred().count()).await.map(drop)
+}
+
+/// The rows of `truncated_tables.sql` as a list for `LOCK` and `TRUNCATE`.
+fn table_list(tables: &[Row]) -> String {
+    let name = |row: &Row| {
+        let only = if row.get(2) { "" } else { "only " };
+        format!("{only}{}", quote::qualified(row.get(0), row.get(1)))
+    };
+    tables.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
 async fn check_rows(

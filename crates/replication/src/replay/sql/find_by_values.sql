@@ -1,5 +1,6 @@
 -- The changes `s`, each with a row that has all its old values. Equal changes get different rows, preferably rows that no
--- other transaction has locked. The result ends before the first change without a row, whose row an earlier change may write.
+-- other transaction has locked, and among those the oldest, which the writer has most likely seen. The result ends before the
+-- first change without a row, whose row an earlier change may write.
 with s as materialized (select * from {changes}),
 copies as materialized (
     select pg_catalog.array_agg(n order by n) filter (where n is not null) as numbers,
@@ -13,8 +14,8 @@ copies as materialized (
 pairs as materialized (
     select p.n, p.location from copies,
         lateral (select array(
-            select t.ctid from only {table} t where t.ctid = any (locations)
-            limit pg_catalog.cardinality(numbers) {lock} skip locked) as free offset 0) f,
+            select t.ctid from only {table} t where t.ctid = any (copies.locations) order by pg_catalog.age(t.xmin) desc
+            limit pg_catalog.cardinality(copies.numbers) {lock} skip locked) as free offset 0) f,
         rows from (pg_catalog.unnest(numbers), pg_catalog.unnest(case
             when pg_catalog.cardinality(free) = pg_catalog.cardinality(numbers) then free
             else free || array(select pg_catalog.unnest(locations) except select pg_catalog.unnest(free)) end)) p (n, location)

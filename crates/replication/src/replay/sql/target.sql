@@ -42,7 +42,8 @@ sides as (
         'columns', (
             select pg_catalog.json_agg(pg_catalog.json_build_object(
                 'name', a.attname,
-                'type_name', pg_catalog.format_type(a.atttypid, -1),
+                'base_type', b.oid::bigint,
+                'built_in_type', case when b.oid < 16384 then pg_catalog.format_type(b.oid, -1) end,
                 'equal', (select o.operator from operators o where o.oid = k.equal),
                 'parent_equals_child', (select o.operator from operators o where o.oid = f.conpfeqop[k.place]),
                 'collation', (
@@ -51,7 +52,13 @@ sides as (
                     where p.attrelid = f.confrelid and p.attnum = f.confkey[k.place] and not l.collisdeterministic))
                 order by k.place)
             from rows from (pg_catalog.unnest(s.attnums), pg_catalog.unnest(s.equal)) with ordinality k (attnum, equal, place)
-            join pg_catalog.pg_attribute a on a.attrelid = c.oid and a.attnum = k.attnum)) as side
+            join pg_catalog.pg_attribute a on a.attrelid = c.oid and a.attnum = k.attnum
+            cross join lateral (
+                with recursive types (oid, base) as (
+                    select 0::pg_catalog.oid, a.atttypid
+                    union all
+                    select y.oid, y.typbasetype from types join pg_catalog.pg_type y on y.oid = types.base)
+                select oid from types where base = 0) b)) as side
     from foreign_keys f
     cross join lateral (values (true, f.confrelid, f.confkey, f.conppeqop), (false, f.conrelid, f.conkey, f.conffeqop))
         s (is_parent, relid, attnums, equal)
