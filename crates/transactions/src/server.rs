@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::postgres::{FLUSH_WAL, settings};
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::two_phase::Gid;
 use synapsedb_pg::client::{self, Client};
 use synapsedb_pg::{Config, Result, quote};
@@ -15,6 +16,7 @@ const SETTINGS: [(&str, &str); 2] = [("synchronous_commit", "local"), ("statemen
 /// This node's server.
 pub(crate) struct Server {
     config: Config,
+    node: NodeId,
     session: Mutex<Option<Arc<Client>>>,
 }
 
@@ -25,18 +27,20 @@ pub(crate) struct Prepared {
     pub(crate) owner: String,
     pub(crate) database: String,
     pub(crate) age_ms: u64,
+    /// Whether it is on its origin or is a vote. Any role can prepare another transaction under a GID of that form.
+    is_global: bool,
 }
 
 impl Prepared {
     /// The GID of a global transaction; `None` for a user's own prepared transaction.
     pub(crate) fn global(&self) -> Option<Gid> {
-        self.gid.parse().ok()
+        self.gid.parse().ok().filter(|_| self.is_global)
     }
 }
 
 impl Server {
-    pub(crate) fn new(config: Config) -> Self {
-        Self { config: config.named("synapsedb transactions"), session: Mutex::default() }
+    pub(crate) fn new(config: Config, node: NodeId) -> Self {
+        Self { config: config.named("synapsedb transactions"), node, session: Mutex::default() }
     }
 
     /// The prepared transactions of all databases, oldest first.
@@ -47,6 +51,10 @@ impl Server {
             owner: row.get(1),
             database: row.get(2),
             age_ms: row.get::<_, i64>(3).unsigned_abs(),
+            is_global: row.get::<_, &str>(2) == self.config.database
+                && row.get::<_, &str>(0).parse::<Gid>().is_ok_and(|gid| {
+                    gid.origin() == self.node || row.get::<_, &str>(1) == self.config.user
+                }),
         });
         Ok(prepared.collect())
     }

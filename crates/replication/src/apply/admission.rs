@@ -83,10 +83,11 @@ impl ApplyWorker<'_> {
 
     /// Commits only these statements in place of a transaction, so that the position advances.
     pub(super) async fn skip(&mut self, first: &Frame, statements: &[String]) -> ApplyResult<()> {
-        let header = first.header().context("the first frame of a transaction has no header")?;
+        let mut header =
+            first.header().context("the first frame of a transaction has no header")?;
         self.send_run().await?;
         self.drain_pipeline().await?;
-        self.begin(&header).await?;
+        self.begin(&mut header).await?;
         self.streamed = None;
         self.note_begin(&header);
         let mut is_last = first.is_last();

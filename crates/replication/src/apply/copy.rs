@@ -17,8 +17,8 @@ use crate::this_node::clock::sql_time;
 impl ApplyWorker<'_> {
     /// [`ApplyWorker::admit`] for the copy that starts with `first`.
     pub(super) async fn admit_copy(&mut self, gid: Gid, first: &Frame) -> ApplyResult<bool> {
-        let header = self.recent.header(self.source.origin, first);
-        let header = header.context("the first frame of a transaction has no header")?;
+        let mut header =
+            first.header().context("the first frame of a transaction has no header")?;
         if self.copy.as_ref().is_some_and(|(lsn, _)| *lsn == header.commit_lsn) {
             return Ok(true);
         }
@@ -30,8 +30,9 @@ impl ApplyWorker<'_> {
         if !self.admit_unless_orphan(first).await? {
             return Ok(false);
         }
-        self.await_delivery(&header).await?;
-        let (node, claim) = (&self.recent.node, self.recent.branches.claim(gid.clone()).await);
+        self.await_delivery(&mut header).await?;
+        let (node, claim) =
+            (&self.recent.node, self.recent.branches.claim(gid.clone(), self.session.pid).await);
         // In this order: a transaction is visible before it leaves pg_prepared_xacts.
         if claim.is_prepared() || server::is_prepared(node, &gid).await? {
             self.commit_prepared(claim, first, &header).await?;

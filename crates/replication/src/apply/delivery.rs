@@ -63,13 +63,15 @@ impl ApplyWorker<'_> {
         })
     }
 
-    pub(super) async fn await_delivery(&mut self, header: &Header) -> ApplyResult<()> {
+    /// Waits until the transaction may be applied. Only then is it known which duplicates the transaction had seen.
+    pub(super) async fn await_delivery(&mut self, header: &mut Header) -> ApplyResult<()> {
         let mut visible = self.recent.node.applied.watch_visible();
         let origin = self.source.origin;
         loop {
             visible.borrow_and_update();
             match self.delivery(header) {
                 Delivery::Deliver => {
+                    self.recent.duplicates.complete(origin, header);
                     self.recent.node.activity.flowing(origin);
                     self.cursor.mark_deliverable(header.commit_lsn);
                     return Ok(());
@@ -126,7 +128,12 @@ impl ApplyWorker<'_> {
         replaces: WriteScope,
     ) -> Timestamp {
         let (here, origin) = (self.recent.node.identity.node, self.source.origin);
-        let bound = history.bound(here, origin, &header.vector, header.commit_time, replaces);
+        let mut bound = history.bound(here, origin, &header.vector, header.commit_time, replaces);
+        if replaces == WriteScope::Part
+            && let Some(earliest) = self.recent.branches.earliest_commit_time()
+        {
+            bound = bound.min(earliest.plus_us(-1));
+        }
         if bound <= EARLIEST { Timestamp(i64::MIN) } else { bound }
     }
 }

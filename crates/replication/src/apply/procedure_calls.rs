@@ -42,13 +42,14 @@ impl ApplyWorker<'_> {
             && frame.is_first()
             && frame.is_last()
             && self.cursor.is_between_transactions();
-        let Some(header) = self.recent.header(self.source.origin, frame).filter(|_| whole) else {
+        let Some(mut header) = frame.header().filter(|_| whole) else {
             return Ok(false);
         };
         // What it had seen may have changed a table just now.
         if !matches!(self.delivery(&header), Delivery::Deliver) || self.catalog_has_changed() {
             return Ok(false);
         }
+        self.recent.duplicates.complete(self.source.origin, &mut header);
         let Some(statements) = statements(&self.plans, frame) else {
             return Ok(false);
         };

@@ -97,6 +97,8 @@ struct SentTransactions {
 
 /// A connection that applies transactions.
 pub(crate) struct ApplySession {
+    /// The process ID of the backend.
+    pub(crate) pid: u32,
     reader: Reader,
     writer: Writer,
     expected: VecDeque<ExpectedResponse>,
@@ -148,8 +150,10 @@ pub(crate) struct StatementResult {
 
 impl ApplySession {
     pub(crate) fn new(connection: Connection) -> Self {
+        let pid = connection.backend_pid();
         let (reader, writer) = connection.split();
         Self {
+            pid,
             reader,
             writer,
             expected: VecDeque::new(),

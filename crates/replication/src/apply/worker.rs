@@ -252,8 +252,8 @@ impl<'a> ApplyWorker<'a> {
             return Ok(());
         }
         self.send_run().await?;
-        if let Some(header) = self.recent.header(self.source.origin, &frame) {
-            self.begin(&header).await?;
+        if let Some(mut header) = frame.header() {
+            self.begin(&mut header).await?;
         }
         for message in frame.messages() {
             self.message(message).await?;
@@ -405,7 +405,7 @@ impl<'a> ApplyWorker<'a> {
     }
 
     /// Waits until the transaction may be applied, and sends its guard if others are under way.
-    pub(super) async fn begin(&mut self, header: &Header) -> ApplyResult<()> {
+    pub(super) async fn begin(&mut self, header: &mut Header) -> ApplyResult<()> {
         // This also keeps the transactions of a run, and hence of a group, consecutive.
         assert!(self.run.is_none(), "a transaction must not overtake the run that precedes it");
         if self.plans.are_many() {

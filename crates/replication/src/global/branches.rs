@@ -70,6 +70,8 @@ struct Entry {
     activity: Option<BranchActivity>,
     state: watch::Sender<BranchState>,
     control: VoteControl,
+    /// The process ID of the apply worker that has claimed the transaction.
+    worker: Option<u32>,
     refusal: Option<CommitFailure>,
     /// Whether the coordinator, on this node, has given up without proposing a commit.
     is_abandoned: bool,
@@ -87,6 +89,7 @@ impl Default for Entry {
             activity: None,
             state: watch::Sender::default(),
             control: VoteControl::default(),
+            worker: None,
             refusal: None,
             is_abandoned: false,
             created: now,
@@ -105,10 +108,12 @@ pub(crate) struct Branches {
     due: Mutex<Vec<(Gid, Finish)>>,
     /// Notified when a branch is created or a statement becomes due.
     pub(crate) changed: Notify,
+    /// Notified when [`Self::backends`] may have grown.
+    pub(crate) writing: Notify,
     /// The committed transactions whose prepared state was rolled back here, and that are not applied yet.
     released: watch::Sender<BTreeSet<Gid>>,
     /// The transactions that this node has committed for publishing and not decoded yet, by transaction ID.
-    published: Mutex<BTreeMap<u32, Gid>>,
+    published: Mutex<BTreeMap<u32, (Gid, Timestamp)>>,
     last_use_ms: AtomicU64,
 }
 
@@ -120,6 +125,7 @@ impl Branches {
             entries: Mutex::default(),
             due: Mutex::default(),
             changed: Notify::new(),
+            writing: Notify::new(),
             released: watch::Sender::default(),
             published: Mutex::default(),
             last_use_ms: AtomicU64::new(0),
@@ -167,7 +173,18 @@ impl Branches {
         gid: &Gid,
         activity: BranchActivity,
     ) -> Option<BranchActivity> {
-        self.entries.lock().get_mut(gid)?.activity.replace(activity)
+        let before = self.entries.lock().get_mut(gid)?.activity.replace(activity);
+        self.writing.notify_one();
+        before
+    }
+
+    /// The votes and apply workers that are writing a transaction, by process ID.
+    pub(crate) fn backends(&self) -> BTreeMap<i64, Gid> {
+        let backend = |(gid, entry): (&Gid, &Entry)| match entry.activity {
+            Some(BranchActivity::Voting { pid }) => Some((pid?.into(), gid.clone())),
+            _ => Some((entry.worker?.into(), gid.clone())),
+        };
+        self.entries.lock().iter().filter_map(backend).collect()
     }
 
     /// Records that the transaction is prepared here, and starts a new timeout period.
@@ -203,7 +220,7 @@ impl Branches {
         });
     }
 
-    /// Reports that the vote on a transaction waits for a lock of `rival`.
+    /// Reports that the vote or the apply worker of a transaction waits for a lock of `rival`.
     pub(crate) fn blocked_by(&self, gid: &Gid, rival: &Gid) {
         self.with_entry(gid, |entry| self.step(gid, entry, Event::BlockedBy(rival)));
     }
@@ -239,13 +256,15 @@ impl Branches {
     }
 
     /// Waits until this node holds the locks of every committed transaction that it has voted for, or has applied it.
-    /// Until then, the node must not accept another transaction.
-    pub(crate) async fn await_released(&self) {
-        let _ = self.released.subscribe().wait_for(BTreeSet::is_empty).await;
+    /// Until then, the node cannot judge another transaction. The returned channel shows any later release as a change.
+    pub(crate) async fn await_released(&self) -> watch::Receiver<BTreeSet<Gid>> {
+        let mut released = self.released.subscribe();
+        drop(released.wait_for(BTreeSet::is_empty).await);
+        released
     }
 
     /// Obtains the exclusive right to commit a transaction whose copy an apply worker has reached.
-    pub(crate) async fn claim(self: &Arc<Self>, gid: Gid) -> CopyClaim {
+    pub(crate) async fn claim(self: &Arc<Self>, gid: Gid, worker: u32) -> CopyClaim {
         loop {
             let (action, mut state) = self.with_entry(&gid, |entry| {
                 let action = entry.branch.offer_copy();
@@ -254,6 +273,8 @@ impl Branches {
                     CopyAction::Wait => {}
                     CopyAction::Apply | CopyAction::CommitPrepared | CopyAction::Skip => {
                         entry.activity = Some(BranchActivity::Finishing);
+                        entry.worker = Some(worker);
+                        self.writing.notify_one();
                     }
                 }
                 (action, entry.state.subscribe())
@@ -267,13 +288,31 @@ impl Branches {
     }
 
     /// Records the transaction ID under which the publisher will decode a transaction.
-    pub(crate) fn will_publish(&self, xid: u32, gid: &Gid) {
-        self.published.lock().insert(xid, gid.clone());
+    pub(crate) fn will_publish(&self, xid: u32, gid: &Gid, time: Timestamp) {
+        self.published.lock().insert(xid, (gid.clone(), time));
     }
 
-    /// Takes what [`Self::will_publish`] has recorded.
-    pub(crate) fn take_published(&self, xid: u32) -> Option<Gid> {
-        self.published.lock().remove(&xid)
+    /// The GID that [`Self::will_publish`] has recorded.
+    pub(crate) fn published_as(&self, xid: u32) -> Option<Gid> {
+        self.published.lock().get(&xid).map(|(gid, _)| gid.clone())
+    }
+
+    /// Records that a published transaction is in the conflict history.
+    pub(crate) fn decoded(&self, xid: u32) {
+        self.published.lock().remove(&xid);
+    }
+
+    /// Whether this node has committed a transaction with this timestamp that is not in the conflict history yet.
+    pub(crate) fn is_undecoded(&self, time: Timestamp) -> bool {
+        self.published.lock().values().any(|(_, published)| *published == time)
+    }
+
+    /// The earliest commit timestamp that an unfinished or undecoded transaction can have. Unlike other commits, it can
+    /// be earlier than those that the conflict history already has.
+    pub(crate) fn earliest_commit_time(&self) -> Option<Timestamp> {
+        let skew_us = i64::try_from(self.node.config.clock_skew_max_ms * 1000).unwrap_or(i64::MAX);
+        let unfinished = self.entries.lock().keys().next().map(|gid| gid.time().plus_us(-skew_us));
+        self.published.lock().values().map(|(_, time)| *time).chain(unfinished).min()
     }
 
     fn with_entry<T>(&self, gid: &Gid, action: impl FnOnce(&mut Entry) -> T) -> T {

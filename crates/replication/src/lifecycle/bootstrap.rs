@@ -11,7 +11,7 @@ use super::guard::SafetyCheckError;
 use crate::recent::RecentWrites;
 use crate::spool::{Tail, Writer};
 use crate::this_node::ThisNode;
-use crate::this_node::origin::origin_name;
+use crate::this_node::origin::{GLOBAL_ORIGIN, origin_name};
 
 /// What the own spool says before the slot is made: a slot beside an empty spool then means that the spool was lost.
 const BEFORE_SLOT: Lsn = Lsn(1);
@@ -84,6 +84,8 @@ pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
             .await
             .with_context(|| format!("could not create role {}", admin::ROLE))?;
     }
+    // The stream names a transaction's origin only if that existed when the transaction first wrote.
+    client.query(include_str!("sql/put_origin.sql"), &[&GLOBAL_ORIGIN]).await?;
     recent.marking.check(&client).await?;
     client
         .query(include_str!("schema/adopt_existing.sql"), &[])

@@ -12,22 +12,24 @@ use crate::global::copy;
 const VISIBILITY_POLL: Duration = Duration::from_millis(1);
 
 impl Publisher<'_> {
-    /// Spools the GID as the first message of the open transaction.
-    pub(super) async fn begin_copy(&mut self) -> Result<()> {
-        let (_, xid) = self.begun;
-        let known = self.recent.branches.take_published(xid);
-        if !matches!(self.open, OpenTransaction::Local { .. }) {
-            return Ok(());
-        }
-        let gid = match known {
-            Some(gid) => Some(gid),
-            None => self.recorded_gid(xid).await?,
-        };
-        // Without a record, the decision has been pruned, so no other node has the transaction prepared.
+    /// Spools the GID as the first message of the open transaction, if this agent has committed it as a global one.
+    pub(super) fn begin_known_copy(&mut self) -> Result<()> {
+        let gid = self.recent.branches.published_as(self.begun.1);
+        self.is_copy = gid.is_some();
         gid.map_or(Ok(()), |gid| self.spool(&copy::message(&gid)))
     }
 
-    /// The GID of a transaction that was committed before the agent or the stream restarted.
+    /// The same for a global transaction that was committed before the agent or the stream restarted.
+    pub(super) async fn begin_recorded_copy(&mut self) -> Result<()> {
+        self.is_copy = true;
+        if !matches!(self.open, OpenTransaction::Local { .. }) {
+            return Ok(());
+        }
+        // Without a record, the decision has been pruned, so no other node has the transaction prepared.
+        let gid = self.recorded_gid(self.begun.1).await?;
+        gid.map_or(Ok(()), |gid| self.spool(&copy::message(&gid)))
+    }
+
     async fn recorded_gid(&mut self, xid: u32) -> Result<Option<Gid>> {
         let client = self.relations.session(&self.recent.node).await?;
         let (is_visible, xids) =

@@ -178,6 +178,8 @@ struct Publisher<'a> {
     origin: StreamOrigin,
     /// The commit LSN and the id of the open transaction.
     begun: (Lsn, u32),
+    /// Whether the open transaction is a global transaction.
+    is_copy: bool,
     /// The markers of the open transaction.
     marks: Vec<(Id, CommitDurability)>,
     endpoint: EndpointMarks,
@@ -219,6 +221,7 @@ impl<'a> Publisher<'a> {
             open: OpenTransaction::Idle,
             origin: StreamOrigin::default(),
             begun: (Lsn::ZERO, 0),
+            is_copy: false,
             marks: Vec::new(),
             endpoint: EndpointMarks::load(&spool_dir.join("brackets"))?,
             rechecks: Vec::new(),
@@ -364,15 +367,21 @@ impl<'a> Publisher<'a> {
             }
             Some(b'T') => Box::pin(self.truncate(body)).await,
             Some(b'R') => self.relation(body),
-            Some(b'B') if self.relations.is_stale(self.recent) => {
-                // Only rows need it: a migration has thousands of transactions without any.
-                self.relations.schedule_invalidation();
-                self.frame(body)
+            Some(b'B') => {
+                if self.relations.is_stale(self.recent) {
+                    // Only rows need it: a migration has thousands of transactions without any.
+                    self.relations.schedule_invalidation();
+                }
+                self.frame(body)?;
+                self.begin_known_copy()
             }
             Some(b'Y') => Ok(()),
             Some(b'O') => {
                 self.frame(body)?;
-                if self.origin.is_global() { Box::pin(self.begin_copy()).await } else { Ok(()) }
+                if self.origin.is_global() && !self.is_copy {
+                    Box::pin(self.begin_recorded_copy()).await?;
+                }
+                Ok(())
             }
             _ => self.frame(body),
         }
@@ -411,7 +420,7 @@ impl<'a> Publisher<'a> {
                 }
             }
             Message::Commit { commit_lsn, end_lsn, .. } => {
-                if self.origin.is_global() {
+                if self.is_copy {
                     // Raft has decided it, so it is never an orphan.
                     self.endpoint.clear();
                 }
@@ -421,6 +430,9 @@ impl<'a> Publisher<'a> {
                     self.durability.expect_any_class();
                 }
                 self.commit(commit_lsn, end_lsn)?;
+                if self.is_copy {
+                    self.recent.branches.decoded(self.begun.1);
+                }
                 if may_wait {
                     self.durability.expect_waiting();
                     // A transaction that has spooled nothing is released by a checkpoint.

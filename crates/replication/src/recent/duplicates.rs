@@ -60,7 +60,7 @@ impl Duplicates {
     }
 
     /// Adds the applied copies to the vector of a transaction of `origin` that had seen the skipped ones.
-    pub(super) fn complete(&self, origin: NodeId, header: &mut Header) {
+    pub(crate) fn complete(&self, origin: NodeId, header: &mut Header) {
         for &Duplicate { skipped: (publisher, lsn), applied } in self.0.lock().iter() {
             let seen =
                 if publisher == origin { header.commit_lsn } else { header.vector.get(publisher) };

@@ -150,25 +150,7 @@ impl Run<'_> {
     async fn vote_request(&self) -> Result<(VoteRequest, Arc<ChangeSet>), CommitFailure> {
         let (gid, two_phase) = (&self.request.gid, self.two_phase);
         let unavailable = |reason: &str| failure::unavailable(gid.origin(), reason);
-        let (mut progress, mut since) = (two_phase.decoder.progress(), Instant::now());
-        let Prepared { changes, last_commit } = loop {
-            if let Ok(taken) = timeout(POLL, two_phase.decoder.take(gid)).await {
-                break taken.ok_or_else(|| {
-                    unavailable("its agent or server restarted during the commit")
-                })??;
-            }
-            if std::mem::replace(&mut progress, two_phase.decoder.progress()) != progress {
-                since = Instant::now();
-            }
-            // Without a branch, the transaction has been aborted and rolled back.
-            if self.branch.has_changed().is_err() {
-                return Err(failure::aborted());
-            }
-            if since.elapsed() >= two_phase.vote_timeout() {
-                return Err(unavailable("the prepared transaction was not decoded in time"));
-            }
-            two_phase.recent.branches.keep_alive(gid);
-        };
+        let Prepared { changes, last_commit } = self.decoded().await?;
         let seen = timeout(two_phase.vote_timeout(), self.seen(last_commit)).await;
         let seen =
             seen.map_err(|_| unavailable("it has not published its earlier transactions in time"))?;
@@ -179,10 +161,45 @@ impl Run<'_> {
         Ok((VoteRequest { gid: gid.clone(), seen, bytes: changes.len() }, changes))
     }
 
+    /// Waits for the decoder while it makes progress.
+    async fn decoded(&self) -> Result<Prepared, CommitFailure> {
+        let (gid, TwoPhase { decoder, recent, .. }) = (&self.request.gid, self.two_phase);
+        let restarted = || {
+            failure::unavailable(gid.origin(), "its agent or server restarted during the commit")
+        };
+        let (mut progress, mut since, mut wal_end) = (decoder.progress(), Instant::now(), None);
+        loop {
+            // A stream that started after the PREPARE passes it without sending the transaction.
+            let has_passed = wal_end.is_some_and(|end| decoder.position() >= end);
+            match timeout(POLL, decoder.take(gid)).await {
+                Ok(taken) => return taken.ok_or_else(restarted)?,
+                Err(_) if has_passed => return Err(restarted()),
+                // Without a branch, the transaction has been aborted and rolled back.
+                Err(_) if self.branch.has_changed().is_err() => return Err(failure::aborted()),
+                Err(_) => recent.branches.keep_alive(gid),
+            }
+            if std::mem::replace(&mut progress, decoder.progress()) != progress {
+                since = Instant::now();
+            } else if since.elapsed() >= self.two_phase.vote_timeout() {
+                return Err(failure::unavailable(
+                    gid.origin(),
+                    "the prepared transaction was not decoded in time",
+                ));
+            }
+            if wal_end.is_none() {
+                let query =
+                    async { progress_of(&recent.node, &*recent.node.shared_sql().await?).await };
+                wal_end = timeout(POLL, query).await.ok().and_then(Result::ok).map(|(.., end)| end);
+            }
+        }
+    }
+
     /// A vector that covers everything before the PREPARE. It may cover later transactions too, because none of them
     /// can have written a row that this transaction has locked.
     async fn seen(&self, last_commit: Lsn) -> Result<VersionVector> {
         let (gid, recent) = (&self.request.gid, &self.two_phase.recent);
+        // The writer's constraint checks may have missed a released transaction. The voters must have applied it.
+        drop(recent.branches.await_released().await);
         let client = recent.node.shared_sql().await?;
         let ((mut seen, ..), is_prepared, ()) = tokio::try_join!(
             progress_of(&recent.node, &client),
@@ -191,8 +208,6 @@ impl Run<'_> {
         )?;
         // The server stops decoding a transaction that is rolled back, so its change set could be incomplete.
         ensure!(is_prepared, "the prepared transaction was rolled back");
-        // The origin's own vote.
-        recent.branches.await_released().await;
         seen.advance(gid.origin(), recent.spools.tails().get(gid.origin()));
         let has_orphans = recent.terms.has_unreverted_orphans(gid.origin(), seen.get(gid.origin()));
         ensure!(!has_orphans.await?, "it has not reverted its orphans yet");

@@ -55,6 +55,7 @@ pub(super) struct Decoder {
     last_use: Mutex<Option<Instant>>,
     wanted: Notify,
     messages: AtomicU64,
+    position: AtomicU64,
 }
 
 impl Decoder {
@@ -90,6 +91,11 @@ impl Decoder {
     /// A number that grows while the stream makes progress.
     pub(super) fn progress(&self) -> u64 {
         self.messages.load(Ordering::Relaxed)
+    }
+
+    /// A WAL position before which every transaction has been handled. It lags by up to [`CONFIRM_INTERVAL`].
+    pub(super) fn position(&self) -> Lsn {
+        Lsn(self.position.load(Ordering::Acquire))
     }
 
     /// Runs the stream whenever it is wanted.
@@ -154,6 +160,7 @@ impl Decoder {
                 }
                 None => {}
             }
+            self.position.store(reader.position.0, Ordering::Release);
             // The slot is never read again, so everything that has arrived can be confirmed.
             stream.confirm(reader.position, reader.position, reader.position).await?;
         }

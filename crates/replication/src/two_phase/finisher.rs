@@ -85,7 +85,6 @@ impl Finisher {
 
 async fn connect(recent: &RecentWrites) -> Result<Client> {
     let client = recent.node.sql("commit").await?;
-    client.query(include_str!("../lifecycle/sql/put_origin.sql"), &[&GLOBAL_ORIGIN]).await?;
     origin::take(&client, GLOBAL_ORIGIN, ORIGIN_ATTEMPTS).await?;
     Ok(client)
 }
@@ -110,7 +109,7 @@ async fn publish(
     if gid.origin() != recent.node.identity.node {
         tracing::info!(%gid, "publishing a global transaction in place of its origin");
     }
-    recent.branches.will_publish(row.get::<_, &str>(0).parse()?, gid);
+    recent.branches.will_publish(row.get::<_, &str>(0).parse()?, gid, time);
     client.batch_execute(&server::commit_statement(gid)).await?;
     Ok(true)
 }

@@ -80,7 +80,7 @@ impl TwoPhase {
             tokio::join!(
                 self.decoder.run(&self.recent),
                 finisher::run(&self),
-                rivals::run(&self),
+                rivals::run(&self.recent),
                 recovery::run(&self),
             )
         };

@@ -1,38 +1,31 @@
-//! Finds the prepared rivals that votes are waiting for, so that the older transaction can abort the younger.
+//! Finds the prepared rivals that votes and apply workers are waiting for. An older transaction aborts a younger one,
+//! and a committed transaction aborts any rival.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use synapsedb_cluster::transaction_service::BranchActivity;
 use synapsedb_core::two_phase::Gid;
 
-use super::TwoPhase;
 use super::protocol::POLL;
 use crate::recent::RecentWrites;
 
-/// The interval between checks. A vote is checked once it has been running for a whole interval.
+/// The interval between checks. A backend is checked once it has been running for a whole interval.
 const INTERVAL: Duration = Duration::from_millis(5);
-/// The interval when every vote has been running for longer than [`POLL`].
+/// The interval when every backend has been running for longer than [`POLL`].
 const SLOW_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Checks the votes while there are any.
-pub(super) async fn run(two_phase: &TwoPhase) {
-    let recent = &two_phase.recent;
+/// Checks the backends while there are any.
+pub(super) async fn run(recent: &RecentWrites) {
     let mut running: BTreeMap<Gid, Instant> = BTreeMap::new();
     let mut reported: BTreeMap<(Gid, Gid), Instant> = BTreeMap::new();
     loop {
-        let mut votes = BTreeMap::new();
-        for report in recent.branches.reports() {
-            if let BranchActivity::Voting { pid: Some(pid) } = report.activity {
-                votes.insert(i64::from(pid), report.gid);
-            }
-        }
-        if votes.is_empty() {
-            two_phase.sessions.taken.notified().await;
-        } else if votes.values().any(|gid| running.contains_key(gid)) {
+        let backends = recent.branches.backends();
+        if backends.is_empty() {
+            recent.branches.writing.notified().await;
+        } else if backends.values().any(|gid| running.contains_key(gid)) {
             reported.retain(|_, at| at.elapsed() < POLL);
-            for wait in waits(recent, &votes).await.unwrap_or_default() {
+            for wait in waits(recent, &backends).await.unwrap_or_default() {
                 if !reported.contains_key(&wait) {
                     recent.branches.blocked_by(&wait.0, &wait.1);
                     reported.insert(wait, Instant::now());
@@ -40,18 +33,18 @@ pub(super) async fn run(two_phase: &TwoPhase) {
             }
         }
         let since = |gid: &Gid| running.get(gid).copied().unwrap_or_else(Instant::now);
-        running = votes.into_values().map(|gid| (gid.clone(), since(&gid))).collect();
+        running = backends.into_values().map(|gid| (gid.clone(), since(&gid))).collect();
         let is_slow = !running.is_empty() && running.values().all(|since| since.elapsed() > POLL);
         tokio::time::sleep(if is_slow { SLOW_INTERVAL } else { INTERVAL }).await;
     }
 }
 
-/// The votes that wait for a prepared global transaction, each with that transaction.
-async fn waits(recent: &RecentWrites, votes: &BTreeMap<i64, Gid>) -> Result<Vec<(Gid, Gid)>> {
-    let (client, pids) = (recent.node.shared_sql().await?, votes.keys().collect::<Vec<_>>());
+/// The transactions that wait for a prepared global transaction, each with that transaction.
+async fn waits(recent: &RecentWrites, backends: &BTreeMap<i64, Gid>) -> Result<Vec<(Gid, Gid)>> {
+    let (client, pids) = (recent.node.shared_sql().await?, backends.keys().collect::<Vec<_>>());
     let rows = client.query_again(include_str!("sql/blocking_rivals.sql"), &[&pids]).await?;
     let wait = |row: &tokio_postgres::Row| {
-        Some((votes.get(&row.get(0))?.clone(), row.get::<_, &str>(1).parse().ok()?))
+        Some((backends.get(&row.get(0))?.clone(), row.get::<_, &str>(1).parse().ok()?))
     };
     Ok(rows.iter().filter_map(wait).collect())
 }

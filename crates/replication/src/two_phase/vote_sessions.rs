@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::protocol::RETRY_PAUSE;
 use crate::recent::RecentWrites;
@@ -23,13 +23,11 @@ const EXIT_POLL: Duration = Duration::from_millis(2);
 pub(super) struct VoteSessions {
     idle: Mutex<Vec<(Instant, VoteSession)>>,
     permits: Semaphore,
-    /// Notified whenever a vote takes a session.
-    pub(super) taken: Notify,
 }
 
 impl Default for VoteSessions {
     fn default() -> Self {
-        Self { idle: Mutex::default(), permits: Semaphore::new(SESSIONS_MAX), taken: Notify::new() }
+        Self { idle: Mutex::default(), permits: Semaphore::new(SESSIONS_MAX) }
     }
 }
 
@@ -42,7 +40,6 @@ impl VoteSessions {
             Some((_, session)) => session,
             None => VoteSession::connect(recent).await?,
         };
-        self.taken.notify_one();
         Ok(PooledSession { pool: self, session, _permit: permit })
     }
 

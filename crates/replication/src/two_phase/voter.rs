@@ -137,6 +137,7 @@ impl Vote<'_> {
     async fn validate(&mut self, start: Bytes) -> Result<(), VoteError> {
         let (two_phase, VoteRequest { gid, seen, bytes }) = (self.two_phase, self.request);
         self.catch_up().await.map_err(VoteError::Failed)?;
+        let released = two_phase.recent.branches.await_released().await;
         let session =
             two_phase.sessions.take(&two_phase.recent).await.map_err(VoteError::Failed)?;
         self.set_activity(BranchActivity::Voting { pid: Some(session.pid()) });
@@ -173,8 +174,10 @@ impl Vote<'_> {
                 Err(_) => {}
             }
         }
-        two_phase.recent.branches.await_released().await;
-        Ok(())
+        match released.has_changed() {
+            Ok(false) => Ok(()),
+            _ => Err(VoteError::Conflict("a committed transaction was being applied".to_owned())),
+        }
     }
 
     /// Waits until this node can judge the transaction: it shows everything that the writer can have seen.

@@ -37,7 +37,7 @@ pub(super) async fn collect(member: &Member, only: Option<&str>) -> Transactions
             if let Some(gid) = prepared.global() {
                 global.entry(gid).or_default().insert(node, BranchActivity::Prepared);
             } else {
-                let Prepared { gid, owner, database, age_ms } = prepared;
+                let Prepared { gid, owner, database, age_ms, .. } = prepared;
                 user.push(UserTransaction { gid, node: node.get(), owner, database, age_ms });
             }
         }

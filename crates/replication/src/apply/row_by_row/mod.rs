@@ -169,14 +169,13 @@ impl ApplyWorker<'_> {
                 Some(frame) => frame,
                 None => self.feed.next().await?,
             };
-            let header = self
-                .recent
-                .header(self.source.origin, &frame)
+            let mut header = frame
+                .header()
                 .context("the next frame in the spool does not begin a transaction")?;
             if !Box::pin(self.admit(&frame)).await? {
                 return Ok(());
             }
-            self.await_delivery(&header).await?;
+            self.await_delivery(&mut header).await?;
             // What it had seen may have changed a table.
             self.notice_change();
             let conflicting = self.mode.begin_attempt();

@@ -213,8 +213,11 @@ impl ApplyWorker<'_> {
         let Some(header) = self.cursor.header() else { return Ok((None, false, false)) };
         // What an earlier life of this node wrote has come back with a copy, under another transaction id.
         let xid = u32::try_from(xid).ok().filter(|_| writer == here && is_own);
-        let history = self.recent.history();
-        let seen = history.seen(here, &header.vector, writer, commit_time, xid);
+        // The history cannot tell a global transaction that is not decoded yet from an old commit.
+        let seen = match xid.is_some() && self.recent.branches.is_undecoded(commit_time) {
+            true => Visibility::Concurrent(None),
+            false => self.recent.history().seen(here, &header.vector, writer, commit_time, xid),
+        };
         let (lsn, concurrent) = match seen {
             Visibility::Covered => (Lsn::ZERO, false),
             Visibility::Concurrent(lsn) => (lsn.unwrap_or_default(), true),

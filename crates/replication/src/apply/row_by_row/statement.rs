@@ -17,7 +17,8 @@ pub(super) const VALUES_FROM: usize = 6;
 /// form, as the stream has them.
 ///
 /// The writer is told in the select list, since that is computed again when the row has changed while its lock was
-/// waited for.
+/// waited for. The lock does not conflict with the foreign key check of a prepared vote, which may commit only later in
+/// the same stream.
 pub(super) fn read(plan: &Plan, condition: &str) -> String {
     let mut values = String::new();
     for column in &plan.columns {
@@ -31,7 +32,7 @@ pub(super) fn read(plan: &Plan, condition: &str) -> String {
          (select whole::text from pg_catalog.row_to_json(t.*) whole \
          where pg_catalog.octet_length(whole::text) < {LARGE_BYTES}), ({})::text, \
          (exists (select from synapsedb.altered r where r.xmin = t.xmin and r.dropped_column is null))::text{values} \
-         from only {} as t where {condition}{} for update of t",
+         from only {} as t where {condition}{} for no key update of t",
         plan.check.without_origin("t"),
         plan.table(),
         plan.guard()
