@@ -191,7 +191,14 @@ async fn the_scope_is_set_per_transaction_session_or_database() {
     let alter = format!("alter database {} set synapsedb.commit_scope = 'all'", server.database);
     cluster.node(1).agent_server().sql(&alter).await;
     let show = "select current_setting('synapsedb.commit_scope', true)";
-    cluster.all_show(show, &["all"]).await;
+    for node in cluster.nodes() {
+        // The sessions that the fixture keeps open have the old default.
+        let is_set = async || match node.session().await.rows(show).await {
+            Ok(rows) if rows == ["all"] => Ok(()),
+            other => Err(format!("{other:?}")),
+        };
+        eventually("the setting is replicated", NOTICED, is_set).await;
+    }
     let routed = async || {
         let (mut wire, _) = Wire::login(&server, &[]).await;
         let lines = wire.query(show).await;

@@ -218,9 +218,13 @@ async fn large_and_interleaved_changes_are_prepared() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn code_of_a_table_runs_as_its_owner() {
+    let votes = Votes::with("select").await;
+    let role =
+        format!("create role vote_owner; grant vote_owner to {}", votes.origin().server().user);
+    votes.origin().agent_server().sql(&role).await;
+    drop(votes);
     let votes = Votes::with(
-        "create role vote_owner; grant vote_owner to current_user;
-         create schema owned authorization vote_owner; set role vote_owner;
+        "create schema owned authorization vote_owner; set role vote_owner;
          create function owned.is_small(int) returns bool language plpgsql immutable as 'begin return $1 < 9; end';
          set search_path = owned;
          create function owned.is_valid(int) returns bool language plpgsql immutable

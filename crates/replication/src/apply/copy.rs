@@ -136,7 +136,7 @@ impl ApplyWorker<'_> {
             self.await_local_decoding().await?;
         }
         let skipped = (self.source.origin, header.commit_lsn);
-        let ended = self.recent.spools.ended().into_iter().map(|(_, spool)| spool);
+        let ended = self.recent.spools.ended().into_values();
         let spools: Vec<_> =
             ended.chain(self.recent.spools.all().into_values().map(|(_, spool)| spool)).collect();
         // The record of the skipped copy is needed even if the history no longer has the other one.

@@ -35,6 +35,8 @@ pub(super) struct VersionCheck {
     pub(super) decoded_before: u64,
     /// By rewritten table, the rows that were written by transactions that this transaction had not seen.
     pub(super) hidden: HashMap<String, Writers>,
+    /// A conflict that is reported only if no constraint is violated, because a violation has the better message.
+    pub(super) late_refusal: Option<Refusal>,
 }
 
 impl VersionCheck {
@@ -44,7 +46,7 @@ impl VersionCheck {
         self.check_versions(recent, &target.table, Some(target), replaced).await?;
         let Some(keys) = &target.row_keys else { return Ok(()) };
         if self.meets_removed_row(recent, keys.table, rows) {
-            bail!(changed(&target.table));
+            self.late_refusal = Some(changed(&target.table));
         }
         if keys.policy().is_none() && !recent.history().has_policy_changes(keys.table) {
             return Ok(());

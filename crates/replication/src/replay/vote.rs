@@ -151,6 +151,7 @@ impl VoteSession {
             copied_before: text(first, 1)?.parse()?,
             decoded_before: self.decoded_before,
             hidden: HashMap::new(),
+            late_refusal: None,
         };
         Ok(OpenVote { versions, relations: HashMap::new(), is_validated: false })
     }
@@ -221,6 +222,9 @@ impl OpenVote {
     async fn validate(&mut self, recent: &RecentWrites, replay: &mut Replay) -> Result<()> {
         self.flush(recent, replay).await?;
         replay.verify(recent).await?;
+        if let Some(refusal) = self.versions.late_refusal.take() {
+            bail!(refusal);
+        }
         replay.session.query(as_owner::FINISH).await?;
         self.is_validated = true;
         Ok(())

@@ -50,7 +50,7 @@ pub(super) fn not_enabled(detail: impl Display, hint: &str) -> CommitFailure {
 /// The transaction may still commit.
 pub(super) fn unknown(gid: &Gid) -> CommitFailure {
     let detail = format!(
-        "No decision on \"{gid}\" was received, because no majority of the nodes responded."
+        "No decision on \"{gid}\" was received: no majority responded, or the agent is stopping."
     );
     let hint =
         "The transaction commits on all nodes or on none. Check its effects before you retry it.";

@@ -26,10 +26,10 @@ pub(super) async fn run(recent: &RecentWrites) {
         } else if backends.values().any(|gid| running.contains_key(gid)) {
             reported.retain(|_, at| at.elapsed() < POLL);
             for wait in waits(recent, &backends).await.unwrap_or_default() {
-                if !reported.contains_key(&wait) {
-                    recent.branches.blocked_by(&wait.0, &wait.1);
-                    reported.insert(wait, Instant::now());
-                }
+                reported.entry(wait).or_insert_with_key(|(waiter, rival)| {
+                    recent.branches.blocked_by(waiter, rival);
+                    Instant::now()
+                });
             }
         }
         let since = |gid: &Gid| running.get(gid).copied().unwrap_or_else(Instant::now);

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use synapsedb_cluster::raft::ProposeError;
 use synapsedb_cluster::transaction_service::{
     BranchReport, CommitFailure, CommitRequest, TransactionService,
 };
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::state::Level;
+use synapsedb_core::state::{self, Level};
 use synapsedb_core::two_phase::{Command, DecisionLog, Gid, Status};
 use tokio::time::timeout;
 
@@ -87,12 +88,17 @@ pub(super) fn serve(two_phase: &Arc<TwoPhase>) {
 async fn announce(two_phase: Arc<TwoPhase>, origin: NodeId) -> Result<(), CommitFailure> {
     let node = &two_phase.recent.node;
     if node.raft.state().level < Level::TERMS {
-        let hint =
-            "Update the agents of all nodes first, or use SET synapsedb.commit_scope = 'local'.";
-        return Err(failure::not_enabled(
-            "Some agents run a release without two-phase commit.",
-            hint,
-        ));
+        match node.raft.propose(state::Command::RaiseLevel { level: Level::TERMS }).await {
+            Ok(_) => {}
+            Err(ProposeError::OlderMember { node, .. }) => {
+                let detail = format!(
+                    "The agent of node {node} runs an older release, or has not been reached."
+                );
+                let hint = "Upgrade the agents of all nodes first, or use SET synapsedb.commit_scope = 'local'.";
+                return Err(failure::not_enabled(detail, hint));
+            }
+            Err(error) => return Err(failure::unavailable(node.identity.node, error)),
+        }
     }
     if origin == node.identity.node {
         return accept(&two_phase).await;
