@@ -32,6 +32,13 @@ from sql import Session, SqlError
 ROOT = Path(__file__).resolve().parents[2]
 SUCCESS = "00000"
 PREPARED = "select count(*) from pg_prepared_xacts where gid like 'synapsedb%'"
+ATTEMPTS = 5
+# The errors that a stalled node can cause before a commit: rolled back, no eligible node, or a lost connection.
+TRANSIENT = ("40001", "57P01", "57P03", "08006")
+
+
+class InconclusiveError(Exception):
+    """A stalled node has caused a legal outcome other than the one under test."""
 
 
 class Skipped(Exception):
@@ -138,6 +145,23 @@ def sqlstate(session: Session) -> str:
     return SUCCESS
 
 
+def repeat(scenario: Callable[..., None], *arguments: Any) -> None:
+    """Runs a scenario until an attempt is conclusive. A failed assertion is never retried."""
+    reasons = []
+    for attempt in range(ATTEMPTS):
+        time.sleep(attempt)
+        try:
+            scenario(*arguments)
+            return
+        except InconclusiveError as error:
+            reasons.append(str(error))
+        except SqlError as error:
+            if error.state not in TRANSIENT:
+                raise
+            reasons.append(str(error))
+    raise AssertionError(f"{scenario.__name__} was inconclusive {ATTEMPTS} times: {reasons}")
+
+
 def race(cluster: Cluster, statements: list[str]) -> None:
     """Runs one statement on each of the first nodes, and commits them concurrently. Exactly one must commit."""
     with ExitStack() as stack:
@@ -148,6 +172,8 @@ def race(cluster: Cluster, statements: list[str]) -> None:
         for rival in rivals:
             rival.send("commit")
         states = sorted(sqlstate(rival) for rival in rivals)
+    if set(states) == {"40001"}:
+        raise InconclusiveError(f"all of {statements} were rolled back")
     assert states == [SUCCESS] + ["40001"] * (len(rivals) - 1), f"the commits of {statements} returned {states}"
 
 
@@ -155,9 +181,9 @@ def constraints(cluster: Cluster) -> None:
     """Unique and foreign key constraints hold between concurrent transactions on different nodes."""
     parents = table(cluster, "parents", "id int primary key, name text unique")
     children = table(cluster, "children", f"id int primary key, parent int references {parents} on delete cascade")
-    race(cluster, [f"insert into {parents} values ({node}, 'taken')" for node in range(len(cluster.nodes))])
+    repeat(race, cluster, [f"insert into {parents} values ({node}, 'taken')" for node in range(len(cluster.nodes))])
     cluster.show(f"select count(*) from {parents}", "1")
-    race(cluster, [f"delete from {parents}", f"insert into {children} select 1, id from {parents}"])
+    repeat(race, cluster, [f"delete from {parents}", f"insert into {children} select 1, id from {parents}"])
     # Either the parent and the child exist, or neither does.
     cluster.show(f"select (select count(*) from {parents}) = (select count(*) from {children})", "t")
     cluster.show(PREPARED, "0")
@@ -173,11 +199,11 @@ def transfers(cluster: Cluster) -> int:
     with Session(cluster.nodes[0]) as session:
         session.run(f"insert into {accounts} values (1, 0), (2, 0)")
     cluster.show(f"select count(*) from {accounts}", "2")
-    per_node, deadline = 10, time.monotonic() + 120
+    per_node, timeout = 10, 120
 
     def write(node: int) -> None:
         with cluster.writer(node, "majority" if node else "all") as session:
-            done = 0
+            done, in_doubt, deadline = 0, False, time.monotonic() + timeout
             while done < per_node:
                 assert time.monotonic() < deadline, f"node {node + 1} has committed only {done} transfers"
                 try:
@@ -187,11 +213,16 @@ def transfers(cluster: Cluster) -> int:
                     session.run(f"update {accounts} set balance = balance + 1 where id = 2")
                     session.run(f"insert into {ledger} values ({node * per_node + done})")
                     session.run("commit")
-                    done += 1
                 except SqlError as error:
-                    if error.state not in ("40001", "40P01"):
+                    # After an unknown outcome, a duplicate ledger entry shows that the transfer has committed.
+                    has_committed = in_doubt and error.state == "23505"
+                    if not has_committed and error.state not in ("40001", "40P01", "57P03", "08007"):
                         raise
+                    in_doubt = in_doubt or error.state == "08007"
                     session.run("rollback")
+                    if not has_committed:
+                        continue
+                done, in_doubt, deadline = done + 1, False, time.monotonic() + timeout
 
     with ThreadPoolExecutor(len(cluster.nodes)) as pool:
         list(pool.map(write, range(len(cluster.nodes))))
@@ -426,6 +457,9 @@ def deadlock_ring(cluster: Cluster, rows: str, size: int) -> None:
     On each node, a reader waits for the row of that node's writer. The writer's commit waits for its vote on the next
     node, where the reader has locked the same row.
     """
+    column = f"select string_agg(value::text, ',' order by id) from {rows}"
+    with Session(cluster.nodes[0]) as session:
+        before = [int(value) for value in session.value(column).split(",")]
     with ExitStack() as stack:
         readers = [stack.enter_context(cluster.writer(node, "local")) for node in range(size)]
         writers = [stack.enter_context(cluster.writer(node, "all")) for node in range(size)]
@@ -442,10 +476,15 @@ def deadlock_ring(cluster: Cluster, rows: str, size: int) -> None:
             writer.send("commit")
         commits = [sqlstate(writer) for writer in writers]
         states = sorted(commits + [sqlstate(reader) for reader in readers])
-    assert states == [SUCCESS] * (2 * size - 1) + ["40P01"], f"a deadlock across {size} nodes ended with {states}"
-    values = ",".join("1" if state == SUCCESS else "0" for state in commits)
-    cluster.show(f"select string_agg(value::text, ',' order by id) from {rows}", values)
+    outcome = f"a deadlock across {size} nodes ended with {states}"
+    assert set(states) <= {SUCCESS, "40001", "40P01"} and states.count("40P01") <= 1, outcome
+    values = ",".join(str(value + (state == SUCCESS)) for value, state in zip(before, commits, strict=True))
+    cluster.show(column, values)
     cluster.show(PREPARED, "0")
+    if "40001" in commits:
+        # A vote has timed out.
+        raise InconclusiveError(outcome)
+    assert states == [SUCCESS] * (2 * size - 1) + ["40P01"], outcome
 
 
 def long_wait(cluster: Cluster, rows: str) -> None:
@@ -468,9 +507,9 @@ def deadlocks(cluster: Cluster) -> str:
         with Session(cluster.nodes[0]) as session:
             session.run(f"insert into {rows} select n, 0 from generate_series(0, {size - 1}) n")
         cluster.show(f"select count(*) from {rows}", str(size))
-        deadlock_ring(cluster, rows, size)
+        repeat(deadlock_ring, cluster, rows, size)
         if size == count:
-            long_wait(cluster, rows)
+            repeat(long_wait, cluster, rows)
             cluster.show(PREPARED, "0")
         drop(cluster, rows)
     for path in ("/deadlock/graph", "/deadlock/stats"):

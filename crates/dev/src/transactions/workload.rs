@@ -131,9 +131,17 @@ impl<'c> Workload<'c> {
     /// Waits until each of `nodes` has acknowledged `count` transactions that started after this call.
     ///
     /// # Errors
-    /// A node makes too little progress. The message includes its latest error.
+    /// A node stops committing; a low commit rate is not an error. The message includes its latest error.
     pub async fn progress(&self, nodes: &[u16], count: usize) -> Result<()> {
         let since = self.history.last_id.load(Ordering::Relaxed);
+        for goal in 1..=count {
+            self.wait_acknowledged(nodes, since, goal).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until each of `nodes` has acknowledged `count` transactions with an ID above `since`.
+    async fn wait_acknowledged(&self, nodes: &[u16], since: u64, count: usize) -> Result<()> {
         let progressed = try_eventually(TIMEOUT, async || {
             let acknowledged = self.history.acknowledged.lock();
             for node in nodes {

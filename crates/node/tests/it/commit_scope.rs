@@ -1,8 +1,11 @@
 //! `synapsedb.commit_scope` in the router: every way to commit either takes a vote or is refused, and the client
 //! receives what a server would send.
 
+use std::ops::Deref;
+
 use synapsedb_dev::client::Server;
-use synapsedb_dev::{Cluster, eventually};
+use synapsedb_dev::{Cluster, eventually, transactions};
+use tokio::sync::Notify;
 
 use crate::router_transparency::script::{
     Part, Step, bind, bind_to, describe, execute, parse, q, raw, run, sync, x,
@@ -16,14 +19,60 @@ const SCHEMA: &str = "create table t (id int primary key);
     create procedure add(int) language sql as 'insert into t values ($1)';
     create procedure add_and_commit(int) language plpgsql as 'begin insert into t values ($1); commit; end'";
 
-async fn cluster() -> Cluster {
+/// The attempts to run a script without a serialization failure.
+const ATTEMPTS: usize = 4;
+
+/// A cluster on which scripts run.
+struct Fixture {
+    cluster: Cluster,
+    /// Notified when a commit fails with 40001, which a stalled node can cause at any time.
+    aborted: Notify,
+}
+
+impl Deref for Fixture {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
+impl Fixture {
+    /// Runs a script. After a serialization failure, empties the table and restarts the script.
+    async fn run(&self, script: impl AsyncFn()) {
+        for _ in 0..ATTEMPTS {
+            tokio::select! {
+                () = script() => return,
+                () = self.aborted.notified() => {}
+            }
+            self.all_show(transactions::PREPARED, &[]).await;
+            transactions::barrier(self).await.unwrap();
+            self.node(1).sql("delete from t").await;
+            transactions::barrier(self).await.unwrap();
+        }
+        panic!("a commit failed with 40001 in each of {ATTEMPTS} attempts");
+    }
+
+    /// Ends the present attempt of [`Self::run`] if the response contains a serialization failure.
+    async fn restart_if_aborted(&self, lines: &[String]) {
+        if lines.iter().any(|line| line.contains(" C=40001")) {
+            eprintln!("restarting the script after {lines:?}");
+            self.aborted.notify_one();
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+async fn cluster() -> Fixture {
     let cluster = binary().lay_out(3);
     cluster.switch_split_on();
+    cluster.nodes().iter().for_each(transactions::tolerate_stalls);
     cluster.start().await;
     failover::pause(&cluster).await;
     cluster.write_endpoint().sql(SCHEMA).await;
     cluster.all_show("select count(*) from child", &["0"]).await;
-    cluster
+    transactions::warm_up(&cluster, &cluster.write_endpoint()).await;
+    Fixture { cluster, aborted: Notify::new() }
 }
 
 /// The number of transactions that the routers have committed by vote.
@@ -37,12 +86,12 @@ async fn global_commits(cluster: &Cluster) -> f64 {
 
 /// A client that checks each response, and the number of votes that each request takes.
 struct Client<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a Fixture,
     wire: Wire,
 }
 
 impl<'a> Client<'a> {
-    async fn login(cluster: &'a Cluster, server: &Server, startup: &[(&str, &str)]) -> Self {
+    async fn login(cluster: &'a Fixture, server: &Server, startup: &[(&str, &str)]) -> Self {
         let (wire, lines) = Wire::login(server, startup).await;
         assert_eq!(wire.status, b'I', "{lines:?}");
         Self { cluster, wire }
@@ -52,6 +101,7 @@ impl<'a> Client<'a> {
     async fn expect(&mut self, step: Step, expected: &str, votes: u8) -> String {
         let before = global_commits(self.cluster).await;
         let lines = step.on(&mut self.wire).await;
+        self.cluster.restart_if_aborted(&lines).await;
         let reduce = |line: &String| match line.split_once(" C=") {
             Some((_, rest)) => format!("{} {}", &line[..1], &rest[..5]),
             None => line.clone(),
@@ -146,24 +196,26 @@ async fn every_kind_of_commit_takes_a_vote_at_every_endpoint() {
         (cluster.split_endpoint(), MAJORITY, false),
         (cluster.read_endpoint(), other_node, false),
     ] {
-        let mut client = Client::login(&cluster, &server, &startup).await;
-        if is_pinned {
-            client.query("prepare pin as select", "C PREPARE, Z I", 0).await;
-        }
-        simple_protocol(&mut client).await;
-        extended_protocol(&mut client).await;
-        cluster.all_show("select count(*), max(id) from t", &["14|14"]).await;
-        client.query("delete from t", "C DELETE 14, Z I", 1).await;
+        cluster
+            .run(async || {
+                let mut client = Client::login(&cluster, &server, &startup).await;
+                if is_pinned {
+                    client.query("prepare pin as select", "C PREPARE, Z I", 0).await;
+                }
+                simple_protocol(&mut client).await;
+                extended_protocol(&mut client).await;
+                cluster.all_show("select count(*), max(id) from t", &["14|14"]).await;
+                client.query("delete from t", "C DELETE 14, Z I", 1).await;
+            })
+            .await;
         cluster.all_show("select count(*) from t", &["0"]).await;
     }
     cluster.all_show("select count(*) from pg_prepared_xacts", &["0"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_scope_is_set_per_transaction_session_or_database() {
-    let cluster = cluster().await;
+async fn transaction_and_session_scopes(cluster: &Fixture) {
     let server = cluster.write_endpoint();
-    let mut client = Client::login(&cluster, &server, &[]).await;
+    let mut client = Client::login(cluster, &server, &[]).await;
     client.has_scope("local").await;
     client.query("set synapsedb.commit_scope = most", "E 22023, Z I", 0).await;
     let sql =
@@ -182,12 +234,19 @@ async fn the_scope_is_set_per_transaction_session_or_database() {
     client.query("discard all", "C DISCARD ALL, Z I", 0).await;
     client.has_scope("local").await;
 
-    let mut client = Client::login(&cluster, &server, &MAJORITY).await;
+    let mut client = Client::login(cluster, &server, &MAJORITY).await;
     client.query("set synapsedb.commit_scope = local", "C SET, Z I", 0).await;
     client.has_scope("local").await;
     client.query("reset all", "C RESET, Z I", 0).await;
     client.has_scope("majority").await;
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_scope_is_set_per_transaction_session_or_database() {
+    let cluster = cluster().await;
+    cluster.run(async || transaction_and_session_scopes(&cluster).await).await;
+
+    let server = cluster.write_endpoint();
     let alter = format!("alter database {} set synapsedb.commit_scope = 'all'", server.database);
     cluster.node(1).agent_server().sql(&alter).await;
     let show = "select current_setting('synapsedb.commit_scope', true)";
@@ -205,15 +264,21 @@ async fn the_scope_is_set_per_transaction_session_or_database() {
         if lines.contains(&"D all".to_owned()) { Ok(()) } else { Err(format!("{lines:?}")) }
     };
     eventually("new sessions have the database's scope", NOTICED, routed).await;
-    let mut client = Client::login(&cluster, &server, &[]).await;
-    client.has_scope("all").await;
+    // Another router, or another pooled connection, can still have the old default.
+    cluster.stop();
+    cluster.start().await;
+    cluster.run(async || Client::login(&cluster, &server, &[]).await.has_scope("all").await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_that_cannot_take_a_vote_are_refused() {
     let cluster = cluster().await;
+    cluster.run(async || refused_commits(&cluster).await).await;
+}
+
+async fn refused_commits(cluster: &Fixture) {
     let mut server = cluster.write_endpoint();
-    let mut client = Client::login(&cluster, &server, &MAJORITY).await;
+    let mut client = Client::login(cluster, &server, &MAJORITY).await;
     for (sql, expected) in [
         ("call add_and_commit(1)", "E 0A000, Z I"),
         ("do 'begin insert into t values (1); commit; end'", "E 0A000, Z I"),
@@ -230,7 +295,7 @@ async fn commits_that_cannot_take_a_vote_are_refused() {
     client.expect(x(batch(&["call add_and_commit(1)"])), "1, 2, E 0A000, Z I", 0).await;
 
     // The name is computed, so only the marker can detect the change.
-    let mut unaware = Client::login(&cluster, &server, &[]).await;
+    let mut unaware = Client::login(cluster, &server, &[]).await;
     let hidden =
         "select set_config('synapsedb.commit_' || 'scope', 'all', true); insert into t values (1)";
     unaware.query(hidden, "D all, C SELECT 1, E 0A000, Z I", 0).await;
@@ -241,7 +306,7 @@ async fn commits_that_cannot_take_a_vote_are_refused() {
     cluster.all_show("select count(*) from pg_prepared_xacts", &["0"]).await;
 
     server.database = "postgres".to_owned();
-    let mut client = Client::login(&cluster, &server, &MAJORITY).await;
+    let mut client = Client::login(cluster, &server, &MAJORITY).await;
     let response = client.query("create temp table u ()", "E 0A000, Z I", 0).await;
     assert!(response.contains("is not replicated"), "{response}");
 }
@@ -249,17 +314,36 @@ async fn commits_that_cannot_take_a_vote_are_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cancel_request_aborts_a_commit_that_waits_for_votes() {
     let cluster = cluster().await;
+    cluster.run(async || cancelled_commit(&cluster).await).await;
+}
+
+async fn cancelled_commit(cluster: &Fixture) {
     let server = cluster.read_endpoint();
     let startup = [("options", "-c synapsedb.commit_scope=all -c synapsedb.route=node:1")];
-    let mut client = Client::login(&cluster, &server, &startup).await;
+    let mut client = Client::login(cluster, &server, &startup).await;
     let blocker = cluster.node(2).session().await;
     blocker.rows("begin; lock t").await.unwrap();
     client.wire.send(&q("insert into t values (1)").into_bytes()).await;
     let prepared = "select count(*) from pg_prepared_xacts";
-    let is_prepared = async || cluster.node(1).shows(prepared, &["1"]).await;
-    eventually("the transaction is prepared", NOTICED, is_prepared).await;
-    cancel(server.port, client.wire.pid, &client.wire.key).await;
-    let lines = client.wire.answer(1).await;
+    // The router has received the result of PREPARE once the vote waits.
+    let waits = "select count(*) from pg_stat_activity
+        where application_name = 'synapsedb vote' and wait_event_type = 'Lock'";
+    let voter = cluster.node(2).agent_server();
+    let is_waiting = eventually("the vote waits", NOTICED, async || {
+        cluster.node(1).shows(prepared, &["1"]).await?;
+        voter.shows(waits, &["1"]).await
+    });
+    let (pid, key) = (client.wire.pid, client.wire.key.clone());
+    let mut response = Box::pin(client.wire.answer(1));
+    let lines = tokio::select! {
+        lines = &mut response => lines,
+        () = is_waiting => {
+            cancel(server.port, pid, &key).await;
+            (&mut response).await
+        }
+    };
+    drop(response);
+    cluster.restart_if_aborted(&lines).await;
     assert!(matches!(&lines[..], [error, _] if error.contains("C=57014")), "{lines:?}");
     drop(blocker);
     cluster.all_show(prepared, &["0"]).await;

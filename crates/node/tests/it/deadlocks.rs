@@ -1,13 +1,13 @@
 //! Deadlocks that no single server can see, and waits that only resemble them.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use synapsedb_dev::client::{Server, Session, words};
-use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
+use synapsedb_dev::{Cluster, HttpPort, Node, eventually, transactions};
 use tokio::task::JoinHandle;
 use tokio_postgres::error::DbError;
 
-use crate::failover::pause;
-use crate::{NOTICED, cluster};
+use crate::failover::{pause, says};
+use crate::{NOTICED, binary};
 
 type Outcome = JoinHandle<Result<(), tokio_postgres::Error>>;
 
@@ -125,7 +125,11 @@ async fn a_ring_is_resolved_without_the_former_leader_and_hides_statements() {
     assert!(!detail.contains(&lock_row(10)), "{detail}");
 
     counts_victims(cluster.node(alive[0]), 1).await;
-    assert_eq!(stats(cluster.node(alive[0])).await["unreachable"][0], leader);
+    eventually("only the former leader is unreachable", NOTICED, async || {
+        let stats = stats(cluster.node(alive[0])).await;
+        if stats["unreachable"] == json!([leader]) { Ok(()) } else { Err(stats.to_string()) }
+    })
+    .await;
     assert!(alive.iter().any(|node| cluster.node(*node).log().contains(&lock_row(10))));
 }
 
@@ -165,13 +169,23 @@ async fn a_long_wait_is_shown_and_left_alone() {
     assert!(vertices.iter().all(|vertex| vertex["deadlocked"] == false), "{graph}");
 
     let get = async |path: &str| node.try_http(HttpPort::Deadlock, path).await.unwrap();
-    let (_, dot) = get("/deadlock/graph?format=dot").await;
-    assert!(dot.starts_with("digraph") && dot.contains(r#"\"say \"x\"\" on node 2"#), "{dot}");
+    // A graph omits the waits of a node that responds late.
+    eventually("the DOT output has the prepared transaction", NOTICED, async || {
+        let (_, dot) = get("/deadlock/graph?format=dot").await;
+        assert!(dot.starts_with("digraph"), "{dot}");
+        if dot.contains(r#"\"say \"x\"\" on node 2"#) { Ok(()) } else { Err(dot) }
+    })
+    .await;
     assert_eq!(get("/deadlock/graph?format=svg").await.0, 400);
-    let table = cluster.command(&["locks"]);
-    assert!(table.contains(&lock_row(1)) && table.contains("say \"x\""), "{table}");
-    let json: Value = serde_json::from_str(&cluster.command(&["locks", "--json"])).unwrap();
-    assert_eq!(json["vertices"][1], vertices[1]);
+    says(&cluster, &["locks"], &lock_row(1)).await;
+    says(&cluster, &["locks"], "say \"x\"").await;
+    eventually("the JSON output has the prepared transaction", NOTICED, async || {
+        let output = binary().run(&["locks", "--json", "--data", cluster.data().to_str().unwrap()]);
+        let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let is_shown = output.status.success() && json["vertices"][1] == vertices[1];
+        if is_shown { Ok(()) } else { Err(format!("{output:?}")) }
+    })
+    .await;
 
     node.sql("rollback prepared 'say \"x\"'").await;
     node.sql("rollback prepared 'bystander'").await;
@@ -230,7 +244,10 @@ fn link(node: u16, sessions: usize) -> Link {
 
 /// A cluster in which every node has committed a global transaction.
 async fn start() -> Cluster {
-    let cluster = cluster(3).await;
+    let cluster = binary().lay_out(3);
+    transactions::separate_endpoints(&cluster);
+    cluster.nodes().iter().for_each(transactions::tolerate_stalls);
+    cluster.start().await;
     pause(&cluster).await;
     let node = cluster.node(1);
     node.sql("create table gate (id int primary key)").await;
@@ -247,7 +264,8 @@ async fn start() -> Cluster {
 
 async fn commits_eventually(cluster: &Cluster, node: u16, scope: &str) {
     eventually("a global transaction commits", NOTICED, async || {
-        let session = cluster.read_endpoint().try_session().await.map_err(|e| format!("{e:#}"))?;
+        let session = transactions::endpoint(cluster, node).try_session().await;
+        let session = session.map_err(|error| format!("{error:#}"))?;
         let insert = "insert into warm_up default values".to_owned();
         for sql in settings(node, scope).into_iter().chain([insert]) {
             session.rows(&sql).await.map_err(|error| words(&error))?;
@@ -264,8 +282,11 @@ fn settings(node: u16, scope: &str) -> [String; 2] {
     ]
 }
 
+/// A session on a node. A global transaction uses that node's router, because another router would abort the commit if
+/// the node stalled. A local transaction uses the next node's router.
 async fn routed(cluster: &Cluster, node: u16, scope: &str) -> Session {
-    let session = cluster.read_endpoint().session().await;
+    let router = if scope == "local" { node % 3 + 1 } else { node };
+    let session = transactions::endpoint(cluster, router).session().await;
     run(&session, &settings(node, scope).each_ref().map(String::as_str)).await;
     session
 }

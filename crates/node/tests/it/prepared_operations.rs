@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use synapsedb_cluster::http::api::rfc3339;
 use synapsedb_dev::client::{Server, words};
-use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
+use synapsedb_dev::{Cluster, HttpPort, Node, eventually, transactions};
 use tokio::task::JoinHandle;
 
 use crate::attached::{GOOD, attached, server};
@@ -52,16 +52,18 @@ impl Transfers {
         transfers
     }
 
-    /// Waits until several more transfers have been acknowledged.
+    /// Waits until several more transfers have been acknowledged. Each transfer has its own deadline.
     async fn wait_for_commits(&self) {
-        let goal = self.commits.load(Ordering::Relaxed) + 20;
-        eventually("transfers commit", NOTICED, async || {
-            match self.commits.load(Ordering::Relaxed) {
-                count if count >= goal => Ok(()),
-                count => Err(format!("{count} of {goal}")),
-            }
-        })
-        .await;
+        let before = self.commits.load(Ordering::Relaxed);
+        for goal in before + 1..=before + 20 {
+            eventually("transfers commit", NOTICED, async || {
+                match self.commits.load(Ordering::Relaxed) {
+                    count if count >= goal => Ok(()),
+                    count => Err(format!("{count} of {goal}")),
+                }
+            })
+            .await;
+        }
     }
 
     /// Stops the writers, and checks that every node has every acknowledged transfer.
@@ -155,13 +157,8 @@ async fn a_copy_attributes_global_commits_to_their_publisher() {
     let mut cluster = cluster(2).await;
     cluster.node(1).sql("create table copied (id int primary key)").await;
     cluster.all_show("select count(*) from copied", &["0"]).await;
-    let session = cluster.write_endpoint().session().await;
-    session.rows("set synapsedb.commit_scope = 'majority'").await.unwrap();
-    eventually("a global transaction commits", NOTICED, async || {
-        let inserted = session.rows("insert into copied values (1) on conflict do nothing").await;
-        inserted.map(drop).map_err(|error| words(&error))
-    })
-    .await;
+    let insert = "insert into copied values (1) on conflict do nothing";
+    transactions::commit_eventually(&cluster.write_endpoint(), insert).await;
     cluster.all_show("select count(*) from copied", &["1"]).await;
     let is_first = cluster.node(1).value(ORIGINS).await == "synapsedb_global";
     let publisher = if is_first { 1 } else { 2 };
@@ -205,13 +202,8 @@ async fn a_backup_taken_during_global_commits_restores_consistently() {
         assert_intact(&cluster).await;
         cluster.all_show(missing, &[]).await;
     }
-    let session = cluster.write_endpoint().session().await;
-    session.rows("set synapsedb.commit_scope = 'majority'").await.unwrap();
-    eventually("the restored cluster commits globally", NOTICED, async || {
-        let updated = session.rows("update account set balance = 7").await;
-        updated.map(drop).map_err(|error| words(&error))
-    })
-    .await;
+    transactions::commit_eventually(&cluster.write_endpoint(), "update account set balance = 7")
+        .await;
     cluster.all_show("select distinct balance from account", &["7"]).await;
 }
 

@@ -1,9 +1,10 @@
 //! Pruning of two-phase commit decisions, `GET /transactions` and `synapsedb txn`.
 
 use serde_json::{Value, json};
-use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
+use synapsedb_dev::{Cluster, HttpPort, Node, eventually, transactions};
 
-use crate::{NOTICED, cluster};
+use crate::failover::{pause, says};
+use crate::{NOTICED, binary};
 
 const RECORDS: &str = "select count(*) from synapsedb.global_commit";
 const PREPARED: &str = "select count(*) from pg_prepared_xacts";
@@ -24,17 +25,32 @@ fn assert_refused(cluster: &Cluster, arguments: &[&str], expected: &str) {
 }
 
 async fn with_table() -> Cluster {
-    let cluster = cluster(3).await;
+    let cluster = binary().lay_out(3);
+    cluster.nodes().iter().for_each(transactions::tolerate_stalls);
+    cluster.start().await;
+    pause(&cluster).await;
     cluster.write_endpoint().sql("create table t (id int primary key)").await;
     cluster.all_show("select count(*) from t", &["0"]).await;
     cluster
 }
 
-/// Inserts a row in a global transaction.
+/// Inserts or rewrites a row in a global transaction.
 async fn commit_globally(cluster: &Cluster, id: u32) {
-    let session = cluster.write_endpoint().session().await;
-    session.rows("set synapsedb.commit_scope = 'majority'").await.unwrap();
-    session.rows(&format!("insert into t values ({id})")).await.unwrap();
+    let sql = format!("insert into t values ({id}) on conflict (id) do update set id = {id}");
+    transactions::commit_eventually(&cluster.write_endpoint(), &sql).await;
+}
+
+/// Repeats a `txn` command until its exit code and output meet a condition. A node that responds late is omitted.
+async fn await_output(
+    cluster: &Cluster,
+    arguments: &[&str],
+    is_expected: impl Fn(i32, &Value) -> bool,
+) {
+    eventually(&format!("txn {arguments:?} has the expected output"), NOTICED, async || {
+        let (code, body, message) = txn(cluster, arguments);
+        if is_expected(code, &body) { Ok(()) } else { Err(format!("{code}: {body} {message}")) }
+    })
+    .await;
 }
 
 async fn prepare(node: &Node, id: u32, gid: &str) {
@@ -72,12 +88,16 @@ async fn decisions_are_pruned_while_a_node_is_down() {
         commit_globally(&cluster, id).await;
     }
     eventually("the decisions are counted", NOTICED, async || {
+        // The earlier decisions may have been pruned during a stall.
+        commit_globally(&cluster, 10).await;
         let retained = first.metric("synapsedb_transactions_retained_decisions", "").await;
         if retained > 0.0 { Ok(()) } else { Err("none is retained".to_owned()) }
     })
     .await;
-    let (code, list, _) = txn(&cluster, &["ls"]);
-    assert_eq!((code, &list["missing"][0]["node"]), (3, &json!(down.number())), "{list}");
+    await_output(&cluster, &["ls"], |code, list| {
+        code == 3 && list["missing"][0]["node"] == down.number()
+    })
+    .await;
     await_pruned(first).await;
 
     // The node applies the expired transactions from the stream, and then deletes their records.
@@ -94,15 +114,25 @@ async fn decisions_are_pruned_while_a_node_is_down() {
 async fn resolve_never_contradicts_a_decision() {
     let cluster = with_table().await;
     let first = cluster.node(1);
-    commit_globally(&cluster, 1).await;
-    cluster.all_show("select count(*) from t", &["1"]).await;
-    let gid = first.agent_server().value("select gid from synapsedb.global_commit").await;
-    let (code, resolved, message) = txn(&cluster, &["resolve", &gid]);
-    assert_eq!((code, &resolved["decision"]), (0, &json!("committed")), "{message}");
-    let (_, shown, _) = txn(&cluster, &["show", &gid]);
-    assert_eq!(shown["global"][0]["decision"], "committed", "{shown}");
-    assert_eq!(shown["global"][0]["nodes"][0]["state"], "committed", "{shown}");
-    assert_refused(&cluster, &["resolve", &gid, "--commit"], "is a global transaction");
+    // A decision is retained only briefly, so each attempt commits a new transaction.
+    eventually("the commands report the decision", NOTICED, async || {
+        commit_globally(&cluster, 1).await;
+        cluster.all_show(PREPARED, &["0"]).await;
+        let latest = "select gid from synapsedb.global_commit order by gid desc limit 1";
+        let gid = first.agent_server().rows(latest).await.pop().ok_or("there is no record")?;
+        let (code, resolved, message) = txn(&cluster, &["resolve", &gid]);
+        let (_, shown, _) = txn(&cluster, &["show", &gid]);
+        let shown = &shown["global"][0];
+        let states = [&resolved["decision"], &shown["decision"], &shown["nodes"][0]["state"]];
+        assert!(states.iter().all(|state| **state != "aborted"), "{resolved} {shown}");
+        let (refused, _, reason) = txn(&cluster, &["resolve", &gid, "--commit"]);
+        assert_eq!(refused, 1, "{reason}");
+        let is_reported = code == 0
+            && states.iter().all(|state| **state == "committed")
+            && reason.contains("is a global transaction");
+        if is_reported { Ok(()) } else { Err(format!("{resolved} {message} {shown} {reason}")) }
+    })
+    .await;
 
     // A GID in the future cannot expire, and no coordinator knows it.
     let abandoned = "synapsedb1:9000000000000000:1:00010000000000000001000000000002:synapsedb";
@@ -120,12 +150,15 @@ async fn users_prepared_transactions_are_listed_and_finished() {
     prepare(cluster.node(2), 1, "it's mine").await;
     prepare(cluster.node(1), 2, "twice").await;
     prepare(cluster.node(3), 3, "twice").await;
-    let (code, list, message) = txn(&cluster, &["ls"]);
-    assert_eq!((code, list["user"].as_array().map(Vec::len)), (0, Some(3)), "{list} {message}");
-    let (_, shown, _) = txn(&cluster, &["show", "it's mine"]);
-    let (shown, server) = (&shown["user"][0], cluster.node(2).server());
-    assert_eq!((&shown["node"], &shown["owner"]), (&json!(2), &json!(server.user)), "{shown}");
-    assert!(cluster.command(&["txn", "ls"]).contains("it's mine"));
+    await_output(&cluster, &["ls"], |code, list| {
+        code == 0 && list["user"].as_array().map(Vec::len) == Some(3)
+    })
+    .await;
+    await_output(&cluster, &["show", "it's mine"], |_, shown| {
+        shown["user"][0]["node"] == 2 && shown["user"][0]["owner"] == cluster.node(2).server().user
+    })
+    .await;
+    says(&cluster, &["txn", "ls"], "it's mine").await;
     eventually("the transaction is counted", NOTICED, async || {
         let count = cluster.node(2).metric("synapsedb_transactions_prepared", "user").await;
         if count == 1.0 { Ok(()) } else { Err(format!("the metric is {count}")) }
@@ -140,5 +173,5 @@ async fn users_prepared_transactions_are_listed_and_finished() {
     cluster.command(&["txn", "resolve", "twice", "--rollback", "--node", "1"]);
     cluster.command(&["txn", "resolve", "twice", "--commit"]);
     cluster.all_show("select id from t order by id", &["1", "3"]).await;
-    assert!(cluster.command(&["txn", "ls"]).contains("There are no prepared transactions"));
+    says(&cluster, &["txn", "ls"], "There are no prepared transactions").await;
 }

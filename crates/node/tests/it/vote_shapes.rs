@@ -3,7 +3,7 @@
 
 use synapsedb_dev::client::{Session, words};
 use synapsedb_dev::shared::Borrowed;
-use synapsedb_dev::{Cluster, Node, Shared, eventually};
+use synapsedb_dev::{Cluster, Node, Shared, eventually, transactions};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::failover::pause;
@@ -33,23 +33,25 @@ impl Votes {
     /// The cluster, after all nodes have applied `setup`.
     async fn with(setup: &str) -> Self {
         let turn = TURN.lock().await;
-        let configure = |cluster: &Cluster| {
-            for node in cluster.nodes() {
-                node.configure("router.write_wait_ms", 60_000);
-                node.configure("replication.row_timeout_ms", 600_000);
-            }
-        };
+        let configure =
+            |cluster: &Cluster| cluster.nodes().iter().for_each(transactions::tolerate_stalls);
         let cluster = CLUSTER.configured(binary(), configure).await;
         if cluster.node(1).value("select to_regclass('gate') is null").await == "t" {
             pause(&cluster).await;
             cluster.write_endpoint().sql(GATE).await;
+            transactions::warm_up(&cluster, &cluster.write_endpoint()).await;
         }
         let port = cluster.write_endpoint().value("show port").await;
         let origin = cluster.nodes().iter().find(|node| node.server().port.to_string() == port);
         let votes = Self { origin: origin.unwrap().number(), cluster, _turn: turn };
-        votes.origin().sql(setup).await;
-        votes.catch_up(votes.origin()).await;
+        votes.set_up(setup).await;
         votes
+    }
+
+    /// Runs `sql` on the origin, and waits until all nodes have applied it.
+    async fn set_up(&self, sql: &str) {
+        self.origin().sql(sql).await;
+        self.catch_up(self.origin()).await;
     }
 
     fn origin(&self) -> &Node {
@@ -222,8 +224,11 @@ async fn code_of_a_table_runs_as_its_owner() {
     let role =
         format!("create role vote_owner; grant vote_owner to {}", votes.origin().server().user);
     votes.origin().agent_server().sql(&role).await;
-    drop(votes);
-    let votes = Votes::with(
+    votes
+        .cluster
+        .all_show("select count(*) from pg_roles where rolname = 'vote_owner'", &["1"])
+        .await;
+    votes.set_up(
         "create schema owned authorization vote_owner; set role vote_owner;
          create function owned.is_small(int) returns bool language plpgsql immutable as 'begin return $1 < 9; end';
          set search_path = owned;
@@ -250,8 +255,7 @@ async fn code_of_a_table_runs_as_its_owner() {
         create table owned.child (id int primary key, parent owned.nested references public.guarded);
         create table owned.parent (id owned.nested primary key); insert into owned.parent values (1);
         reset role; create table public.follower (id int primary key references owned.parent)";
-    votes.origin().sql(keys).await;
-    votes.catch_up(votes.origin()).await;
+    votes.set_up(keys).await;
     let sql = "set local role vote_owner; insert into owned.child values (1, 1); delete from owned.parent; reset role";
     votes.commit(sql).await;
     votes.cluster.all_show("select count(*) from owned.child", &["1"]).await;
@@ -369,6 +373,7 @@ async fn foreign_keys_hold_against_unseen_and_uncommitted_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unique_and_exclusion_constraints_hold_whether_deferrable_or_not() {
+    let votes = Votes::with("select").await;
     for (table, constraint) in [
         ("names", "unique (n)"),
         ("names_deferred", "unique (n) deferrable initially deferred"),
@@ -378,7 +383,7 @@ async fn unique_and_exclusion_constraints_hold_whether_deferrable_or_not() {
         let setup = format!(
             "create table {table} (id int primary key, n int, constraint {table}_rule {constraint})"
         );
-        let votes = Votes::with(&setup).await;
+        votes.set_up(&setup).await;
         let insert = |id: u8, n: u8| format!("insert into {table} values ({id}, {n})");
         votes.assert_loses(&insert(1, 1), &insert(2, 1), &format!("{table}_rule")).await;
         votes.assert_waits_and_loses(&insert(3, 3), &insert(4, 3)).await;

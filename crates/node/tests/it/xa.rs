@@ -1,5 +1,6 @@
 //! Users' own prepared transactions (XA) that remain on a former primary: each takes effect completely or not at all.
 
+use synapsedb_dev::client::{Server, words};
 use synapsedb_dev::{HttpPort, Node, eventually};
 
 use crate::NOTICED;
@@ -21,7 +22,29 @@ async fn prepare(bank: &Bank, gid: &str, statements: &str) {
 async fn force_switchover(bank: &Bank, count: usize) {
     let warning = format!("{count} prepared transaction(s) remain on node 1");
     says(bank, &["switchover", "--force", "--to", "2"], &warning).await;
-    assert_eq!(bank.primary(bank.node(2)).await.number(), 2);
+    wait_routed_to(bank, 2).await;
+}
+
+/// Waits until the write endpoint of node 2 routes to this node.
+async fn wait_routed_to(bank: &Bank, primary: u16) {
+    eventually("the router has the new primary", NOTICED, async || {
+        let number = bank.primary(bank.node(2)).await.number();
+        if number == primary { Ok(()) } else { Err(format!("it routes to node {number}")) }
+    })
+    .await;
+}
+
+/// Waits until `COMMIT PREPARED` fails with this error. No attempt may succeed.
+async fn wait_commit_refused(endpoint: &Server, gid: &str, sqlstate: &str, suffix: &str) {
+    let sql = format!("commit prepared '{gid}'");
+    eventually(&format!("{sql} fails with {sqlstate}"), NOTICED, async || {
+        let error = endpoint.session().await.rows(&sql).await.unwrap_err();
+        let is_expected = error.as_db_error().is_some_and(|error| {
+            error.code().code() == sqlstate && error.message().ends_with(suffix)
+        });
+        if is_expected { Ok(()) } else { Err(words(&error)) }
+    })
+    .await;
 }
 
 async fn wait_prepared(node: &Node, gids: &[&str]) {
@@ -61,10 +84,7 @@ async fn forced_switchover_leaves_transactions_that_commit_roll_back_or_conflict
     force_switchover(&bank, 3).await;
     wait_stranded(&bank, 3).await;
 
-    let error = endpoint.session().await.rows("commit prepared 'commits'").await.unwrap_err();
-    let error = error.as_db_error().unwrap();
-    assert_eq!(error.code().code(), "55000", "{error}");
-    assert!(error.message().ends_with("former primary: node 1"), "{error}");
+    wait_commit_refused(&endpoint, "commits", "55000", "former primary: node 1").await;
 
     endpoint.sql(&deposit(5, 1, 5)).await;
     wait_prepared(old, &["aborts", "commits"]).await;
@@ -75,10 +95,13 @@ async fn forced_switchover_leaves_transactions_that_commit_roll_back_or_conflict
     old.sql("commit prepared 'commits'").await;
     old.sql("rollback prepared 'aborts'").await;
     bank.assert_books("105 100 70 100", "3 5").await;
-    assert_eq!(bank.node(2).agent_server().rows(OUTCOMES).await, ["discarded", "replayed"]);
+    eventually("both outcomes are recorded", NOTICED, async || {
+        bank.node(2).agent_server().shows(OUTCOMES, &["discarded", "replayed"]).await
+    })
+    .await;
     wait_terms_pruned(&bank).await;
     bank.wait_ready().await;
-    assert_eq!(endpoint.sqlstate("commit prepared 'commits'").await, "42704");
+    wait_commit_refused(&endpoint, "commits", "42704", "").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,6 +167,7 @@ async fn transaction_continues_when_its_node_becomes_the_primary_again() {
     endpoint.sql(&deposit(2, 2, 5)).await;
 
     make_primary(&bank, 1).await;
+    wait_routed_to(&bank, 1).await;
     wait_terms_pruned(&bank).await;
     endpoint.sql("commit prepared 'commits'").await;
     endpoint.sql(&deposit(3, 1, 5)).await;

@@ -16,6 +16,8 @@ pub const ATTEMPTS: usize = 5;
 
 static CLUSTER: Shared = Shared::new();
 static TURN: Mutex<()> = Mutex::const_new(());
+static TOLERANT_CLUSTER: Shared = Shared::new();
+static TOLERANT_TURN: Mutex<()> = Mutex::const_new(());
 
 /// A cluster that tests use one after another. A test may inject faults, but must leave all nodes running and equal.
 pub struct Exclusive {
@@ -32,7 +34,7 @@ impl Deref for Exclusive {
     }
 }
 
-/// Waits for the shared cluster, in which failover is paused.
+/// Waits for the shared cluster with the default timeouts, in which failover is paused. Any commit can fail there.
 pub async fn exclusive() -> Exclusive {
     let turn = TURN.lock().await;
     let configure = |cluster: &Cluster| {
@@ -44,14 +46,39 @@ pub async fn exclusive() -> Exclusive {
     let cluster = CLUSTER.configured(binary(), configure).await;
     cluster.wait_ready().await;
     failover::pause(&cluster).await;
+    transactions::warm_up(&cluster, &transactions::endpoint(&cluster, 1)).await;
     Exclusive { cluster, _turn: turn }
 }
 
-/// A new cluster of three nodes.
+/// Waits for the shared cluster that [tolerates stalls](transactions::tolerate_stalls), in which failover is paused.
+pub async fn exclusive_tolerant() -> Exclusive {
+    let turn = TOLERANT_TURN.lock().await;
+    let cluster = TOLERANT_CLUSTER.configured(binary(), configure_tolerant).await;
+    cluster.wait_ready().await;
+    failover::pause(&cluster).await;
+    transactions::warm_up(&cluster, &transactions::endpoint(&cluster, 1)).await;
+    Exclusive { cluster, _turn: turn }
+}
+
+fn configure_tolerant(cluster: &Cluster) {
+    transactions::separate_endpoints(cluster);
+    cluster.nodes().iter().for_each(transactions::tolerate_stalls);
+}
+
+/// A new cluster of three nodes with the default timeouts.
 pub async fn private() -> Cluster {
     let cluster = binary().lay_out(3);
     transactions::separate_endpoints(&cluster);
     cluster.start().await;
+    cluster
+}
+
+/// A new cluster of three nodes that tolerates stalls, in which failover is paused.
+pub async fn private_tolerant() -> Cluster {
+    let cluster = binary().lay_out(3);
+    configure_tolerant(&cluster);
+    cluster.start().await;
+    failover::pause(&cluster).await;
     cluster
 }
 
@@ -60,12 +87,22 @@ pub async fn client(cluster: &Cluster, node: u16, scope: &str) -> Client {
     Client::connect(&transactions::endpoint(cluster, node), Some(node), scope).await.unwrap()
 }
 
-/// Commits a transaction, and repeats it after a serialization failure as an application would.
+/// Commits a transaction exactly once, and repeats it after a transient failure as an application would.
 pub async fn commit_with_retries(client: &Client, sql: &str) {
-    eventually("the transaction commits", NOTICED, async || match client.run(sql).await {
-        Outcome::Acknowledged => Ok(()),
-        outcome if outcome.sqlstate() == Some("40001") => Err(format!("{outcome:?}")),
-        outcome => panic!("{sql}: {outcome:?}"),
+    // The token makes a retry fail if an attempt with an unknown outcome has committed.
+    let sql = format!("insert into barrier values ('{:032x}'); {sql}", rand::random::<u128>());
+    let mut is_in_doubt = false;
+    eventually("the transaction commits", NOTICED, async || {
+        let outcome = client.run(&sql).await;
+        match (&outcome, outcome.sqlstate()) {
+            (Outcome::Acknowledged, _) => return Ok(()),
+            (_, Some("23505")) if is_in_doubt => return Ok(()),
+            (Outcome::Unknown(reason), _) if reason.contains("08007") => is_in_doubt = true,
+            // The first global transaction fails with 55000 until the Raft leader has reached every member.
+            (_, Some("40001" | "55000")) => {}
+            _ => panic!("{sql}: {outcome:?}"),
+        }
+        Err(format!("{outcome:?}"))
     })
     .await;
 }

@@ -1,15 +1,16 @@
 //! Votes that are late, that block each other, or whose node fails.
 
-use synapsedb_dev::transactions::{Outcome, PREPARED};
+use synapsedb_dev::transactions::{self, Outcome, PREPARED};
 
 use super::fixture::{
-    Counter, HeldCommit, client, commit_with_retries, crash, exclusive, prepare_on_node_2, wait_for,
+    Counter, HeldCommit, client, commit_with_retries, crash, exclusive, exclusive_tolerant,
+    prepare_on_node_2, wait_for,
 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_vote_and_apply_worker_commit_the_transaction_once() {
     const ROUNDS: usize = 8;
-    let cluster = exclusive().await;
+    let cluster = exclusive_tolerant().await;
     let counter = Counter::create(&cluster, "late_vote").await;
     let late = cluster.node(3);
     for round in 0..ROUNDS {
@@ -38,7 +39,7 @@ async fn late_vote_and_apply_worker_commit_the_transaction_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_rivals_commits_while_the_third_node_is_down() {
     const ROUNDS: usize = 5;
-    let cluster = exclusive().await;
+    let cluster = exclusive_tolerant().await;
     let counter = Counter::create(&cluster, "rivals").await;
     let (first, second) =
         (client(&cluster, 1, "majority").await, client(&cluster, 2, "majority").await);
@@ -79,9 +80,21 @@ async fn voter_that_crashes_after_prepare_follows_the_decision() {
     crash(voter);
     lock.release().await;
     let outcome = commit.await.unwrap();
-    let has_committed = outcome == Outcome::Acknowledged;
-    assert!(has_committed || outcome.sqlstate() == Some("40001"), "{outcome:?}");
     voter.start();
+    let has_committed = match &outcome {
+        Outcome::Acknowledged => true,
+        // If node 2 was the Raft leader, the election can outlast the timeout. All nodes must still agree.
+        Outcome::Unknown(reason) if reason.contains("08007") => {
+            cluster.wait_ready().await;
+            let abandoned = transactions::quiesce(&cluster).await.unwrap();
+            assert!(abandoned.is_none(), "{abandoned:?}");
+            cluster.node(1).value("select value from crashed_voter").await == "1"
+        }
+        _ => {
+            assert_eq!(outcome.sqlstate(), Some("40001"), "{outcome:?}");
+            false
+        }
+    };
     counter.assert_value(&cluster, usize::from(has_committed)).await;
 }
 

@@ -4,7 +4,8 @@ use synapsedb_dev::cluster::EQUAL_TIMEOUT;
 use synapsedb_dev::transactions::{self, Outcome};
 
 use super::fixture::{
-    Counter, assert_result, client, commit_with_retries, crash, exclusive, private,
+    Counter, assert_result, client, commit_with_retries, crash, exclusive, exclusive_tolerant,
+    private_tolerant,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,7 +33,7 @@ async fn scope_all_needs_every_node_and_scope_majority_needs_two() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ddl_commits_alone_and_is_rejected_together_with_row_changes() {
-    let cluster = exclusive().await;
+    let cluster = exclusive_tolerant().await;
     let counter = Counter::create(&cluster, "with_ddl").await;
     let client = client(&cluster, 2, "majority").await;
     let ddl = "create table mixed (id int primary key)";
@@ -55,7 +56,7 @@ async fn ddl_commits_alone_and_is_rejected_together_with_row_changes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_global_transaction_creates_a_two_phase_slot_and_that_slot_is_temporary() {
-    let cluster = private().await;
+    let cluster = private_tolerant().await;
     let counter = Counter::create(&cluster, "slots").await;
     for node in 1..=3 {
         let local = client(&cluster, node, "local").await;
@@ -74,7 +75,7 @@ async fn only_a_global_transaction_creates_a_two_phase_slot_and_that_slot_is_tem
 async fn large_transaction_commits_in_bounded_memory() {
     const ROWS: u64 = 200_000;
     const ROW_BYTES: u64 = 384;
-    let cluster = private().await;
+    let cluster = private_tolerant().await;
     transactions::create(&cluster, "create table large (id bigint primary key, value text)").await;
     let client = client(&cluster, 1, "all").await;
     commit_with_retries(&client, "insert into large values (0, '')").await;

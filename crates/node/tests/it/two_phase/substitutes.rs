@@ -140,17 +140,20 @@ async fn acknowledged_transaction_is_present_before_the_first_write_of_the_next_
     let port = |router: u16| cluster.ports().postgres(router + 3);
     for node in cluster.nodes() {
         node.configure("router.write_listen", format!("127.0.0.1:{}", port(node.number())));
+        node.configure("router.write_wait_ms", 60_000);
+        node.configure("replication.vote_timeout_ms", transactions::LONG_VOTE_TIMEOUT_MS);
     }
     cluster.start().await;
+    failover::pause(&cluster).await;
     let counter = Counter::create(&cluster, "promoted").await;
     transactions::create(&cluster, "create table observed (id uuid primary key, value int)").await;
-    failover::pause(&cluster).await;
     failover::make_primary(&cluster, 1).await;
     let old = cluster.node(1);
     let walsender = "select active_pid from pg_replication_slots where not temporary";
     let walsender: u32 = old.value(walsender).await.parse().unwrap();
 
     let endpoint = Server::new("the write endpoint of node 2", port(2));
+    transactions::warm_up(&cluster, &endpoint).await;
     let connect = async || Client::connect(&endpoint, None, "majority").await.unwrap();
     let HeldCommit { commit, locks } =
         HeldCommit::start(&cluster, connect, counter.table, &counter.increment).await;

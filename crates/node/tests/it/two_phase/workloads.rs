@@ -11,8 +11,8 @@ use synapsedb_dev::transactions::Operation::{
 use synapsedb_dev::transactions::{Check, Operation, Outcome, Violation, Workload};
 use synapsedb_dev::{Cluster, Node};
 
-use super::fixture::{crash, exclusive, private};
-use crate::skip;
+use super::fixture::{crash, exclusive_tolerant, private, private_tolerant};
+use crate::{failover, skip};
 
 const SEED: u64 = 7;
 const NODES: [u16; 3] = [1, 2, 3];
@@ -41,7 +41,7 @@ async fn assert_correct(workload: &Workload<'_>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_on_all_nodes_lose_no_update_and_break_no_constraint() {
-    let cluster = exclusive().await;
+    let cluster = exclusive_tolerant().await;
     let workload = Workload::create(&cluster).await;
     for (check, operations) in RACES {
         let outcomes = workload.race("majority", operations).await.unwrap();
@@ -61,7 +61,7 @@ async fn writers_on_all_nodes_lose_no_update_and_break_no_constraint() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_check_fails_in_scope_local_or_when_its_rule_is_broken() {
-    let cluster = private().await;
+    let cluster = private_tolerant().await;
     let workload = Workload::create(&cluster).await;
     assert_correct(&workload).await;
     let mut expected = BTreeSet::from([Check::Conflicts]);
@@ -92,6 +92,7 @@ async fn every_check_fails_in_scope_local_or_when_its_rule_is_broken() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mixed_scopes_converge() {
     let cluster = private().await;
+    failover::pause(&cluster).await;
     let workload = Workload::create(&cluster).await;
     let writers = workload.start(&["majority", "all", "local"], SEED);
     workload.progress(&NODES, 30).await.unwrap();
