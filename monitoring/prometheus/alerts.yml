@@ -114,6 +114,20 @@ groups:
         annotations:
           summary: "Commits on {{ $labels.node }} currently do not wait for other members"
           manual: docs/monitoring.md#durabilitydegraded
+      - alert: TransactionInDoubt
+        expr: "synapsedb_transactions_oldest_prepared_seconds{kind=\"global\"} > 30"
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A global transaction has been prepared on {{ $labels.node }} for more than 30 s and holds its locks"
+          manual: docs/monitoring.md#transactionindoubt
+      - alert: FrequentGlobalDeadlocks
+        expr: "sum(increase(synapsedb_deadlock_victims_total[15m])) > 5"
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "Global deadlocks have aborted more than five transactions in 15 minutes"
+          manual: docs/monitoring.md#frequentglobaldeadlocks
       - alert: ClientsWait
         expr: "synapsedb_router_wait_longest_seconds > 5"
         for: 1m

@@ -173,7 +173,13 @@ async fn catch_up(
     answers.values().for_each(|spooled| target.merge(spooled));
     if !term::has_begun(&state, epoch) && may_hold_stranded_transactions(member).await? {
         // Once the term has begun, such a transaction commits within it. Its conflicts must be found before that.
-        member.replication.wait_for_position(member.me, target.clone(), ATTEMPT).await?;
+        let mut early = target.clone();
+        if let Some(term) = state.terms.open().filter(|_| state.active_nodes().count() > 3) {
+            // With more than three nodes, the end of that stream cannot be applied before its term has ended.
+            drop(member.replication.wait_for_position(member.me, target.clone(), ATTEMPT).await);
+            early.remove(term.node);
+        }
+        member.replication.wait_for_position(member.me, early, ATTEMPT).await?;
         let caught_up = timeout(ATTEMPT, member.replication.transactions_are_caught_up()).await;
         caught_up.map_err(|_| anyhow!(GLOBAL_TRANSACTIONS_MISSING))?;
     }

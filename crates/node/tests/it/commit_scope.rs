@@ -264,9 +264,6 @@ async fn the_scope_is_set_per_transaction_session_or_database() {
         if lines.contains(&"D all".to_owned()) { Ok(()) } else { Err(format!("{lines:?}")) }
     };
     eventually("new sessions have the database's scope", NOTICED, routed).await;
-    // Another router, or another pooled connection, can still have the old default.
-    cluster.stop();
-    cluster.start().await;
     cluster.run(async || Client::login(&cluster, &server, &[]).await.has_scope("all").await).await;
 }
 

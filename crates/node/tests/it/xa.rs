@@ -35,13 +35,13 @@ async fn wait_routed_to(bank: &Bank, primary: u16) {
 }
 
 /// Waits until `COMMIT PREPARED` fails with this error. No attempt may succeed.
-async fn wait_commit_refused(endpoint: &Server, gid: &str, sqlstate: &str, suffix: &str) {
+async fn wait_commit_refused(endpoint: &Server, gid: &str, sqlstate: &str, text: &str) {
     let sql = format!("commit prepared '{gid}'");
     eventually(&format!("{sql} fails with {sqlstate}"), NOTICED, async || {
         let error = endpoint.session().await.rows(&sql).await.unwrap_err();
-        let is_expected = error.as_db_error().is_some_and(|error| {
-            error.code().code() == sqlstate && error.message().ends_with(suffix)
-        });
+        let is_expected = error
+            .as_db_error()
+            .is_some_and(|error| error.code().code() == sqlstate && error.message().contains(text));
         if is_expected { Ok(()) } else { Err(words(&error)) }
     })
     .await;
@@ -84,7 +84,7 @@ async fn forced_switchover_leaves_transactions_that_commit_roll_back_or_conflict
     force_switchover(&bank, 3).await;
     wait_stranded(&bank, 3).await;
 
-    wait_commit_refused(&endpoint, "commits", "55000", "former primary: node 1").await;
+    wait_commit_refused(&endpoint, "commits", "55000", "node 1").await;
 
     endpoint.sql(&deposit(5, 1, 5)).await;
     wait_prepared(old, &["aborts", "commits"]).await;

@@ -153,7 +153,7 @@ impl Branches {
         self.entries.lock().iter().filter_map(report).collect()
     }
 
-    /// Handles a vote request, which also shows that the coordinator is alive. Returns true if the vote must be started.
+    /// Handles a vote request, which also shows that the coordinator is alive. Returns true if a vote must start.
     pub(crate) fn request_vote(
         &self,
         gid: &Gid,
@@ -212,7 +212,7 @@ impl Branches {
         });
     }
 
-    /// Rolls back a transaction whose coordinator, on this node, knows that it can never commit. This needs no majority.
+    /// Rolls back a transaction whose coordinator, on this node, knows that it cannot commit. This needs no majority.
     pub(crate) fn abandon(&self, gid: &Gid) {
         self.with_entry(gid, |entry| {
             entry.is_abandoned = true;

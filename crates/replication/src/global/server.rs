@@ -1,5 +1,7 @@
 //! The state of a global transaction in the local server.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use synapsedb_core::two_phase::Gid;
 use synapsedb_pg::client::Client;
@@ -28,6 +30,19 @@ pub(crate) async fn uncommitted(node: &ThisNode, gids: &[Gid]) -> Result<Vec<Gid
         .query_again(include_str!("sql/uncommitted.sql"), &[&gids.collect::<Vec<_>>()])
         .await?;
     rows.iter().map(|row| Ok(row.get::<_, &str>(0).parse()?)).collect()
+}
+
+/// Of the prepared transactions that `sql` lists by xid and GID, those that are not global transactions.
+///
+/// # Errors
+/// The server reports an error.
+pub(crate) async fn prepared_by_users(
+    client: &Client,
+    sql: &str,
+) -> Result<BTreeMap<String, String>> {
+    let rows = client.query(sql, &[]).await?;
+    let prepared = rows.iter().map(|row| (row.get::<_, String>(0), row.get::<_, String>(1)));
+    Ok(prepared.filter(|(_, gid)| gid.parse::<Gid>().is_err()).collect())
 }
 
 /// The statement that commits a prepared transaction.

@@ -10,7 +10,8 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::term::Term;
 
 use super::Handle;
-use crate::orphans::stranded;
+use crate::global::server;
+use crate::terms::stranded;
 
 impl Handle {
     /// This member may pass writes of `epoch` until `until_ms` on the lease clock; 0 revokes the permit.
@@ -58,7 +59,7 @@ impl Handle {
     /// The server reports an error.
     pub async fn count_prepared_by_users(&self) -> Result<u64> {
         let client = self.shared_sql().await?;
-        Ok(stranded::prepared_by_users(&client).await?.len() as u64)
+        Ok(server::prepared_by_users(&client, include_str!("sql/prepared.sql")).await?.len() as u64)
     }
 
     /// The warning about transactions that remain prepared here since this node was the primary.

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::affected_rows::AffectedRows;
 use super::snapshot::{Snapshot, TableName};
-use super::stranded::{self, StrandedTransactions};
+use super::stranded::StrandedTransactions;
 use super::table;
 use crate::monitoring::{Handle, orphan_periods};
 use crate::recent::RecentWrites;
@@ -25,6 +25,7 @@ use crate::repair::api::sql_words;
 use crate::spool::Spool;
 use crate::terms::OwnState;
 use crate::terms::marker::{self, Marker, REVERT_ORIGIN};
+use crate::terms::stranded;
 use crate::this_node::clock::sql_time;
 use crate::this_node::origin;
 

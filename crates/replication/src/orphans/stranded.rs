@@ -1,4 +1,4 @@
-//! Tracks *stranded transactions*: users' transactions that were prepared on this node when its term ended.
+//! Tracks *stranded transactions*: users' endpoint transactions that were prepared on this node when its term ended.
 //!
 //! The term is not closed while one exists, so a stranded transaction is an orphan however late it commits. One that
 //! blocks an apply worker conflicts with a committed transaction and could not be replayed; it is rolled back and
@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use synapsedb_core::ids::Epoch;
-use synapsedb_core::two_phase::Gid;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 use tokio_postgres::error::SqlState;
 
+use crate::global::server;
 use crate::recent::RecentWrites;
 use crate::this_node::ThisNode;
 
@@ -22,8 +22,6 @@ use crate::this_node::ThisNode;
 const STARTED_WITHIN: Duration = Duration::from_secs(1);
 /// How long a stranded transaction may block an apply worker.
 const BLOCKING_MAX: Duration = Duration::from_secs(1);
-/// How many GIDs a message names.
-const NAMED_MAX: usize = 3;
 
 /// The stranded transactions of the terms that are not closed. Transactions are identified by their xid.
 #[derive(Default)]
@@ -79,7 +77,10 @@ impl StrandedTransactions {
         let is_complete = self.is_complete() || self.have_requests_ended(&client).await?;
         let mut prepared = match recent.terms.takes_writes() {
             true => BTreeMap::new(),
-            false => prepared_by_users(&client).await?,
+            false => {
+                server::prepared_by_users(&client, include_str!("sql/prepared_at_endpoint.sql"))
+                    .await?
+            }
         };
         if is_complete {
             let members = self.members.get_or_insert_with(|| prepared.keys().cloned().collect());
@@ -126,28 +127,6 @@ impl StrandedTransactions {
         }
         Ok(())
     }
-}
-
-/// The GIDs of the prepared transactions that are not global transactions, by xid.
-///
-/// # Errors
-/// The server reports an error.
-pub(crate) async fn prepared_by_users(client: &Client) -> Result<BTreeMap<String, String>> {
-    let rows = client.query(include_str!("sql/prepared.sql"), &[]).await?;
-    let prepared = rows.iter().map(|row| (row.get::<_, String>(0), row.get::<_, String>(1)));
-    Ok(prepared.filter(|(_, gid)| gid.parse::<Gid>().is_err()).collect())
-}
-
-/// Names stranded transactions and the command that finishes them.
-pub(crate) fn describe(gids: &[String]) -> String {
-    let named: Vec<_> = gids.iter().take(NAMED_MAX).map(|gid| format!("\"{gid}\"")).collect();
-    format!(
-        "{} prepared transaction(s) from this node's time as primary ({}{}); finish each with \
-         `synapsedb txn resolve GID --commit` or `--rollback`",
-        gids.len(),
-        named.join(", "),
-        if gids.len() > NAMED_MAX { ", ..." } else { "" }
-    )
 }
 
 /// Records the rollback first, so that a crash cannot leave it unreported.

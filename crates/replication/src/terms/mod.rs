@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** a node applies another node's endpoint transaction only when no takeover can make it an orphan.
 //!
-//! **Layers:** `marker` · `changes` · `confirmed` · `limit` ← `rows` ← `scan` ← `tracker`
+//! **Layers:** `marker` · `changes` · `confirmed` · `limit` · `stranded` ← `rows` ← `scan` ← `tracker`
 
 pub(crate) mod changes;
 mod confirmed;
@@ -10,6 +10,7 @@ pub(crate) mod limit;
 pub(crate) mod marker;
 pub(crate) mod rows;
 pub(crate) mod scan;
+pub(crate) mod stranded;
 mod tracker;
 
 pub use tracker::{OwnState, TermTracker, Verdict};

@@ -271,14 +271,14 @@ impl Run<'_> {
                     continue;
                 }
                 true = is_committed(&mut self.branch) => Some(Event::Committed),
-                true = async { victim.wait_for(Option::is_some).await.is_ok() }, if coordinator.is_voting() => Some(Event::Timeout),
+                true = is_victim(&mut victim), if coordinator.is_voting() => Some(Event::Timeout),
                 _ = tick.tick() => self.tick(&coordinator, proposal.as_ref(), &mut period),
             };
             effects = event.map(|event| coordinator.step(clock::now(), event)).unwrap_or_default();
         }
     }
 
-    /// Repeats a proposal that may have been lost. Each voter has its own timeout, so only a decision can time out here.
+    /// Repeats a proposal that may have been lost. Only a decision times out here; each vote has its own timeout.
     fn tick(
         &self,
         coordinator: &Coordinator,
@@ -315,6 +315,11 @@ impl Run<'_> {
 /// Waits until the branch is dropped, and returns whether its transaction has committed.
 async fn is_committed(branch: &mut watch::Receiver<BranchState>) -> bool {
     branch.wait_for(|state| state.is_committed).await.is_ok()
+}
+
+/// Waits until the transaction has been chosen as a deadlock victim.
+async fn is_victim(victim: &mut watch::Receiver<Option<CommitFailure>>) -> bool {
+    victim.wait_for(Option::is_some).await.is_ok()
 }
 
 /// Requests a vote after `delay`, and waits for it while the voter makes progress. A voter that cannot be reached

@@ -25,7 +25,7 @@ pub(super) fn conflict(detail: impl Display) -> CommitFailure {
 /// The decision log has aborted the transaction, for a reason that it does not record.
 pub(super) fn aborted() -> CommitFailure {
     conflict(
-        "An older transaction needed the same rows, or a node failed or changed its role during the commit.",
+        "An older transaction needed the same rows, a node failed or changed its role, or an operator aborted it.",
     )
 }
 

@@ -1,4 +1,4 @@
-//! Votes on the global transactions of other nodes: catches up with the writer, validates the changes and prepares them.
+//! Votes on the global transactions of other nodes: catches up with the writer, then validates and prepares them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -346,7 +346,7 @@ impl PendingClient {
         if let Some(role) = &role {
             account.begins_with(&role.defaults);
         }
-        let parameters = self.with_endpoint_class(startup, database, role.as_ref());
+        let parameters = self.with_defaults(startup, database, role.as_ref());
         let known = role.is_some_and(|role| role.may_login && role.may_connect);
         if account.is_held() && account.baseline(&parameters).is_none() {
             permission::wait_for_resume(&worker, &account).await?;
@@ -360,6 +360,21 @@ impl PendingClient {
         let (baseline, greeting) =
             first_connection::find(&worker.routes, &account, &parameters, wish).await?;
         Ok(AdmittedClient::Client(Box::new(NewClient { account, baseline, greeting, slot })))
+    }
+
+    /// The startup parameters with the defaults that the router determines at login.
+    fn with_defaults(
+        &self,
+        startup: &StartupPacket,
+        database: &str,
+        role: Option<&Role>,
+    ) -> Vec<(String, String)> {
+        let mut parameters = self.with_endpoint_class(startup, database, role);
+        // A node that lags behind an ALTER ROLE, or a connection from before it, must not commit without a vote.
+        if let Some(scope) = role.and_then(|role| role.commit_scope.as_deref()) {
+            startup_settings::default_commit_scope(&mut parameters, scope);
+        }
+        parameters
     }
 
     /// The startup parameters with the endpoint's default durability class, unless the client, its role or its database

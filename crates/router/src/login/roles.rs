@@ -42,6 +42,9 @@ pub(crate) struct Role {
     pub(crate) may_monitor: bool,
     /// `datconnlimit` of the database; negative for none.
     pub(crate) database_connections_max: i32,
+    /// The `synapsedb.commit_scope` that the role or the database sets.
+    #[serde(default)]
+    pub(crate) commit_scope: Option<String>,
 }
 
 /// Why a role could not be looked up on the local server.
@@ -153,6 +156,7 @@ impl Catalog {
             connections_max: row.get(2),
             may_connect: row.get(3),
             defaults: row.get(4),
+            commit_scope: row.get(8),
             is_superuser: row.get(5),
             may_monitor: row.get(6),
             database_connections_max: row.get(7),

@@ -35,11 +35,18 @@ pub(crate) fn take(parameters: &mut Parameters) -> StartupSettings {
     });
     let scope = startup_settings.iter().rfind(|(setting, _)| *setting == OwnSetting::CommitScope);
     if let Some((_, scope)) = scope {
+        default_commit_scope(parameters, scope);
+    }
+    startup_settings
+}
+
+/// Adds the commit scope to the startup parameters, unless they already have one.
+pub(crate) fn default_commit_scope(parameters: &mut Vec<(String, String)>, scope: &str) {
+    if parameters.iter().all(|(name, _)| name != COMMIT_SCOPE) {
         let scope = if scope.is_empty() { "local".to_owned() } else { scope.to_ascii_lowercase() };
         let names = [COMMIT_SCOPE, INITIAL_COMMIT_SCOPE];
         parameters.extend(names.map(|name| (name.to_owned(), scope.clone())));
     }
-    startup_settings
 }
 
 fn own(name: &str) -> Option<OwnSetting> {
