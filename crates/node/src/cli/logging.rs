@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use tracing_subscriber::EnvFilter;
 
 /// The module path of each component that a log filter may name as `synapsedb::<component>`.
-const COMPONENT_PATHS: [(&str, &str); 26] = [
+const COMPONENT_PATHS: [(&str, &str); 28] = [
     ("abandoned", "synapsedb_ha::abandoned"),
     ("backup", "synapsedb_backup"),
     ("component", "synapsedb_cluster::component"),
@@ -14,6 +14,7 @@ const COMPONENT_PATHS: [(&str, &str); 26] = [
     ("failover", "synapsedb_ha::failover"),
     ("gossip", "synapsedb_cluster::gossip"),
     ("http", "synapsedb_cluster::http"),
+    ("jobs", "synapsedb_jobs"),
     ("layout", "synapsedb_ops::layout"),
     ("lease", "synapsedb_ha::lease"),
     ("members", "synapsedb_cluster::members"),
@@ -24,6 +25,7 @@ const COMPONENT_PATHS: [(&str, &str); 26] = [
     ("replication", "synapsedb_replication"),
     ("restore", "synapsedb_ops::restore"),
     ("router", "synapsedb_router"),
+    ("schema", "synapsedb_schema"),
     ("seed", "synapsedb_ops::seed"),
     ("supervisor", "synapsedb_ops::supervisor"),
     ("switchover", "synapsedb_ha::switchover"),

@@ -1,0 +1,1 @@
+//! Jobs: long-running operations whose intent is recorded in Raft, and which the agents reconcile.

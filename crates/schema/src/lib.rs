@@ -1,0 +1,1 @@
+//! The schema manager: coordinates DDL, runs migrations and detects schema drift.
