@@ -93,6 +93,8 @@ pub fn new(
         metrics: Metrics::register(&mut registry),
         boot: uuid::Uuid::new_v4(),
     });
+    let me = node.identity.node;
+    node.applied.last_ddl.committed(me, spools.tails().get(me));
     let recent = Arc::new(RecentWrites::new(node.clone(), spools.clone()));
     let parts = Arc::new(Subsystems {
         two_phase: Arc::new(TwoPhase::new(recent.clone(), &mut registry)),

@@ -50,6 +50,7 @@ impl ApplyWorker<'_> {
         let run = [&ddl.role, &ddl.search_path, statement, &settings];
         let run = run.map(|text| Parameter::Text(text.as_bytes()));
         self.recent.marking.note_ddl(&ddl.tag);
+        self.recent.node.applied.last_ddl.started(self.source.origin, self.cursor.current());
         // An index or a new column may take hours.
         self.session.limit_statements(0)?;
         self.session.expect_owner_code();

@@ -120,6 +120,12 @@ impl Handle {
         &self.parts.recent.node.applied
     }
 
+    /// For every origin, including this node, the commit LSN of a transaction at or after the last DDL that was
+    /// published or applied here. It can differ between nodes that have the same DDL.
+    pub fn last_ddl(&self) -> watch::Receiver<VersionVector> {
+        self.applied().last_ddl.watch()
+    }
+
     /// What was received of the others, by their lives.
     pub fn received(&self) -> BTreeMap<(NodeId, Incarnation), Spool> {
         let recent = &self.parts.recent;

@@ -494,6 +494,10 @@ impl<'a> Publisher<'a> {
         self.recent.marking.note_ddl(&ddl::Ddl::parse(&told)?.tag);
         let message = ddl::message(&told);
         self.spool(&message)?;
+        if let OpenTransaction::Local { header, .. } = &self.open {
+            let node = &self.recent.node;
+            node.applied.last_ddl.committed(node.identity.node, header.commit_lsn);
+        }
         self.relations.reset_spooled();
         Ok(())
     }

@@ -3,6 +3,7 @@
 pub(crate) mod activity;
 pub(crate) mod clock;
 pub(crate) mod disk_space;
+mod last_ddl;
 pub(crate) mod metrics;
 pub(crate) mod origin;
 pub(crate) mod progress;

@@ -10,6 +10,7 @@ use synapsedb_pg::client::Client;
 use tokio::sync::watch;
 
 use super::ThisNode;
+use super::last_ddl::LastDdl;
 use super::origin::parse_origin_name;
 
 /// The applied version vectors, shared by the apply workers. Entries are commit LSNs of the origin.
@@ -17,6 +18,7 @@ use super::origin::parse_origin_name;
 pub struct AppliedPositions {
     visible: Arc<watch::Sender<VersionVector>>,
     durable: Arc<watch::Sender<Option<VersionVector>>>,
+    pub(crate) last_ddl: Arc<LastDdl>,
 }
 
 impl Default for AppliedPositions {
@@ -24,6 +26,7 @@ impl Default for AppliedPositions {
         Self {
             visible: Arc::new(watch::Sender::new(VersionVector::new())),
             durable: Arc::new(watch::Sender::new(None)),
+            last_ddl: Arc::default(),
         }
     }
 }
@@ -65,10 +68,14 @@ impl AppliedPositions {
     /// A lane has committed everything of `origin` through `lsn`.
     pub(crate) fn advance(&self, origin: NodeId, lsn: Lsn) {
         self.visible.send_if_modified(|vector| vector.advance(origin, lsn));
+        self.last_ddl.applied(origin, lsn);
     }
 
     /// The server itself says what it has applied: the start of a generation of lanes.
     pub(crate) fn reset(&self, vector: VersionVector) {
+        for (origin, lsn) in vector.iter() {
+            self.last_ddl.committed(origin, lsn);
+        }
         self.visible.send_replace(vector);
     }
 

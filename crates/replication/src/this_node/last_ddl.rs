@@ -1,0 +1,39 @@
+//! Tracks how far into each origin's stream the DDL on this node reaches.
+
+use parking_lot::Mutex;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+use tokio::sync::watch;
+
+/// For every origin, the commit LSN of a transaction at or after the last DDL that was published or applied here.
+#[derive(Default)]
+pub(crate) struct LastDdl {
+    committed: watch::Sender<VersionVector>,
+    /// The last DDL transactions that the apply workers have started.
+    started: Mutex<VersionVector>,
+}
+
+impl LastDdl {
+    pub(crate) fn watch(&self) -> watch::Receiver<VersionVector> {
+        self.committed.subscribe()
+    }
+
+    /// The transaction of `origin` at `lsn` has committed, and may contain DDL.
+    pub(crate) fn committed(&self, origin: NodeId, lsn: Lsn) {
+        self.committed.send_if_modified(|positions| positions.advance(origin, lsn));
+    }
+
+    /// An apply worker runs DDL of the transaction at `lsn`.
+    pub(crate) fn started(&self, origin: NodeId, lsn: Lsn) {
+        self.started.lock().advance(origin, lsn);
+    }
+
+    /// An apply worker has committed everything through `lsn`.
+    pub(super) fn applied(&self, origin: NodeId, lsn: Lsn) {
+        let started = self.started.lock().get(origin);
+        if started > self.committed.borrow().get(origin) {
+            self.committed(origin, started.min(lsn));
+        }
+    }
+}
