@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
-//! | **decide** | `(facts) -> Decision` | [`deadlock`], [`delivery`], [`conflict`], [`policy`] |
+//! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`conflict`], [`policy`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`state`] |
 //!
@@ -18,6 +18,7 @@
 pub mod backoff;
 pub mod change;
 pub mod conflict;
+pub mod ddl_lock;
 pub mod deadlock;
 pub mod delivery;
 pub mod durability;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ddl_lock::DdlLock;
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::lsn::Lsn;
 use crate::term::Terms;
@@ -72,6 +73,9 @@ pub struct ClusterState {
     /// The terms of the primary and of former primaries.
     #[serde(default, skip_serializing_if = "Terms::is_unused")]
     pub terms: Terms,
+    /// The node that may run DDL.
+    #[serde(default, skip_serializing_if = "DdlLock::is_unused")]
+    pub ddl_lock: DdlLock,
 }
 
 /// A node as it registered last.
@@ -190,6 +194,13 @@ pub enum Command {
         /// Where the previous primary's term ends in that node's stream.
         ends: BTreeMap<NodeId, Lsn>,
     },
+    /// The global DDL lock goes to a node, unless another grant has come first.
+    GrantDdlLock {
+        /// The new holder.
+        node: NodeId,
+        /// The epoch of the grant that this one follows.
+        expected: Epoch,
+    },
     /// A term is no longer needed.
     PruneTerm {
         /// The term.
@@ -216,6 +227,7 @@ impl Command {
             Self::Pause { .. } | Self::SetMaintenance { .. } => Level::LEASES,
             Self::BeginTerm { .. } | Self::PruneTerm { .. } | Self::Decide { .. } => Level::TERMS,
             Self::RaiseLevel { level } => *level,
+            Self::GrantDdlLock { .. } => Level::TERMS,
         }
     }
 }
@@ -386,6 +398,9 @@ impl ClusterState {
                 self.set_maintenance(*node, *maintenance)
             }
             Command::BeginTerm { node, epoch, ends } => self.begin_term(*node, *epoch, ends),
+            Command::GrantDdlLock { node, expected } => {
+                self.known_present(*node).map(|()| changed(self.ddl_lock.grant(*node, *expected)))
+            }
             Command::PruneTerm { id, end } => Ok(changed(self.terms.prune(*id, *end))),
             Command::Decide { .. } => Ok(Outcome::Unchanged),
         };
@@ -417,9 +432,9 @@ impl ClusterState {
         self.maintenance.get(&node) == Some(&Maintenance::Fenced)
     }
 
-    /// Whether the two states differ in nothing but their terms.
+    /// Whether the two states differ in nothing but their terms and the DDL lock.
     pub fn equals_but_for_terms(&self, other: &Self) -> bool {
-        *self == Self { terms: self.terms.clone(), ..other.clone() }
+        *self == Self { terms: self.terms.clone(), ddl_lock: self.ddl_lock, ..other.clone() }
     }
 
     fn begin_term(

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use synapsedb_cluster::gossip::MemberState;
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::transaction_service::TransactionService;
+use synapsedb_core::deadlock::DdlWait;
 use synapsedb_core::ids::NodeId;
 use synapsedb_replication as replication;
 use tokio::sync::Notify;
@@ -26,6 +27,8 @@ pub struct Dependencies {
     pub cluster: ClusterHandles,
     /// Replication on this node.
     pub replication: replication::Handle,
+    /// Returns the local backends that wait for the global DDL lock or a drain, by process ID.
+    pub ddl_waits: Box<dyn Fn() -> BTreeMap<u32, DdlWait> + Send + Sync>,
     /// The two-phase commit coordinator of this node.
     pub transactions: Arc<dyn TransactionService>,
     /// Makes this node's router report the next cancellation of a backend (node, process ID) as a deadlock with the

@@ -50,7 +50,9 @@ async fn report(agent: &Agent) -> Result<Report> {
 async fn backends(agent: &Agent) -> Result<Vec<Backend>> {
     let client = agent.dependencies.replication.shared_sql().await?;
     let mut backends = Vec::new();
-    for row in client.query_again(include_str!("sql/backends.sql"), &[]).await? {
+    let mut ddl_waits = (agent.dependencies.ddl_waits)();
+    let ddl_pids: Vec<u32> = ddl_waits.keys().copied().collect();
+    for row in client.query_again(include_str!("sql/backends.sql"), &[&ddl_pids]).await? {
         let time = |column: &str| row.get::<_, Option<i64>>(column).map(Timestamp::from_unix_us);
         let origin = row.get::<_, Option<&str>>("apply_origin").and_then(|text| text.parse().ok());
         let kind = match origin {
@@ -66,7 +68,10 @@ async fn backends(agent: &Agent) -> Result<Vec<Backend>> {
                 pids: row.get("pids"),
                 gids: row.get("gids"),
             })),
-            None => row.get::<_, bool>("is_committing").then_some(BackendWait::Peers),
+            None if row.get("is_committing") => Some(BackendWait::Peers),
+            None => time("sleeping_since_us")
+                .zip(ddl_waits.remove(&row.get("pid")))
+                .map(|(since, wait)| BackendWait::Ddl(since, wait)),
         };
         backends.push(Backend {
             pid: row.get("pid"),

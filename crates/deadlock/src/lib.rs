@@ -1,9 +1,9 @@
 //! The global deadlock detector: finds the deadlocks that no single PostgreSQL server can see, and aborts one
 //! transaction of each.
 //!
-//! Every such deadlock involves a coordinator that waits for votes or an apply worker that makes no progress. An agent
-//! notices both in its own memory and wakes the detector, so an idle cluster runs no queries. The rules are in
-//! [`synapsedb_core::deadlock`].
+//! Every such deadlock involves a coordinator that waits for votes, an apply worker that makes no progress, or DDL that
+//! waits for another node. An agent notices these in its own memory and wakes the detector, so an idle cluster runs no
+//! queries. The rules are in [`synapsedb_core::deadlock`].
 //!
 //! **Runs on:** every node; only the Raft leader chooses victims. **Invariant:** a transaction is aborted only if it is
 //! deadlocked by waits that were identical in two successive collections. An agent's own session is never aborted.

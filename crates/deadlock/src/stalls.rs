@@ -1,4 +1,4 @@
-//! Wakes the detector on the Raft leader while a coordinator or an apply worker of this node makes no progress.
+//! Wakes the detector on the Raft leader while a coordinator, an apply worker or DDL on this node makes no progress.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,6 +22,8 @@ const INTERVAL: Duration = Duration::from_millis(200);
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Work {
     Coordinator(Gid),
+    /// This backend waits for the global DDL lock or a drain.
+    Ddl(u32),
     /// An apply worker has received transactions of this origin beyond this position.
     Apply(NodeId, Lsn),
 }
@@ -52,7 +54,9 @@ fn work_in_progress(agent: &Agent) -> BTreeSet<Work> {
         .filter(|branch| matches!(branch.activity, BranchActivity::Coordinating { .. }))
         .map(|branch| Work::Coordinator(branch.gid));
     let workers = agent.dependencies.replication.busy_apply_workers().into_iter();
-    coordinators.chain(workers.map(|(origin, applied)| Work::Apply(origin, applied))).collect()
+    let workers = workers.map(|(origin, applied)| Work::Apply(origin, applied));
+    let ddl = (agent.dependencies.ddl_waits)().into_keys().map(Work::Ddl);
+    coordinators.chain(workers).chain(ddl).collect()
 }
 
 async fn wake_leader(agent: &Agent) {

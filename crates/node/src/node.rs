@@ -21,6 +21,7 @@ use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::remote_seed;
 use synapsedb_replication as replication;
 use synapsedb_router as router;
+use synapsedb_schema::lock as ddl_lock;
 
 /// Runs the agent of this configuration, which is in `file`, until `stop` is cancelled or a component fails.
 /// Answers its clients if they are to go on at the next agent.
@@ -115,7 +116,8 @@ async fn start(
     data.within(|| {
         agent.add(synapsedb_transactions::new(cluster, &postgres, transactions, service))
     });
-    agent.add(deadlock::new(deadlock_dependencies(cluster, &replication, &router)));
+    let ddl_lock = agent.add(ddl_lock::new(config.schema, cluster, &postgres, &replication));
+    agent.add(deadlock::new(deadlock_dependencies(cluster, &replication, &router, ddl_lock)));
 
     // Serves the routes, metrics and status of every component added before.
     let surface = agent.take_api_surface();
@@ -128,11 +130,13 @@ fn deadlock_dependencies(
     cluster: &ClusterHandles,
     replication: &replication::Handle,
     router: &router::Handle,
+    ddl_lock: ddl_lock::Handle,
 ) -> deadlock::Dependencies {
     let router = router.clone();
     deadlock::Dependencies {
         cluster: cluster.clone(),
         replication: replication.clone(),
+        ddl_waits: Box::new(move || ddl_lock.waits()),
         transactions: replication.transactions(),
         expect_deadlock: Box::new(move |node, pid, detail| {
             router.expect_deadlock(node, pid, detail)

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::ops::{Deref, DerefMut};
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, NoTls, Row, Statement};
 
@@ -23,6 +24,8 @@ pub struct Client {
     config: Config,
     /// The statements of [`Client::query_again`].
     prepared: Mutex<HashMap<&'static str, Statement>>,
+    /// Its sender is dropped when the connection ends.
+    open: watch::Receiver<()>,
 }
 
 /// Opens a session.
@@ -42,8 +45,9 @@ pub async fn connect(config: &Config) -> Result<Client> {
         let connected = login.connect_raw(socket, NoTls).await;
         let (inner, connection) = connected.map_err(|error| refused(config, error))?;
         check_version(config, connection.parameter("server_version"))?;
-        tokio::spawn(drive(connection, config.address()));
-        Ok(Client { inner, config: config.clone(), prepared: Mutex::default() })
+        let (is_open, open) = watch::channel(());
+        tokio::spawn(drive(connection, config.address(), is_open));
+        Ok(Client { inner, config: config.clone(), prepared: Mutex::default(), open })
     })
     .await
 }
@@ -52,6 +56,7 @@ pub async fn connect(config: &Config) -> Result<Client> {
 async fn drive(
     mut connection: tokio_postgres::Connection<Socket, tokio_postgres::tls::NoTlsStream>,
     address: String,
+    _is_open: watch::Sender<()>,
 ) {
     while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
         match message {
@@ -110,6 +115,11 @@ impl Client {
             }
         };
         self.inner.query(&statement, parameters).await
+    }
+
+    /// Waits until the connection has ended.
+    pub async fn closed(&self) {
+        let _ = self.open.clone().changed().await;
     }
 
     /// How this session logged in.

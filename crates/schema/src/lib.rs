@@ -1,1 +1,3 @@
 //! The schema manager: coordinates DDL, runs migrations and detects schema drift.
+
+pub mod lock;

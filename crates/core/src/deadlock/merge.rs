@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::components::{self, Edges};
 use super::graph::{Graph, Vertex, Wait, WaitKind};
-use super::report::{Backend, BackendKind, BackendWait, BranchState, LockWait, Report};
+use super::report::{Backend, BackendKind, BackendWait, BranchState, DdlBlocker, LockWait, Report};
 use crate::ids::NodeId;
 use crate::two_phase::{Gid, Participant};
 
@@ -31,9 +31,14 @@ impl Graph {
             .filter(|(_, state)| matches!(state, BranchState::Coordinating { .. }))
             .map(|(gid, _)| gid)
             .collect();
+        let servers: BTreeMap<_, _> = reports
+            .iter()
+            .map(|(node, report)| (*node, Server::new(*node, report, &undecided)))
+            .collect();
         let mut graph = Self::default();
-        for (node, report) in reports {
-            let server = Server::new(*node, report, &undecided);
+        for server in servers.values() {
+            let report = server.report;
+            graph.waits.extend(server.ddl_waits(&servers));
             graph.waits.extend(server.lock_waits());
             graph.waits.extend(server.commit_waits());
             graph.waits.extend(server.branch_waits());
@@ -93,6 +98,24 @@ impl<'a> Server<'a> {
                     local.contains(&backend.pid) || self.ends_without_victim(&waiter, &blocker);
                 waits.push(Wait { is_transient, ..single(waiter.clone(), kind.clone(), blocker) });
             }
+        }
+        waits
+    }
+
+    fn ddl_waits(&self, servers: &BTreeMap<NodeId, Self>) -> Vec<Wait> {
+        let vertex = |blocker: &DdlBlocker| match *blocker {
+            DdlBlocker::Session { node, pid } => servers
+                .get(&node)
+                .map_or(Vertex::Session { node, pid }, |server| server.vertex(pid)),
+            DdlBlocker::Apply { node, origin } => Vertex::Apply { node, origin },
+        };
+        let mut waits = Vec::new();
+        for backend in &self.report.backends {
+            let Some(BackendWait::Ddl(since, wait)) = &backend.wait else { continue };
+            let lock = if wait.is_drain { "writes to drain" } else { "the global DDL lock" };
+            let kind = WaitKind::Lock { lock: lock.to_owned(), since: *since };
+            let edge = |blocker| single(self.vertex(backend.pid), kind.clone(), vertex(blocker));
+            waits.extend(wait.blockers.iter().map(edge));
         }
         waits
     }
@@ -214,6 +237,6 @@ fn single(waiter: Vertex, kind: WaitKind, blocker: Vertex) -> Wait {
 fn lock_wait(backend: &Backend) -> Option<&LockWait> {
     match backend.wait.as_ref()? {
         BackendWait::Lock(request) => Some(request),
-        BackendWait::Peers => None,
+        BackendWait::Peers | BackendWait::Ddl(..) => None,
     }
 }

@@ -115,18 +115,18 @@ impl Graph {
             Vertex::Global(gid) => Some(Victim::Global(gid.clone())),
             Vertex::Session { node, pid } => {
                 let backend = self.sessions.get(vertex)?;
-                // A commit that waits for other nodes can no longer be rolled back.
-                let (BackendKind::Client, Some(BackendWait::Lock(request))) =
-                    (backend.kind, &backend.wait)
-                else {
-                    return None;
+                let wait_start = match (backend.kind, backend.wait.as_ref()?) {
+                    (BackendKind::Client, BackendWait::Lock(request)) => request.since,
+                    (BackendKind::Client, BackendWait::Ddl(since, _)) => *since,
+                    // A commit that waits for other nodes can no longer be rolled back.
+                    _ => return None,
                 };
                 Some(Victim::Session {
                     node: *node,
                     pid: *pid,
                     role: backend.role.clone(),
                     transaction_start: backend.transaction_start?,
-                    wait_start: request.since,
+                    wait_start,
                 })
             }
             Vertex::Vote { .. } | Vertex::Prepared { .. } | Vertex::Apply { .. } => None,

@@ -1,5 +1,7 @@
 //! The waits of one node, as its agent reports them.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::NodeId;
@@ -57,6 +59,37 @@ pub enum BackendWait {
     Lock(LockWait),
     /// The acknowledgment of its commit by other nodes.
     Peers,
+    /// The global DDL lock or a drain, in the statement that started at this time.
+    Ddl(Timestamp, DdlWait),
+}
+
+/// A wait of DDL, which PostgreSQL does not see.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DdlWait {
+    /// Whether it waits for other nodes' writes to drain, rather than for the global DDL lock.
+    pub is_drain: bool,
+    /// All of these must finish first.
+    pub blockers: BTreeSet<DdlBlocker>,
+}
+
+/// What DDL waits for, on any node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DdlBlocker {
+    /// A transaction that holds the global DDL lock, or writes to a table that is drained.
+    Session {
+        /// Its node.
+        node: NodeId,
+        /// Its process ID.
+        pid: u32,
+    },
+    /// An apply worker that has not caught up.
+    Apply {
+        /// The node on which the worker runs.
+        node: NodeId,
+        /// The node whose transactions it applies.
+        origin: NodeId,
+    },
 }
 
 /// A lock request that has not been granted.

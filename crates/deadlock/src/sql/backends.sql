@@ -1,5 +1,6 @@
 -- The backends that wait for a lock or for other nodes, and those that block them. Process IDs are of type oid, which
--- is unsigned. A parallel worker counts as its leader, as in pg_blocking_pids().
+-- is unsigned. A parallel worker counts as its leader, as in pg_blocking_pids(). The backends $1 wait for the agent, by
+-- sleeping in an event trigger.
 with activity as materialized (
     select * from pg_catalog.pg_stat_activity
 ), locks as materialized (
@@ -55,7 +56,9 @@ select a.pid::oid as pid,
     coalesce(pg_catalog.left(a.query, 1024), '') as statement,
     (extract(epoch from a.xact_start) * 1000000)::bigint as transaction_start_us,
     a.wait_event is not distinct from 'SyncRep' as is_committing,
+    case when a.wait_event = 'PgSleep' then (extract(epoch from a.query_start) * 1000000)::bigint end as sleeping_since_us,
     (extract(epoch from w.waitstart) * 1000000)::bigint as wait_start_us,
     w.lock, w.locktype = 'tuple' as is_row_queue, w.pids::oid[] as pids, w.gids
 from activity a left join waits w using (pid)
 where w.pid is not null or a.wait_event = 'SyncRep' or a.pid in (select pg_catalog.unnest(pids) from waits)
+    or a.pid::oid = any ($1)

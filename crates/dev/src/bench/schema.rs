@@ -68,18 +68,15 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
 }
 
 async fn round(binary: &Binary, tables: u32) -> Result<Took> {
-    // As many as the machine has cores, or they wait for each other and not for their own work.
-    let cluster = binary.cluster(2).await;
+    // Each node has a machine of its own: what the others do meanwhile is not what it costs here.
+    let cluster = binary.cluster(1).await;
     let settings = cluster.node(1).agent_server().rows(SETTINGS).await.join("\n");
     let server = Postgres::start("a plain server", &programs(None)?, &settings, "bench").await?;
-    let (first, other) = (cluster.node(1), cluster.node(2));
+    let first = cluster.node(1);
     let (on_plain, on_node) =
         (server.server().try_session().await?, first.server().try_session().await?);
     migrate(&on_plain, "before", 1..=WARM_UP).await?;
     migrate(&on_node, "before", 1..=WARM_UP).await?;
-    // Each node has a machine of its own: what the others do meanwhile is not what it costs here.
-    all_have(&cluster, "before", WARM_UP).await?;
-    other.pause_agent();
     let (mut plain, mut node) = (0.0, 0.0);
     for from in (1..=tables).step_by(TURN as usize) {
         let turn = from..=tables.min(from + TURN - 1);
@@ -89,7 +86,6 @@ async fn round(binary: &Binary, tables: u32) -> Result<Took> {
         first.resume();
         node += migrate(&on_node, "alone", turn).await?;
     }
-    other.resume();
     drop((server, cluster));
     Ok(Took { plain, node, others: lag(binary, tables).await? })
 }

@@ -49,7 +49,7 @@ fn run(program: &str, place: &Server, arguments: &[&str]) -> String {
 }
 
 /// The schema as `pg_dump` writes it, without what it says of a single dump.
-fn schema(place: &Server) -> Vec<String> {
+pub fn schema(place: &Server) -> Vec<String> {
     let text = run("pg_dump", place, &["--schema-only"]);
     let left_out = ["--", "\\", "COMMENT ON EXTENSION"];
     let changes = |line: &&str| {

@@ -9,7 +9,7 @@ use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 use crate::{NOTICED, binary, skip};
 
 /// Three nodes with a counter, node 1 the primary. Each router has a write endpoint of its own.
-async fn cluster(configure: impl Fn(&Node)) -> Cluster {
+pub async fn cluster(configure: impl Fn(&Node)) -> Cluster {
     let cluster = binary().lay_out(3);
     for node in cluster.nodes() {
         node.configure(
@@ -34,14 +34,14 @@ fn port(cluster: &Cluster, node: u16) -> u16 {
     cluster.ports().postgres(node + 3)
 }
 
-fn router(cluster: &Cluster, node: u16) -> Server {
+pub fn router(cluster: &Cluster, node: u16) -> Server {
     Server::new(format!("the write endpoint of node {node}"), port(cluster, node))
 }
 
 const COUNT: &str = "update counted set v = v + 1 returning v";
 const WHERE: &str = "select node from synapsedb.node";
 
-async fn primary(asked: &Node) -> u64 {
+pub async fn primary(asked: &Node) -> u64 {
     asked.http(HttpPort::Raft, "/raft/status").await["state"]["primary"].as_u64().unwrap_or(0)
 }
 

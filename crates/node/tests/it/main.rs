@@ -15,6 +15,7 @@ mod conflicts;
 mod convergence;
 mod corruption;
 mod ddl;
+mod ddl_lock;
 mod deadlocks;
 mod degraded;
 mod disk;

@@ -20,6 +20,7 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_ha::failover;
 use synapsedb_replication as replication;
 use synapsedb_router as router;
+use synapsedb_schema::lock as ddl_lock;
 
 pub use problem::{Problem, Problems};
 
@@ -49,6 +50,8 @@ pub struct AgentConfig {
     pub router: router::Config,
     /// Choice of the primary.
     pub failover: failover::Config,
+    /// The coordination of DDL.
+    pub schema: ddl_lock::Config,
     /// Backups.
     pub backup: backup::Config,
     /// The HTTP listeners.

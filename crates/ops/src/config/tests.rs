@@ -60,7 +60,7 @@ fn every_problem_is_told_with_its_line() {
             agent.toml:17: postgres.probe_interval_ms: is integer -1; expected an integer, 0 or more
             agent.toml:18: postgrez: unknown key `postgrez`; did you mean `postgres`? allowed:
                 cluster, node, member, postgres, peers, tls, gossip, raft, replication,
-                router, failover, backup, http"#]],
+                router, failover, schema, backup, http"#]],
     );
 }
 

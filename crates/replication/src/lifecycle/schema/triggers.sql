@@ -48,6 +48,14 @@ begin
             execute function synapsedb.refresh_schema_tables();
         alter event trigger synapsedb_refresh_schema_tables enable always;
     end if;
+    -- Triggers fire in the order of their names: the DDL lock comes before any other lock, and draining after the capture.
+    if not exists (select from pg_event_trigger where evtname = 'synapsedb_acquire_ddl_lock') then
+        create event trigger synapsedb_acquire_ddl_lock on ddl_command_start execute function synapsedb.start_ddl();
+        create event trigger synapsedb_drain_changed on ddl_command_end
+            when tag in ('ALTER TABLE', 'CREATE TABLE', 'CREATE INDEX', 'ALTER SCHEMA', 'ALTER TYPE', 'ALTER DOMAIN')
+            execute function synapsedb.drain_changed();
+        create event trigger synapsedb_drain_dropped on sql_drop execute function synapsedb.drain_changed();
+    end if;
     if not exists (select from pg_publication where pubname = 'synapsedb') then
         create publication synapsedb for all tables;
     end if;

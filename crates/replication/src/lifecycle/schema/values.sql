@@ -72,6 +72,7 @@ set search_path = pg_catalog, pg_temp as $tell$
 declare
     entry bigint;
     place tid;
+    is_coordinated constant boolean := synapsedb.require_ddl_lock();
 begin
     insert into synapsedb.ddl (id, payload) overriding system value values (synapsedb.entry_number(), tell_ddl.payload)
         returning id, ctid into entry, place;

@@ -1,0 +1,95 @@
+//! DDL that can invalidate writes on other nodes.
+
+use synapsedb_dev::Cluster;
+
+use super::{await_sleep, open, outcome, routed, spawn};
+use crate::dumps;
+use crate::failover::says;
+
+async fn create(cluster: &Cluster, table: &str) {
+    cluster.node(1).sql(&format!("create table {table} (id int primary key, v int)")).await;
+    cluster.all_show(&format!("select count(*) from {table}"), &["0"]).await;
+}
+
+pub async fn check_constraint_fails_on_a_row_in_flight(cluster: &Cluster) {
+    create(cluster, "checked").await;
+    for (statement, sqlstate) in [
+        ("alter table checked add check (v > 0)", "23514"),
+        ("do $$ begin alter table public.\"checked\" alter v type smallint; end $$", "22003"),
+        ("create unique index on checked (v)", "23505"),
+    ] {
+        let writer = routed(cluster, 2).await;
+        writer.rows("begin").await.unwrap();
+        writer.rows("insert into checked values (1, -70000), (2, -70000)").await.unwrap();
+        let ddl = spawn(routed(cluster, 1).await, statement);
+        await_sleep(cluster.node(1), statement).await;
+        writer.rows("commit").await.unwrap();
+        assert_eq!(ddl.await.unwrap().1, sqlstate, "{statement}");
+        cluster.node(1).sql("delete from checked").await;
+        cluster.all_show("select count(*) from checked", &["0"]).await;
+    }
+}
+
+pub async fn rename_waits_for_open_writers_and_holds_up_new_ones(cluster: &Cluster) {
+    create(cluster, "renamed").await;
+    let early = open(cluster.node(2), "insert into renamed values (1, 1)").await;
+    let session = routed(cluster, 1).await;
+    session.rows("begin").await.unwrap();
+    let ddl = spawn(session, "alter table renamed rename v to w");
+    says(cluster, &["locks"], "writes to drain").await;
+    early.rows("commit").await.unwrap();
+    let (session, code) = ddl.await.unwrap();
+    assert_eq!(code, "ok");
+
+    let insert = "insert into renamed values (2, 2)";
+    let late = spawn(cluster.node(3).session().await, insert);
+    await_sleep(cluster.node(3), insert).await;
+    assert!(!dumps::schema(cluster.node(3).server()).concat().contains("synapsedb_drain"));
+    cluster.node(3).sql("insert into checked values (7, 7)").await;
+    session.rows("commit").await.unwrap();
+    let (late, code) = late.await.unwrap();
+    assert_eq!(code, "40001");
+    cluster.all_show("select id, w from renamed", &["1|1"]).await;
+    while outcome(&late, insert).await == "40001" {}
+    cluster.all_show("select id, w from renamed order by id", &["1|1", "2|2"]).await;
+}
+
+pub async fn writer_that_wants_the_lock_is_in_a_deadlock_with_the_drain(cluster: &Cluster) {
+    create(cluster, "ring").await;
+    let writer = routed(cluster, 2).await;
+    writer.rows("begin").await.unwrap();
+    writer.rows("insert into ring values (1, 1)").await.unwrap();
+    let statement = "alter table ring alter v set not null";
+    let ddl = spawn(routed(cluster, 1).await, statement);
+    says(cluster, &["locks"], "writes to drain").await;
+    let second = spawn(writer, "create table ring_log (id int primary key)");
+    assert_eq!(ddl.await.unwrap().1, "40P01", "the younger transaction is the victim");
+    let (writer, code) = second.await.unwrap();
+    assert_eq!(code, "ok");
+    writer.rows("commit").await.unwrap();
+}
+
+/// PostgreSQL does not show the statements of an SQL function, so the drain follows the statement.
+pub async fn unexamined_statement_fails_if_rows_are_in_flight(cluster: &Cluster) {
+    create(cluster, "hidden").await;
+    let function =
+        "create function migrate() returns void language sql as 'alter table hidden rename v to w'";
+    cluster.node(1).sql(function).await;
+    let writer = open(cluster.node(2), "insert into hidden values (1, 1)").await;
+    let ddl = spawn(cluster.node(1).session().await, "select migrate()");
+    says(cluster, &["locks"], "writes to drain").await;
+    writer.rows("commit").await.unwrap();
+    let (session, code) = ddl.await.unwrap();
+    assert!(["40001", "57014"].contains(&code.as_str()), "{code}");
+    cluster.all_show("select v from hidden", &["1"]).await;
+    assert_eq!(outcome(&session, "select migrate()").await, "ok");
+    cluster.all_show("select w from hidden", &["1"]).await;
+}
+
+pub async fn rename_without_a_drain_quarantines_the_row(cluster: &Cluster) {
+    create(cluster, "undrained").await;
+    let writer = open(cluster.node(2), "insert into undrained values (1, 1)").await;
+    cluster.node(1).sql("set synapsedb.ddl_drain = off; alter table undrained rename v to w").await;
+    writer.rows("commit").await.unwrap();
+    says(cluster, &["repl", "quarantine"], "undrained").await;
+}

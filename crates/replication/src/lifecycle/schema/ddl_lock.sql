@@ -1,0 +1,245 @@
+-- The server's side of the global DDL lock. Every transaction that runs DDL, or waits to, locks this table in ROW SHARE mode.
+-- The agent obtains the global lock while the table is locked, and locks the table exclusively to give the global lock away.
+create table if not exists synapsedb.ddl_lock (
+    only_row boolean primary key default true check (only_row),
+    refuses_without_majority boolean not null
+);
+
+-- The agent stores the gate here at least once per second (synapsedb_core::ddl_lock::Gate). A sequence is independent of
+-- snapshots, and an unlogged one is empty after a crash and in every copy of the server.
+create unlogged sequence if not exists synapsedb.ddl_gate minvalue 0;
+
+-- The state of the gate: `open`, `closed`, `catching up` or `unavailable`. An agent that has missed its deadline by three
+-- seconds is absent, which counts as having no majority. A deadline far in the future means that the clock was set back.
+create or replace function synapsedb.read_ddl_gate(out state text, out epoch text) language plpgsql
+set search_path = pg_catalog, pg_temp as $read$
+declare
+    gate constant bigint := pg_sequence_last_value('synapsedb.ddl_gate'::regclass);
+    remaining_ms constant float8 := coalesce(gate >> 20, date_part('epoch', pg_postmaster_start_time()) * 1000 + 5000)
+        - date_part('epoch', clock_timestamp()) * 1000;
+begin
+    epoch := (gate >> 2) & 262143;
+    state := case
+        when remaining_ms not between -3000 and 10000 or gate & 3 = 3 then 'unavailable'
+        when gate & 3 = 1 and remaining_ms > 0 then 'open'
+        when gate & 3 = 2 then 'catching up'
+        else 'closed' end;
+end
+$read$;
+
+-- The current sessions of the agent. Their names carry signals that no other role can forge.
+create or replace function synapsedb.agent_sessions() returns table (pid integer, name text, waits_for_lock boolean)
+language plpgsql set search_path = pg_catalog, pg_temp as $sessions$
+declare
+    agent constant oid := to_regrole(quote_ident(current_user));
+    database constant oid := (select oid from pg_database where datname = current_database());
+begin
+    perform pg_stat_clear_snapshot();
+    return query select a.pid, a.application_name, a.wait_event_type is not distinct from 'Lock'
+        from pg_stat_get_activity(null) a
+        where a.usesysid = agent and a.datid = database and a.application_name like 'synapsedb %';
+end
+$sessions$;
+
+-- Makes the agent read pg_locks. It keeps an idle session whose termination it notices, so it does not have to poll.
+create or replace function synapsedb.wake_agent() returns void language plpgsql
+set search_path = pg_catalog, pg_temp set client_min_messages = error as $wake$
+begin
+    perform pg_terminate_backend(pid) from synapsedb.agent_sessions() where name = 'synapsedb ddl signal';
+end
+$wake$;
+
+-- One step of a wait for the agent that began at `started`. `needs_apply` says that the wait ends only when the local apply
+-- workers have advanced, and `has_run` that the statement has already run and holds its locks.
+create or replace function synapsedb.wait_for_agent(awaited text, started timestamptz, step integer, needs_apply boolean,
+    has_run boolean) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $wait$
+declare
+    waited constant interval := clock_timestamp() - started;
+begin
+    if waited >= nullif(current_setting('lock_timeout'), '0')::interval then
+        raise exception 'canceling statement due to lock timeout' using errcode = 'lock_not_available',
+            detail = format('The statement was waiting for %s.', awaited), hint = 'Run `synapsedb locks` to see what blocks it.';
+    end if;
+    if needs_apply and waited > interval '200 ms' and exists (
+        select from synapsedb.agent_sessions()
+        where waits_for_lock and (name like 'synapsedb apply %' or name = 'synapsedb index build')
+            and pg_backend_pid() = any (pg_blocking_pids(pid)))
+    then
+        raise exception '%', case when has_run then 'could not serialize access due to a concurrent change on another node'
+                else 'deadlock detected' end
+            using errcode = case when has_run then 'serialization_failure' else 'deadlock_detected' end,
+                detail = format('The transaction waits for %s, and holds a lock that a replicated change needs first.', awaited),
+                hint = 'The statement had no effect. Retry the transaction.';
+    end if;
+    if step % 50 = 0 then
+        perform synapsedb.wake_agent();
+    end if;
+    if step % 1500 = 1499 then
+        raise notice 'still waiting for % after % seconds', awaited, round(date_part('epoch', waited))
+            using hint = 'Run `synapsedb locks` to see what blocks it.';
+    end if;
+    perform pg_sleep(least(1 + step / 4, 20) / 1000.0);
+end
+$wait$;
+
+-- Waits until this node holds the global DDL lock, which it then keeps until the transaction ends. Returns the epoch of the
+-- grant, or null if the lock is unavailable and DDL may run without it.
+create or replace function synapsedb.acquire_ddl_lock(has_run boolean) returns text
+language plpgsql set search_path = pg_catalog, pg_temp as $acquire$
+declare
+    started constant timestamptz := clock_timestamp();
+    earlier constant text := nullif(nullif(current_setting('synapsedb.ddl_epoch', true), ''), 'none');
+    gate record;
+    step integer := 0;
+begin
+    lock table synapsedb.ddl_lock in row share mode;
+    loop
+        gate := synapsedb.read_ddl_gate();
+        exit when gate.state in ('open', 'unavailable');
+        perform synapsedb.wait_for_agent('the global DDL lock', started, step, gate.state = 'catching up', has_run);
+        step := step + 1;
+    end loop;
+    if earlier is not null and (gate.state, gate.epoch) is distinct from ('open', earlier) then
+        raise exception 'this node lost the global DDL lock during the transaction' using errcode = 'serialization_failure',
+            detail = 'The node lost contact with its agent or with a majority of the cluster. The DDL was not committed.',
+            hint = 'Check `synapsedb status`, then retry the transaction.';
+    elsif gate.state = 'open' then
+        return gate.epoch;
+    elsif exists (select from synapsedb.ddl_lock where refuses_without_majority) then
+        raise exception 'could not obtain the global DDL lock' using errcode = 'object_not_in_prerequisite_state',
+            detail = 'The agent is not running or cannot reach a majority, and schema.without_majority is "refuse". '
+                'Nothing was changed.',
+            hint = 'Check `synapsedb status`, then run the statement again.';
+    end if;
+    return null;
+end
+$acquire$;
+
+create or replace function synapsedb.lock_schema() returns void language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $lock$
+begin
+    perform synapsedb.acquire_ddl_lock(false);
+end
+$lock$;
+
+-- Whether the session's DDL is coordinated. The agent's own statements follow from DDL that was coordinated.
+create or replace function synapsedb.coordinates_ddl() returns boolean language sql stable
+    return pg_catalog.current_setting('session_replication_role') <> 'replica'
+        and not (session_user = current_user and pg_catalog.current_setting('application_name') like 'synapsedb %');
+
+-- Called for every statement that is replicated. The start trigger has usually obtained the lock already.
+create or replace function synapsedb.require_ddl_lock() returns boolean language plpgsql
+set search_path = pg_catalog, pg_temp as $require$
+declare
+    epoch text;
+begin
+    if not synapsedb.coordinates_ddl() then
+        return false;
+    end if;
+    epoch := synapsedb.acquire_ddl_lock(true);
+    if epoch is null and current_setting('synapsedb.ddl_epoch', true) is distinct from 'none' then
+        raise warning 'running DDL without the global DDL lock'
+            using detail = 'The agent is not running or cannot reach a majority, or an update of the cluster is in progress.',
+                hint = 'Avoid DDL on other nodes until `synapsedb status` is healthy. `synapsedb schema diff` finds differences.';
+    end if;
+    return set_config('synapsedb.ddl_epoch', coalesce(epoch, 'none'), true) <> 'none';
+end
+$require$;
+
+-- The lock can be taken from a node that is cut off, so a transaction checks it again when it commits.
+create or replace function synapsedb.check_ddl_lock() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $check$
+declare
+    epoch text;
+begin
+    if current_setting('synapsedb.ddl_epoch', true) not in ('', 'none') then
+        epoch := synapsedb.acquire_ddl_lock(true);
+    end if;
+    return null;
+end
+$check$;
+do $trigger$
+begin
+    if not exists (select from pg_catalog.pg_trigger where tgrelid = 'synapsedb.ddl'::pg_catalog.regclass) then
+        create constraint trigger check_ddl_lock after insert on synapsedb.ddl deferrable initially deferred
+            for each row execute function synapsedb.check_ddl_lock();
+    end if;
+end
+$trigger$;
+
+-- Whether a statement that has not run yet may concern only temporary objects.
+create or replace function synapsedb.may_be_temporary(tag text, source text, is_nested boolean, path text) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp as $temporary$
+declare
+    folded constant text := lower(source);
+begin
+    if strpos(folded, 'temp') > 0 and (folded ~ '\mpg_temp\w*"?\s*\.'
+        or (tag in ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE VIEW', 'CREATE SEQUENCE') or tag like 'DROP %')
+            and folded ~ '\m(create(\s+or\s+replace)?|into)\s+((global|local)\s+)?temp(orary)?\M')
+    then
+        return true;
+    end if;
+    -- Functions commonly drop a temporary table that may not exist before they create it.
+    if is_nested and tag like 'DROP %' and strpos(folded, 'exists') > 0 or path ~* '^\s*"?pg_temp' then
+        return true;
+    end if;
+    if pg_my_temp_schema() = 0 then
+        return false;
+    end if;
+    return exists (
+        select from pg_depend d, lower((pg_identify_object_as_address(d.classid, d.objid, 0)).object_names[2]) name
+        where (d.refclassid, d.refobjid) = ('pg_namespace'::regclass, pg_my_temp_schema())
+            and strpos(folded, replace(name, '"', '""')) > 0
+            and (name !~ '^\w+$' or folded ~ ('\m' || name || '\M')))
+        or tag like '% INDEX' and exists (
+            select from pg_class where relnamespace = pg_my_temp_schema() and strpos(folded, lower(relname)) > 0);
+end
+$temporary$;
+
+-- Obtains the lock and drains tables before a statement takes its own locks. This is only an attempt, because the text of a
+-- statement is not always known: require_ddl_lock() and drain_changed() catch up afterwards.
+create or replace function synapsedb.prepare_ddl(tag text, path text, schemas name[]) returns boolean
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $prepare$
+declare
+    stack text;
+    caller text;
+    source text;
+begin
+    if tag = 'REINDEX' or tag like '% SUBSCRIPTION' or not synapsedb.coordinates_ddl() then
+        return false;
+    end if;
+    get diagnostics stack = pg_context;
+    caller := substr(stack, length(split_part(stack, E'\n', 1)) + length(split_part(stack, E'\n', 2)) + 3);
+    if caller = '' then
+        source := current_query();
+    elsif strpos(caller, 'function synapsedb.') > 0 then
+        return false;
+    elsif caller like 'SQL statement "%' then
+        source := substr(caller, 16, least(nullif(strpos(caller, E'"\nPL/'), 0), nullif(strpos(caller, E'"\nSQL '), 0),
+            length(caller)) - 16);
+    end if;
+    -- A text of many statements is examined only until one of them has taken the lock.
+    if source is null or coalesce(current_setting('synapsedb.ddl_epoch', true), '') = ''
+        and synapsedb.may_be_temporary(tag, source, caller <> '', path)
+    then
+        return synapsedb.forget_ddl_text();
+    end if;
+    return synapsedb.acquire_ddl_lock(false) is not null and synapsedb.drain_named(tag, source, caller <> '', schemas);
+end
+$prepare$;
+
+-- It has no SET clause, so that it sees the caller's search_path.
+create or replace function synapsedb.start_ddl() returns event_trigger language plpgsql as $start$
+declare
+    drained boolean;
+begin
+    drained := synapsedb.prepare_ddl(tg_tag, pg_catalog.current_setting('search_path'), pg_catalog.current_schemas(true));
+end
+$start$;
+
+revoke all on function synapsedb.read_ddl_gate(), synapsedb.agent_sessions(), synapsedb.wake_agent(),
+    synapsedb.wait_for_agent(text, timestamptz, integer, boolean, boolean), synapsedb.acquire_ddl_lock(boolean),
+    synapsedb.require_ddl_lock(), synapsedb.check_ddl_lock(), synapsedb.may_be_temporary(text, text, boolean, text)
+    from public;
+grant execute on function synapsedb.lock_schema(), synapsedb.prepare_ddl(text, text, name[]) to public;

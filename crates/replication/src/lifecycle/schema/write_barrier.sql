@@ -1,0 +1,80 @@
+-- Write barriers: the other nodes' side of draining. A barrier is a pair of triggers that hold up local writers while the agent
+-- keeps a session named `synapsedb barrier <id>`. A table lock would hold up the apply workers too, and would let the writers
+-- run just before the DDL.
+
+-- A waiting writer has locked the table already, so it must give way when the agent needs a lock.
+create or replace function synapsedb.await_barrier() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $await$
+declare
+    deadline constant timestamptz := clock_timestamp() + nullif(current_setting('lock_timeout'), '0')::interval;
+    is_up boolean;
+    is_needed boolean;
+begin
+    while current_setting('synapsedb.lifted_barrier', true) is distinct from tg_argv[0] loop
+        select bool_or(name = 'synapsedb barrier ' || tg_argv[0]), bool_or(waits_for_lock) into is_up, is_needed
+            from synapsedb.agent_sessions();
+        if is_up is not true or (synapsedb.read_ddl_gate()).state = 'unavailable' then
+            perform set_config('synapsedb.lifted_barrier', tg_argv[0], true);
+        elsif is_needed then
+            raise exception 'could not serialize access due to a concurrent change of table "%" on another node', tg_table_name
+                using errcode = 'serialization_failure', hint = 'The statement had no effect. Retry the transaction.';
+        elsif clock_timestamp() >= deadline then
+            raise exception 'canceling statement due to lock timeout' using errcode = 'lock_not_available',
+                detail = format('DDL on another node is changing table "%s".', tg_table_name);
+        else
+            perform pg_sleep(0.01);
+        end if;
+    end loop;
+    return case tg_op when 'DELETE' then old else new end;
+end
+$await$;
+
+-- Returns once the table's open writers have finished. The triggers are internal, so that dumps omit them.
+create or replace function synapsedb.raise_barrier(id text, schema_name text, table_name text, timeout_ms integer) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $raise$
+declare
+    relation constant regclass := to_regclass(format('%I.%I', schema_name, table_name));
+    names constant name[] := array['synapsedb_drain_' || id, 'synapsedb_drain_truncate_' || id];
+begin
+    if not exists (select from pg_class where oid = relation and relkind = 'r')
+        or exists (select from pg_trigger where tgrelid = relation and tgname = names[1])
+    then
+        return;
+    elsif exists (select from synapsedb.pending_ddl p
+        where (p.schema_name, p.table_name) = (raise_barrier.schema_name, raise_barrier.table_name))
+    then
+        -- The table's rows would queue behind the request for as long as the build runs.
+        raise exception 'an index of table % is being built', relation using errcode = 'lock_not_available';
+    end if;
+    perform set_config('lock_timeout', timeout_ms::text, true);
+    execute format('create trigger %2$I before insert or update or delete on %1$s for each row '
+        'execute function synapsedb.await_barrier(%4$L); '
+        'create trigger %3$I before truncate on %1$s execute function synapsedb.await_barrier(%4$L)',
+        relation, names[1], names[2], id);
+    update pg_trigger set tgisinternal = true where tgrelid = relation and tgname = any (names);
+end
+$raise$;
+
+-- The triggers of the barriers that have been lifted.
+create or replace function synapsedb.lifted_barriers() returns table (relation regclass, trigger_name name)
+language sql set search_path = pg_catalog, pg_temp as $lifted$
+    select t.tgrelid, t.tgname from pg_depend d join pg_trigger t on t.oid = d.objid
+    where (d.classid, d.refclassid, d.refobjid)
+            = ('pg_trigger'::regclass, 'pg_proc'::regclass, 'synapsedb.await_barrier()'::regprocedure)
+        and 'synapsedb barrier ' || split_part(t.tgname, '_', -1) not in (select name from synapsedb.agent_sessions())
+$lifted$;
+
+-- Dropping a trigger takes an exclusive lock, behind which the table's users must not queue for long.
+create or replace function synapsedb.drop_barrier_triggers(relation regclass, names name[]) returns void
+language plpgsql set search_path = pg_catalog, pg_temp set lock_timeout = '20ms' as $drop$
+declare
+    found name;
+begin
+    for found in select tgname from pg_trigger where tgrelid = relation and tgname = any (names) loop
+        execute format('drop trigger if exists %I on %s', found, relation);
+    end loop;
+end
+$drop$;
+
+revoke all on function synapsedb.await_barrier(), synapsedb.raise_barrier(text, text, text, integer),
+    synapsedb.lifted_barriers(), synapsedb.drop_barrier_triggers(regclass, name[]) from public;
