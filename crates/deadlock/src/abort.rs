@@ -14,7 +14,7 @@ use crate::agent::{Agent, CALL_TIMEOUT};
 const ABORT: &str = "deadlock.abort";
 const EXPECT: &str = "deadlock.expect";
 
-/// Allows for a call to all agents and two queries.
+/// Allows for two calls to all agents and two queries.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request to the victim's node.
@@ -29,7 +29,8 @@ pub(crate) struct Abort {
 struct Cancellation {
     node: NodeId,
     pid: u32,
-    detail: String,
+    /// `None` withdraws the announcement.
+    detail: Option<String>,
 }
 
 pub(crate) fn serve(agent: &Arc<Agent>) {
@@ -77,15 +78,23 @@ async fn abort_here(agent: &Agent, request: &Abort) -> Result<bool> {
             Ok(true)
         }
         Victim::Session { node, pid, transaction_start, wait_start, .. } => {
-            let cancellation = Cancellation { node: *node, pid: *pid, detail };
-            expect(agent, &cancellation);
-            agent.call_all(EXPECT, &cancellation, CALL_TIMEOUT, async { Ok(()) }).await;
+            announce(agent, &Cancellation { node: *node, pid: *pid, detail: Some(detail) }).await;
             let (started_us, waiting_us) = (transaction_start.unix_us(), wait_start.unix_us());
             let sql = include_str!("sql/cancel.sql");
+            // After an error the signal may have been sent, so the announcement is left to expire.
             let rows = client.query_again(sql, &[pid, &started_us, &waiting_us]).await?;
-            Ok(rows.iter().any(|row| row.get(0)))
+            let is_canceled = rows.iter().any(|row| row.get(0));
+            if !is_canceled {
+                announce(agent, &Cancellation { node: *node, pid: *pid, detail: None }).await;
+            }
+            Ok(is_canceled)
         }
     }
+}
+
+async fn announce(agent: &Agent, cancellation: &Cancellation) {
+    expect(agent, cancellation);
+    agent.call_all(EXPECT, cancellation, CALL_TIMEOUT, async { Ok(()) }).await;
 }
 
 fn expect(agent: &Agent, Cancellation { node, pid, detail }: &Cancellation) {

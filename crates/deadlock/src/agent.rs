@@ -32,8 +32,8 @@ pub struct Dependencies {
     /// The two-phase commit coordinator of this node.
     pub transactions: Arc<dyn TransactionService>,
     /// Makes this node's router report the next cancellation of a backend (node, process ID) as a deadlock with the
-    /// given DETAIL.
-    pub expect_deadlock: Box<dyn Fn(NodeId, u32, String) + Send + Sync>,
+    /// given DETAIL. `None` withdraws that announcement.
+    pub expect_deadlock: Box<dyn Fn(NodeId, u32, Option<String>) + Send + Sync>,
 }
 
 /// The detector's state on one node.

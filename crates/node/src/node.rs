@@ -138,8 +138,9 @@ fn deadlock_dependencies(
         replication: replication.clone(),
         ddl_waits: Box::new(move || ddl_lock.waits()),
         transactions: replication.transactions(),
-        expect_deadlock: Box::new(move |node, pid, detail| {
-            router.expect_deadlock(node, pid, detail)
+        expect_deadlock: Box::new(move |node, pid, detail| match detail {
+            Some(detail) => router.expect_deadlock(node, pid, detail),
+            None => router.withdraw_deadlock(node, pid),
         }),
     }
 }

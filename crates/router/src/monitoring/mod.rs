@@ -178,6 +178,11 @@ impl Handle {
         self.overview.workers.deadlock_victims.expect(node, pid, detail);
     }
 
+    /// Withdraws the announcement of [`Self::expect_deadlock`], because the backend was not canceled.
+    pub fn withdraw_deadlock(&self, node: NodeId, pid: u32) {
+        self.overview.workers.deadlock_victims.withdraw(node, pid);
+    }
+
     /// Its sessions on servers.
     pub fn backends(&self) -> &Backends {
         &self.overview.workers.backends

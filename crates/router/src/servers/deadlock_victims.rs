@@ -20,6 +20,10 @@ impl DeadlockVictims {
         victims.insert((node, pid), (Instant::now(), detail));
     }
 
+    pub(crate) fn withdraw(&self, node: NodeId, pid: u32) {
+        self.0.lock().remove(&(node, pid));
+    }
+
     /// The detail for a backend that has just been canceled, if it is a victim.
     pub(crate) fn take(&self, node: NodeId, pid: u32) -> Option<String> {
         let (since, detail) = self.0.lock().remove(&(node, pid))?;

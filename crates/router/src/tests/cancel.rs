@@ -65,6 +65,10 @@ async fn a_deadlock_victim_receives_40p01_once() {
     assert_eq!(error.as_db_error().unwrap().detail(), Some("The cycle."));
     let error = client.batch_execute(cancel).await.unwrap_err();
     assert_eq!(code(&error), Some(&SqlState::QUERY_CANCELED));
+    running.handle.expect_deadlock(node(1), pid, "A cycle that has dissolved.".to_owned());
+    running.handle.withdraw_deadlock(node(1), pid);
+    let error = client.batch_execute(cancel).await.unwrap_err();
+    assert_eq!(code(&error), Some(&SqlState::QUERY_CANCELED));
     drop(client);
     running.end().await;
 }
