@@ -196,6 +196,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
     if let Some(peers) = &overview.cluster.peers {
         login::cancel::serve(&workers, peers);
         login::roles::serve(&overview.cluster);
+        route::default_scopes::serve(&overview.cluster);
         stats::serve(&overview, peers);
         session::drop_database::serve(&workers, peers);
     }

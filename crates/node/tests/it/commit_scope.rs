@@ -14,6 +14,7 @@ use crate::router_transparency::wire::{Wire, cancel};
 use crate::{NOTICED, binary, failover};
 
 const MAJORITY: [(&str, &str); 1] = [("options", "-c synapsedb.commit_scope=majority")];
+const ON_NODE_2: [(&str, &str); 1] = [("options", "-c synapsedb.route=node:2")];
 const SCHEMA: &str = "create table t (id int primary key);
     create table child (id int primary key, parent int references t deferrable initially deferred);
     create procedure add(int) language sql as 'insert into t values ($1)';
@@ -116,11 +117,25 @@ impl<'a> Client<'a> {
         self.expect(q(sql), expected, votes).await
     }
 
+    /// Checks that a write whose scope the router may miss takes a vote, at the latest after one rejection.
+    async fn votes_or_retries(&mut self, step: impl Fn() -> Step) {
+        for is_retry in [false, true] {
+            let before = global_commits(self.cluster).await;
+            let lines = step().on(&mut self.wire).await;
+            self.cluster.restart_if_aborted(&lines).await;
+            let votes = global_commits(self.cluster).await - before;
+            assert_eq!(self.wire.status, b'I', "{lines:?}");
+            let Some(error) = lines.iter().find(|line| line.starts_with('E')) else {
+                return assert!(votes > 0.0, "committed without a vote: {lines:?}");
+            };
+            assert!(!is_retry && error.contains("C=0A000") && error.contains("Retry"), "{lines:?}");
+        }
+    }
+
     /// Checks the scope that SHOW reports, and that a write is committed in that scope.
     async fn has_scope(&mut self, scope: &str) {
         self.query("show synapsedb.commit_scope", &format!("D {scope}, C SELECT 1, Z I"), 0).await;
-        let sql = "insert into t select coalesce(max(id), 0) + 1 from t";
-        self.query(sql, "C INSERT 0 1, Z I", u8::from(scope != "local")).await;
+        self.query(ADD, "C INSERT 0 1, Z I", u8::from(scope != "local")).await;
     }
 }
 
@@ -242,29 +257,41 @@ async fn transaction_and_session_scopes(cluster: &Fixture) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_scope_is_set_per_transaction_session_or_database() {
+async fn the_scope_is_set_per_transaction_session_role_or_database() {
     let cluster = cluster().await;
     cluster.run(async || transaction_and_session_scopes(&cluster).await).await;
 
     let server = cluster.write_endpoint();
-    let alter = format!("alter database {} set synapsedb.commit_scope = 'all'", server.database);
-    cluster.node(1).agent_server().sql(&alter).await;
-    let show = "select current_setting('synapsedb.commit_scope', true)";
-    for node in cluster.nodes() {
-        // The sessions that the fixture keeps open have the old default.
-        let is_set = async || match node.session().await.rows(show).await {
-            Ok(rows) if rows == ["all"] => Ok(()),
-            other => Err(format!("{other:?}")),
-        };
-        eventually("the setting is replicated", NOTICED, is_set).await;
+    let grant = "grant set on parameter synapsedb.commit_scope to public";
+    cluster.node(2).agent_server().sql(grant).await;
+    // The change is made on another node than the one whose router looks up the role.
+    let mut admin = Client::login(&cluster, &cluster.read_endpoint(), &ON_NODE_2).await;
+    for scope in ["majority", "local", "all"] {
+        let alter = format!("alter role current_user set synapsedb.commit_scope = '{scope}'");
+        eventually("the change reaches all nodes without a warning", NOTICED, async || {
+            let lines = admin.wire.query(&alter).await;
+            if lines == ["C ALTER ROLE", "Z I"] { Ok(()) } else { Err(format!("{lines:?}")) }
+        })
+        .await;
+        let mut client = Client::login(&cluster, &server, &[]).await;
+        client
+            .query("show synapsedb.commit_scope", &format!("D {scope}, C SELECT 1, Z I"), 0)
+            .await;
     }
-    let routed = async || {
-        let (mut wire, _) = Wire::login(&server, &[]).await;
-        let lines = wire.query(show).await;
-        if lines.contains(&"D all".to_owned()) { Ok(()) } else { Err(format!("{lines:?}")) }
-    };
-    eventually("new sessions have the database's scope", NOTICED, routed).await;
     cluster.run(async || Client::login(&cluster, &server, &[]).await.has_scope("all").await).await;
+
+    let alter = format!(
+        "alter role current_user reset all; alter database {} set synapsedb.commit_scope = majority",
+        server.database
+    );
+    eventually("the change reaches all nodes without a warning", NOTICED, async || {
+        let lines = admin.wire.query(&alter).await;
+        if lines.len() == 3 { Ok(()) } else { Err(format!("{lines:?}")) }
+    })
+    .await;
+    let has_scope =
+        async || Client::login(&cluster, &server, &[]).await.has_scope("majority").await;
+    cluster.run(has_scope).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -306,6 +333,131 @@ async fn refused_commits(cluster: &Fixture) {
     let mut client = Client::login(cluster, &server, &MAJORITY).await;
     let response = client.query("create temp table u ()", "E 0A000, Z I", 0).await;
     assert!(response.contains("is not replicated"), "{response}");
+}
+
+const ADD: &str = "insert into t select coalesce(max(id), 0) + 1 from t";
+const COMPUTED: &str = "select set_config('synapsedb.commit_' || 'scope', 'all', true)";
+const ROUTINES: &str = "create function add_next() returns int language sql as
+        'insert into t select coalesce(max(id), 0) + 1 from t returning 1';
+    create function add_globally() returns int language plpgsql as
+        $$ begin set local synapsedb.commit_scope = 'all'; return add_next(); end $$;
+    create procedure transfer() language plpgsql as $$ begin perform add_globally(); end $$;
+    create procedure transfer_twice() language plpgsql as $$ begin call transfer(); commit; call transfer(); end $$;
+    create procedure archive() language plpgsql as $$ begin perform add_next(); commit; end $$;
+    create function add_by_name(name text) returns int language plpgsql as
+        $$ begin perform set_config(name || '_scope', 'all', true); return add_next(); end $$";
+
+/// The scope is set by a computed name, or by a routine that the routers have not seen being created.
+async fn hidden_setters(cluster: &Fixture, server: &Server, startup: &[(&str, &str)]) {
+    let by_name = "select add_by_name('synapsedb.commit')";
+    let by_query = |texts: &[&str]| {
+        x(texts.iter().map(|text| raw(b'Q', format!("{text}\0").as_bytes())).collect::<Vec<_>>())
+    };
+    let steps: [&dyn Fn() -> Step; 9] = [
+        &|| q(&format!("{COMPUTED}; {ADD}")),
+        &|| q(&format!("begin; {COMPUTED}; {ADD}; commit")),
+        &|| x(batch(&[COMPUTED, ADD])),
+        &|| q(by_name),
+        &|| x(batch(&[by_name])),
+        &|| by_query(&["begin", by_name, "commit"]),
+        &|| q("begin; select add_globally(); commit"),
+        &|| q("call transfer()"),
+        &|| x(batch(&["call transfer()"])),
+    ];
+    for is_pinned in [false, true] {
+        for step in steps {
+            let mut client = Client::login(cluster, server, startup).await;
+            if is_pinned {
+                client.query("prepare pin as select", "C PREPARE, Z I", 0).await;
+            }
+            client.votes_or_retries(step).await;
+        }
+    }
+    let mut client = Client::login(cluster, server, startup).await;
+    client.query("call transfer_twice()", "E 0A000, Z I", 0).await;
+    client.expect(x(batch(&["call transfer_twice()"])), "1, 2, E 0A000, Z I", 0).await;
+    client.query("select add_globally(); commit; select 1", "E 0A000, Z I", 0).await;
+    // Requests in scope local are not affected.
+    client.query("call archive()", "C CALL, Z I", 0).await;
+    client.expect(x(batch(&["call archive()"])), "1, 2, C CALL, Z I", 0).await;
+    client.query("select add_next()", "D 1, C SELECT 1, Z I", 0).await;
+    client.query("insert into t values (1)", "E 23505, Z I", 0).await;
+    client.query("insert into child values (1, -1)", "E 23503, Z I", 0).await;
+    client.query("select count(*) from t", "D 21, C SELECT 1, Z I", 0).await;
+    client.query("delete from t", "C DELETE 21, Z I", 0).await;
+    transactions::barrier(cluster).await.unwrap();
+}
+
+async fn held_cursors(cluster: &Fixture) {
+    let server = cluster.write_endpoint();
+    let mut client = Client::login(cluster, &server, &MAJORITY).await;
+    let writing = "declare c cursor with hold for select add_next()";
+    client.query(writing, "E 0A000, Z I", 0).await;
+    client.expect(x(batch(&[writing])), "1, 2, C DECLARE CURSOR, E 0A000, Z I", 0).await;
+    for (sql, expected) in [
+        (format!("begin; {writing}; commit"), "C DECLARE CURSOR"),
+        (format!("begin; {writing}; commit and chain"), "C DECLARE CURSOR"),
+        (format!("begin; savepoint s; {writing}; commit"), "C SAVEPOINT, C DECLARE CURSOR"),
+    ] {
+        client.query(&sql, &format!("C BEGIN, {expected}, E 0A000, Z I"), 0).await;
+    }
+    let reading = "declare c cursor with hold for select quote_ident('a'), count(*) from t";
+    client.query(reading, "C DECLARE CURSOR, Z I", 0).await;
+    client.query("fetch c", "D a|0, C FETCH 1, Z I", 0).await;
+
+    let mut unaware = Client::login(cluster, &server, &[]).await;
+    let expected = "D all, C SELECT 1, C DECLARE CURSOR, Z T";
+    unaware.query("begin", "C BEGIN, Z T", 0).await;
+    unaware.query(&format!("{COMPUTED}; {writing}"), expected, 0).await;
+    unaware.query("commit", "E 0A000, Z I", 0).await;
+    unaware.query("select count(*) from t", "D 0, C SELECT 1, Z I", 0).await;
+}
+
+/// Sets the scope in the configuration of node 2, or removes it.
+async fn configure(cluster: &Fixture, value: &str) {
+    let admin = cluster.node(2).agent_server().session().await;
+    // Before PostgreSQL 17, ALTER SYSTEM requires the parameter to be defined in the session.
+    admin.rows("set synapsedb.commit_scope = local").await.unwrap();
+    admin.rows(&format!("alter system set synapsedb.commit_scope = '{value}'")).await.unwrap();
+    admin.rows("select pg_reload_conf()").await.unwrap();
+    // The postmaster has signaled all backends before it starts one with the new value.
+    eventually("the configuration is reloaded", NOTICED, async || {
+        let show = "select current_setting('synapsedb.commit_scope', true)";
+        match cluster.node(2).session().await.rows(show).await {
+            Ok(rows) if rows == [value] => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+}
+
+async fn reloaded_scope(cluster: &Fixture) {
+    configure(cluster, "").await;
+    let mut clients = Vec::new();
+    for _ in 0..4 {
+        let mut client = Client::login(cluster, &cluster.read_endpoint(), &ON_NODE_2).await;
+        // Keeps a server connection from before the reload.
+        client.query("prepare pin as select", "C PREPARE, Z I", 0).await;
+        clients.push(client);
+    }
+    configure(cluster, "all").await;
+    clients[0].votes_or_retries(|| q(ADD)).await;
+    clients[1].votes_or_retries(|| x(batch(&[ADD]))).await;
+    clients[2].votes_or_retries(|| q(&format!("begin; {ADD}; commit"))).await;
+    clients[3].query("call archive()", "E 0A000, Z I", 0).await;
+    clients[3].query("select count(*) from t", "D 3, C SELECT 1, Z I", 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scope_that_the_router_cannot_see_takes_a_vote_or_fails() {
+    let cluster = cluster().await;
+    cluster.node(1).sql(ROUTINES).await;
+    transactions::barrier(&cluster).await.unwrap();
+    let (write, read) = (cluster.write_endpoint(), cluster.read_endpoint());
+    cluster.run(async || hidden_setters(&cluster, &write, &[]).await).await;
+    cluster.run(async || hidden_setters(&cluster, &read, &ON_NODE_2).await).await;
+    cluster.run(async || held_cursors(&cluster).await).await;
+    cluster.run(async || reloaded_scope(&cluster).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -62,6 +62,7 @@ struct Words<'a> {
     previous: &'a [u8],
     concurrently: bool,
     from_client: bool,
+    with_hold: bool,
     body_may_commit: bool,
     /// The tokens are inside BEGIN ATOMIC, where a semicolon does not end the statement.
     in_body: bool,
@@ -164,6 +165,7 @@ impl<'a> Words<'a> {
                 self.in_body = !is_any(self.previous, &[";", "atomic"]);
             }
             self.concurrently |= is_any(piece, &["concurrently"]);
+            self.with_hold |= is_any(self.previous, &["with"]) && is_any(piece, &["hold"]);
             self.from_client |=
                 is_any(self.previous, &["from"]) && is_any(piece, &["stdin", "stdout"]);
         } else if self.is(0, &["do"]) {
@@ -212,6 +214,8 @@ impl<'a> Words<'a> {
         match self.commits() {
             Commits::AtEnd => CommitPoint::AtEnd,
             Commits::Internally if self.is(0, &["do", "call"]) => CommitPoint::Routine,
+            // The commit runs the cursor's query.
+            Commits::Internally if self.is(0, &["declare"]) && self.with_hold => CommitPoint::AtEnd,
             Commits::Nothing | Commits::Internally | Commits::Explicitly => CommitPoint::None,
         }
     }
@@ -303,6 +307,8 @@ mod tests {
             ("set a = b; delete from t", AtEnd, None),
             ("create function f() returns int begin atomic select 1; end", AtEnd, None),
             ("create procedure p() begin atomic end; commit", last(39, false), last(39, true)),
+            ("declare c cursor with hold for select f()", AtEnd, None),
+            ("declare c cursor for select f()", None, None),
             ("call p()", Routine, None),
             ("begin; delete from t", None, None),
             ("begin; delete from t; rollback", None, None),

@@ -441,8 +441,8 @@ pub fn mentions_commit_scope(text: &[u8]) -> bool {
     contains(text, b"commit_scope")
 }
 
-/// Whether a part stands in a text.
-fn contains(text: &[u8], part: &[u8]) -> bool {
+/// Whether `text` contains `part`, ignoring ASCII case.
+pub fn contains(text: &[u8], part: &[u8]) -> bool {
     text.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part))
 }
 

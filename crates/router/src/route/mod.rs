@@ -24,6 +24,7 @@ pub(crate) mod catch_up;
 pub(crate) mod choose;
 pub(crate) mod cluster;
 pub(crate) mod connect;
+pub(crate) mod default_scopes;
 pub(crate) mod permit;
 pub(crate) mod positions;
 pub(crate) mod token;

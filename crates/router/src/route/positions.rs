@@ -92,7 +92,7 @@ async fn ask_all(routes: &Routes) -> Positions {
 }
 
 /// Why it is of no use to ask a member.
-fn away(cluster: &Cluster, node: NodeId) -> Option<PollError> {
+pub(super) fn away(cluster: &Cluster, node: NodeId) -> Option<PollError> {
     if node == cluster.own {
         return None;
     }

@@ -2,14 +2,19 @@
 //!
 //! The server session stores the value, so SET LOCAL, savepoints, RESET and role defaults behave as for any parameter.
 //! The router only tracks whether the value *may* be global. If so, it reads the value with a *probe* before each
-//! commit (see `upstream::interception`). The markers fail if the router has missed a change.
+//! commit (see `upstream::interception`). Every other commit is preceded by the scope guard, which fails if the router
+//! has missed a change (see `marker_sql`), or its request is preceded by an inspection (see `upstream::inspection`).
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::two_phase::Scope;
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
+use synapsedb_pg::wire::startup;
 
 use super::Session;
 use super::router_settings::SettingError;
+use super::scope_setters::ScopeSetters;
+use crate::route::default_scopes;
 use crate::servers::connection::{self, Connection};
 use crate::servers::settings::{COMMIT_SCOPE, is_local_scope};
 use crate::wire::messages::{self, error_field};
@@ -18,7 +23,7 @@ pub(super) const USE_LOCAL: &str =
     "Run SET LOCAL synapsedb.commit_scope = 'local' first to commit without a vote.";
 pub(super) const USE_LOCAL_SESSION: &str =
     "Run SET synapsedb.commit_scope = 'local' by itself first to commit without a vote.";
-/// The invalid boolean with which the markers fail.
+/// The invalid boolean with which the scope guard fails.
 const MISSED: &str = "\"synapsedb.commit_scope is not local\"";
 
 /// Parses a value of `synapsedb.commit_scope`; `None` is `local`.
@@ -43,7 +48,28 @@ pub(super) enum Probe {
     Global {
         value: String,
         has_written: bool,
+        /// The commit will run the query of a WITH HOLD cursor, which may write.
+        holds_cursor: bool,
     },
+}
+
+/// The progress of the inspection that precedes the client's next message.
+#[derive(Debug, Default)]
+pub(super) enum Inspection {
+    #[default]
+    NotStarted,
+    ReadsVersion,
+    ReadsSetters {
+        version: String,
+    },
+    Done(ScopeSetters),
+}
+
+impl Inspection {
+    /// Whether the message, which has this text, was found to reach a routine that sets the scope.
+    pub(super) fn finds_setter_in(&self, text: &[u8]) -> bool {
+        matches!(self, Self::Done(setters) if setters.are_reached_by(text))
+    }
 }
 
 /// An intercepted statement that ends a write transaction in a global scope. It is the first message of the input.
@@ -62,6 +88,15 @@ pub(super) struct ScopeState {
     is_global: bool,
     /// RESET selects a scope other than `local`.
     pub(super) resets_to_global: bool,
+    /// An inspection could not rule out a global scope for the current transaction.
+    pub(super) is_suspect: bool,
+    /// The router has made the transaction read-only for its commit.
+    pub(super) is_read_only: bool,
+    /// The transaction may change the scope of a role or a database.
+    pub(super) changes_default: bool,
+    pub(super) inspection: Inspection,
+    /// The result of the inspection's last query.
+    pub(super) row: String,
     is_probing: bool,
     /// The result of the probe that precedes the client's next message.
     pub(super) probe: Option<Probe>,
@@ -87,6 +122,26 @@ impl ScopeState {
         Self { is_global: true, ..Self::of(server) }
     }
 
+    /// Records a statement of the client.
+    pub(super) fn note_text(&mut self, text: &[u8], seen: Flags) {
+        // These are the traits of ALTER ROLE, ALTER DATABASE and DO.
+        self.changes_default |= seen.has(Flags::SETS_UNNAMED)
+            && seen.has(Flags::UTILITY)
+            && contains(text, b"alter")
+            && (mentions_commit_scope(text) || contains(text, b"reset") && contains(text, b"all"));
+    }
+
+    /// Discards the results that applied to the client message that has just been handled.
+    pub(super) fn message_done(&mut self) {
+        (self.probe, self.inspection) = (None, Inspection::NotStarted);
+    }
+
+    /// The last outstanding ReadyForQuery has arrived.
+    pub(super) fn responded(&mut self, status: u8) {
+        self.is_read_only = false;
+        self.is_suspect &= status != b'I';
+    }
+
     pub(super) fn start_probe(&mut self) {
         (self.is_probing, self.probe) = (true, None);
     }
@@ -98,9 +153,13 @@ impl ScopeState {
     /// Takes the DataRow of a hidden statement. The probe's row is the last.
     pub(super) fn note_row(&mut self, body: &[u8]) {
         let row = connection::row(&Bytes::copy_from_slice(body)).unwrap_or_default();
-        let [value, Some(has_written)] = &row[..] else { return };
+        if let [Some(value)] = &row[..] {
+            self.row.clone_from(value);
+        }
+        let [value, Some(has_written), Some(holds_cursor)] = &row[..] else { return };
+        let (has_written, holds_cursor) = (has_written == "t", holds_cursor == "t");
         self.probe = Some(match value.clone().filter(|value| !is_local_scope(value)) {
-            Some(value) => Probe::Global { value, has_written: has_written == "t" },
+            Some(value) => Probe::Global { value, has_written, holds_cursor },
             None => Probe::Local,
         });
     }
@@ -121,7 +180,8 @@ impl ScopeState {
 impl Session {
     /// Whether a commit on the current server connection may have a scope other than `local`.
     pub(super) fn may_be_global(&self) -> bool {
-        (self.traits.has(Flags::SETS_SCOPE) || self.may_stay_global())
+        let is_suspect = self.scope.is_suspect || self.has_hidden_scope;
+        (is_suspect || self.traits.has(Flags::SETS_SCOPE) || self.may_stay_global())
             && !self.entry.route.get().guarded
     }
 
@@ -129,6 +189,25 @@ impl Session {
     pub(super) fn may_stay_global(&self) -> bool {
         let may_change = self.scope.resets_to_global || self.traits.has(Flags::SETS_SCOPE);
         self.scope.is_global || may_change && self.traits.has(Flags::MAY_SET)
+    }
+
+    /// If the transaction that has ended on `origin` may have changed the scope of a role or a database, waits until
+    /// the change applies to logins on every node.
+    pub(super) async fn await_default_scope(&mut self, origin: NodeId) {
+        let cluster = &self.worker.routes.cluster;
+        if !std::mem::take(&mut self.scope.changes_default) || cluster.replication.is_none() {
+            return;
+        }
+        let mut out = BytesMut::new();
+        for node in default_scopes::wait_for_members(cluster, origin).await {
+            let message = format!(
+                "the defaults of synapsedb.commit_scope have not been replicated to node {node} yet"
+            );
+            let detail = "Sessions that start through that node can still get the previous scope.";
+            let hint = "Check the replication lag with `synapsedb status`.";
+            startup::notice(&mut out, "WARNING", "01000", &message, Some(detail), Some(hint));
+        }
+        self.unsent.extend_from_slice(&out);
     }
 
     /// Whether nothing in progress can commit, because the router has not passed on the commit.
@@ -139,18 +218,50 @@ impl Session {
 }
 
 /// The error that replaces a server's ErrorResponse whose real cause is the commit scope.
-pub(super) fn explain(session: &Session, body: &[u8]) -> Option<Bytes> {
+pub(super) fn explain(session: &mut Session, server: &Connection, body: &[u8]) -> Option<Bytes> {
     let is_hidden = session.wrapper.is_hidden_for_scope() || session.marking.is_hidden_block();
     let (message, hint) = match error_field(body, b'C')? {
         "2D000" if is_hidden => (
             "a procedure or DO block cannot end a transaction unless synapsedb.commit_scope is \"local\"",
             USE_LOCAL_SESSION,
         ),
-        "22P02" if error_field(body, b'M')?.contains(MISSED) => (
-            "cannot commit because synapsedb.commit_scope was changed in a way that the router cannot detect",
-            "Set the scope with SET or SET LOCAL in a statement of the client.",
+        "25006" if session.scope.is_read_only => (
+            "the query of a WITH HOLD cursor cannot write unless synapsedb.commit_scope is \"local\"",
+            USE_LOCAL,
         ),
+        "22P02" if error_field(body, b'M')?.contains(MISSED) => {
+            session.has_hidden_scope = true;
+            // After a reload of the server's configuration, only new connections know their initial scope.
+            session.account.pool(&session.worker.servers, &server.cancel.address).renew();
+            (
+                "cannot commit because synapsedb.commit_scope was changed in a way that the router cannot detect",
+                "Retry the transaction in this session, or set the scope with SET or SET LOCAL.",
+            )
+        }
         _ => return None,
     };
     Some(messages::error("0A000", message, Some("The transaction was rolled back."), Some(hint)))
+}
+
+#[cfg(test)]
+mod tests {
+    use synapsedb_pg::sql::traits::Traits;
+
+    use super::*;
+
+    #[test]
+    fn changes_of_default_scopes_are_recognized() {
+        for (text, changes) in [
+            ("ALTER ROLE app SET synapsedb.commit_scope = 'all'", true),
+            ("alter database d reset synapsedb.commit_scope", true),
+            ("alter user app in database d reset all", true),
+            ("alter role app set work_mem = '1MB'", false),
+            ("alter table t add commit_scope text", false),
+            ("set synapsedb.commit_scope = 'all'", false),
+        ] {
+            let mut scope = ScopeState::default();
+            scope.note_text(text.as_bytes(), Traits::of(text.as_bytes()).flags);
+            assert_eq!(scope.changes_default, changes, "{text}");
+        }
+    }
 }

@@ -12,6 +12,7 @@ use synapsedb_pg::sql::reads::Names;
 use synapsedb_pg::sql::statement;
 use synapsedb_pg::sql::traits::Flags;
 
+use super::scope_setters::ScopeSetterCache;
 use super::worker::Worker;
 use crate::servers::connection::Connection;
 
@@ -38,6 +39,7 @@ pub(super) struct SetterCache {
     known: RefCell<Option<Rc<SetterSnapshot>>>,
     /// When a server was asked last, if it has not answered since.
     asked: Cell<Option<Instant>>,
+    scope: ScopeSetterCache,
 }
 
 /// The functions that change settings, as of one point in time.
@@ -144,6 +146,11 @@ impl CustomSettings {
         let calls =
             names.is_some_and(|names| names.writing_in(&String::from_utf8_lossy(text)).is_some());
         if calls { Flags::SETS_SCOPE } else { Flags::default() }
+    }
+
+    /// The routines that set the commit scope. Unlike the other setters, they are validated before each use.
+    pub(super) fn scope_setters(&self) -> &ScopeSetterCache {
+        &self.setters.scope
     }
 
     /// Whether the database may have functions that change settings.

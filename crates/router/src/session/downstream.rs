@@ -302,14 +302,15 @@ fn failed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Action
     }
     let hidden = server.expected.is_hidden();
     server.expected.failed();
-    if hidden && messages::error_field(body, b'C') == Some("25P02") {
+    let is_own = hidden || session.wrapper.is_ending();
+    if is_own && messages::error_field(body, b'C') == Some("25P02") {
         // The transaction had failed before: its COMMIT will say so.
         return Action::Drop;
     }
     // A COMMIT in front of which a marker fails is answered with that error, not with a ROLLBACK behind it.
     session.hides_next_tag = hidden && !session.wrapper.is_ending();
     if let Some(error) =
-        deadlock(session, server, body).or_else(|| commit_scope::explain(session, body))
+        deadlock(session, server, body).or_else(|| commit_scope::explain(session, server, body))
     {
         return Action::Replace(error);
     }

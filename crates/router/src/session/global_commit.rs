@@ -69,7 +69,9 @@ impl Session {
         let lost = match result {
             Ok(None) => {
                 downstream::inject(self, attempt.server, &attempt.responses.notices);
-                self.scope.probe = Some(Probe::Local);
+                let probe = self.scope.probe.replace(Probe::Local);
+                self.scope.is_read_only =
+                    matches!(probe, Some(Probe::Global { holds_cursor: true, .. }));
                 self.inbox.set_fresh(true);
                 None
             }
@@ -128,9 +130,8 @@ impl Session {
         &self,
         attempt: &mut Attempt<'_>,
     ) -> Result<(Arc<dyn TransactionService>, CommitRequest), NotPrepared> {
-        let value = match &self.scope.probe {
-            Some(Probe::Global { value, .. }) => value.as_str(),
-            Some(Probe::Local | Probe::Failed) | None => "",
+        let Some(Probe::Global { value, has_written, holds_cursor }) = &self.scope.probe else {
+            return Err(NotPrepared::NoVote);
         };
         let scope = parse_scope(value).map_err(|why| failed("22023", &why.to_string(), None))?;
         let scope = scope.ok_or(NotPrepared::NoVote)?;
@@ -140,6 +141,9 @@ impl Session {
             );
             let hint = "Run SET LOCAL synapsedb.commit_scope = 'local' in the transaction.";
             return Err(failed("0A000", &message, Some(hint)));
+        }
+        if !has_written {
+            return Err(attempt.without_vote(*holds_cursor, value).await);
         }
         let (cluster, database) = (&self.worker.routes.cluster, &self.account.database);
         let (origin, pid) = (attempt.server.node(), attempt.server.cancel.pid());
@@ -164,7 +168,9 @@ impl Session {
         announced.map_err(|failure| NotPrepared::Failed(encode(&failure)))?;
         let gid = Gid::new(now(), origin, self.worker.markers.next(), database);
         let gid = gid.ok_or_else(not_replicated)?;
-        attempt.register(&gid).await?;
+        if !attempt.register(&gid).await? {
+            return Err(attempt.without_vote(*holds_cursor, value).await);
+        }
         attempt.prepare(&gid, value).await.inspect_err(|why| {
             if matches!(why, NotPrepared::Lost(_)) || attempt.is_prepared() {
                 service.abort(&gid);
@@ -185,7 +191,8 @@ impl Session {
             self.traits = self.traits.with(Flags::WRITES);
             self.token_report.note_write(true);
         }
-        (self.scope.probe, self.scope.has_responded) = (None, true);
+        self.scope.message_done();
+        self.scope.has_responded = true;
         self.scope.is_skipping = error.is_some() && !is_complete;
         let mut messages = responses.notices;
         match error {
@@ -235,15 +242,41 @@ impl Session {
 }
 
 impl Attempt<'_> {
-    /// Registers the transaction as a global one, if it needs a vote.
-    async fn register(&mut self, gid: &Gid) -> Result<(), NotPrepared> {
+    /// Registers the transaction as a global one, if it needs a vote. Returns whether it does.
+    async fn register(&mut self, gid: &Gid) -> Result<bool, NotPrepared> {
         let sql = include_str!("prepare_global.sql").replace("$1", &literal(gid));
         if let Some(error) =
             self.server.run_hidden(&[&sql], Ending::Flush, &mut self.responses).await?
         {
             return Err(unchanged(&error));
         }
-        if self.column(0) == "f" { Err(NotPrepared::NoVote) } else { Ok(()) }
+        Ok(self.column(0) != "f")
+    }
+
+    /// Lets a transaction that needs no vote commit as usual, provided that the commit itself cannot write.
+    async fn without_vote(&mut self, holds_cursor: bool, scope: &str) -> NotPrepared {
+        if !holds_cursor {
+            return NotPrepared::NoVote;
+        }
+        let refuse = |how: &str| {
+            let message = format!(
+                "cannot commit a WITH HOLD cursor {how} while synapsedb.commit_scope is \"{scope}\""
+            );
+            failed("0A000", &message, Some(USE_LOCAL))
+        };
+        if self.commit.traits.has(Flags::BEGIN) {
+            // The next transaction would inherit the read-only mode.
+            return refuse("by COMMIT AND CHAIN");
+        }
+        let sql = include_str!("read_only_commit.sql");
+        match self.server.run_hidden(&[sql], Ending::Flush, &mut self.responses).await {
+            Ok(None) => NotPrepared::NoVote,
+            Ok(Some(error)) if error_field(&error, b'C') == Some("25001") => {
+                refuse("with an unreleased savepoint")
+            }
+            Ok(Some(error)) => unchanged(&error),
+            Err(error) => NotPrepared::Lost(error),
+        }
     }
 
     async fn prepare(&mut self, gid: &Gid, scope: &str) -> Result<(), NotPrepared> {

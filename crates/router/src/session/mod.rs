@@ -14,6 +14,7 @@ pub(crate) mod handover;
 mod input_buffer;
 mod listen;
 mod local_response;
+mod marker_sql;
 mod outcome;
 mod pacing;
 mod parameters;
@@ -24,6 +25,7 @@ mod prepared_transaction;
 mod relay;
 mod retry;
 mod router_settings;
+mod scope_setters;
 mod split;
 pub(crate) mod startup_settings;
 mod statement_pooling;
@@ -107,6 +109,8 @@ pub(crate) struct Session {
     wrapper: Wrapper,
     warnings: CommitWarnings,
     scope: ScopeState,
+    /// The scope guard has rejected a commit, so all further commits are intercepted.
+    has_hidden_scope: bool,
     /// Something was said on the lent connection since the last look at what it has left there.
     active: bool,
     /// What the statements since then may have done.
@@ -198,6 +202,7 @@ impl Session {
             wrapper: Wrapper::default(),
             warnings: CommitWarnings::default(),
             scope: ScopeState::default(),
+            has_hidden_scope: false,
             active: false,
             traits: Flags::default(),
             hides_next_tag: false,
@@ -505,7 +510,8 @@ impl Session {
     fn custom_names(&self, server: &Connection) -> BTreeSet<String> {
         let of_two = |name: &&String| name.contains('.');
         let known = self.wanted.keys().chain(server.applied.keys()).filter(of_two);
-        let scope = self.traits.has(Flags::SETS_SCOPE).then(|| COMMIT_SCOPE.to_owned());
+        let may_set_scope = self.traits.has(Flags::SETS_SCOPE.with(Flags::SETS_UNNAMED));
+        let scope = may_set_scope.then(|| COMMIT_SCOPE.to_owned());
         self.custom.names().iter().chain(known).cloned().chain(scope).collect()
     }
 
@@ -539,6 +545,7 @@ impl Session {
         if is_last {
             self.prepared.clear_used();
             self.marking.responded(status, self.inbox.is_batch_open());
+            self.scope.responded(status);
         }
         self.prepared.settle();
         self.requests.responded(&self.worker.markers, &mut self.unsent);
@@ -557,6 +564,7 @@ impl Session {
 
     /// A statement's text passes.
     fn note_text(&mut self, text: &[u8], seen: Flags) {
+        self.scope.note_text(text, seen);
         let seen = seen.with(self.custom.note_calls(&self.worker, text));
         self.traits = self.traits.with(seen);
         self.parse_state.note_change(&self.worker.statements, text, seen);

@@ -14,6 +14,7 @@ use synapsedb_core::outcome::{CommitStatus, Id};
 use synapsedb_pg::sql::traits::Flags;
 
 use super::connection_loss::LostConnection;
+use super::marker_sql::{ENDPOINT_MARKER, GUARD, OUTCOME_MARKER};
 use super::statements::{Statement, StatementInfo, Statements};
 use super::worker::Worker;
 use crate::config::Consistency;
@@ -38,6 +39,7 @@ pub(super) struct Markers {
     count: Cell<u64>,
     statement: OnceCell<Rc<Statement>>,
     endpoint_statement: OnceCell<Rc<Statement>>,
+    guard_statement: OnceCell<Rc<Statement>>,
     /// Whether outcome markers are written. Endpoint markers always are.
     pub(super) resolves: bool,
     /// Room for what is under way.
@@ -56,12 +58,27 @@ impl Markers {
             .map(|(replication, local)| (local.control.database.clone(), Arc::clone(replication)));
         let (count, statement, spare) = (Cell::new(0), OnceCell::new(), RefCell::default());
         let (own, life, endpoint_statement) = (cluster.own, rand::random(), OnceCell::new());
-        Self { own, life, count, statement, endpoint_statement, resolves, spare, written }
+        let guard_statement = OnceCell::new();
+        Self {
+            own,
+            life,
+            count,
+            statement,
+            endpoint_statement,
+            guard_statement,
+            resolves,
+            spare,
+            written,
+        }
     }
 
     /// Whether markers are written in this database.
     pub(super) fn may_mark(&self, database: &str) -> bool {
         self.rules(database).is_some_and(ReplicationService::may_write_markers)
+    }
+
+    pub(super) fn is_replicated(&self, database: &str) -> bool {
+        self.rules(database).is_some()
     }
 
     /// Whether any query in this database may write.
@@ -105,7 +122,7 @@ impl Markers {
         let made = self.statement.get_or_init(|| {
             // Two parameters, of types text and boolean.
             let types = b"\0\0\x02\0\0\0\x19\0\0\0\x10";
-            let body = [include_str!("outcome_marker.sql").as_bytes(), types].concat();
+            let body = [OUTCOME_MARKER.as_bytes(), types].concat();
             statements.of_one(&body, StatementInfo::default())
         });
         Rc::clone(made)
@@ -113,12 +130,23 @@ impl Markers {
 
     /// The statement that writes the endpoint marker alone.
     pub(super) fn endpoint_statement(&self, statements: &Statements) -> Rc<Statement> {
-        let body = concat!(include_str!("endpoint_marker.sql"), "\0\0\0").as_bytes();
-        Rc::clone(
-            self.endpoint_statement
-                .get_or_init(|| statements.of_one(body, StatementInfo::default())),
-        )
+        without_parameters(&self.endpoint_statement, ENDPOINT_MARKER, statements)
     }
+
+    /// The statement that only checks the commit scope.
+    pub(super) fn guard_statement(&self, statements: &Statements) -> Rc<Statement> {
+        without_parameters(&self.guard_statement, GUARD, statements)
+    }
+}
+
+fn without_parameters(
+    cached: &OnceCell<Rc<Statement>>,
+    sql: &str,
+    statements: &Statements,
+) -> Rc<Statement> {
+    let create =
+        || statements.of_one(&[sql.as_bytes(), &[0; 3]].concat(), StatementInfo::default());
+    Rc::clone(cached.get_or_init(create))
 }
 
 /// The kind of request that carries an outcome marker.

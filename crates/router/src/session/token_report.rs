@@ -1,5 +1,6 @@
 //! Reports the consistency token after each write to clients that request it. The token is sent as the ParameterStatus
-//! `synapsedb.token` before the write's ReadyForQuery, which is withheld until the token is known.
+//! `synapsedb.token` before the write's ReadyForQuery, which is withheld until the token is known. The same
+//! mechanism delays the end of a transaction that changes the default commit scope.
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::version::VersionVector;
@@ -51,8 +52,8 @@ impl TokenReport {
 
     /// Tells the client its token, and that the server is ready.
     pub(super) fn send(&mut self, token: &VersionVector, out: &mut Vec<u8>) {
-        if !self.kept_ready {
-            return;
+        if !self.kept_ready || !self.is_enabled {
+            return self.release_ready(out);
         }
         let text = token::to_text(token);
         let mut message = bytes::BytesMut::new();
@@ -75,9 +76,9 @@ impl Session {
     pub(super) fn keeps_back_ready(&mut self, server: &Connection) -> bool {
         // What a function does is not known.
         let wrote = Flags::WRITES.with(Flags::CALLS);
-        self.token_report.kept_ready = self.token_report.is_enabled
+        let reports_token = self.token_report.is_enabled && self.traits.has(wrote);
+        self.token_report.kept_ready = (reports_token || self.scope.changes_default)
             && server.status == b'I'
-            && self.traits.has(wrote)
             && server.expected.is_settled()
             && !self.inbox.is_batch_open()
             && !self.ending;
@@ -118,6 +119,7 @@ impl Session {
         self.reading.has_written(server.node(), position);
         self.token_report.forget_write();
         self.traits.remove(Flags::WRITES);
+        Box::pin(self.await_default_scope(server.node())).await;
         self.token_report.send(&self.reading.token, &mut self.unsent);
     }
 }

@@ -1,7 +1,8 @@
 //! Runs an autocommit Query inside a hidden transaction block, so that the endpoint marker can precede its commit.
 //!
 //! The query string is sent unchanged. The server's last CommandComplete is withheld until the commit has succeeded,
-//! which is when the server would have sent it.
+//! which is when the server would have sent it. A block that only needs the scope guard is *pipelined*: its end is sent
+//! without waiting for the response, and fails with a hidden error if the request has failed.
 //!
 //! If the commit scope may be global, the wrapper does not commit by itself. It *resubmits* the COMMIT as the client's
 //! next request, which is then intercepted like any other.
@@ -9,17 +10,29 @@
 use synapsedb_pg::wire::backend;
 
 use super::input_buffer::InputBuffer;
+use super::marker_sql::{ENDPOINT_MARKER, GUARD};
 use crate::servers::connection::Connection;
 use crate::wire::messages::put_message;
 
-const COMMIT: &str = concat!(include_str!("endpoint_marker.sql"), ";commit");
+/// The statements that end a hidden block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum End {
+    #[default]
+    MarkAndCommit,
+    GuardAndCommit,
+    Rollback,
+}
 
 /// The hidden transaction block around the request in progress.
 #[derive(Debug, Default)]
 pub(super) struct Wrapper {
     phase: Phase,
-    /// The statement that ends the block, until it can be sent.
-    unsent_end: Option<&'static str>,
+    /// How the block ends if the request succeeds.
+    commit: End,
+    /// The end of the block does not wait for the response to the request.
+    is_pipelined: bool,
+    /// The end of the block, until it can be sent.
+    unsent_end: Option<End>,
     /// The last CommandComplete, and the ParameterStatus messages after it.
     withheld: Vec<u8>,
     /// How the request in progress continues if it leaves a transaction block open.
@@ -53,8 +66,10 @@ enum Phase {
 
 impl Wrapper {
     /// BEGIN was sent, and the client's request follows.
-    pub(super) fn start(&mut self) {
-        self.phase = Phase::Running;
+    pub(super) fn start(&mut self, marks_endpoint: bool, is_pipelined: bool) {
+        (self.phase, self.is_pipelined) = (Phase::Running, is_pipelined);
+        self.commit = if marks_endpoint { End::MarkAndCommit } else { End::GuardAndCommit };
+        self.unsent_end = is_pipelined.then_some(self.commit);
     }
 
     /// Starts a request whose commit is resubmitted.
@@ -106,11 +121,15 @@ impl Wrapper {
 
     /// Takes the server's ReadyForQuery. Returns whether the block is still open, so that the client must not see it.
     pub(super) fn continues_after(&mut self, status: u8) -> bool {
+        if std::mem::take(&mut self.is_pipelined) {
+            self.phase = Phase::Ending;
+            return true;
+        }
         if matches!(self.phase, Phase::Inactive | Phase::EndingVisibly) || status == b'I' {
             self.phase = Phase::Inactive;
             return false;
         }
-        self.unsent_end = Some(if status == b'T' { COMMIT } else { "rollback" });
+        self.unsent_end = Some(if status == b'T' { self.commit } else { End::Rollback });
         self.phase = Phase::Ending;
         true
     }
@@ -144,9 +163,41 @@ impl Wrapper {
         if let Some(query) = self.unsent_query.take_if(|_| !inbox.is_passing()) {
             inbox.push_front(query);
         }
-        if let Some(sql) = self.unsent_end.take_if(|_| !inbox.is_passing()) {
-            put_message(&mut server.unsent, b'Q', &[sql.as_bytes(), b"\0"]);
+        if let Some(end) = self.unsent_end.take_if(|_| !inbox.is_passing()) {
+            let (check, sql) = match end {
+                End::MarkAndCommit => (ENDPOINT_MARKER, ";commit"),
+                End::GuardAndCommit => (GUARD, ";commit"),
+                End::Rollback => ("", "rollback"),
+            };
+            put_message(&mut server.unsent, b'Q', &[check.as_bytes(), sql.as_bytes(), b"\0"]);
             server.unnamed = None;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pipelined_block_is_ended_once() {
+        let mut wrapper = Wrapper::default();
+        wrapper.start(false, true);
+        assert_eq!(wrapper.unsent_end.take(), Some(End::GuardAndCommit));
+        assert!(wrapper.continues_after(b'T') && wrapper.is_ending());
+        assert_eq!(wrapper.unsent_end, None);
+        assert!(!wrapper.continues_after(b'I') && !wrapper.is_active());
+    }
+
+    #[test]
+    fn a_failed_pipelined_block_is_rolled_back_after_its_end() {
+        let mut wrapper = Wrapper::default();
+        wrapper.start(false, true);
+        wrapper.unsent_end = None;
+        assert!(wrapper.continues_after(b'E'));
+        assert_eq!(wrapper.unsent_end, None);
+        assert!(wrapper.continues_after(b'E'));
+        assert_eq!(wrapper.unsent_end, Some(End::Rollback));
+        assert!(!wrapper.continues_after(b'I'));
     }
 }

@@ -5,6 +5,8 @@
 //! transaction block (see `wrapper`). A request that commits at a point where no statement can be inserted is enclosed
 //! in a bracket of two non-transactional messages. If its own connection cannot run a statement first, a second
 //! connection opens the bracket.
+//!
+//! Other transactions in the replicated database get the scope guard in place of the marker, and no bracket.
 
 use synapsedb_pg::sql::commits::{Commits, Shape};
 use synapsedb_pg::sql::traits::Flags;
@@ -15,9 +17,9 @@ use crate::config::Endpoint;
 use crate::servers::baseline::Baseline;
 use crate::servers::connection::{self, Connection};
 use crate::session::Session;
+use crate::session::marker_sql::{ENDPOINT_MARKER, GUARD};
 use crate::wire::messages::{Failure, put_message};
 
-const MARKER: &str = include_str!("../endpoint_marker.sql");
 const PREPARE_MARKER: &str = include_str!("../prepare_marker.sql");
 const OPEN_BRACKET: &str = include_str!("../bracket_open.sql");
 /// The name of the router's portal, and of its statement where that is prepared for a single use.
@@ -48,7 +50,7 @@ pub(super) struct Batch {
     pub(super) in_block: Option<bool>,
     /// The router has begun that block, to keep a routine from committing.
     pub(super) is_hidden_block: bool,
-    bound: bool,
+    pub(super) bound: bool,
     pub(super) executed: bool,
     /// The last Execute started COPY FROM STDIN, whose data has not ended.
     pub(super) copies_in: bool,
@@ -70,7 +72,10 @@ pub(super) enum Plan {
     Wait,
     /// The marker, before a statement with these traits.
     Marker(Flags),
-    Wrapper,
+    Wrapper {
+        /// The Query contains COPY FROM STDIN.
+        copies_in: bool,
+    },
     Bracket,
 }
 
@@ -122,6 +127,13 @@ impl Session {
         self.entry.route.get().to == Endpoint::Write
             && self.baseline.dedicated != Some("replication")
             && self.worker.markers.may_mark(&self.account.database)
+    }
+
+    /// Whether the commits on the current server connection get the scope guard, alone or as part of a marker.
+    pub(super) fn guards_scope(&self) -> bool {
+        !self.entry.route.get().guarded
+            && self.baseline.dedicated != Some("replication")
+            && self.worker.markers.is_replicated(&self.account.database)
     }
 
     /// Whether a statement with these traits may write.
@@ -196,7 +208,7 @@ impl Forwarder<'_, '_> {
     pub(super) fn plan_query(&mut self, text: &[u8], seen: Flags, is_opaque: bool) -> Plan {
         let writes = is_opaque || self.session.may_write(seen);
         self.session.marking.wrote |= writes;
-        if !self.session.marking.wrote || !self.session.marks_endpoint() {
+        if !self.session.marking.wrote || !self.session.guards_scope() {
             return Plan::Nothing;
         }
         let (in_block, ends) = (self.is_in_block(), is_opaque || seen.has(Flags::END));
@@ -222,13 +234,14 @@ impl Forwarder<'_, '_> {
         }
         if has_failed || is_open && shape.precedes_snapshot {
             let may_commit = commits == Commits::Explicitly || executed;
-            self.session.marking.awaits_bracket = may_commit && !self.server.is_bracketed;
+            self.session.marking.awaits_bracket =
+                may_commit && !self.server.is_bracketed && self.session.marks_endpoint();
             return if self.session.marking.awaits_bracket { Plan::Wait } else { Plan::Nothing };
         }
         match commits {
             _ if in_batch => Plan::Bracket,
             Commits::Nothing if is_open => Plan::Marker(seen),
-            Commits::AtEnd if !is_open => Plan::Wrapper,
+            Commits::AtEnd if !is_open => Plan::Wrapper { copies_in: shape.copies_in },
             Commits::Nothing | Commits::AtEnd => Plan::Nothing,
             Commits::Internally | Commits::Explicitly => Plan::Bracket,
         }
@@ -243,10 +256,13 @@ impl Forwarder<'_, '_> {
                 put_message(self.splice.output(), b'S', &[]);
                 self.server.expected.hidden_sync();
             }
-            Plan::Wrapper => {
+            Plan::Wrapper { copies_in } => {
                 self.prelude("begin");
-                self.session.wrapper.start();
+                // The commit of an endpoint transaction waits, because the write permit may expire meanwhile.
+                let marks = self.session.marks_endpoint();
+                self.session.wrapper.start(marks, !marks && !copies_in);
             }
+            Plan::Bracket if !self.session.marks_endpoint() => {}
             Plan::Bracket if self.session.inbox.is_batch_open() => self.open_bracket_in_batch(),
             Plan::Bracket if self.server.is_bracketed => {}
             Plan::Bracket => {
@@ -299,7 +315,7 @@ impl Forwarder<'_, '_> {
             }
         }
         let marking = &self.session.marking;
-        if ends_with_changes(traits) && marking.wrote && self.session.marks_endpoint() {
+        if ends_with_changes(traits) && marking.wrote && self.session.guards_scope() {
             // In a failed transaction the marker would raise an error, and the server would skip the COMMIT.
             if self.is_busy() {
                 return false;
@@ -320,7 +336,7 @@ impl Forwarder<'_, '_> {
     /// Whether a Sync commits statements that may have written; `None` until earlier requests have their responses.
     pub(super) fn sync_commits(&self) -> Option<bool> {
         let MarkerState { wrote, batch, .. } = &self.session.marking;
-        if *wrote && batch.executed && !batch.copies_in && self.session.marks_endpoint() {
+        if *wrote && batch.executed && !batch.copies_in && self.session.guards_scope() {
             return self.is_in_block().map(|in_block| !in_block);
         }
         Some(false)
@@ -334,14 +350,18 @@ impl Forwarder<'_, '_> {
         }
     }
 
-    /// Inserts the endpoint marker before the current message.
+    /// Inserts the endpoint marker, or only the scope guard, before the current message.
     pub(super) fn endpoint_marker(&mut self) {
+        let marks = self.session.marks_endpoint();
         // These sessions may drop or list the connection's prepared statements.
         if self.session.keeps_server() || self.session.traits.has(Flags::MAY_RELEASE) {
-            return self.run_once(MARKER);
+            return self.run_once(if marks { ENDPOINT_MARKER } else { GUARD });
         }
         let worker = &self.session.worker;
-        let statement = worker.markers.endpoint_statement(&worker.statements);
+        let statement = match marks {
+            true => worker.markers.endpoint_statement(&worker.statements),
+            false => worker.markers.guard_statement(&worker.statements),
+        };
         self.ensure(&statement);
         self.run(&statement.name);
     }
@@ -349,7 +369,8 @@ impl Forwarder<'_, '_> {
     /// Inserts the markers that precede a statement with these traits, which ends the transaction.
     fn mark_before(&mut self, traits: Flags) {
         self.endpoint_marker();
-        if ends_with_changes(traits) && !traits.has(Flags::COMMITS) {
+        if ends_with_changes(traits) && !traits.has(Flags::COMMITS) && self.session.marks_endpoint()
+        {
             self.run_once(PREPARE_MARKER);
         }
     }

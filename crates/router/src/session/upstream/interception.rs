@@ -38,6 +38,9 @@ impl Forwarder<'_, '_> {
         seen: Flags,
         length: usize,
     ) -> Option<Step> {
+        if let Some(step) = self.inspect_query(text, seen, length) {
+            return Some(step);
+        }
         if !self.session.may_be_global() {
             return None;
         }
@@ -98,7 +101,11 @@ impl Forwarder<'_, '_> {
             let name = second_text(self.bind_head()).unwrap_or_default();
             let named = self.session.prepared.get(name);
             let text = named.map_or(self.session.unnamed.text(), |one| statements::text(&one.body));
-            sets_scope |= self.sets_scope(text, traits);
+            let text = text.to_vec();
+            if !self.inspect_routine(&text) {
+                return false;
+            }
+            sets_scope |= self.sets_scope(&text, traits);
         }
         if sets_scope {
             self.session.traits = self.session.traits.with(Flags::SETS_SCOPE);
@@ -128,7 +135,9 @@ impl Forwarder<'_, '_> {
         }
         match self.probe() {
             None => false,
-            Some(Probe::Global { has_written: true, .. }) => {
+            Some(Probe::Global { has_written, holds_cursor, .. })
+                if has_written || holds_cursor =>
+            {
                 let in_block = self.is_in_block() == Some(true);
                 self.session.scope.commit = Some(Commit { traits, in_block });
                 false
@@ -178,17 +187,27 @@ impl Forwarder<'_, '_> {
         if self.session.scope.probe.is_some() || self.is_busy() {
             return self.session.scope.probe.clone();
         }
-        let (expected, batch) = (&self.server.expected, &self.session.marking.batch);
-        let has_failed = self.server.status == b'E' && !batch.executed && batch.in_block.is_none();
-        if has_failed || expected.is_skipping() || expected.is_copying() {
+        let expected = &self.server.expected;
+        if self.has_failed() || expected.is_skipping() || expected.is_copying() {
             return Some(Probe::Failed);
         }
         self.send_probe();
         None
     }
 
+    /// Whether the current message is in a failed transaction block.
+    pub(super) fn has_failed(&self) -> bool {
+        let batch = &self.session.marking.batch;
+        self.server.status == b'E' && !batch.executed && batch.in_block.is_none()
+    }
+
     fn send_probe(&mut self) {
-        self.run_once(PROBE);
+        self.send_probe_between(&[], &[]);
+    }
+
+    /// Sends a probe together with other hidden statements.
+    pub(super) fn send_probe_between(&mut self, before: &[&str], after: &[&str]) {
+        before.iter().chain(&[PROBE]).chain(after).for_each(|sql| self.run_once(sql));
         if self.session.inbox.is_batch_open() {
             put_message(self.splice.output(), b'H', &[]);
         } else {
@@ -239,7 +258,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// Replaces a request that cannot be intercepted with an error, unless its scope is certainly `local`.
-    fn refuse_unless_local(&mut self, may_change: bool, length: usize) -> Option<Step> {
+    pub(super) fn refuse_unless_local(&mut self, may_change: bool, length: usize) -> Option<Step> {
         // In an open batch, the probe also shows whether the server is going to skip the request.
         if !may_change || self.session.inbox.is_batch_open() {
             match self.probe() {
@@ -272,11 +291,12 @@ impl Forwarder<'_, '_> {
     fn sets_scope(&self, text: &[u8], seen: Flags) -> bool {
         let resets = || text.windows(5).any(|word| word.eq_ignore_ascii_case(b"reset"));
         seen.with(self.session.custom.scope_calls(text)).has(Flags::SETS_SCOPE)
+            || self.session.scope.inspection.finds_setter_in(text)
             || self.session.scope.resets_to_global && seen.has(Flags::MAY_SET) && resets()
     }
 
     /// The part of the current message's body that has arrived, up to `length` bytes.
-    fn head(&self, length: usize) -> &[u8] {
+    pub(super) fn head(&self, length: usize) -> &[u8] {
         let body = &self.data[self.at + HEADER_BYTES..];
         &body[..body.len().min(length)]
     }

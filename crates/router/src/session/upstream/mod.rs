@@ -2,6 +2,7 @@
 //! connection lacks, and records the responses and session state that each message will cause.
 
 mod endpoint_marker;
+mod inspection;
 mod interception;
 mod outcome_marker;
 mod prepare;
@@ -72,7 +73,7 @@ pub(super) fn take<'a>(
         }
         let Some((tag, length)) = header(&data[up.at..])? else { break };
         match up.message(tag, length)? {
-            Step::Next => up.session.scope.probe = None,
+            Step::Next => up.session.scope.message_done(),
             Step::More => break,
             Step::Terminate => {
                 terminated = true;
@@ -406,6 +407,7 @@ impl<'a> Forwarder<'a, '_> {
     /// Records the execution of a prepared statement. Returns its traits, including those of the functions it calls.
     fn note_use(&mut self, text: &[u8], traits: Flags) -> Flags {
         let session = &mut *self.session;
+        session.scope.note_text(text, traits);
         let seen = traits.with(session.custom.note_calls(&session.worker, text));
         session.traits = session.traits.with(seen);
         seen

@@ -1,0 +1,68 @@
+//! The routines that may set the commit scope, as a server has reported them for one version of its catalog.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use synapsedb_core::ids::NodeId;
+use synapsedb_pg::sql::traits::contains;
+
+/// The result of `scope_setters.sql`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ScopeSetters(Rc<str>);
+
+impl ScopeSetters {
+    /// Whether a request may call one of the routines. `text` is empty if it is unknown.
+    pub(super) fn are_reached_by(&self, text: &[u8]) -> bool {
+        let is_reached =
+            |name: &str| name == "*" || text.is_empty() || contains(text, name.as_bytes());
+        self.0.split_whitespace().any(is_reached)
+    }
+}
+
+/// The setters of one database by node, each with the result of `routines_version.sql` that preceded them.
+#[derive(Default)]
+pub(super) struct ScopeSetterCache(RefCell<BTreeMap<NodeId, (String, ScopeSetters)>>);
+
+impl ScopeSetterCache {
+    pub(super) fn get(&self, node: NodeId, version: &str) -> Option<ScopeSetters> {
+        let nodes = self.0.borrow();
+        nodes.get(&node).filter(|(known, _)| known == version).map(|(_, setters)| setters.clone())
+    }
+
+    pub(super) fn insert(&self, node: NodeId, version: String, names: &str) -> ScopeSetters {
+        let setters = ScopeSetters(names.into());
+        self.0.borrow_mut().insert(node, (version, setters.clone()));
+        setters
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::node;
+
+    #[test]
+    fn a_request_reaches_the_setters_that_it_names() {
+        for (names, text, is_reached) in [
+            ("", "call transfer()", false),
+            ("", "", false),
+            ("audit transfer", "CALL Bank.TRANSFER()", true),
+            ("audit transfer", "call archive()", false),
+            ("audit", "", true),
+            ("*", "call archive()", true),
+        ] {
+            let setters = ScopeSetters(names.into());
+            assert_eq!(setters.are_reached_by(text.as_bytes()), is_reached, "{names}: {text}");
+        }
+    }
+
+    #[test]
+    fn setters_are_valid_for_one_node_and_version() {
+        let cache = ScopeSetterCache::default();
+        cache.insert(node(1), "7:1".to_owned(), "transfer");
+        assert!(cache.get(node(1), "7:1").is_some());
+        assert!(cache.get(node(1), "7:2").is_none());
+        assert!(cache.get(node(2), "7:1").is_none());
+    }
+}
