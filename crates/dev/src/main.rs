@@ -124,6 +124,8 @@ enum Measured {
     Router(bench::router::Options),
     /// Migrations that make many tables, beside a plain server.
     Schema(bench::schema::Options),
+    /// The replication lag during `CREATE INDEX CONCURRENTLY` on a large table.
+    Index(bench::index::Options),
     /// Backups and their restore, beside `pg_basebackup`
     Backup(bench::backup::Options),
 }
@@ -224,6 +226,7 @@ fn bench(subject: Measured) -> Result<()> {
         Measured::Commit(options) => async_run(bench::commit::run(binary, options)),
         Measured::Transactions(options) => async_run(bench::transactions::run(binary, options)),
         Measured::Router(options) => async_run(bench::router::run(binary, options)),
+        Measured::Index(options) => async_run(bench::index::run(binary, options)),
         Measured::Schema(options) => async_run(bench::schema::run(binary, options)),
         Measured::Backup(options) => async_run(bench::backup::run(binary, options)),
     }

@@ -9,6 +9,7 @@ pub mod commit;
 mod cpu;
 mod durability;
 mod endurance;
+pub mod index;
 mod measure;
 pub(crate) mod pglogical;
 mod report;
