@@ -69,6 +69,10 @@ pub struct Config {
     pub foreign_key_parents_max: usize,
     /// How long an applier waits for a lock; then it tries the transaction again.
     pub lock_timeout_ms: u64,
+    /// How long a client's transaction may delay replicated DDL or a `TRUNCATE` before it is canceled; 0 for no limit.
+    pub ddl_delay_max_ms: u64,
+    /// The same for `pg_dump`.
+    pub ddl_dump_delay_max_ms: u64,
     /// How long a vote on a global transaction may make no progress.
     pub vote_timeout_ms: u64,
     /// How long a former primary delays reverting its orphans for prepared transactions; then it rolls them back.
@@ -155,6 +159,8 @@ impl Default for Config {
             row_timeout_ms: 30_000,
             foreign_key_parents_max: 10_000,
             lock_timeout_ms: 10_000,
+            ddl_delay_max_ms: 4_000,
+            ddl_dump_delay_max_ms: 3_600_000,
             vote_timeout_ms: 5_000,
             prepared_timeout_ms: 3_600_000,
             conflict_rows_max: 100_000,

@@ -41,6 +41,13 @@ pub struct Ddl {
     /// The settings that decide what it means.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<BTreeMap<String, String>>,
+    /// Further settings of the user's session. Earlier releases ignore them, and must: they would set them as a
+    /// superuser.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub session: BTreeMap<String, String>,
+    /// The index of a statement that ran with `CONCURRENTLY`, for `synapsedb.run_concurrent_ddl()`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub concurrent: Option<serde_json::Value>,
 }
 
 impl Ddl {
@@ -249,6 +256,8 @@ mod tests {
             role: "r".into(),
             search_path: "public".into(),
             settings: None,
+            session: BTreeMap::new(),
+            concurrent: None,
         }
     }
 

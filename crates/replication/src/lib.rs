@@ -45,6 +45,7 @@ use spool::Spools;
 use task::Task;
 use this_node::ThisNode;
 use this_node::activity::ActivityTracker;
+use this_node::background_ddl::BackgroundDdl;
 use this_node::clock::OwnClock;
 use this_node::disk_space::DiskSpace;
 use this_node::metrics::Metrics;
@@ -90,6 +91,7 @@ pub fn new(
         clock: OwnClock::new(&mut registry),
         space: DiskSpace::new(spools.folder()),
         activity: ActivityTracker::default(),
+        background_ddl: BackgroundDdl::default(),
         metrics: Metrics::register(&mut registry),
         boot: uuid::Uuid::new_v4(),
     });

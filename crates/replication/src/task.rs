@@ -108,6 +108,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     loops.spawn(publisher(parts.clone(), stop.clone()));
     loops.spawn(fetchers(recent.clone(), stop.clone()));
     loops.spawn(generations(recent.clone(), stop.clone()));
+    loops.spawn(pending_ddl(recent.clone(), stop.clone()));
     loops.spawn(durability::monitor::run(durability.clone(), stop.clone()));
     loops.spawn(foreign_keys::run(recent.clone(), stop.clone()));
     loops.spawn(recent::maintenance::run(recent.clone(), stop.clone()));
@@ -171,6 +172,20 @@ async fn publisher(parts: Arc<Subsystems>, stop: Shutdown) -> Result<()> {
         // After a failed fsync nobody knows what is on disk: the spool is opened anew, which finds out.
         let failed = matches!(error.downcast_ref(), Some(SpoolError::Failed { .. }));
         own = (!failed).then_some(writer);
+        timing::pause(&mut backoff, &stop).await;
+    }
+    Ok(())
+}
+
+/// Runs concurrent DDL in the background. It starts as early as the apply workers, which may wait for it.
+async fn pending_ddl(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
+    let mut backoff = timing::backoff(&recent.node.config);
+    while wait_for(&recent, &stop, ActivityTracker::is_installed).await {
+        let Some(Err(error)) = stop.run_until_cancelled(apply::pending_ddl::run(&recent)).await
+        else {
+            break;
+        };
+        tracing::info!("restarting the background DDL: {error:#}");
         timing::pause(&mut backoff, &stop).await;
     }
     Ok(())

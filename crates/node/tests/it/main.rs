@@ -16,6 +16,7 @@ mod convergence;
 mod corruption;
 mod ddl;
 mod ddl_lock;
+mod ddl_replay;
 mod deadlocks;
 mod degraded;
 mod disk;

@@ -69,7 +69,7 @@ async fn unlogged_and_temporary_tables_stay_and_commands_say_what_they_do() {
     assert!(!text.contains("NOTICE"), "{text}");
     cluster.all_show("select count(*) from marked", &["0"]).await;
     let text = psql(one.server(), "create index concurrently marked_v on marked (v)");
-    assert!(text.contains("the other nodes repeat CREATE INDEX without CONCURRENTLY"), "{text}");
+    assert!(!text.contains("NOTICE"), "{text}");
     cluster.all_show("select count(*) from pg_class where relname = 'marked_v'", &["1"]).await;
     let text = psql(one.server(), "create sequence round_and_round cycle maxvalue 3");
     assert!(text.contains("every node uses its full range"), "{text}");

@@ -1,5 +1,7 @@
 //! Prepares the local catalogs for row changes: builds the plans of tables, and executes replicated DDL.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use synapsedb_core::change::Relation;
@@ -17,6 +19,7 @@ use super::worker::{ApplyResult, ApplyWorker};
 use crate::ddl::{Ddl, PREFIX as DDL_PREFIX};
 use crate::recent::foreign_keys::{ForeignKeyRole, ForeignKeys};
 use crate::recent::keys::{LocalKeys, UniqueIndex, table_digest};
+use crate::this_node::clock::sql_time;
 use crate::this_node::tablespace;
 
 /// A column that was dropped on this node.
@@ -45,7 +48,8 @@ impl ApplyWorker<'_> {
         if by_default || sql::mentions(statement, "tablespace") {
             self.make_tablespaces().await?;
         }
-        let settings = serde_json::to_string(&ddl.settings.clone().unwrap_or_default())
+        let settings: BTreeMap<_, _> = settings.chain(&ddl.session).collect();
+        let settings = serde_json::to_string(&settings)
             .context("could not serialize the settings of a DDL statement")?;
         let run = [&ddl.role, &ddl.search_path, statement, &settings];
         let run = run.map(|text| Parameter::Text(text.as_bytes()));
@@ -54,16 +58,47 @@ impl ApplyWorker<'_> {
         // An index or a new column may take hours.
         self.session.limit_statements(0)?;
         self.session.expect_owner_code();
-        self.session.execute("ddl", &run, Purpose::Ddl(index))?;
+        match &ddl.concurrent {
+            Some(details) => self.send_concurrent_ddl(ddl, details, &run, index)?,
+            None => self.session.execute("ddl", &run, Purpose::Ddl(index))?,
+        }
         // Waited for, since what follows may depend on the catalogs as they are now.
-        if self.session.lookup("ddl_done", &[]).await?.is_none() {
+        let blockers = self.blocker_watch(index);
+        if blockers.during(self.session.lookup("ddl_done", &[])).await?.is_none() {
             return Err(self.failure().await);
+        }
+        if ddl.concurrent.is_some() {
+            self.recent.node.background_ddl.recorded.notify_one();
         }
         self.session.limit_statements(self.recent.node.config.row_timeout_ms)?;
         self.recent.catalog_changed();
         self.plans.forget_all();
         self.recent.node.metrics.applied_ddl.inc();
         Ok(())
+    }
+
+    /// Sends a concurrent statement, with what the quarantine needs if the statement fails in the background.
+    fn send_concurrent_ddl(
+        &mut self,
+        ddl: &Ddl,
+        details: &serde_json::Value,
+        run: &[Parameter<'_>],
+        index: usize,
+    ) -> Result<()> {
+        let header = self.cursor.header().context("no transaction is open")?;
+        let more = [
+            details.to_string(),
+            self.source.origin.to_string(),
+            self.source.incarnation.to_string(),
+            header.commit_lsn.to_string(),
+            sql_time(header.commit_time),
+        ];
+        let message = crate::ddl::message(&serde_json::to_vec(ddl)?);
+        let mut parameters = run.to_vec();
+        parameters.extend(more.iter().map(|text| Parameter::Text(text.as_bytes())));
+        parameters.push(Parameter::Binary(&message));
+        self.session.prepare("", include_str!("sql/call_run_concurrent_ddl.sql"))?;
+        self.session.execute("", &parameters, Purpose::Ddl(index))
     }
 
     /// Makes the tablespaces that the cluster has and this node has not: PostgreSQL makes none inside of a transaction.

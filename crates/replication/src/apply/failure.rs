@@ -6,6 +6,9 @@ use synapsedb_pg::wire::backend::ServerError;
 
 use super::worker::ApplyWorker;
 
+/// The SQLSTATE of a change that must wait for a row of `synapsedb.pending_ddl`. The message names the statement.
+const AWAITS_DDL: &str = "SY003";
+
 /// Why an apply worker stopped: the transaction that could not be applied. Nothing of it, and nothing after it, was.
 #[derive(Debug)]
 pub(crate) struct Failure {
@@ -31,6 +34,12 @@ impl Failure {
         self.error
             .as_ref()
             .is_some_and(|error| is_passing(&error.sqlstate) && !is_missing(&error.sqlstate))
+    }
+
+    /// The background statement that must end before the transaction can be applied.
+    pub(crate) fn awaited_ddl(&self) -> Option<&str> {
+        let error = self.error.as_ref().filter(|error| error.sqlstate == AWAITS_DDL)?;
+        Some(&error.message)
     }
 
     /// Whether the transactions of its group may have failed with it for the sake of one, or the group for what single
@@ -113,7 +122,7 @@ impl ApplyWorker<'_> {
 
 /// Whether an error of the server passes by itself and says nothing about a row.
 pub(crate) fn is_passing(sqlstate: &str) -> bool {
-    matches!(sqlstate, "40001" | "40P01" | "55P03" | "57P01" | "57P02" | "57P03")
+    matches!(sqlstate, "40001" | "40P01" | "55P03" | "57P01" | "57P02" | "57P03" | AWAITS_DDL)
         || sqlstate.starts_with("53")
         || sqlstate.starts_with("08")
         || sqlstate.starts_with("58")

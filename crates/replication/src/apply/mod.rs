@@ -8,6 +8,7 @@ mod admission;
 mod array;
 mod batch;
 mod bind;
+mod blockers;
 mod catalog;
 mod column;
 mod connect;
@@ -20,6 +21,7 @@ mod failure;
 mod feed;
 mod keyless;
 mod mode;
+pub(crate) mod pending_ddl;
 mod plan;
 mod plan_cache;
 mod procedure;
@@ -42,16 +44,23 @@ mod write;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use synapsedb_core::ids::{Incarnation, NodeId};
+use tokio::sync::watch;
 
 use crate::recent::RecentWrites;
 use crate::spool::{Spool, SpoolError};
+use crate::this_node::background_ddl::StatementKey;
 use crate::this_node::timing;
+use blockers::{BlockerWatch, Waiter};
 pub(crate) use failure::is_passing;
 pub(crate) use progress::settle_progress;
 use worker::{ApplyWorker, Failure};
+
+/// How long an apply worker waits for a background build before it attempts its transaction again.
+const PENDING_DDL_RECHECK: Duration = Duration::from_secs(20);
 
 /// Which origin an apply worker applies, and where its transactions lie.
 #[derive(Clone)]
@@ -86,6 +95,7 @@ pub(crate) async fn run(recent: Arc<RecentWrites>, source: Source) -> Result<Inf
 async fn apply(recent: &Arc<RecentWrites>, source: &Source) -> Result<Infallible> {
     let mut backoff = timing::backoff(&recent.node.config);
     loop {
+        let ended = recent.node.background_ddl.ended.subscribe();
         let mut worker = ApplyWorker::start(recent, source).await?;
         let failure = match worker.follow().await {
             Ok(failure) => failure,
@@ -96,14 +106,31 @@ async fn apply(recent: &Arc<RecentWrites>, source: &Source) -> Result<Infallible
         if progressed {
             backoff.succeeded();
         }
-        report(recent, source, &failure);
-        timing::wait(&mut backoff).await;
+        if let Some(statement) = failure.awaited_ddl() {
+            recent.node.activity.waiting_for_ddl(source.origin, statement);
+            await_pending_ddl(recent, source, &failure, ended).await;
+        } else {
+            report(recent, source, &failure);
+            timing::wait(&mut backoff).await;
+        }
         ensure!(
             !settle_progress(recent, source).await?,
             "the apply progress of origin {} was rewound, so all apply workers must restart",
             source.origin
         );
     }
+}
+
+/// Waits until a background statement has ended. Meanwhile, the clients that delay the statement delay replication.
+async fn await_pending_ddl(
+    recent: &RecentWrites,
+    source: &Source,
+    failure: &Failure,
+    mut ended: watch::Receiver<()>,
+) {
+    let statement = StatementKey { commit_lsn: failure.commit_lsn, number: usize::MAX };
+    let blockers = BlockerWatch::new(&recent.node, source.origin, statement, Waiter::Build);
+    let _ = blockers.during(tokio::time::timeout(PENDING_DDL_RECHECK, ended.changed())).await;
 }
 
 /// A damaged spool is set aside by its fetcher; this tells it.

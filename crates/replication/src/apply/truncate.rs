@@ -5,11 +5,10 @@
 use synapsedb_cluster::postgres::as_owner::OwnerStatement;
 use synapsedb_core::change::Change;
 use synapsedb_core::history::{WriteScope, Writer};
-use synapsedb_pg::quote;
 
 use super::delivery::sql_bound;
 use super::plan::Plan;
-use super::session::{ApplySession, Purpose};
+use super::session::{ApplySession, Parameter};
 use super::worker::{ApplyResult, ApplyWorker};
 use crate::recent;
 
@@ -26,10 +25,7 @@ impl ApplyWorker<'_> {
             return Err(self
                 .refuse("TRUNCATE affects a table with a non-default conflict policy".to_owned()));
         }
-        // The server takes the command itself only behind a BEGIN, and here the protocol alone holds the transaction.
-        let lock = format!("begin lock table {tables} in access exclusive mode; end");
-        self.session.prepare("", &format!("do {}", quote::literal(&lock)))?;
-        self.session.execute("", &[], Purpose::Other)?;
+        self.lock_for_truncate(relations, &tables).await?;
         for plan in &plans {
             let relations = relations.to_vec();
             let (cascade, restart_identity) = (false, false);
@@ -52,6 +48,22 @@ impl ApplyWorker<'_> {
         let truncate = truncate_statement(&mut self.session, &self.plans, &plans, &tables);
         self.session.queue(&truncate, &[])?;
         Ok(self.session.limit_statements(self.recent.node.config.row_timeout_ms)?)
+    }
+
+    /// Locks the tables of a truncate, which are listed as by [`table_list`], without holding up their readers.
+    pub(super) async fn lock_for_truncate(
+        &mut self,
+        relations: &[u32],
+        tables: &str,
+    ) -> ApplyResult<()> {
+        self.session.prepare("", include_str!("sql/lock_tables.sql"))?;
+        let blockers =
+            self.blocker_watch(relations.first().map_or(0, |relation| *relation as usize));
+        let tables = [Parameter::Text(tables.as_bytes())];
+        match blockers.during(self.session.lookup("", &tables)).await? {
+            Some(_) => Ok(()),
+            None => Err(self.failure().await),
+        }
     }
 
     /// The plans of the tables that a truncate names.

@@ -49,6 +49,8 @@ pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
         ("the replication of global objects", include_str!("schema/globals.sql")),
         ("the sequences", include_str!("schema/sequences.sql")),
         ("the replication of rewritten values", include_str!("schema/values.sql")),
+        ("the settings of DDL", include_str!("schema/ddl_settings.sql")),
+        ("the queue of concurrent DDL", include_str!("schema/pending_ddl.sql")),
         ("the indexes that became valid", include_str!("schema/indexes.sql")),
         ("the capture of DDL", include_str!("schema/capture.sql")),
         ("the maintenance of replica identities", include_str!("schema/upkeep.sql")),

@@ -12,6 +12,7 @@ use super::{Handle, conflicts, lag};
 use crate::durability::api::DurabilityBody;
 use crate::repair::{quarantine, verify};
 use crate::this_node::activity::UnreplicatedObjects;
+use crate::this_node::background_ddl::PendingStatement;
 
 /// What replication is doing on the node that answers.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -30,10 +31,28 @@ pub struct StatusBody {
     pub durability: DurabilityBody,
     /// What is on this node only.
     pub not_replicated: NotReplicatedBody,
+    /// The concurrent index builds and drops of other nodes that have not completed here. The first is running.
+    pub pending_ddl: Vec<PendingDdlBody>,
     /// Per origin, the commit LSN up to which its transactions are visible here.
     pub applied: BTreeMap<String, String>,
     /// Per origin, the bytes of its transactions kept on this node's disk.
     pub spool_bytes: BTreeMap<String, u64>,
+}
+
+/// A statement of another node that runs in the background.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct PendingDdlBody {
+    /// The node on which the statement was issued.
+    pub origin: i32,
+    /// The command and the name of its index.
+    #[schema(example = "CREATE INDEX CONCURRENTLY public.orders_customer")]
+    pub statement: String,
+}
+
+impl From<&PendingStatement> for PendingDdlBody {
+    fn from(pending: &PendingStatement) -> Self {
+        Self { origin: pending.origin, statement: pending.summary.clone() }
+    }
 }
 
 /// What is on this node only, since PostgreSQL shows it to no stream.

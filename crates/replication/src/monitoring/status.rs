@@ -76,6 +76,7 @@ pub(crate) fn collect(parts: &Subsystems) -> StatusBody {
         lanes: lanes.collect(),
         durability,
         not_replicated: inner.not_replicated.clone().into(),
+        pending_ddl: node.background_ddl.pending.lock().iter().map(Into::into).collect(),
         applied: visible.iter().map(|(node, lsn)| (node.to_string(), lsn.to_string())).collect(),
         spool_bytes: spools
             .iter()
@@ -94,6 +95,9 @@ fn describe(state: &LaneState) -> (&'static str, Option<String>) {
                 "for transaction {lsn} of node {cause}, on which the next transaction depends"
             )),
         ),
+        LaneState::WaitingForDdl(statement) => {
+            ("waiting", Some(format!("for {statement}, on which the next transaction depends")))
+        }
         LaneState::ClockSkew(us) => {
             ("clock_skew", Some(format!("the origin's clock is {} ms ahead", us / 1000)))
         }

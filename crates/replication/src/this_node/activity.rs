@@ -39,6 +39,8 @@ pub enum LaneState {
     Flowing,
     /// The next transaction had seen one of another node that has not been applied here.
     Waiting(NodeId, Lsn),
+    /// The next transaction depends on this statement, which runs in the background.
+    WaitingForDdl(String),
     /// The next transaction's commit time is this many microseconds too far ahead of the clock here.
     ClockSkew(i64),
     /// The transaction cannot be applied, with the reason; it is tried again.
@@ -239,6 +241,10 @@ impl ActivityTracker {
             lane.state = state;
         }
         changed
+    }
+
+    pub(crate) fn waiting_for_ddl(&self, origin: NodeId, statement: &str) {
+        self.set(origin, LaneState::WaitingForDdl(statement.to_owned()));
     }
 
     pub(crate) fn flowing(&self, origin: NodeId) {

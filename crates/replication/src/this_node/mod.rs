@@ -1,6 +1,7 @@
 //! The local node: its identity, its server, the other members, and the activity of its replication tasks.
 
 pub(crate) mod activity;
+pub(crate) mod background_ddl;
 pub(crate) mod clock;
 pub(crate) mod disk_space;
 mod last_ddl;
@@ -24,6 +25,7 @@ use tokio::sync::watch;
 
 use super::config::Config;
 use activity::ActivityTracker;
+use background_ddl::BackgroundDdl;
 use clock::OwnClock;
 use disk_space::DiskSpace;
 use metrics::Metrics;
@@ -42,6 +44,7 @@ pub(crate) struct ThisNode {
     pub(crate) clock: OwnClock,
     pub(crate) space: DiskSpace,
     pub(crate) activity: ActivityTracker,
+    pub(crate) background_ddl: BackgroundDdl,
     pub(crate) metrics: Metrics,
     /// Another one at every start of the agent; written into the probe row.
     pub(crate) boot: uuid::Uuid,

@@ -40,6 +40,9 @@ impl ApplyWorker<'_> {
         sqlstate: Option<&str>,
     ) -> ApplyResult<()> {
         let described = self.describe(raw)?;
+        if let Some(table) = &described.table {
+            self.wait_for_index_drop(table, None).await?;
+        }
         let header = self.cursor.header().context("no transaction is open")?;
         let (lsn, time) = (header.commit_lsn.to_string(), sql_time(header.commit_time));
         let spool = self.recent.spools.get(self.writer());
@@ -81,6 +84,17 @@ impl ApplyWorker<'_> {
             described.kind);
         self.recent.node.metrics.quarantined_rows.inc();
         Ok(())
+    }
+
+    /// Makes the transaction wait if the index, or any index of the table, is still being dropped in the background.
+    /// The origin has dropped it already, so it must not reject a row.
+    pub(super) async fn wait_for_index_drop(
+        &mut self,
+        (schema, table): &(String, String),
+        index: Option<&str>,
+    ) -> ApplyResult<()> {
+        let parameters = [Some(schema.as_str()), Some(table), index].map(Parameter::optional);
+        self.run_required(include_str!("sql/wait_for_index_drop.sql"), &parameters).await.map(drop)
     }
 
     /// The transactions whose writes on a row wait in the quarantine.

@@ -34,6 +34,14 @@ impl ApplyWorker<'_> {
             {
                 Some(failure.text())
             }
+            // The stream does not depend on the retried change, so the worker does not wait.
+            Err(ChangeError::Transaction(ApplyError::Failed(failure)))
+                if failure.awaited_ddl().is_some() =>
+            {
+                failure
+                    .awaited_ddl()
+                    .map(|statement| format!("{statement} has not completed on this node yet"))
+            }
             Err(ChangeError::Transaction(stop)) => {
                 let reason = match &stop {
                     ApplyError::Failed(failure) => failure.text(),

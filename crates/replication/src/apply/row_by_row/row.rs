@@ -420,6 +420,8 @@ impl ApplyWorker<'_> {
                 if matches!(code.as_str(), "23505" | "23P01") =>
             {
                 self.query("rollback to savepoint written", &[]).await?;
+                let table = (self.plans[plan].schema.clone(), self.plans[plan].name.clone());
+                self.wait_for_index_drop(&table, Some(violated(&reason))).await?;
                 WriteOutcome::Taken(violated(&reason).to_owned())
             }
             Err(trouble) => return Err(trouble),

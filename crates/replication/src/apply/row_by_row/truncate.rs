@@ -23,7 +23,7 @@ impl ApplyWorker<'_> {
     pub(super) async fn truncate_row_by_row(&mut self, relations: &[u32]) -> ChangeResult<()> {
         let plans = self.truncated(relations).await?;
         let Some(tables) = table_list(&self.plans, &plans) else { return Ok(()) };
-        self.query(&format!("lock table {tables} in access exclusive mode"), &[]).await?;
+        self.lock_for_truncate(relations, &tables).await?;
         // Many rows may be looked at.
         self.session.limit_statements(0)?;
         for plan in &plans {

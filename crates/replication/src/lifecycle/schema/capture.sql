@@ -45,6 +45,9 @@ begin
         when dropped.has_temporary then
             tg_tag || ' ' || dropped.lasting || case when dropped.cascades then ' CASCADE' else '' end
         else 'all' end, false);
+    if tg_tag = 'DROP INDEX' then
+        perform pg_catalog.set_config('synapsedb.dropped_index', dropped.lasting, true);
+    end if;
 end
 $note$;
 
@@ -93,6 +96,15 @@ create or replace function synapsedb.meaning(creator integer, role text) returns
         'standard_conforming_strings', pg_catalog.current_setting('standard_conforming_strings'),
         'bytea_output', pg_catalog.current_setting('bytea_output'),
         'extra_float_digits', pg_catalog.current_setting('extra_float_digits'),
+        'array_nulls', pg_catalog.current_setting('array_nulls'),
+        'transform_null_equals', pg_catalog.current_setting('transform_null_equals'),
+        'backslash_quote', pg_catalog.current_setting('backslash_quote'),
+        'timezone_abbreviations', pg_catalog.current_setting('timezone_abbreviations'),
+        'lc_monetary', pg_catalog.current_setting('lc_monetary'),
+        'lc_numeric', pg_catalog.current_setting('lc_numeric'),
+        'lc_time', pg_catalog.current_setting('lc_time'),
+        'xmlbinary', pg_catalog.current_setting('xmlbinary'),
+        'maintenance_work_mem', pg_catalog.current_setting('maintenance_work_mem'),
         'xmloption', pg_catalog.current_setting('xmloption'));
 
 -- A table as the catalogs describe it, for a statement that nobody can repeat: one that names a temporary table, or a query.
@@ -222,7 +234,9 @@ begin
         -- A regular expression would take four times as long.
         folded := lower(source);
         is_plain := strpos(folded, 'owner') + strpos(folded, 'tablespace') + strpos(folded, 'partition') + strpos(folded, 'exists')
-            + strpos(folded, 'concurrently') + strpos(folded, 'synapsedb') = 0;
+            + strpos(folded, 'concurrently') + strpos(folded, 'synapsedb') = 0
+            -- The access method of an extension can have parameters of its own.
+            and strpos(folded, 'using') = strpos(folded, 'using btree');
     end if;
     -- A long text is not looked through for each of its statements.
     names_owner := not is_plain and (octet_length(source) > 100000 or source ~* '\m(owner|tablespace)\M');
@@ -294,7 +308,7 @@ begin
             hint = 'Run it on the other nodes too, or put it into a PL/pgSQL function or outside of functions.';
         return false;
     end if;
-    if not is_plain and tag in ('CREATE INDEX', 'DROP INDEX', 'ALTER TABLE') and coalesce(statement, source) ~* '\mconcurrently\M' then
+    if not is_plain and tag = 'ALTER TABLE' and coalesce(statement, source) ~* '\mconcurrently\M' then
         raise notice 'the other nodes repeat % without CONCURRENTLY: there, it holds its locks until it completes', tag;
     end if;
     if tag = 'CREATE EXTENSION' then
@@ -344,6 +358,7 @@ begin
         'computed', computed,
         'then', afterwards,
         'temporary', temporary));
+    told := synapsedb.complete_ddl(told, object);
     -- A long text goes into a transaction once, however many statements it has.
     is_long := caller = '' and statement is null and octet_length(source) > 1000;
     if is_long then

@@ -11,7 +11,13 @@ declare
     own_timeout constant text := current_setting('lock_timeout');
     deadline constant timestamptz := clock_timestamp() + nullif(own_timeout, '0')::interval;
     attempt_ms integer := 100;
+    -- Only a superuser can set session_replication_role.
+    background_build constant text := case when current_setting('session_replication_role') = 'replica'
+        then nullif(current_setting('synapsedb.pending_ddl', true), '') end;
 begin
+    if background_build is not null then
+        perform synapsedb.check_pending_build(background_build::bigint);
+    end if;
     -- An index on a plain list of columns has no expression.
     if tg_tag = 'CREATE INDEX'
         and (current_query() !~* 'concurrently' or current_query() ~ '^[\w\s."]*\([\w\s,"]*\)[\s;]*$')
@@ -36,7 +42,7 @@ begin
             end if;
         end;
         perform pg_sleep(attempt_ms / 500.0);
-        attempt_ms := least(2 * attempt_ms, 1600);
+        attempt_ms := least(2 * attempt_ms, case when background_build is null then 1600 else 400 end);
     end loop;
 end
 $lock$;

@@ -24,6 +24,8 @@ begin
     insert into synapsedb.invalid_index
         select i.indexrelid::regclass::text from pg_index i join pg_class c on c.oid = i.indexrelid
         where not i.indisvalid and c.relkind = 'i' and c.relpersistence = 'p'
+            and not exists (select from synapsedb.pending_ddl p join pg_namespace n on n.nspname = p.schema_name
+                where (n.oid, p.index_name) = (c.relnamespace, c.relname))
         on conflict do nothing;
 end
 $tell$;

@@ -44,13 +44,44 @@ begin
 end
 $rewind$;
 
--- `settings` are those that decide what the statement means; they are as before afterwards.
-drop function if exists synapsedb.run_ddl(text, text, text);
-create or replace function synapsedb.run_ddl(as_role text, with_path text, statement text, settings json) returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $run$
+-- Runs a statement as a role, or as the caller if the role is null. Other sessions queue behind a lock request, so each attempt
+-- waits briefly and a pause follows it. The caller's lock_timeout limits the total time. The short deadlock_timeout makes
+-- autovacuum give way during an attempt.
+create or replace function synapsedb.run_with_lock_retries(as_role text, with_path text, statement text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp set deadlock_timeout = '80ms' as $retry$
 declare
-    before json;
-    setting record;
+    own_timeout constant text := current_setting('lock_timeout');
+    prepared constant bigint := synapsedb.protocol_statements();
+    deadline timestamptz;
+    attempt_ms integer := 100;
+    ignored text;
+begin
+    loop
+        begin
+            ignored := set_config('lock_timeout', attempt_ms::text, true);
+            if as_role is null then
+                execute statement;
+            else
+                perform synapsedb.run_as(as_role, with_path, statement);
+            end if;
+            ignored := pg_catalog.set_config('lock_timeout', own_timeout, true);
+            return;
+        exception when lock_not_available then
+            deadline := coalesce(deadline, clock_timestamp() + nullif(own_timeout, '0')::interval);
+            -- A rollback does not restore a prepared statement that the role's code has deallocated.
+            if clock_timestamp() >= deadline or synapsedb.protocol_statements() <> prepared then
+                raise;
+            end if;
+        end;
+        perform pg_sleep(attempt_ms / 1000.0);
+        attempt_ms := least(2 * attempt_ms, 400);
+    end loop;
+end
+$retry$;
+
+-- Precedes every replicated statement.
+create or replace function synapsedb.prepare_for_ddl(statement text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $prepare$
 begin
     -- Pending triggers must not fire as the role of this statement.
     perform synapsedb.finish_owner_code();
@@ -61,27 +92,38 @@ begin
     elsif pg_catalog.current_setting('synapsedb.roles', true) is distinct from synapsedb.roles_mark(true) then
         perform synapsedb.settle_globals_if_changed(false, true, true);
     end if;
-    select pg_catalog.json_object_agg(key, pg_catalog.current_setting(key, true)) into before
-        from pg_catalog.json_each_text(settings)
-        where value is distinct from pg_catalog.current_setting(key, true);
-    for setting in select s.key, s.value from pg_catalog.json_each_text(settings) s
-        where s.key in (select pg_catalog.json_object_keys(before)) loop
-        perform pg_catalog.set_config(setting.key, setting.value, true);
-    end loop;
-    if statement !~* '^\s*alter\s+sequence\s' then
-        perform synapsedb.run_as(as_role, with_path, statement);
+end
+$prepare$;
+
+-- `settings` are those of the user's session; the agent's are restored afterwards.
+drop function if exists synapsedb.run_ddl(text, text, text);
+create or replace function synapsedb.run_ddl(as_role text, with_path text, statement text, settings json) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $run$
+declare
+    alters_sequence constant boolean := left(statement, 10000) ~* '^\s*alter\s+sequence\s';
+    before jsonb;
+begin
+    if (statement like 'CREATE %INDEX IF NOT EXISTS %' or exists (select from synapsedb.pending_ddl))
+        and not synapsedb.admit_ddl(statement)
+    then
+        return;
+    end if;
+    perform synapsedb.prepare_for_ddl(statement);
+    before := synapsedb.adopt_settings(as_role, statement, settings::jsonb, true);
+    if not alters_sequence then
+        perform synapsedb.run_with_lock_retries(as_role, with_path, statement);
     else
         begin
-            perform synapsedb.run_as(as_role, with_path, statement);
+            perform synapsedb.run_with_lock_retries(as_role, with_path, statement);
         exception when invalid_parameter_value then
             -- This node gives higher numbers than the sequence now has: it gets others afterwards.
             perform synapsedb.rewind(with_path, statement);
-            perform synapsedb.run_as(as_role, with_path, statement);
+            perform synapsedb.run_with_lock_retries(as_role, with_path, statement);
         end;
     end if;
-    perform pg_catalog.set_config(key, value, true) from pg_catalog.json_each_text(before);
+    perform pg_catalog.set_config(key, value, true) from pg_catalog.jsonb_each_text(before);
 end
 $run$;
 
-revoke all on function synapsedb.run_ddl(text, text, text, json), synapsedb.run_as(text, text, text), synapsedb.rewind(text, text)
-    from public;
+revoke all on function synapsedb.run_ddl(text, text, text, json), synapsedb.run_as(text, text, text), synapsedb.rewind(text, text),
+    synapsedb.run_with_lock_retries(text, text, text), synapsedb.prepare_for_ddl(text) from public;

@@ -1,5 +1,15 @@
 -- The server has left the cluster: its DDL goes nowhere any more.
 set session_replication_role = replica; set client_min_messages = warning;
+-- No agent completes these any more, and a pending unique index refuses writes.
+do $pending$
+begin
+    if pg_catalog.to_regclass('synapsedb.pending_ddl') is not null then
+        perform pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_activity
+            where usename = current_user and application_name = 'synapsedb index build';
+        perform synapsedb.end_pending_ddl(id, 'the node was removed from the cluster', null) from synapsedb.pending_ddl;
+    end if;
+end
+$pending$;
 drop event trigger if exists synapsedb_upkeep;
 drop event trigger if exists synapsedb_capture;
 drop event trigger if exists synapsedb_note_path;
