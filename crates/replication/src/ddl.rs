@@ -102,6 +102,9 @@ struct CapturedDdl {
     computed: BTreeMap<String, Option<String>>,
     /// What has to follow.
     then: Option<String>,
+    /// Whether the statement alters an invalid index, which the other nodes may not have.
+    #[serde(default)]
+    optional: bool,
     #[serde(flatten)]
     rest: serde_json::Map<String, serde_json::Value>,
 }
@@ -131,8 +134,10 @@ impl SentTexts {
             // Written before the server was updated.
             return Ok(Some(payload.to_vec()));
         }
-        let CapturedDdl { query, query_of, number, temporary, bound, computed, then, mut rest } =
-            captured;
+        let is_optional = captured.optional;
+        let CapturedDdl {
+            query, query_of, number, temporary, bound, computed, then, mut rest, ..
+        } = captured;
         let text = match (query, query_of) {
             (Some(text), _) => text,
             (None, Some(earlier)) => {
@@ -169,6 +174,11 @@ impl SentTexts {
         }
         if !computed.is_empty() {
             ddl.query = sql::with_defaults(&ddl.query, &computed);
+        }
+        if is_optional && ddl.settings.is_some() {
+            ddl.query = sql::ignoring_missing_relation(&ddl.query);
+        } else if ddl.tag == "ALTER TABLE" && ddl.settings.is_some() {
+            ddl.query = sql::detaching_in_any_state(&ddl.query);
         }
         if let Some(then) = then {
             ddl.query = format!("{}; {then}", ddl.query);

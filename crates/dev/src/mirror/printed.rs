@@ -20,7 +20,8 @@ const OWN_LINES: [&str; 13] = [
 ];
 
 /// The files that look at what the cluster has in a server, and what they find.
-pub(super) const EXPECTED: [(&str, &str); 7] = [
+pub(super) const EXPECTED: [(&str, &str); 8] = [
+    ("indexing", "that an index whose build failed cannot be attached"),
     ("advisory_lock", "the cluster's lock, while another file changes roles"),
     ("alter_table", "locks on the cluster's tables"),
     ("event_trigger", "the cluster's event triggers, and their ALTER TABLE"),

@@ -7,6 +7,7 @@
 
 pub mod commits;
 mod computed_values;
+mod conditional;
 mod event_trigger;
 mod fallback;
 mod keyword;
@@ -22,6 +23,7 @@ pub mod traits_cache;
 use std::panic::catch_unwind;
 
 pub use computed_values::{with_bound, with_defaults};
+pub use conditional::{detaching_in_any_state, ignoring_missing_relation};
 pub use event_trigger::{StatementPosition, fired};
 pub use fallback::mentions;
 use pg_query::NodeEnum;

@@ -54,7 +54,7 @@ pub(crate) async fn run(node: &ThisNode) -> Result<()> {
     }
 }
 
-/// Tells of owners and indexes that have changed; `owners` is their mark of the last time.
+/// Tells of owners, relations and indexes that have changed; `owners` is their mark of the last time.
 async fn tell_objects(client: &Client, owners: &mut String) -> Result<()> {
     let mark = told(client, "select synapsedb.owners_mark()").await?;
     if mark != *owners
@@ -62,6 +62,7 @@ async fn tell_objects(client: &Client, owners: &mut String) -> Result<()> {
     {
         *owners = mark;
     }
+    unless_refused(client.batch_execute(include_str!("sql/capture_relations.sql")).await)?;
     unless_refused(client.query_again("select synapsedb.tell_indexes()", &[]).await).map(drop)
 }
 

@@ -20,6 +20,9 @@ begin
     if found and pg_event_trigger_table_rewrite_reason() & 2 <> 0 and current_setting('session_replication_role') <> 'replica' then
         perform set_config('synapsedb.valued', concat_ws(' ', nullif(current_setting('synapsedb.valued', true), ''),
             pg_event_trigger_table_rewrite_oid()), true);
+    elsif not found and pg_event_trigger_table_rewrite_reason() & 1 <> 0 then
+        -- SET LOGGED: see table_copy.sql.
+        perform set_config('synapsedb.logged', pg_event_trigger_table_rewrite_oid()::text, true);
     end if;
 end
 $note$;

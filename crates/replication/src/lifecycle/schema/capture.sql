@@ -186,6 +186,8 @@ declare
     computed jsonb;
     afterwards text;
     is_long boolean;
+    logged regclass;
+    is_optional boolean;
     entry bigint;
 begin
     get diagnostics stack = pg_context;
@@ -196,8 +198,8 @@ begin
         get diagnostics stack = pg_context;
         noted := set_config('lc_messages', language, true);
     end if;
-    if split_part(stack, E'\n', 2) not like 'PL/pgSQL function synapsedb.hand\_ddl(text,text) line %'
-        or split_part(stack, E'\n', 3) not like 'PL/pgSQL function %capture\_ddl() line %' then
+    if split_part(stack, E'\n', 2) not like E'PL/pgSQL function synapsedb.hand\\_ddl(text,text) line %'
+        or split_part(stack, E'\n', 3) not like E'PL/pgSQL function %capture\\_ddl() line %' then
         raise exception 'synapsedb.record_ddl() can only be called by the event trigger';
     end if;
     caller := substr(stack, length(split_part(stack, E'\n', 1)) + length(split_part(stack, E'\n', 2))
@@ -234,12 +236,13 @@ begin
         -- A regular expression would take four times as long.
         folded := lower(source);
         is_plain := strpos(folded, 'owner') + strpos(folded, 'tablespace') + strpos(folded, 'partition') + strpos(folded, 'exists')
-            + strpos(folded, 'concurrently') + strpos(folded, 'synapsedb') = 0
+            + strpos(folded, 'concurrently') + strpos(folded, 'synapsedb') + strpos(folded, 'including') = 0
+            and strpos(folded, 'create') > 0
             -- The access method of an extension can have parameters of its own.
             and strpos(folded, 'using') = strpos(folded, 'using btree');
     end if;
     -- A long text is not looked through for each of its statements.
-    names_owner := not is_plain and (octet_length(source) > 100000 or source ~* '\m(owner|tablespace)\M');
+    names_owner := not is_plain and (octet_length(source) > 100000 or source ~* E'\\m(owner|tablespace)\\M');
     if tag like 'DROP %' then
         dropped := coalesce(current_setting('synapsedb.dropped', true), '');
         perform set_config('synapsedb.dropped', '', false);
@@ -258,7 +261,7 @@ begin
                 or strpos(command.object_identity, 'pg_temp.') > 0, false);
             -- Nothing more is asked of a plain one that a function has run.
             exit when not is_local and not names_owner and pg_my_temp_schema() = 0
-                and (tag = 'CREATE INDEX' or tag = 'CREATE TABLE' and source !~* '\mpartition\M');
+                and (tag = 'CREATE INDEX' or tag = 'CREATE TABLE' and source !~* E'\\mpartition\\M');
             -- So does what is of a temporary table's type.
             if pg_my_temp_schema() <> 0 and not is_local then
                 is_local := exists (select from pg_depend d join pg_type t on t.oid = d.refobjid
@@ -275,7 +278,7 @@ begin
                 statement := synapsedb.described(command.objid, true);
             elsif tag = 'CREATE TABLE' and statement is null and not is_local and pg_my_temp_schema() <> 0
                 and command.object_type = 'table' and exists (
-                    select from regexp_matches(source, '\mlike\s+(?:pg_temp\.)?("(?:[^"]|"")+"|[[:alnum:]_$]+)', 'gi') named
+                    select from regexp_matches(source, E'\\mlike\\s+(?:pg_temp\\.)?("(?:[^"]|"")+"|[[:alnum:]_$]+)', 'gi') named
                     join pg_class c on c.relnamespace = pg_my_temp_schema()
                         and c.relname = (parse_ident(named[1]))[1]) then
                 statement := synapsedb.described(command.objid, false);
@@ -297,18 +300,26 @@ begin
     end if;
     if source is null and statement is null and caller like 'SQL function "%' then
         -- PostgreSQL tells the function's name and the number of the statement in it.
-        select min(p.prosrc) into source from pg_proc p join pg_language l on l.oid = p.prolang
-            where p.proname = substring(caller from '^SQL function "([^\n]*)" statement ') and l.lanname = 'sql'
-            having count(distinct p.prosrc) = 1;
-        number := substring(caller from '^SQL function "[^\n]*" statement (\d+)');
+        number := substring(caller from E'^SQL function "[^\\n]*" statement (\\d+)');
+        source := synapsedb.sql_function_source(substring(caller from E'^SQL function "([^\\n]*)" statement '), number, tag);
+    elsif caller = '' and not is_plain and statement is null and octet_length(source) < 10000
+        and strpos(upper(source collate "C"), split_part(tag, ' ', 1)) = 0 then
+        -- A C function has run the statement without SPI.
+        source := null;
     end if;
     if source is null and statement is null then
-        raise warning '% took effect on this node only', tag
-            using detail = 'It ran inside a function whose statements PostgreSQL does not show to event triggers.',
-            hint = 'Run it on the other nodes too, or put it into a PL/pgSQL function or outside of functions.';
-        return false;
+        raise exception 'cannot replicate % because the text of the statement is unknown', tag
+            using errcode = 'feature_not_supported',
+            detail = 'The statement ran in an SQL function that cannot be distinguished from another function of the same name, '
+                'or in a C function that does not use SPI. The statement was rolled back.',
+            hint = 'Give the SQL function a unique name, or run the statement directly or in a PL/pgSQL function.';
     end if;
-    if not is_plain and tag = 'ALTER TABLE' and coalesce(statement, source) ~* '\mconcurrently\M' then
+    if tag in ('CREATE INDEX', 'ALTER INDEX', 'ALTER TABLE', 'COMMENT') and not is_plain then
+        is_optional := synapsedb.check_invalid_indexes(tag);
+    elsif tag = 'CREATE INDEX' then
+        perform synapsedb.check_invalid_indexes(tag) from pg_partitioned_table limit 1;
+    end if;
+    if not is_plain and tag = 'ALTER TABLE' and coalesce(statement, source) ~* E'\\mconcurrently\\M' then
         raise notice 'the other nodes repeat % without CONCURRENTLY: there, it holds its locks until it completes', tag;
     end if;
     if tag = 'CREATE EXTENSION' then
@@ -323,7 +334,7 @@ begin
         perform synapsedb.settle_globals_if_changed(true, false, true);
     end if;
     -- What the statement has computed, it would compute otherwise elsewhere.
-    if tag = 'CREATE TABLE' and not is_plain and source ~* '\mpartition\s+of\M.*(current_|\mnow\M|\mlocaltime|today|tomorrow|yesterday)' then
+    if tag = 'CREATE TABLE' and not is_plain and source ~* E'\\mpartition\\s+of\\M.*(current_|\\mnow\\M|\\mlocaltime|today|tomorrow|yesterday)' then
         select pg_get_expr(relpartbound, oid) into bound from pg_class where oid = object and relispartition;
     elsif tag = 'ALTER TABLE' then
         select json_object_agg(a.attname, (a.attmissingval::text::text[])[1]),
@@ -331,7 +342,7 @@ begin
                 pg_get_expr(d.adbin, d.adrelid)), '; ')
             into computed, afterwards
             from pg_attribute a join pg_attrdef d on (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
-            where a.attrelid = object and a.atthasmissing and pg_get_expr(d.adbin, d.adrelid) ~ '\w\(|CURRENT_|LOCALTIME'
+            where a.attrelid = object and a.atthasmissing and pg_get_expr(d.adbin, d.adrelid) ~ E'\\w\\(|CURRENT_|LOCALTIME'
                 and a.xmin::text::bigint >= pg_current_xact_id()::text::bigint % 4294967296;
     end if;
     -- A GRANT does not tell what it names.
@@ -357,6 +368,7 @@ begin
         'bound', bound,
         'computed', computed,
         'then', afterwards,
+        'optional', nullif(is_optional, false),
         'temporary', temporary));
     told := synapsedb.complete_ddl(told, object);
     -- A long text goes into a transaction once, however many statements it has.
@@ -369,7 +381,18 @@ begin
             is_long := false;
         end if;
     end if;
+    if tag = 'ALTER TABLE' and current_setting('synapsedb.logged', true) <> '' then
+        logged := synapsedb.newly_logged();
+        perform synapsedb.publish_discard(logged) where logged is not null;
+    end if;
     entry := synapsedb.tell_ddl(told::text);
+    if logged is not null then
+        perform synapsedb.publish_rows(logged, null);
+    elsif tag = 'ALTER TABLE' and source ~* 'detach.*(concurrently|finalize)' then
+        perform synapsedb.publish_detach_constraints();
+    elsif tag = 'CREATE TABLE' and (octet_length(source) > 100000 or source ~* 'including') then
+        perform synapsedb.publish_copied_indexes();
+    end if;
     if is_long then
         perform set_config('synapsedb.told', seen || '#' || entry, false);
     end if;

@@ -170,7 +170,7 @@ $trigger$;
 
 -- Whether a statement that has not run yet may concern only temporary objects.
 create or replace function synapsedb.may_be_temporary(tag text, source text, is_nested boolean, path text) returns boolean
-language plpgsql set search_path = pg_catalog, pg_temp as $temporary$
+language plpgsql set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $temporary$
 declare
     folded constant text := lower(source);
 begin

@@ -74,7 +74,7 @@ create or replace function synapsedb.is_drain_enabled() returns boolean language
 -- write, `keeps` its writes valid, `splits` its default partition, or changes a `schema`. The text is not parsed, so the
 -- result can be incomplete.
 create or replace function synapsedb.named_targets(source text) returns table (effect text, name text)
-language plpgsql set search_path = pg_catalog, pg_temp as $named$
+language plpgsql set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $named$
 declare
     part constant text := '(?:"(?:[^"]|"")+"|[^\x01-\x40\x5b-\x5e\x60\x7b-\x7f][^\x01-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]*)';
     qualified constant text := '(' || part || '(?:\s*\.\s*' || part || '){0,2})';
@@ -180,7 +180,7 @@ $tables$;
 -- Drains what a statement has changed, where drain_named() could not. The statement holds its locks by now, so it fails with
 -- 40001 if rows were still on their way.
 create or replace function synapsedb.drain_changed() returns event_trigger language plpgsql security definer
-set search_path = pg_catalog, pg_temp as $changed$
+set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $changed$
 declare
     kept constant text := coalesce(current_setting('synapsedb.ddl_keeps', true), '');
     tables oid[];

@@ -22,6 +22,7 @@ begin
     end if;
     if described.relkind not in ('r', 'p') or described.relpersistence <> 'p' then
         if described.relpersistence = 'u' then
+            insert into synapsedb.captured_relation values (relation) on conflict do nothing;
             raise notice 'table % is unlogged: its rows stay on this node', relation::regclass;
         end if;
         return;
