@@ -17,6 +17,7 @@ mod corruption;
 mod ddl;
 mod ddl_lock;
 mod ddl_replay;
+mod ddl_differences;
 mod deadlocks;
 mod degraded;
 mod disk;
