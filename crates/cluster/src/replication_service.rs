@@ -43,6 +43,9 @@ pub trait ReplicationService: Send + Sync {
 
     /// Whether a query may write although it names no function.
     fn may_queries_write(&self) -> bool;
+
+    /// Whether a routine or the server's configuration may set the commit scope.
+    fn may_set_scope_indirectly(&self) -> bool;
 }
 
 /// The replication position of a node.

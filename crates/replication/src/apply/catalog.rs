@@ -53,7 +53,7 @@ impl ApplyWorker<'_> {
             .context("could not serialize the settings of a DDL statement")?;
         let run = [&ddl.role, &ddl.search_path, statement, &settings];
         let run = run.map(|text| Parameter::Text(text.as_bytes()));
-        self.recent.marking.note_ddl(&ddl.tag);
+        self.recent.marking.note_ddl(&ddl.tag, &ddl.query);
         self.recent.node.applied.last_ddl.started(self.source.origin, self.cursor.current());
         // An index or a new column may take hours.
         self.session.limit_statements(0)?;

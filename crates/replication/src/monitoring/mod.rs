@@ -221,4 +221,8 @@ impl ReplicationService for Handle {
     fn may_queries_write(&self) -> bool {
         self.parts.recent.marking.may_queries_write()
     }
+
+    fn may_set_scope_indirectly(&self) -> bool {
+        self.parts.recent.marking.may_set_scope_indirectly()
+    }
 }

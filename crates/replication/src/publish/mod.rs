@@ -491,7 +491,8 @@ impl<'a> Publisher<'a> {
         self.recent.catalog_changed();
         let row = std::str::from_utf8(row)?.parse()?;
         let Some(told) = self.ddl_texts.tell(row, payload)? else { return Ok(()) };
-        self.recent.marking.note_ddl(&ddl::Ddl::parse(&told)?.tag);
+        let statement = ddl::Ddl::parse(&told)?;
+        self.recent.marking.note_ddl(&statement.tag, &statement.query);
         let message = ddl::message(&told);
         self.spool(&message)?;
         if let OpenTransaction::Local { header, .. } = &self.open {

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use anyhow::Result;
 use synapsedb_pg::client::Client;
+use synapsedb_pg::sql::traits::contains;
 
 /// The kinds of objects through which a query can call a function that it does not name, and those that contain them.
 const CALLING_OBJECTS: [&str; 10] = [
@@ -27,6 +28,8 @@ pub(crate) struct MarkingRules {
     is_forbidden: AtomicBool,
     /// How many more checks must find no object through which a query can write.
     checks_left: AtomicU8,
+    /// How many more checks must find nothing that can set the commit scope without a statement that names it.
+    scope_checks_left: AtomicU8,
 }
 
 impl MarkingRules {
@@ -40,8 +43,19 @@ impl MarkingRules {
         self.checks_left.load(Ordering::Relaxed) > 0
     }
 
-    /// A DDL statement with this command tag commits on this node.
-    pub(crate) fn note_ddl(&self, tag: &str) {
+    /// Whether a routine or the server's configuration may set the commit scope.
+    pub(crate) fn may_set_scope_indirectly(&self) -> bool {
+        self.scope_checks_left.load(Ordering::Relaxed) > 0
+    }
+
+    /// A DDL statement with this command tag and text commits on this node.
+    pub(crate) fn note_ddl(&self, tag: &str, text: &str) {
+        let mentions = |word: &[u8]| contains(text.as_bytes(), word);
+        if matches!(tag, "CREATE FUNCTION" | "CREATE PROCEDURE")
+            && (mentions(b"commit_scope") || mentions(b"set_config"))
+        {
+            self.scope_checks_left.store(CHECKS_AFTER_DDL, Ordering::Relaxed);
+        }
         let Some(("CREATE" | "ALTER", object)) = tag.split_once(' ') else { return };
         if CALLING_OBJECTS.contains(&object) || tag == "CREATE SCHEMA" {
             self.checks_left.store(CHECKS_AFTER_DDL, Ordering::Relaxed);
@@ -55,9 +69,11 @@ impl MarkingRules {
     pub(crate) async fn check(&self, client: &Client) -> Result<()> {
         let row = client.query_one(include_str!("sql/marking_rules.sql"), &[]).await?;
         self.is_forbidden.store(!row.get::<_, bool>(0), Ordering::Relaxed);
-        let least = u8::from(row.get::<_, bool>(1));
-        let next = |left: u8| Some(left.saturating_sub(1).max(least));
-        let _ = self.checks_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        for (checks_left, column) in [(&self.checks_left, 1), (&self.scope_checks_left, 2)] {
+            let least = u8::from(row.get::<_, bool>(column));
+            let next = |left: u8| Some(left.saturating_sub(1).max(least));
+            let _ = checks_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        }
         Ok(())
     }
 }

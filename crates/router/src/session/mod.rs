@@ -111,6 +111,8 @@ pub(crate) struct Session {
     scope: ScopeState,
     /// The scope guard has rejected a commit, so all further commits are intercepted.
     has_hidden_scope: bool,
+    /// A statement of the session may have set the scope without naming it.
+    may_hide_scope: bool,
     /// Something was said on the lent connection since the last look at what it has left there.
     active: bool,
     /// What the statements since then may have done.
@@ -203,6 +205,7 @@ impl Session {
             warnings: CommitWarnings::default(),
             scope: ScopeState::default(),
             has_hidden_scope: false,
+            may_hide_scope: false,
             active: false,
             traits: Flags::default(),
             hides_next_tag: false,
@@ -565,6 +568,7 @@ impl Session {
     /// A statement's text passes.
     fn note_text(&mut self, text: &[u8], seen: Flags) {
         self.scope.note_text(text, seen);
+        self.may_hide_scope |= scope_setters::hides_setter(text, seen);
         let seen = seen.with(self.custom.note_calls(&self.worker, text));
         self.traits = self.traits.with(seen);
         self.parse_state.note_change(&self.worker.statements, text, seen);

@@ -86,6 +86,10 @@ impl Markers {
         self.rules(database).is_some_and(ReplicationService::may_queries_write)
     }
 
+    pub(super) fn may_set_scope_indirectly(&self, database: &str) -> bool {
+        self.rules(database).is_some_and(ReplicationService::may_set_scope_indirectly)
+    }
+
     fn rules(&self, database: &str) -> Option<&dyn ReplicationService> {
         let written = self.written.as_ref().filter(|(replicated, _)| replicated == database);
         written.map(|(_, rules)| &**rules)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use synapsedb_core::ids::NodeId;
-use synapsedb_pg::sql::traits::contains;
+use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
 /// The result of `scope_setters.sql`.
 #[derive(Clone, Debug, Default)]
@@ -37,10 +37,31 @@ impl ScopeSetterCache {
     }
 }
 
+/// Whether a query string may set the scope by a computed name, or through a routine that it creates.
+pub(super) fn hides_setter(text: &[u8], seen: Flags) -> bool {
+    seen.has(Flags::SETS_UNNAMED) && contains(text, b"set_config")
+        || seen.has(Flags::DEFINES) && mentions_commit_scope(text)
+}
+
 #[cfg(test)]
 mod tests {
+    use synapsedb_pg::sql::traits::Traits;
+
     use super::*;
     use crate::testing::node;
+
+    #[test]
+    fn computed_names_and_new_routines_may_hide_a_setter() {
+        for (text, hides) in [
+            ("select set_config(name, value, true) from t", true),
+            ("create function f() returns void as 'set local synapsedb.commit_scope = 1'", true),
+            ("select set_config('search_path', 'a', true)", false),
+            ("do 'begin null; end'", false),
+        ] {
+            let text = text.as_bytes();
+            assert_eq!(hides_setter(text, Traits::of(text).flags), hides);
+        }
+    }
 
     #[test]
     fn a_request_reaches_the_setters_that_it_names() {

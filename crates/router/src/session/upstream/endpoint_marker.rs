@@ -134,6 +134,14 @@ impl Session {
         !self.entry.route.get().guarded
             && self.baseline.dedicated != Some("replication")
             && self.worker.markers.is_replicated(&self.account.database)
+            && (self.marks_endpoint() || self.is_scope_uncertain())
+    }
+
+    /// Whether anything but the router's own tracking may decide the scope. Otherwise no check is added.
+    pub(super) fn is_scope_uncertain(&self) -> bool {
+        self.may_hide_scope
+            || self.may_be_global()
+            || self.worker.markers.may_set_scope_indirectly(&self.account.database)
     }
 
     /// Whether a statement with these traits may write.

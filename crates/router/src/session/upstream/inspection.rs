@@ -5,10 +5,11 @@
 //! If either is relevant, the transaction's commits are intercepted (see `interception`).
 
 use synapsedb_pg::sql::commits::{CommitPoint, Commits, Shape};
-use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
+use synapsedb_pg::sql::traits::Flags;
 
 use super::{Forwarder, Step};
 use crate::session::commit_scope::{Inspection, Probe};
+use crate::session::scope_setters::hides_setter;
 
 const VERSION: &str = include_str!("../routines_version.sql");
 const SETTERS: &str = include_str!("../scope_setters.sql");
@@ -25,7 +26,8 @@ impl Forwarder<'_, '_> {
         let is_unguarded = in_batch || text.is_none();
         let is_candidate = (is_unguarded || seen.has(Flags::UTILITY))
             && (session.marking.wrote || text.is_none() || session.may_write(seen))
-            && session.guards_scope();
+            && session.guards_scope()
+            && session.is_scope_uncertain();
         if !is_candidate {
             return None;
         }
@@ -74,7 +76,7 @@ impl Forwarder<'_, '_> {
 
     /// Handles the Bind of a statement that may end transactions. Returns false if it must wait.
     pub(super) fn inspect_routine(&mut self, text: &[u8]) -> bool {
-        if !self.session.guards_scope() {
+        if !self.session.guards_scope() || !self.session.is_scope_uncertain() {
             return true;
         }
         self.is_in_block().is_some_and(|in_block| in_block || self.inspect(text))
@@ -120,31 +122,5 @@ impl Forwarder<'_, '_> {
         }
         self.session.scope.inspection = next;
         false
-    }
-}
-
-/// Whether a query string may set the scope by a computed name, or through a routine that it creates.
-fn hides_setter(text: &[u8], seen: Flags) -> bool {
-    seen.has(Flags::SETS_UNNAMED) && contains(text, b"set_config")
-        || seen.has(Flags::DEFINES) && mentions_commit_scope(text)
-}
-
-#[cfg(test)]
-mod tests {
-    use synapsedb_pg::sql::traits::Traits;
-
-    use super::*;
-
-    #[test]
-    fn computed_names_and_new_routines_may_hide_a_setter() {
-        for (text, hides) in [
-            ("select set_config(name, value, true) from t", true),
-            ("create function f() returns void as 'set local synapsedb.commit_scope = 1'", true),
-            ("select set_config('search_path', 'a', true)", false),
-            ("do 'begin null; end'", false),
-        ] {
-            let text = text.as_bytes();
-            assert_eq!(hides_setter(text, Traits::of(text).flags), hides);
-        }
     }
 }

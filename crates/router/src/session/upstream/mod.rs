@@ -408,6 +408,7 @@ impl<'a> Forwarder<'a, '_> {
     fn note_use(&mut self, text: &[u8], traits: Flags) -> Flags {
         let session = &mut *self.session;
         session.scope.note_text(text, traits);
+        session.may_hide_scope |= super::scope_setters::hides_setter(text, traits);
         let seen = traits.with(session.custom.note_calls(&session.worker, text));
         session.traits = session.traits.with(seen);
         seen
