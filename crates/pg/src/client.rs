@@ -122,6 +122,11 @@ impl Client {
         let _ = self.open.clone().changed().await;
     }
 
+    /// Closes the statements of [`Client::query_again`], which prepares them again when they are next used.
+    pub fn forget_prepared(&self) {
+        self.prepared.lock().clear();
+    }
+
     /// How this session logged in.
     pub fn config(&self) -> &Config {
         &self.config

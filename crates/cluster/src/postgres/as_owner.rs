@@ -102,6 +102,13 @@ impl OwnerStatement {
     }
 }
 
+/// A further condition (` and …`) for a statement that runs as the agent on a table with this result of
+/// `synapsedb.plain_signature()`. It raises `SY001` before the statement is planned if the result has changed.
+pub fn plain_table_guard(table: &str, signature: &str) -> String {
+    let expected = array([Some(format!("{signature}{table}"))]);
+    format!(" and {}::pg_synapsedb.plain_table[] is not null", quote::literal(&expected))
+}
+
 /// The text form of a one-dimensional array, for use as a parameter.
 pub fn array<T: AsRef<str>>(elements: impl IntoIterator<Item = Option<T>>) -> String {
     let mut array = TextArray::default();

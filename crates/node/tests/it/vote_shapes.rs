@@ -218,6 +218,76 @@ async fn large_and_interleaved_changes_are_prepared() {
     votes.assert_equal(&["heap"]).await;
 }
 
+/// Repeats `pattern` for the 1,500 columns of a wide table, whose numbers replace `#`.
+fn for_each_column(pattern: &str) -> String {
+    let parts = (1..=1500).map(|number| pattern.replace('#', &number.to_string()));
+    parts.collect::<Vec<_>>().join(", ")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wide_tables_are_prepared_with_and_without_a_key() {
+    let (columns, values) = (for_each_column("c# int"), for_each_column("n + #"));
+    let votes = Votes::with(&format!(
+        "create table wide (id int primary key, {columns}); create table wide_bag (id int, {columns})"
+    ))
+    .await;
+    for table in ["wide", "wide_bag"] {
+        // Few rows use a prepared statement, and many rows do not.
+        for (first, last) in [(1, 1), (2, 4), (5, 24)] {
+            let sql = format!(
+                "insert into {table} select n, {values} from generate_series({first}, {last}) n;
+                 update {table} set c1 = null, c1500 = -c1500 where id >= {first};
+                 delete from {table} where id = {last}"
+            );
+            votes.commit(&sql).await;
+        }
+        let sql = format!("select count(*), count(c1), sum(c750), sum(c1500) from {table}");
+        votes.cluster.all_show(&sql, &["21|0|16021|-31771"]).await;
+        votes.assert_equal(&[table]).await;
+    }
+    let (rival, sql) =
+        ("update wide set c2 = 0 where id = 2", "update wide set c3 = 0 where id = 2");
+    votes.assert_loses(rival, sql, "wide").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prepared_statement_of_a_vote_follows_changes_of_its_table() {
+    let votes = Votes::with("select").await;
+    let role =
+        format!("create role late_owner; grant late_owner to {}", votes.origin().server().user);
+    votes.origin().agent_server().sql(&role).await;
+    let has_role = "select count(*) from pg_roles where rolname = 'late_owner'";
+    votes.cluster.all_show(has_role, &["1"]).await;
+    let table = "create schema altered authorization late_owner; set role late_owner;
+        create table altered.t (id int primary key, n int, writer text); reset role";
+    votes.set_up(table).await;
+    votes.commit("insert into altered.t values (1, 1, 'client')").await;
+    votes.set_up("alter table altered.t alter n type text").await;
+    votes.commit("insert into altered.t values (2, 'two', 'client')").await;
+    // Only the voter gets the trigger, so nothing tells its agent that the table now has user code.
+    let trigger = "begin; set local session_replication_role = replica;
+        create function altered.sign() returns trigger language plpgsql as $$ begin
+            if new.n = 'refused' then
+                execute 'deallocate all';
+                raise exception 'refused';
+            end if;
+            new.writer := current_user;
+            return new;
+        end $$;
+        create trigger sign before insert on altered.t for each row execute function altered.sign();
+        alter table altered.t enable replica trigger sign; commit";
+    votes.voter().agent_server().sql(trigger).await;
+    votes.commit("insert into altered.t values (3, 'three', 'client')").await;
+    // The session must not rely on its prepared statements after an error in the owner's code.
+    votes.try_commit("insert into altered.t values (4, 'refused', 'client')").await.unwrap_err();
+    votes.commit("insert into altered.t values (5, 'five', 'client')").await;
+    let rows = ["1|client", "two|client", "three|late_owner", "five|late_owner"];
+    eventually("the voter commits", NOTICED, async || {
+        votes.voter().shows("select n, writer from altered.t order by id", &rows).await
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn code_of_a_table_runs_as_its_owner() {
     let votes = Votes::with("select").await;

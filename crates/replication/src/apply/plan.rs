@@ -218,8 +218,7 @@ impl Plan {
     /// planned if the table has got user code in the meantime (see `user_code.sql`).
     pub(super) fn guard(&self) -> String {
         let Access::Guarded(signature) = &self.access else { return String::new() };
-        let expected = as_owner::array([Some(format!("{signature}{}", self.table))]);
-        format!(" and {}::pg_synapsedb.plain_table[] is not null", quote::literal(&expected))
+        as_owner::plain_table_guard(&self.table, signature)
     }
 
     /// Whether statements must run as the table's owner.

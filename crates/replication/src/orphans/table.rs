@@ -185,7 +185,8 @@ pub(super) async fn commit(
     last: &str,
     parameters: &[&(dyn ToSql + Sync)],
 ) -> Result<()> {
-    client.batch_execute(as_owner::FINISH).await?;
+    // An owner's code that fails may have replaced a prepared statement.
+    client.batch_execute(as_owner::FINISH).await.inspect_err(|_| client.forget_prepared())?;
     client.query(last, parameters).await?;
     Ok(client.batch_execute("commit").await?)
 }

@@ -93,7 +93,8 @@ impl OwnCommits {
             self.recent.lock().iter().take(LOOK_MAX).copied().collect();
         let ids: Vec<i64> = looked_at.iter().map(|(_, xid)| i64::from(*xid)).collect();
         let sql = include_str!("sql/visible_commits.sql");
-        let rows = client.query(sql, &[&ids]).await.context("could not query commit visibility")?;
+        let rows =
+            client.query_again(sql, &[&ids]).await.context("could not query commit visibility")?;
         let visible = looked_at.iter().zip(&rows).take_while(|(_, row)| row.get::<_, bool>(0));
         let Some(((last, _), _)) = visible.last() else { return Ok(()) };
         let mut recent = self.recent.lock();

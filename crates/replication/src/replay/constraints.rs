@@ -7,12 +7,11 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use synapsedb_cluster::postgres::as_owner;
 use synapsedb_pg::quote;
-use tokio_postgres::SimpleQueryRow;
 
 use super::batch::ROWS_MAX;
 use super::check_queue::CheckQueue;
 use super::refusal::Refusal;
-use super::session::{Access, Session, text};
+use super::session::{Access, Session, TextRow, text};
 use super::staging::LargeValues;
 use super::target::{
     Check, DeferrableConstraint, ForeignKey, ForeignKeySide, Target, without_domain,
@@ -147,7 +146,7 @@ async fn query_side(
     session: &mut Session,
     side: &ForeignKeySide,
     sql: &str,
-) -> Result<Vec<SimpleQueryRow>> {
+) -> Result<Vec<TextRow>> {
     let table = quote::qualified(&side.schema, &side.name);
     let access = Access { schema: &side.schema, table: &table, has_user_code: false };
     session.query_table(access, sql, &LargeValues::default(), 1).await

@@ -4,12 +4,13 @@
 //! **Invariant:** a replayed transaction finds every row that it changes, and violates no constraint. The caller learns
 //! the version of every replaced row, and decides whether the transaction had seen it.
 //!
-//! **Layers:** `refusal` · `staging` ← `session` ← `target` ← `batch` · `check_queue` ← `statement` · `constraints` ←
-//! `transaction` ← `versions` ← `truncate` ← `vote`
+//! **Layers:** `refusal` · `staging` · `prepared` ← `session` ← `target` ← `batch` · `check_queue` ← `statement` ·
+//! `constraints` ← `transaction` ← `versions` ← `truncate` ← `vote`
 
 mod batch;
 mod check_queue;
 mod constraints;
+mod prepared;
 mod refusal;
 mod session;
 pub(crate) mod staging;

@@ -54,7 +54,7 @@ fn refusal_of(error: &DbError) -> Option<Refusal> {
         "40001" | "40P01" | "55P03" => {
             Refusal::Conflict("it waited for a lock of a concurrent transaction".to_owned())
         }
-        "SY001" => Refusal::Conflict("a column was added to one of its tables".to_owned()),
+        "SY001" => Refusal::Conflict("the definition of one of its tables has changed".to_owned()),
         "42P01" | "42703" | "3F000" => Refusal::Conflict(error.message().to_owned()),
         _ if code.starts_with("23") => Refusal::Conflict(match error.constraint() {
             Some(name) => format!("it would violate constraint \"{name}\"{table}"),

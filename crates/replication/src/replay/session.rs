@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result};
-use synapsedb_cluster::postgres::as_owner::OwnerStatement;
+use synapsedb_cluster::postgres::as_owner::{self, OwnerStatement};
 use synapsedb_pg::client::Client;
-use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
+use tokio_postgres::{Row, SimpleQueryMessage, SimpleQueryRow};
 
+use super::prepared::PreparedStatements;
 use super::staging::{self, LargeValues};
 use crate::this_node::ThisNode;
 
@@ -19,6 +20,25 @@ pub(super) struct Session {
     pub(super) progress: Arc<AtomicU64>,
     /// The tables whose functions refer to objects by unqualified names.
     searching: BTreeSet<String>,
+    prepared: PreparedStatements,
+    /// Whether a statement may have run as a table's owner since [`Session::finish_owner_code`].
+    has_called_owner: bool,
+}
+
+/// A row whose columns are text.
+pub(super) enum TextRow {
+    Simple(SimpleQueryRow),
+    Prepared(Row),
+}
+
+impl TextRow {
+    /// A column, which can be null.
+    pub(super) fn try_get(&self, column: usize) -> Result<Option<&str>> {
+        Ok(match self {
+            Self::Simple(row) => row.try_get(column)?,
+            Self::Prepared(row) => row.try_get(column)?,
+        })
+    }
 }
 
 /// The table of a statement.
@@ -46,6 +66,8 @@ pub(crate) async fn connect(
         // Rows are then written in the order of their changes, which satisfied the unique indexes at the origin.
         ("enable_seqscan", "off"),
         ("enable_mergejoin", "off"),
+        // Otherwise the catalog queries around each statement are planned again for every call.
+        ("plan_cache_mode", "force_generic_plan"),
         // The planner must expect a batch to fit into a hash table.
         ("work_mem", "16MB"),
         // The checks of deferrable constraints read this backend's own index statistics.
@@ -58,18 +80,57 @@ pub(crate) async fn connect(
 
 impl Session {
     pub(super) fn new(client: Arc<Client>) -> Self {
-        Self { client, progress: Arc::default(), searching: BTreeSet::new() }
+        Self {
+            client,
+            progress: Arc::default(),
+            searching: BTreeSet::new(),
+            prepared: PreparedStatements::default(),
+            has_called_owner: false,
+        }
     }
 
     /// Runs statements in one round trip, and returns the rows of all of them.
-    pub(super) async fn query(&self, sql: &str) -> Result<Vec<SimpleQueryRow>> {
+    pub(super) async fn query(&self, sql: &str) -> Result<Vec<TextRow>> {
         let messages = self.client.simple_query(sql).await?;
         self.progress.fetch_add(1, Ordering::Relaxed);
         let rows = messages.into_iter().filter_map(|message| match message {
-            SimpleQueryMessage::Row(row) => Some(row),
+            SimpleQueryMessage::Row(row) => Some(TextRow::Simple(row)),
             _ => None,
         });
         Ok(rows.collect())
+    }
+
+    /// Runs a prepared statement as the agent. If it uses a user's table, it must contain the table's
+    /// [guard](as_owner::plain_table_guard), and the transaction must have locked `synapsedb.definition_lock`.
+    pub(super) async fn query_prepared(
+        &mut self,
+        sql: &str,
+        parameters: &[Option<&str>],
+    ) -> Result<Vec<TextRow>> {
+        let rows = self.prepared.query(&self.client, sql, parameters).await?;
+        self.progress.fetch_add(1, Ordering::Relaxed);
+        Ok(rows.into_iter().map(TextRow::Prepared).collect())
+    }
+
+    /// Like [`Session::query`], for SQL that contains an [`OwnerStatement`].
+    pub(super) async fn query_as_owner(&mut self, sql: &str) -> Result<Vec<TextRow>> {
+        self.has_called_owner = true;
+        let result = self.query(sql).await;
+        if result.is_err() {
+            // The owner's code may have replaced a prepared statement, which the server checks only after success.
+            self.prepared = PreparedStatements::default();
+            self.client.forget_prepared();
+        }
+        result
+    }
+
+    /// Runs [`as_owner::FINISH`], unless it has nothing to do.
+    pub(super) async fn finish_owner_code(&mut self) -> Result<()> {
+        if self.has_called_owner {
+            self.query_as_owner(as_owner::FINISH).await?;
+            self.has_called_owner = false;
+        }
+        Ok(())
     }
 
     /// Runs a statement on a table that returns `width` columns of type text. Without columns, the result is
@@ -80,7 +141,7 @@ impl Session {
         sql: &str,
         large: &LargeValues<'_>,
         width: usize,
-    ) -> Result<Vec<SimpleQueryRow>> {
+    ) -> Result<Vec<TextRow>> {
         loop {
             let staged = large.stage_counting(&self.client, &self.progress).await?;
             let mut statement = staging::statement(access.table, sql, &staged).deferred();
@@ -88,14 +149,17 @@ impl Session {
                 statement = statement.always();
             }
             if self.searching.contains(access.table) {
-                return self.query(&call(&statement.searching(access.schema), width)).await;
+                return self
+                    .query_as_owner(&call(&statement.searching(access.schema), width))
+                    .await;
             }
             let call = call(&statement, width);
             if !access.has_user_code {
-                return self.query(&call).await;
+                return self.query_as_owner(&call).await;
             }
             // Like an apply worker, this extends the search path only for a table whose code has needed it.
-            match self.query(&format!("savepoint attempt; {call}; release attempt")).await {
+            match self.query_as_owner(&format!("savepoint attempt; {call}; release attempt")).await
+            {
                 Err(error) if is_name_unknown(&error) => {
                     self.query("rollback to attempt; release attempt").await?;
                     self.searching.insert(access.table.to_owned());
@@ -107,7 +171,7 @@ impl Session {
 }
 
 /// A column that cannot be null.
-pub(super) fn text(row: &SimpleQueryRow, column: usize) -> Result<&str> {
+pub(super) fn text(row: &TextRow, column: usize) -> Result<&str> {
     row.try_get(column)?.context("the server returned an unexpected null value")
 }
 

@@ -10,21 +10,33 @@ use anyhow::{Result, bail};
 use synapsedb_core::change::Value;
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::quote;
-use tokio_postgres::SimpleQueryRow;
 
 use super::batch::{RowChange, Shape};
 use super::refusal::Refusal;
-use super::session::text;
+use super::session::{TextRow, text};
 use super::staging::LargeValues;
 use super::target::{Check, ForeignKeySide, Target};
 use crate::recent::keys::text_sql;
 
 const BYTEWISE: &str = "collate pg_catalog.\"C\"";
 
-/// A statement for [`Session::query_table`](super::session::Session::query_table).
+/// The largest number of rows in a prepared statement. Each number of rows needs a statement of its own.
+const PREPARED_ROWS_MAX: usize = 8;
+/// The largest size of its values. The client keeps a buffer of that size.
+const PREPARED_BYTES_MAX: usize = 64 << 10;
+
+/// How the values of a statement reach the server.
+pub(super) enum Values<'a> {
+    /// For [`Session::query_table`](super::session::Session::query_table).
+    Literals(LargeValues<'a>),
+    /// For [`Session::query_prepared`](super::session::Session::query_prepared).
+    Parameters(Vec<Option<&'a str>>),
+}
+
+/// A statement that writes rows.
 pub(super) struct Statement<'a> {
     pub(super) sql: String,
-    pub(super) large: LargeValues<'a>,
+    pub(super) values: Values<'a>,
     /// The number of columns in its result.
     pub(super) width: usize,
 }
@@ -53,7 +65,7 @@ impl StoredVersion {
     }
 
     /// Reads these columns, starting at `first`.
-    pub(super) fn parse(row: &SimpleQueryRow, first: usize) -> Result<Self> {
+    pub(super) fn parse(row: &TextRow, first: usize) -> Result<Self> {
         let commit_us: Option<i64> = row.try_get(first + 2)?.map(str::parse).transpose()?;
         Ok(Self {
             xid: text(row, first)?.parse()?,
@@ -71,29 +83,36 @@ impl<'a> Statement<'a> {
         target: &Target,
         shape: &Shape,
         rows: &[RowChange<'a>],
+        may_prepare: bool,
     ) -> Result<Option<Self>> {
-        let mut large = LargeValues::default();
+        let guard = target.guard.as_deref();
+        let guard = guard.filter(|_| may_prepare && is_worth_preparing(target, shape, rows));
+        let mut values = match guard {
+            Some(_) => Values::Parameters(Vec::new()),
+            None => Values::Literals(LargeValues::default()),
+        };
         let mut results: Vec<_> = checked_values(target, shape);
         let mut width = results.len();
         let table = &target.table;
         let shaped = format!(
-            "synapsedb.shaped({}::pg_catalog.regclass, {})",
+            "synapsedb.shaped({}::pg_catalog.regclass, {}){}",
             quote::literal(table),
-            target.definition.columns_ever
+            target.definition.columns_ever,
+            guard.unwrap_or_default()
         );
         // If the row was changed while the statement waited for its lock, the second condition fails.
         let same_row = format!("{shaped} and t.ctid = o.location and t.xmin = o.writer");
         let mut sql = match shape {
-            Shape::Insert => format!("{} where {shaped}", insert(target, rows, &mut large)?),
+            Shape::Insert => format!("{} where {shaped}", insert(target, rows, &mut values)?),
             Shape::Update(sent) => {
                 let Some((set, same_identity)) = assignments(target, sent) else { return Ok(None) };
-                let old = find(target, sent, rows, "for no key update", &mut large)?;
+                let old = find(target, sent, rows, "for no key update", &mut values)?;
                 format!(
                     "update only {table} t set {set} from ({old}) o where {same_row}{same_identity}"
                 )
             }
             Shape::Delete(_) => {
-                let old = find(target, &[], rows, "for update", &mut large)?;
+                let old = find(target, &[], rows, "for update", &mut values)?;
                 format!("delete from only {table} t using ({old}) o where {same_row}")
             }
         };
@@ -109,15 +128,33 @@ impl<'a> Statement<'a> {
             sql.push_str(" returning ");
             sql.push_str(&results.join(", "));
         }
-        Ok(Some(Self { sql, large, width }))
+        Ok(Some(Self { sql, values, width }))
     }
 }
 
-fn insert<'a>(
-    target: &Target,
-    rows: &[RowChange<'a>],
-    large: &mut LargeValues<'a>,
-) -> Result<String> {
+/// Whether planning would cost more than the execution. The search for a row without a key needs a current plan.
+fn is_worth_preparing(target: &Target, shape: &Shape, rows: &[RowChange<'_>]) -> bool {
+    let values = rows.iter().flat_map(|row| row.old.into_iter().chain(row.new).flatten());
+    let size = |value: &Value<'_>| if let Value::Text(text) = value { text.len() } else { 0 };
+    rows.len() <= PREPARED_ROWS_MAX
+        && (target.key.is_some() || *shape == Shape::Insert)
+        && values.map(size).sum::<usize>() <= PREPARED_BYTES_MAX
+}
+
+impl<'a> Values<'a> {
+    /// Adds a value, and returns the SQL for it, which has no type yet.
+    fn push(&mut self, text: Option<&'a str>) -> String {
+        match self {
+            Self::Literals(large) => large.literal(text.map(Cow::Borrowed)),
+            Self::Parameters(parameters) => {
+                parameters.push(text);
+                format!("${}", parameters.len())
+            }
+        }
+    }
+}
+
+fn insert<'a>(target: &Target, rows: &[RowChange<'a>], bound: &mut Values<'a>) -> Result<String> {
     let (mut places, mut names, mut values) = (Vec::new(), Vec::new(), Vec::new());
     for (place, column) in target.columns().filter(|(_, column)| !column.is_generated) {
         places.push(place);
@@ -130,7 +167,7 @@ fn insert<'a>(
         values.push(format!("{}::{}", quote::literal(missing), column.type_name));
     }
     let names = if names.is_empty() { String::new() } else { format!("({})", names.join(", ")) };
-    let (values, changes) = (values.join(", "), changes(target, &places, rows, large)?);
+    let (values, changes) = (values.join(", "), changes(target, &places, rows, bound)?);
     let table = &target.table;
     Ok(format!(
         "insert into {table} as t {names} overriding system value select {values} from {changes}"
@@ -165,9 +202,9 @@ fn find<'a>(
     sent: &[usize],
     rows: &[RowChange<'a>],
     lock: &str,
-    large: &mut LargeValues<'a>,
+    bound: &mut Values<'a>,
 ) -> Result<String> {
-    let changes = changes(target, sent, rows, large)?;
+    let changes = changes(target, sent, rows, bound)?;
     let old = target.checks.iter().enumerate();
     let old = old.map(|(number, check)| format!(", {} as w{number}", watched(target, *check)));
     let old: String = old.collect();
@@ -227,14 +264,14 @@ fn changes<'a>(
     target: &Target,
     sent: &[usize],
     rows: &[RowChange<'a>],
-    large: &mut LargeValues<'a>,
+    bound: &mut Values<'a>,
 ) -> Result<String> {
     let (mut sql, mut names) = ("(values ".to_owned(), "n".to_owned());
     for (number, row) in rows.iter().enumerate() {
         sql.push_str(if number == 0 { "(" } else { ", (" });
         sql.push_str(&number.to_string());
         if let Some(old) = row.old.filter(|_| target.key.is_none()) {
-            let values = old.iter().map(|value| literal(target, *value, large));
+            let values = old.iter().map(|value| literal(target, *value, bound));
             let values = values.collect::<Result<Vec<_>>>()?.join(", ");
             sql.extend([", array[", &values, "]::text[]"]);
             names.push_str(if number == 0 { ", key" } else { "" });
@@ -243,7 +280,7 @@ fn changes<'a>(
         for (prefix, places, values) in [('k', key, row.old), ('c', sent, row.new)] {
             let Some(values) = values else { continue };
             for place in places {
-                sql.extend([", ", &literal(target, values[*place], large)?]);
+                sql.extend([", ", &literal(target, values[*place], bound)?]);
                 if number == 0 {
                     sql.extend(["::", &target.column(*place).type_name]);
                     names.push_str(&format!(", {prefix}{place}"));
@@ -256,11 +293,11 @@ fn changes<'a>(
     Ok(sql)
 }
 
-fn literal<'a>(target: &Target, value: Value<'a>, large: &mut LargeValues<'a>) -> Result<String> {
+fn literal<'a>(target: &Target, value: Value<'a>, bound: &mut Values<'a>) -> Result<String> {
     let problem = match value {
-        Value::Null => return Ok(large.literal(None)),
+        Value::Null => return Ok(bound.push(None)),
         Value::Text(text) => match std::str::from_utf8(text) {
-            Ok(text) => return Ok(large.literal(Some(Cow::Borrowed(text)))),
+            Ok(text) => return Ok(bound.push(Some(text))),
             Err(_) => "is not valid UTF-8",
         },
         Value::Unchanged => "is missing from the changes",

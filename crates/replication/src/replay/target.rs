@@ -2,8 +2,10 @@
 
 use anyhow::{Context as _, Result, bail};
 use serde::Deserialize;
+use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::change::{Relation, ReplicaIdentity};
 use synapsedb_pg::quote;
+use tokio_postgres::types::Type;
 
 use super::refusal::Refusal;
 use super::session::{Access, Session};
@@ -31,6 +33,8 @@ pub(super) struct Target {
     pub(super) row_keys: Option<RowKeys>,
     /// What must be verified after the rows are written.
     pub(super) checks: Vec<Check>,
+    /// The condition that prepared statements on the table need; `None` if the table cannot have such statements.
+    pub(super) guard: Option<String>,
 }
 
 /// The result of `target.sql`.
@@ -38,7 +42,8 @@ pub(super) struct Target {
 pub(super) struct Definition {
     /// Includes dropped columns.
     pub(super) columns_ever: i16,
-    has_user_code: bool,
+    /// `None` if the table has user code.
+    plain_signature: Option<String>,
     /// Whether a trigger or rule runs in a replica session, and could observe the order of changes.
     pub(super) fires: bool,
     /// The number of unique and exclusion indexes that are checked as each row is written.
@@ -51,6 +56,7 @@ pub(super) struct Definition {
 #[derive(PartialEq, Deserialize)]
 pub(super) struct Column {
     pub(super) name: String,
+    type_id: u32,
     /// Without a type modifier, which the assignment applies.
     pub(super) type_name: String,
     /// The equality operator of the primary key or of the replica identity.
@@ -217,6 +223,7 @@ impl Target {
             checks: definition.checks(),
             relation: relation.clone(),
             key: None,
+            guard: None,
             search_index: Vec::new(),
             table,
             definition,
@@ -224,7 +231,7 @@ impl Target {
             positions,
             local_keys,
         };
-        target.key = target.find_key()?;
+        (target.key, target.guard) = (target.find_key()?, target.find_guard());
         if target.key.is_none() {
             target.search_index = target.find_search_index(session).await?;
         }
@@ -249,8 +256,16 @@ impl Target {
     pub(super) fn access(&self) -> Access<'_> {
         // The default of an omitted column is the owner's code too.
         let uses_default = self.added_columns().any(|column| column.missing.is_none());
-        let has_user_code = self.definition.has_user_code || uses_default;
+        let has_user_code = self.definition.plain_signature.is_none() || uses_default;
         Access { schema: &self.relation.schema, table: &self.table, has_user_code }
+    }
+
+    /// The types must be built in, because the name of another type can come to denote a domain.
+    fn find_guard(&self) -> Option<String> {
+        let is_built_in = |column: &Column| Type::from_oid(column.type_id).is_some();
+        let signature = self.definition.plain_signature.as_deref()?;
+        (!self.access().has_user_code && self.definition.columns.iter().all(is_built_in))
+            .then(|| as_owner::plain_table_guard(&self.table, signature))
     }
 
     /// Where the changes contain whole rows, the primary key is used if they include it.

@@ -9,14 +9,13 @@ use synapsedb_core::change::{Change, Relation, Value};
 use synapsedb_core::history::Digest;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
-use tokio_postgres::SimpleQueryRow;
 
 use super::batch::{Batch, PendingBatches, RowChange, Shape};
 use super::check_queue::CheckQueue;
 use super::constraints;
 use super::refusal::Refusal;
-use super::session::{Session, text};
-use super::statement::{Statement, StoredVersion};
+use super::session::{Session, TextRow, text};
+use super::statement::{Statement, StoredVersion, Values};
 use super::target::{Definition, Target, signatures};
 use crate::recent::RecentWrites;
 
@@ -33,6 +32,8 @@ pub(crate) struct Replay {
     numbers: HashMap<u32, (Arc<Relation>, usize)>,
     pending: PendingBatches,
     checks: CheckQueue,
+    /// Whether small batches use [`Session::query_prepared`], whose lock the caller then takes in each transaction.
+    pub(super) may_prepare: bool,
 }
 
 /// The rows that a batch has written, which are now locked.
@@ -70,6 +71,7 @@ impl Replay {
             numbers: HashMap::new(),
             pending: PendingBatches::default(),
             checks: CheckQueue::default(),
+            may_prepare: false,
         }
     }
 
@@ -126,8 +128,9 @@ impl Replay {
                 claimed: Vec::new(),
             };
             let (session, checks) = (&mut self.session, &mut self.checks);
+            let (table, may_prepare) = (batch.table, self.may_prepare);
             let writer =
-                BatchWriter { recent, session, checks, table: batch.table, written: &mut rows };
+                BatchWriter { recent, session, checks, table, may_prepare, written: &mut rows };
             writer.write(&batch).await?;
             written.push(rows);
         }
@@ -181,6 +184,7 @@ struct BatchWriter<'a> {
     session: &'a mut Session,
     checks: &'a mut CheckQueue,
     table: usize,
+    may_prepare: bool,
     written: &'a mut WrittenRows,
 }
 
@@ -220,18 +224,19 @@ impl BatchWriter<'_> {
     }
 
     /// Runs one statement. For an update or a delete, returns each change's result, or `None` if it was skipped.
-    async fn run(
-        &mut self,
-        shape: &Shape,
-        rows: &[RowChange<'_>],
-    ) -> Result<Vec<Option<SimpleQueryRow>>> {
+    async fn run(&mut self, shape: &Shape, rows: &[RowChange<'_>]) -> Result<Vec<Option<TextRow>>> {
         let target = self.written.target.clone();
         let mut results = Vec::new();
         results.resize_with(if *shape == Shape::Insert { 0 } else { rows.len() }, || None);
-        let Some(Statement { sql, large, width }) = Statement::new(&target, shape, rows)? else {
-            return Ok(results);
+        let statement = Statement::new(&target, shape, rows, self.may_prepare)?;
+        let Some(Statement { sql, values, width }) = statement else { return Ok(results) };
+        let returned = match &values {
+            Values::Literals(large) => {
+                self.session.query_table(target.access(), &sql, large, width).await?
+            }
+            Values::Parameters(parameters) => self.session.query_prepared(&sql, parameters).await?,
         };
-        for result in self.session.query_table(target.access(), &sql, &large, width).await? {
+        for result in returned {
             for check in 0..target.checks.len() {
                 if let Some(value) = result.try_get(check)? {
                     self.checks.push(self.recent.spools.folder(), (self.table, check), value)?;

@@ -43,7 +43,7 @@ pub(super) async fn truncate(
             statement = statement.also(&table);
         }
     }
-    session.query(&statement.deferred().count()).await.map(drop)
+    session.query_as_owner(&statement.deferred().count()).await.map(drop)
 }
 
 /// The rows of `truncated_tables.sql` as a list for `LOCK` and `TRUNCATE`.

@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicU64;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::change::{Change, Relation};
 use synapsedb_core::two_phase::Gid;
 use synapsedb_core::version::VersionVector;
@@ -45,7 +44,8 @@ impl VoteSession {
     /// # Errors
     /// The server cannot be reached.
     pub(crate) async fn connect(recent: &Arc<RecentWrites>) -> Result<Self> {
-        let replay = Replay::new(session::connect(&recent.node, "vote", "0").await?);
+        let mut replay = Replay::new(session::connect(&recent.node, "vote", "0").await?);
+        replay.may_prepare = true;
         let rows = replay.session.query("select pg_catalog.pg_backend_pid()").await?;
         let pid = text(rows.first().context("the server returned no process ID")?, 0)?.parse()?;
         Ok(Self { recent: recent.clone(), replay, pid, decoded_before: 0, vote: None })
@@ -225,7 +225,7 @@ impl OpenVote {
         if let Some(refusal) = self.versions.late_refusal.take() {
             bail!(refusal);
         }
-        replay.session.query(as_owner::FINISH).await?;
+        replay.session.finish_owner_code().await?;
         self.is_validated = true;
         Ok(())
     }

@@ -42,6 +42,10 @@ pub(super) async fn run(recent: &RecentWrites) {
 /// The transactions that wait for a prepared global transaction, each with that transaction.
 async fn waits(recent: &RecentWrites, backends: &BTreeMap<i64, Gid>) -> Result<Vec<(Gid, Gid)>> {
     let (client, pids) = (recent.node.shared_sql().await?, backends.keys().collect::<Vec<_>>());
+    // Usually no backend waits, and the second query is costly even then.
+    if client.query_again(include_str!("sql/blocked_backends.sql"), &[&pids]).await?.is_empty() {
+        return Ok(Vec::new());
+    }
     let rows = client.query_again(include_str!("sql/blocking_rivals.sql"), &[&pids]).await?;
     let wait = |row: &tokio_postgres::Row| {
         Some((backends.get(&row.get(0))?.clone(), row.get::<_, &str>(1).parse().ok()?))

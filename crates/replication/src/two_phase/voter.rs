@@ -18,9 +18,11 @@ use crate::global::branches::VoteControl;
 use crate::global::server;
 use crate::replay::VoteError;
 
-/// How long a cancelled vote may still run. Interrupting it costs its session, and a vote that is merely late saves the
-/// apply worker its work.
+/// How long a cancelled vote may still run without progress. Interrupting it costs its session with all its plans, and
+/// a vote that is merely late saves the apply worker its work.
 const CANCEL_GRACE: Duration = Duration::from_millis(20);
+/// How many such periods a vote gets that makes progress.
+const CANCEL_PERIODS_MAX: usize = 10;
 
 /// Responds to vote requests.
 pub(super) fn serve(two_phase: &Arc<TwoPhase>) {
@@ -69,10 +71,10 @@ struct Vote<'a> {
 impl Vote<'_> {
     /// Returns when the transaction is prepared, or is certainly not.
     async fn run(mut self, start: Bytes) -> Result<(), CommitFailure> {
-        let (cancel, gid) = (self.control.cancel.clone(), &self.request.gid);
+        let (control, gid) = (self.control.clone(), &self.request.gid);
         let validated = tokio::select! {
             validated = self.validate(start) => Some(validated),
-            () = async { cancel.cancelled().await; sleep(CANCEL_GRACE).await } => None,
+            () = interrupted(&control) => None,
         };
         let (here, recent) = (self.here(), &self.two_phase.recent);
         let failure = match &validated {
@@ -143,6 +145,7 @@ impl Vote<'_> {
         self.set_activity(BranchActivity::Voting { pid: Some(session.pid()) });
         let session = self.session.insert(session);
         session.begin(gid, seen).await?;
+        self.control.advance();
         let mut changes = Reassembly::default();
         changes.push(&start);
         loop {
@@ -203,6 +206,18 @@ impl Vote<'_> {
             gid.origin()
         );
         Ok(())
+    }
+}
+
+/// Waits until a vote has been cancelled and has used up its grace periods.
+async fn interrupted(control: &VoteControl) {
+    control.cancel.cancelled().await;
+    for _ in 0..CANCEL_PERIODS_MAX {
+        let progress = control.progress();
+        sleep(CANCEL_GRACE).await;
+        if control.progress() == progress {
+            return;
+        }
     }
 }
 

@@ -14,6 +14,20 @@ create table if not exists synapsedb.duplicate_commit (
     primary key (skipped_node, skipped_lsn, applied_node, applied_lsn)
 );
 
+-- Called by an agent at the start of a vote. The first row has the vote's transaction ID and the ID before which rows
+-- came with the copy of another server. The other rows are the replication origins. As a function, it keeps its plans.
+create or replace function synapsedb.begin_vote(gid text) returns table (id text, detail text)
+language plpgsql set search_path = pg_catalog, pg_temp as $vote$
+begin
+    lock table synapsedb.definition_lock in row share mode;
+    insert into synapsedb.global_commit as c (gid) values (begin_vote.gid) returning c.xid::text into id;
+    detail := coalesce((select i.before_xid from synapsedb.inherited i order by i.before_xid desc limit 1)::text, '0');
+    return next;
+    return query select roident::text, roname::text collate "default" from pg_replication_origin;
+end
+$vote$;
+revoke all on function synapsedb.begin_vote(text) from public;
+
 -- Called by a router before PREPARE TRANSACTION. Returns false if the transaction needs no vote and can commit as usual.
 create or replace function synapsedb.prepare_global(gid text) returns boolean
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $prepare$

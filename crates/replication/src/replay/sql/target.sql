@@ -67,13 +67,14 @@ sides as (
 )
 select pg_catalog.json_build_object(
     'columns_ever', t.relnatts,
-    'has_user_code', synapsedb.plain_signature(t.oid) is null,
+    'plain_signature', synapsedb.plain_signature(t.oid),
     'fires', exists (select from pg_catalog.pg_trigger g where g.tgrelid = t.oid and g.tgenabled in ('R', 'A'))
         or exists (select from pg_catalog.pg_rewrite r where r.ev_class = t.oid and r.ev_enabled in ('R', 'A')),
     'immediate_indexes', (select pg_catalog.count(*) from indexes where indimmediate),
     'columns', coalesce((
         select pg_catalog.json_agg(pg_catalog.json_build_object(
             'name', a.attname,
+            'type_id', a.atttypid::bigint,
             'type_name', pg_catalog.format_type(a.atttypid, -1),
             'equal', (
                 select e.operator from elements e

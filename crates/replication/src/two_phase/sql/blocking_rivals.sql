@@ -2,10 +2,6 @@
 with locks as materialized (
     select * from pg_catalog.pg_locks
     where (locktype in ('transactionid', 'tuple') or not fastpath and locktype = 'relation')
-        -- Usually no backend waits, and the locks need not be read.
-        and exists (
-            select from pg_catalog.unnest($1::bigint[]) backend
-            where pg_catalog.cardinality(pg_catalog.pg_blocking_pids(backend::integer)) > 0)
 ),
 waits as (
     select pid as voter, transactionid, database, relation, mode from locks
