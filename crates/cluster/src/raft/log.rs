@@ -1,27 +1,51 @@
 //! openraft's log storage: votes and entries in the store.
 
+use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::ops::RangeBounds;
+use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{LogId, LogState, OptionalSend, RaftLogReader, StorageError, Vote};
+use parking_lot::Mutex;
 
 use super::machine::{Entry, TypeConfig};
 use super::store::{self, Store, name};
 
 /// A replication message ends with the entry that reaches this size, so that a follower can respond within a heartbeat.
 const MESSAGE_BYTES: usize = 256 * 1024;
+/// How many entries stay in memory. A new entry is read once per follower, and once more to apply it.
+const LATEST_MAX: usize = 4;
 
 /// openraft's view of the log. openraft calls it from one task, one call after the other, which makes all writes of
 /// votes and entries follow each other as it demands; redb allows one write transaction at a time besides.
 #[derive(Clone)]
 pub(super) struct Log {
     store: Store,
+    /// The entries that were stored last.
+    latest: Arc<Mutex<VecDeque<Entry>>>,
 }
 
 impl Log {
     pub(super) fn new(store: Store) -> Self {
-        Self { store }
+        Self { store, latest: Arc::default() }
+    }
+
+    fn remember(&self, entry: Option<Entry>) {
+        let mut latest = self.latest.lock();
+        latest.extend(entry);
+        if latest.len() > LATEST_MAX {
+            latest.pop_front();
+        }
+    }
+
+    /// The entries of a range, if it has only one and that is in memory.
+    fn cached(&self, range: &impl RangeBounds<u64>) -> Option<Vec<Entry>> {
+        let latest = self.latest.lock();
+        let entry = latest.iter().find(|entry| range.contains(&entry.log_id.index))?;
+        let mut neighbors =
+            [entry.log_id.index.saturating_sub(1), entry.log_id.index + 1].into_iter();
+        neighbors.all(|index| !range.contains(&index)).then(|| vec![entry.clone()])
     }
 }
 
@@ -30,7 +54,10 @@ impl RaftLogReader<TypeConfig> for Log {
         &mut self,
         range: R,
     ) -> Result<Vec<Entry>, StorageError<u64>> {
-        self.store.entries(range).await
+        match self.cached(&range) {
+            Some(entries) => Ok(entries),
+            None => self.store.entries(range).await,
+        }
     }
 
     async fn limited_get_log_entries(
@@ -38,7 +65,10 @@ impl RaftLogReader<TypeConfig> for Log {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, StorageError<u64>> {
-        self.store.first_entries(start..end, MESSAGE_BYTES).await
+        match self.cached(&(start..end)) {
+            Some(entries) => Ok(entries),
+            None => self.store.first_entries(start..end, MESSAGE_BYTES).await,
+        }
     }
 }
 
@@ -74,17 +104,23 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<_> = entries.into_iter().collect();
+        let last = entries.last().cloned();
+        let first = entries.first().map_or(u64::MAX, |entry| entry.log_id.index);
+        self.latest.lock().retain(|entry| entry.log_id.index < first);
         self.store.write(move |transaction| store::put_entries(transaction, &entries)).await?;
+        self.remember(last);
         // The write is durable when it returns: openraft may count this node's copy.
         flushed.log_io_completed(Ok(()));
         Ok(())
     }
 
     async fn truncate(&mut self, from: LogId<u64>) -> Result<(), StorageError<u64>> {
+        self.latest.lock().clear();
         self.store.write(move |transaction| store::remove_entries(transaction, from.index..)).await
     }
 
     async fn purge(&mut self, through: LogId<u64>) -> Result<(), StorageError<u64>> {
+        self.latest.lock().clear();
         self.store.write(move |transaction| store::purge(transaction, through)).await
     }
 }

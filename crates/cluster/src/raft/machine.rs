@@ -139,20 +139,17 @@ impl Machine {
 
     /// Applies entries that hold decisions. Clients wait for them, and a majority already has the entries on disk, so
     /// they are published before they are written.
-    async fn apply_to_decisions(
-        &mut self,
-        entries: Vec<Entry>,
-    ) -> Result<Vec<Outcome>, StorageError<u64>> {
+    fn apply_to_decisions(&mut self, entries: Vec<Entry>) -> Vec<Outcome> {
         let outcomes = vec![Outcome::Applied; entries.len()];
         let last_applied = entries.last().map(|entry| entry.log_id);
         let commands = decision_commands(entries, &self.applied.state);
         self.decisions.send_if_modified(|log| log.apply(&commands));
         let gids = commands.iter().map(two_phase::Command::gid);
         let changes = Changes::of(&self.decisions.borrow(), gids, last_applied);
-        self.store.write_deferred(move |transaction| changes.write(transaction)).await?;
+        self.store.defer(move |transaction| changes.write(transaction));
         self.applied.last_applied = last_applied;
         self.published.send_replace(self.applied.index());
-        Ok(outcomes)
+        outcomes
     }
 
     /// Takes over what is on disk now, and tells everybody.
@@ -219,7 +216,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let next = || entries.next_if(|entry| holds_decisions(entry) == is_decision);
             let run: Vec<Entry> = std::iter::from_fn(next).collect();
             outcomes.extend(if is_decision {
-                self.apply_to_decisions(run).await?
+                self.apply_to_decisions(run)
             } else {
                 self.apply_to_state(run).await?
             });

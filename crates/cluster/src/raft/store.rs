@@ -5,7 +5,7 @@
 //! commit would be mistaken for a torn write and the file would silently roll back by one commit, which must never
 //! happen to a vote.
 //!
-//! The table of [`decision_store`] is the exception to durability: its changes become durable with the next write, and
+//! The table of [`decision_store`] is the exception to durability: its changes are written with the next commit, and
 //! after a crash they are repeated from the log.
 
 use std::ops::{Bound, RangeBounds};
@@ -70,6 +70,40 @@ struct Inner {
     file: PathBuf,
     writing_since: Mutex<Option<Instant>>,
     write_seconds: Histogram,
+    /// See [`Store::defer`].
+    deferred: Mutex<Vec<DeferredWork>>,
+    /// The deferred work that a commit has taken. Locked during each commit, and kept if the commit fails.
+    committing: Mutex<Vec<DeferredWork>>,
+}
+
+type DeferredWork = Box<dyn Fn(&WriteTransaction) -> Result<()> + Send>;
+
+impl Inner {
+    /// Runs the deferred work and then `work` in one durable transaction.
+    fn commit(&self, work: impl FnOnce(&WriteTransaction) -> Result<()>) -> Result<()> {
+        let mut committing = self.committing.lock();
+        committing.append(&mut self.deferred.lock());
+        let mut transaction = self.database.begin_write()?;
+        // Durability::Immediate is redb's default: the commit returns after fsync.
+        transaction.set_two_phase_commit(true);
+        committing.iter().try_for_each(|deferred| deferred(&transaction))?;
+        work(&transaction)?;
+        transaction.commit()?;
+        committing.clear();
+        Ok(())
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if !self.deferred.get_mut().is_empty()
+            && let Err(error) = self.commit(|_| Ok(()))
+        {
+            tracing::debug!(
+                "could not write the last decisions, which remain in the log: {error:#}"
+            );
+        }
+    }
 }
 
 /// The contents of the file at the time it was opened.
@@ -117,6 +151,8 @@ impl Store {
             file: file.clone(),
             writing_since: Mutex::default(),
             write_seconds: Histogram::new(exponential_buckets(0.000_5, 2.0, 14)),
+            deferred: Mutex::default(),
+            committing: Mutex::default(),
         };
         let store = Self { inner: Arc::new(inner) };
         store.claim(&owner, started.exists())?;
@@ -223,18 +259,9 @@ impl Store {
         self.run(StorageIOError::write, move |store| store.commit(work)).await
     }
 
-    /// Runs `work` in one transaction that becomes durable with the next [`write`](Self::write).
-    pub(super) async fn write_deferred(
-        &self,
-        work: impl FnOnce(&WriteTransaction) -> Result<()> + Send + 'static,
-    ) -> Result<(), StorageError<u64>> {
-        self.run(StorageIOError::write, move |store| {
-            let mut transaction = store.inner.database.begin_write()?;
-            transaction.set_durability(redb::Durability::None)?;
-            work(&transaction)?;
-            Ok(transaction.commit()?)
-        })
-        .await
+    /// Runs `work` at the start of the next [`write`](Self::write). Until then, reads do not see its effect.
+    pub(super) fn defer(&self, work: impl Fn(&WriteTransaction) -> Result<()> + Send + 'static) {
+        self.inner.deferred.lock().push(Box::new(work));
     }
 
     /// Runs `work`, which blocks or takes long, on another thread. `wrap` classifies its error.
@@ -303,11 +330,7 @@ impl Store {
     pub(super) fn commit(&self, work: impl FnOnce(&WriteTransaction) -> Result<()>) -> Result<()> {
         let begin = Instant::now();
         let _writing = WriteGuard::begin(&self.inner.writing_since, begin);
-        let mut transaction = self.inner.database.begin_write()?;
-        // Durability::Immediate is redb's default: the commit returns after fsync.
-        transaction.set_two_phase_commit(true);
-        work(&transaction)?;
-        transaction.commit()?;
+        self.inner.commit(work)?;
         self.inner.write_seconds.observe(begin.elapsed().as_secs_f64());
         Ok(())
     }
