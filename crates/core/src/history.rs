@@ -137,6 +137,8 @@ pub struct History {
     arrivals: RemoteInserts,
     /// Changes of tables' policies that a write may still come without.
     policies: BTreeMap<Digest, Epochs>,
+    /// For the copies that substitutes have published, the nodes on which their transactions ran.
+    ran_on: BTreeMap<(NodeId, Lsn), NodeId>,
     /// Up to where everything may be forgotten.
     forgotten: VersionVector,
     /// Up to where everything counts here, as far as it was told.

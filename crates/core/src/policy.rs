@@ -83,6 +83,8 @@ pub enum Effect {
 pub struct Write<'a> {
     /// Who wrote and when.
     pub version: RowVersion,
+    /// The node on which the transaction ran. That is the origin of `version`, unless a substitute has published it.
+    pub ran_on: NodeId,
     /// What the writer had seen of the other nodes.
     pub seen: &'a VersionVector,
     /// What was done.
@@ -184,7 +186,7 @@ pub fn settle(policy: &Policy, sums: bool, writes: &[Write<'_>]) -> Option<Outco
         }
         Policy::OriginWins(node) => {
             let heads = heads(writes);
-            let of_node = heads.iter().rfind(|write| write.version.origin == *node);
+            let of_node = heads.iter().rfind(|write| write.ran_on == *node);
             of_node.or(heads.last()).map_or(as_latest, |head| Outcome::As(head.version))
         }
         Policy::MergeColumns if latest.effect != Effect::Delete => merge(latest, writes),

@@ -82,6 +82,10 @@ impl History {
             let stable_commits = commits.count_through(stable.get(*origin));
             commits.remove_oldest(stable_commits.saturating_sub(group::MAX));
         }
+        self.ran_on.retain(|&(publisher, lsn), _| {
+            lsn > stable.get(publisher)
+                || self.writes.least(publisher).is_some_and(|least| least <= lsn)
+        });
         self.tombstones.prune(stable);
         self.claims.prune(stable);
         // While a policy changes, not all writes to a row count, so they are only pruned together.

@@ -2,6 +2,7 @@
 
 use super::write_store::TableEvent;
 use super::{Digest, History};
+use crate::ids::NodeId;
 use crate::lsn::Lsn;
 use crate::policy::{Change, Epochs, PolicyDecision, TablePolicy, Write};
 use crate::version::VersionVector;
@@ -17,8 +18,25 @@ impl History {
         self.policies.contains_key(&table)
     }
 
+    /// The commit of `publisher` at `lsn` is a copy of a global transaction that ran on the node `ran_on`.
+    pub fn published(&mut self, publisher: NodeId, lsn: Lsn, ran_on: NodeId) {
+        if publisher != ran_on {
+            self.ran_on.insert((publisher, lsn), ran_on);
+        }
+    }
+
     /// What all writes on a row make of it, of a table that has the policy `now`: see [`Epochs::settle`].
-    pub fn rule(&self, table: Digest, now: &TablePolicy, writes: &[Write<'_>]) -> PolicyDecision {
+    pub fn rule<'a>(
+        &self,
+        table: Digest,
+        now: &TablePolicy,
+        writes: &[Write<'a>],
+    ) -> PolicyDecision {
+        let attributed = |write: &Write<'a>| {
+            let ran_on = self.ran_on.get(&(write.version.origin, write.version.lsn));
+            Write { ran_on: ran_on.copied().unwrap_or(write.ran_on), ..*write }
+        };
+        let writes: &[_] = &writes.iter().map(attributed).collect::<Vec<_>>();
         match self.policies.get(&table) {
             Some(epochs) => epochs.settle(now, writes),
             None => Epochs::default().settle(now, writes),

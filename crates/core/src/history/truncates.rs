@@ -80,6 +80,17 @@ impl History {
         last.filter(unseen).collect()
     }
 
+    /// The earliest commit time of the known transactions that the writer had not seen. It can be anywhere among them,
+    /// because a global transaction is published with the time of its decision, possibly much later.
+    pub fn earliest_unseen(&self, writer: &Writer<'_>) -> Option<Timestamp> {
+        let earliest = |(origin, commits): (&NodeId, &Commits)| {
+            let first = commits.count_through(writer.seen_through(*origin));
+            let later = commits.range(first..commits.len());
+            later.filter(|it| !writer.vector.includes(*origin, it.lsn)).map(|it| it.time).min()
+        };
+        self.commits.iter().filter_map(earliest).min()
+    }
+
     /// Up to which commit time rows may be stamped whose writer committed before `time`: they may have come in a group.
     pub fn stamped_until(&self, time: Timestamp) -> Timestamp {
         let until = |commits: &Commits| {
@@ -112,6 +123,23 @@ mod tests {
         let expected =
             BTreeMap::from([(node(1), span(5, 8)), (node(2), span(6, 7)), (node(3), span(2, 3))]);
         assert_eq!(taken, TruncatedWrites { by: truncate, spans: expected });
+    }
+
+    #[test]
+    fn the_earliest_unseen_commit_is_found_after_many_later_ones() {
+        let (mut history, mut seen) = (History::new(10), vector(&[(2, 1)]));
+        for lsn in 1..200_u64 {
+            let time = if lsn == 150 { 7 } else { 1_000 + lsn.cast_signed() };
+            history.committed(node(2), commit(lsn, time), &vector(&[]));
+        }
+        history.committed(node(1), commit(1, 1), &vector(&[]));
+        let earliest = |vector: &VersionVector| {
+            history.earliest_unseen(&Writer { version: version(1, 9, 5_000), vector })
+        };
+        assert_eq!(earliest(&seen), Some(Timestamp(7)));
+        seen.include(node(2), Lsn(150));
+        assert_eq!(earliest(&seen), Some(Timestamp(1_002)));
+        assert_eq!(earliest(&vector(&[(2, 199)])), None);
     }
 
     #[test]

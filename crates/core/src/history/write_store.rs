@@ -261,7 +261,9 @@ impl WriteStore {
         let events = self.events.get(&entry.table).into_iter().flatten();
         for (event, _) in events.filter(|(_, ends)| ends.get(&origin) > Some(&offset)) {
             match event {
-                TableEvent::Truncated(_, seen) => entry.write.truncated |= lsn <= seen.get(origin),
+                TableEvent::Truncated(_, seen) => {
+                    entry.write.truncated |= seen.includes(origin, lsn)
+                }
                 TableEvent::PolicyPruned(change) if entry.write.as_write().covers(*change) => {}
                 TableEvent::PolicyPruned(_) => return None,
             }

@@ -65,7 +65,7 @@ impl KnownWrite {
     /// The write as policies look at it.
     pub fn as_write(&self) -> Write<'_> {
         let Self { version, vector, effect, changed, .. } = self;
-        Write { version: *version, seen: vector, effect: *effect, changed }
+        Write { version: *version, ran_on: version.origin, seen: vector, effect: *effect, changed }
     }
 }
 
@@ -75,8 +75,9 @@ impl History {
     pub fn wrote(&mut self, table: Digest, row: Digest, mut write: KnownWrite) -> bool {
         let version = write.version;
         let truncates = self.truncates.get(&table).map(Vec::as_slice).unwrap_or_default();
-        write.truncated |=
-            truncates.iter().any(|truncate| version.lsn <= truncate.removed().get(version.origin));
+        write.truncated |= truncates
+            .iter()
+            .any(|truncate| truncate.removed().includes(version.origin, version.lsn));
         let unseen = self.writes.any(row, |origin| write.seen_through(origin));
         self.writes.push(&Entry { table, row, write, replaces: false }, self.overflow.as_ref());
         unseen
@@ -151,6 +152,7 @@ impl History {
 mod tests {
     use super::super::tests::{OTHER, ROW, commit, node, vector, version};
     use super::*;
+    use crate::policy::{Outcome, Policy, PolicyDecision, TablePolicy};
 
     const TABLE: Digest = Digest(10);
 
@@ -210,6 +212,42 @@ mod tests {
         history.forget(&vector(&[(1, 9)]), usize::MAX);
         wrote(&mut history, Digest(12), (2, 5), &unaware);
         assert_eq!(removed(&history, Digest(12)), [false]);
+    }
+
+    #[test]
+    fn a_truncate_removes_a_write_that_it_had_seen_as_another_copy() {
+        let (mut history, unaware) = (History::new(10), vector(&[]));
+        let mut seen = vector(&[(3, 4)]);
+        seen.include(node(2), Lsn(7));
+        wrote(&mut history, ROW, (2, 6), &unaware);
+        wrote(&mut history, ROW, (2, 7), &unaware);
+        history.truncated(TABLE, &Writer { version: at(1, 9), vector: &seen });
+        wrote(&mut history, OTHER, (2, 7), &unaware);
+        assert_eq!(removed(&history, ROW), [false, true]);
+        assert_eq!(removed(&history, OTHER), [true]);
+    }
+
+    #[test]
+    fn origin_wins_chooses_the_same_write_whichever_copy_was_applied() {
+        let unaware = vector(&[]);
+        // The transaction ran on node 1, and node 2 is its substitute. Node 3 wrote concurrently and later.
+        for (preferred, is_kept) in [(1, true), (2, false)] {
+            for copy in [(1, 5), (2, 5)] {
+                let mut history = History::new(10);
+                history.published(node(copy.0), Lsn(copy.1), node(1));
+                wrote(&mut history, ROW, copy, &unaware);
+                wrote(&mut history, ROW, (3, 8), &unaware);
+                // The copy is stable, but the write that met it is not.
+                history.forget(&vector(&[copy]), usize::MAX);
+                let known = history.writes(ROW);
+                let writes: Vec<_> = known.iter().map(KnownWrite::as_write).collect();
+                let policy = Policy::OriginWins(node(preferred));
+                let table = TablePolicy { policy, delta: BTreeSet::new() };
+                let winner = if is_kept { at(copy.0, copy.1) } else { at(3, 8) };
+                let expected = PolicyDecision::By(table.clone(), Outcome::As(winner));
+                assert_eq!(history.rule(TABLE, &table, &writes), expected, "{copy:?}");
+            }
+        }
     }
 
     #[test]

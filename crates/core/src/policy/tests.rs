@@ -25,7 +25,7 @@ pub(super) struct Written {
 impl Written {
     pub(super) fn write(&self) -> Write<'_> {
         let Self { version, ref seen, effect, ref changed, .. } = *self;
-        Write { version, seen, effect, changed }
+        Write { version, ran_on: version.origin, seen, effect, changed }
     }
 }
 

@@ -50,7 +50,13 @@ fn assert_update_survives(world: &World) {
 fn policies_that_keep_update((origin, lsn): (NodeId, Lsn)) -> usize {
     let (nothing, changed) = (VersionVector::new(), BTreeSet::from([1]));
     let seen = VersionVector::from_iter([(node_id(B), Lsn(1))]);
-    let write = |version, seen| Write { version, seen, effect: Effect::Update, changed: &changed };
+    let write = |version: RowVersion, seen| Write {
+        version,
+        ran_on: version.origin,
+        seen,
+        effect: Effect::Update,
+        changed: &changed,
+    };
     let update = RowVersion { commit_time: clock(U), origin: node_id(B), lsn: Lsn(2) };
     let writes =
         [write(RowVersion { commit_time: clock(T), origin, lsn }, &nothing), write(update, &seen)];

@@ -236,7 +236,7 @@ impl Replica {
 impl Known {
     fn write(&self, version: RowVersion) -> Write<'_> {
         let RowChange { effect, ref changed, .. } = self.change;
-        Write { version, seen: &self.seen, effect, changed }
+        Write { version, ran_on: version.origin, seen: &self.seen, effect, changed }
     }
 
     fn decider(&self, rules: &Rules, version: RowVersion) -> Decider {

@@ -31,6 +31,7 @@ impl ApplyWorker<'_> {
             return Ok(false);
         }
         self.await_delivery(&mut header).await?;
+        self.recent.history().published(self.source.origin, header.commit_lsn, gid.origin());
         let (node, claim) =
             (&self.recent.node, self.recent.branches.claim(gid.clone(), self.session.pid).await);
         // In this order: a transaction is visible before it leaves pg_prepared_xacts.

@@ -5,12 +5,14 @@
 use synapsedb_cluster::postgres::as_owner::OwnerStatement;
 use synapsedb_core::change::Change;
 use synapsedb_core::history::{WriteScope, Writer};
+use synapsedb_core::time::Timestamp;
 
 use super::delivery::sql_bound;
 use super::plan::Plan;
 use super::session::{ApplySession, Parameter};
 use super::worker::{ApplyResult, ApplyWorker};
 use crate::recent;
+use crate::spool::Header;
 
 impl ApplyWorker<'_> {
     /// Empties tables that have only rows here which the truncate had seen. Where others have written meanwhile, its
@@ -82,7 +84,7 @@ impl ApplyWorker<'_> {
     async fn holds_unseen(&mut self, plans: &[usize]) -> ApplyResult<bool> {
         // Not that from the beginning of the transaction: until the table was locked, others may have written to it.
         let Some(header) = self.cursor.header() else { return Ok(true) };
-        let bound = sql_bound(self.seen_until(&self.recent.history(), header, WriteScope::Row));
+        let bound = sql_bound(self.truncate_bound(header));
         for plan in plans {
             let (table, seen) =
                 (self.plans[*plan].table(), self.plans[*plan].seen("$1::timestamptz"));
@@ -99,6 +101,16 @@ impl ApplyWorker<'_> {
             }
         }
         Ok(false)
+    }
+
+    /// The commit time up to which a truncate had seen every writer. Unlike a row change, it does not win against an
+    /// older write that it had not seen.
+    pub(super) fn truncate_bound(&self, header: &Header) -> Timestamp {
+        let (history, version) =
+            (self.recent.history(), recent::version(self.source.origin, header));
+        let bound = self.seen_until(&history, header, WriteScope::Row);
+        let unseen = history.earliest_unseen(&Writer { version, vector: &header.vector });
+        unseen.map_or(bound, |unseen| bound.min(unseen.plus_us(-1)))
     }
 
     /// Whether the open transaction had seen everything that is known to be written here.

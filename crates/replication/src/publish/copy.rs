@@ -16,7 +16,7 @@ impl Publisher<'_> {
     pub(super) fn begin_known_copy(&mut self) -> Result<()> {
         let gid = self.recent.branches.published_as(self.begun.1);
         self.is_copy = gid.is_some();
-        gid.map_or(Ok(()), |gid| self.spool(&copy::message(&gid)))
+        gid.map_or(Ok(()), |gid| self.spool_gid(&gid))
     }
 
     /// The same for a global transaction that was committed before the agent or the stream restarted.
@@ -27,7 +27,13 @@ impl Publisher<'_> {
         }
         // Without a record, the decision has been pruned, so no other node has the transaction prepared.
         let gid = self.recorded_gid(self.begun.1).await?;
-        gid.map_or(Ok(()), |gid| self.spool(&copy::message(&gid)))
+        gid.map_or(Ok(()), |gid| self.spool_gid(&gid))
+    }
+
+    fn spool_gid(&mut self, gid: &Gid) -> Result<()> {
+        let here = self.recent.node.identity.node;
+        self.recent.history().published(here, self.begun.0, gid.origin());
+        self.spool(&copy::message(gid))
     }
 
     async fn recorded_gid(&mut self, xid: u32) -> Result<Option<Gid>> {

@@ -19,6 +19,7 @@ use super::{
     RecentWrites, RecoveredChange, WriteSource, concerns, note, note_commit_of, old_values,
     policies, relation_id, together, version,
 };
+use crate::global::copy;
 use crate::spool::{Frame, Header, Spool};
 
 /// Reads what the spools hold of transactions that are local or were applied already, once each in a process; also
@@ -180,6 +181,9 @@ async fn read_spool(
             // Only what is one frame can have been in a group.
             let alone = !frame.is_last();
             note_commit_of(&mut recent.history(), origin, &header, seen, alone);
+            if let Some(gid) = copy::gid_of(&frame) {
+                recent.history().published(origin, header.commit_lsn, gid.origin());
+            }
             current.clear();
             open = (!absent.contains(&header.commit_lsn)).then_some(header);
         }

@@ -37,7 +37,7 @@ pub(crate) async fn writers(
     }
     let by = taken.by;
     let writers =
-        writers::last(recent, table, move |origin| taken.spans.get(&origin).copied()).await?;
+        writers::last_seen(recent, table, move |origin| taken.spans.get(&origin).copied()).await?;
     let writers = Arc::new(writers);
     if known.len() >= KEPT {
         known.pop_first();

@@ -80,11 +80,37 @@ pub(crate) async fn last(
     table: Table,
     span: impl Fn(NodeId) -> Option<Span> + Send + 'static,
 ) -> Result<Writers> {
+    scan(recent, table, span, false).await
+}
+
+/// Like [`last`] for spans that a transaction had seen. It may have seen a global transaction only as the copy that
+/// this node has skipped, so such a copy counts.
+///
+/// # Errors
+/// A spool cannot be read.
+pub(crate) async fn last_seen(
+    recent: &RecentWrites,
+    table: Table,
+    span: impl Fn(NodeId) -> Option<Span> + Send + 'static,
+) -> Result<Writers> {
+    scan(recent, table, span, true).await
+}
+
+async fn scan(
+    recent: &RecentWrites,
+    table: Table,
+    span: impl Fn(NodeId) -> Option<Span> + Send + 'static,
+    counts_skipped_copies: bool,
+) -> Result<Writers> {
     let ended = recent.spools.ended().into_iter().map(|((origin, _), spool)| (origin, spool));
     let open = recent.spools.all().into_iter().map(|(origin, (_, spool))| (origin, spool));
     let mut spools = Vec::new();
     for (origin, spool) in ended.chain(open).collect::<Vec<_>>() {
-        spools.push((origin, recent.absent(&spool).await?, spool));
+        let absent = match counts_skipped_copies {
+            true => recent.terms.absent_orphans(&spool).await?,
+            false => recent.absent(&spool).await?,
+        };
+        spools.push((origin, absent, spool));
     }
     let read = move || {
         // The lives of an origin follow each other; of several origins the latest write counts.

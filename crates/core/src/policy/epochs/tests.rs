@@ -164,8 +164,9 @@ fn a_change_is_forgotten_when_no_transaction_without_it_can_meet_another() {
     epochs.changed(Change::new(version(1, 10), plain.clone(), first.clone()));
     assert_eq!(epochs.first_of(node(1)), Some(Lsn(10)));
     let nothing = (VersionVector::new(), BTreeSet::new());
-    let write = |version| Write {
+    let write = |version: RowVersion| Write {
         version,
+        ran_on: version.origin,
         seen: &nothing.0,
         effect: super::super::Effect::Update,
         changed: &nothing.1,

@@ -37,13 +37,7 @@ impl Deref for Exclusive {
 /// Waits for the shared cluster with the default timeouts, in which failover is paused. Any commit can fail there.
 pub async fn exclusive() -> Exclusive {
     let turn = TURN.lock().await;
-    let configure = |cluster: &Cluster| {
-        transactions::separate_endpoints(cluster);
-        for node in cluster.nodes() {
-            node.configure("router.read_wait_ms", 20_000);
-        }
-    };
-    let cluster = CLUSTER.configured(binary(), configure).await;
+    let cluster = CLUSTER.configured(binary(), configure_default).await;
     cluster.wait_ready().await;
     failover::pause(&cluster).await;
     transactions::warm_up(&cluster, &transactions::endpoint(&cluster, 1)).await;
@@ -58,6 +52,14 @@ pub async fn exclusive_tolerant() -> Exclusive {
     failover::pause(&cluster).await;
     transactions::warm_up(&cluster, &transactions::endpoint(&cluster, 1)).await;
     Exclusive { cluster, _turn: turn }
+}
+
+/// The configuration of the cluster of [`exclusive`].
+pub fn configure_default(cluster: &Cluster) {
+    transactions::separate_endpoints(cluster);
+    for node in cluster.nodes() {
+        node.configure("router.read_wait_ms", 20_000);
+    }
 }
 
 fn configure_tolerant(cluster: &Cluster) {

@@ -8,8 +8,8 @@ use synapsedb_dev::{Cluster, eventually, process};
 use tokio::task::JoinHandle;
 
 use super::fixture::{
-    ATTEMPTS, Counter, HeldCommit, RowLock, assert_result, client, commit_with_retries, crash,
-    exclusive, wait_for,
+    ATTEMPTS, Counter, HeldCommit, RowLock, assert_result, client, commit_with_retries,
+    configure_default, crash, exclusive, wait_for,
 };
 use crate::{NOTICED, binary, failover};
 
@@ -132,6 +132,50 @@ async fn transaction_with_two_copies_is_applied_once_under_every_policy() {
     transactions::barrier(&cluster).await.unwrap();
     commit_with_retries(&client(&cluster, 2, "all").await, &add(1, "true")).await;
     assert_result(&cluster, &values, &["1012 1102 1001"; POLICIES.len()]).await;
+}
+
+/// The cluster is private, because the shared one must have no conflicts in its log.
+#[tokio::test(flavor = "multi_thread")]
+async fn origin_wins_and_truncate_do_not_depend_on_the_copy_that_a_node_applied() {
+    let cluster = binary().lay_out(3);
+    configure_default(&cluster);
+    cluster.start().await;
+    failover::pause(&cluster).await;
+    transactions::warm_up(&cluster, &transactions::endpoint(&cluster, 1)).await;
+    let [origin, substitute, other] = [1, 2, 3].map(|number| cluster.node(number));
+    transactions::create(&cluster, include_str!("copies.sql")).await;
+    // Node 3 does not apply the substitute's stream, and node 1 publishes its own copy before it does.
+    let gate = Counter::create(&cluster, "copies_gate").await;
+    let closed_gates =
+        [RowLock::take(origin, gate.table).await, RowLock::take(other, gate.table).await];
+    substitute.sql(&gate.increment).await;
+
+    let sql = "update copies_held set value = 1; insert into copies_log values (1);
+        insert into copies_emptied values (1);
+        insert into copies_origin_1 values (1, 'global'); insert into copies_origin_2 values (1, 'global')";
+    // Node 3 neither votes nor applies the transaction until it has written the same keys.
+    let unaware = other.session().await;
+    let rival = "begin; insert into copies_origin_1 values (1, 'local');
+        insert into copies_origin_2 values (1, 'local')";
+    unaware.batch_execute(rival).await.unwrap();
+    let (frozen, commit) = commit_by_substitute(&cluster, "copies_held", sql).await;
+    // This has seen only the substitute's copy.
+    substitute.sql("truncate copies_log").await;
+    drop(frozen);
+    wait_for(origin, "select value from copies_held", &["1"]).await;
+    // These have seen only the origin's copy.
+    origin.sql("truncate copies_emptied; insert into copies_log values (2)").await;
+    unaware.batch_execute("commit").await.unwrap();
+    for gate in closed_gates {
+        gate.release().await;
+    }
+    assert_not_rejected(commit).await;
+
+    assert!(transactions::quiesce(&cluster).await.unwrap().is_none());
+    let values =
+        "select (select writer from copies_origin_1), (select writer from copies_origin_2),
+        (select string_agg(entry::text, ' ') from copies_log), (select count(*) from copies_emptied)";
+    cluster.all_show(values, &["global|local|2|0"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,13 +1,14 @@
 //! Applies a `TRUNCATE` on the slow path. It removes the rows that its writer had seen, and keeps rows that were
 //! written concurrently.
 
+use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::change::{Change, Value};
-use synapsedb_core::history::{Digest, WriteScope, Writer};
+use synapsedb_core::history::{Digest, Writer};
 use synapsedb_core::version::RowVersion;
 use synapsedb_pg::quote;
 
 use super::conflict_log::Conflict;
-use super::{ChangeError, ChangeResult, statement};
+use super::{ChangeError, ChangeResult, column, statement};
 use crate::apply::delivery::sql_bound;
 use crate::apply::session::Parameter;
 use crate::apply::truncate::{table_list, truncate_statement};
@@ -18,6 +19,8 @@ use crate::recent::truncated;
 const REFERENCED: &str = "0A000";
 /// The code for insufficient privileges.
 const DENIED: &str = "42501";
+/// The number of columns of `table_writers.sql`.
+const WRITER_COLUMNS: usize = 5;
 
 impl ApplyWorker<'_> {
     pub(super) async fn truncate_row_by_row(&mut self, relations: &[u32]) -> ChangeResult<()> {
@@ -53,7 +56,7 @@ impl ApplyWorker<'_> {
         }
         let header =
             self.cursor.header().ok_or_else(|| ChangeError::row("no transaction is open"))?;
-        let bound = self.seen_until(&self.recent.history(), header, WriteScope::Row);
+        let bound = self.truncate_bound(header);
         for plan in plans {
             self.empty(plan, &sql_bound(bound)).await?;
         }
@@ -96,6 +99,27 @@ impl ApplyWorker<'_> {
         self.query_table(plan, &sql, parameters, 0).await.map(drop)
     }
 
+    /// Deletes the rows of a table without a key whose writers the truncate had seen, whatever their commit times.
+    async fn delete_by_writer(&mut self, plan: usize) -> ChangeResult<()> {
+        let described = &self.plans[plan];
+        let (node, guard) = (described.check.without_origin("t"), described.guard());
+        let parts = [("table", described.table()), ("node", &node), ("guard", &guard)];
+        let sql = quote::fill(include_str!("sql/table_writers.sql"), &parts);
+        let mut seen = Vec::new();
+        for row in self.query_table(plan, &sql, &[], WRITER_COLUMNS).await?.rows {
+            let (_, is_concurrent, _) = self.writer_of(plan, &row)?;
+            if !is_concurrent {
+                seen.push(Some(column(&row, 0)?.to_owned()));
+            }
+        }
+        if seen.is_empty() {
+            return Ok(());
+        }
+        let seen = as_owner::array(seen);
+        let condition = "t.xmin in (select pg_catalog.unnest($1::pg_catalog.xid[]))";
+        self.delete_where(plan, condition, &[Parameter::Text(seen.as_bytes())]).await
+    }
+
     /// Deletes the rows of a locked table whose writers the truncate had seen.
     async fn empty(&mut self, plan: usize, bound: &str) -> ChangeResult<()> {
         let table = self.plans[plan].table().to_owned();
@@ -110,7 +134,7 @@ impl ApplyWorker<'_> {
         let parameters = [Parameter::Text(bound.as_bytes())];
         self.delete_where(plan, &seen, &parameters).await?;
         if self.plans[plan].keys.is_none() {
-            return Ok(());
+            return self.delete_by_writer(plan).await;
         }
         let rest = statement::read(&self.plans[plan], "true");
         let rest = self.read_all(plan, &rest).await?;
