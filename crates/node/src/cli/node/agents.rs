@@ -13,7 +13,7 @@ use synapsedb_core::state::{ClusterState, Member, MemberStatus};
 use synapsedb_ops::layout::{Cluster, Node};
 
 use crate::cli::progress::Progress;
-use crate::cli::status;
+use crate::cli::{api, status};
 
 /// How often is looked whether something is done.
 const POLL: Duration = Duration::from_millis(250);
@@ -199,6 +199,25 @@ impl<'a> Agents<'a> {
         let publisher = body.get("publisher")?;
         publisher.get("running")?.as_bool().filter(|running| *running)?;
         publisher.get("read_lsn")?.as_str()?.parse().ok()
+    }
+
+    /// Whether every global transaction that `node` takes part in is aborted, or committed on another node.
+    pub(super) fn global_transactions_survive(&self, node: NodeId) -> Result<()> {
+        let mut others = self.cluster.nodes.iter().filter(|other| other.id != node);
+        let body = others.find_map(|other| api::get(other, "/transactions", &[]).ok());
+        let body = body.context("no other agent listed the global transactions")?;
+        let is_node = |on: &&Value| on["node"] == node.get();
+        for transaction in body["global"].as_array().into_iter().flatten() {
+            let nodes = transaction["nodes"].as_array().into_iter().flatten();
+            let (own, others): (Vec<&Value>, Vec<&Value>) = nodes.partition(is_node);
+            if matches!(transaction["decision"].as_str(), Some("undecided" | "committed"))
+                && own.iter().any(|on| on["state"] != "absent" && on["state"] != "unknown")
+                && others.iter().all(|on| on["state"] != "committed")
+            {
+                bail!("no other node has committed transaction {} yet", transaction["gid"]);
+            }
+        }
+        Ok(())
     }
 
     /// Waits until everything that the server of a node committed before `lsn` is in its spool.

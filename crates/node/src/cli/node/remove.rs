@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, bail};
 use synapsedb_cluster::raft::api::ChangeBody;
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::state::MemberStatus;
+use synapsedb_core::state::{Level, MemberStatus};
 use synapsedb_ops::layout;
 
 use super::Timeout;
@@ -40,6 +40,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
             agents.change(&ChangeBody::Dismiss { node: id })?;
             if copying {
                 return Ok(());
+            }
+            // The removed node rolls back what it has prepared, and may be the only one that could publish it.
+            if state.level >= Level::TERMS {
+                let what = format!("Finishing the global transactions of node {id}");
+                agents.wait(&mut progress, &what, arguments.timeout.get(), |agents| {
+                    agents.global_transactions_survive(id)
+                })?;
             }
             // What it commits from now on nobody waits for: the router does not lead to it any more.
             let through = agents.published(id).unwrap_or(Lsn::ZERO);
