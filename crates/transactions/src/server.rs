@@ -52,9 +52,12 @@ impl Server {
             database: row.get(2),
             age_ms: row.get::<_, i64>(3).unsigned_abs(),
             is_global: row.get::<_, &str>(2) == self.config.database
-                && row.get::<_, &str>(0).parse::<Gid>().is_ok_and(|gid| {
-                    gid.origin() == self.node || row.get::<_, &str>(1) == self.config.user
-                }),
+                && Gid::of_prepared(
+                    row.get(0),
+                    self.node,
+                    row.get::<_, &str>(1) == self.config.user,
+                )
+                .is_some(),
         });
         Ok(prepared.collect())
     }

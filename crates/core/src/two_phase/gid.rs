@@ -45,6 +45,13 @@ impl Gid {
         is_valid.then(|| Self { time, origin, id, database: database.into() })
     }
 
+    /// The global transaction that is prepared under the name `text` in the replicated database of node `here`, or
+    /// `None` for a user's own prepared transaction. Any role can use a name of this form, but only the agent prepares
+    /// the transactions of other nodes.
+    pub fn of_prepared(text: &str, here: NodeId, is_owned_by_agent: bool) -> Option<Self> {
+        Self::parse(text).filter(|gid| is_owned_by_agent || gid.origin == here)
+    }
+
     /// When the client requested the commit, on the router's clock.
     pub fn time(&self) -> Timestamp {
         self.time

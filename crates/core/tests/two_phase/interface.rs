@@ -17,6 +17,15 @@ fn gid(time: i64, origin: usize) -> Gid {
 }
 
 #[test]
+fn only_the_agent_prepares_the_transaction_of_another_node() {
+    let (own, text) = (gid(7, 1), gid(7, 1).to_string());
+    assert_eq!(Gid::of_prepared(&text, node_id(1), false), Some(own.clone()));
+    assert_eq!(Gid::of_prepared(&text, node_id(0), true), Some(own));
+    assert_eq!(Gid::of_prepared(&text, node_id(0), false), None);
+    assert_eq!(Gid::of_prepared("synapsedb1:mine", node_id(1), true), None);
+}
+
+#[test]
 fn gid_round_trips_and_fits_postgresql() {
     let text = "synapsedb1:7:2:00010000000000000001000000000002:bank";
     assert_eq!(gid(7, 1).to_string(), text);

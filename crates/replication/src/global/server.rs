@@ -15,9 +15,9 @@ use crate::this_node::ThisNode;
 /// # Errors
 /// The server reports an error.
 pub(crate) async fn is_prepared(node: &ThisNode, gid: &Gid) -> Result<bool> {
-    let (client, is_own) = (node.shared_sql().await?, gid.origin() == node.identity.node);
-    let sql = include_str!("sql/is_prepared.sql");
-    Ok(!client.query_again(sql, &[&gid.to_string(), &is_own]).await?.is_empty())
+    let (client, name) = (node.shared_sql().await?, gid.to_string());
+    let rows = client.query_again(include_str!("sql/is_prepared.sql"), &[&name]).await?;
+    Ok(rows.iter().any(|row| Gid::of_prepared(&name, node.identity.node, row.get(0)).is_some()))
 }
 
 /// Those of these transactions that have no record of a commit here. A record is kept until its decision is pruned.
@@ -32,17 +32,18 @@ pub(crate) async fn uncommitted(node: &ThisNode, gids: &[Gid]) -> Result<Vec<Gid
     rows.iter().map(|row| Ok(row.get::<_, &str>(0).parse()?)).collect()
 }
 
-/// Of the prepared transactions that `sql` lists by xid and GID, those that are not global transactions.
+/// Of the prepared transactions that `sql` lists by xid, GID and whether the agent owns them, those that are not
+/// global transactions.
 ///
 /// # Errors
 /// The server reports an error.
 pub(crate) async fn prepared_by_users(
-    client: &Client,
+    node: &ThisNode,
     sql: &str,
 ) -> Result<BTreeMap<String, String>> {
-    let rows = client.query(sql, &[]).await?;
-    let prepared = rows.iter().map(|row| (row.get::<_, String>(0), row.get::<_, String>(1)));
-    Ok(prepared.filter(|(_, gid)| gid.parse::<Gid>().is_err()).collect())
+    let mut rows = node.shared_sql().await?.query(sql, &[]).await?;
+    rows.retain(|row| Gid::of_prepared(row.get(1), node.identity.node, row.get(2)).is_none());
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
 /// The statement that commits a prepared transaction.

@@ -58,8 +58,8 @@ impl Handle {
     /// # Errors
     /// The server reports an error.
     pub async fn count_prepared_by_users(&self) -> Result<u64> {
-        let client = self.shared_sql().await?;
-        Ok(server::prepared_by_users(&client, include_str!("sql/prepared.sql")).await?.len() as u64)
+        let node = &self.parts.recent.node;
+        Ok(server::prepared_by_users(node, include_str!("sql/prepared.sql")).await?.len() as u64)
     }
 
     /// The warning about transactions that remain prepared here since this node was the primary.

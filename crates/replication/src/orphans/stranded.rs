@@ -78,8 +78,11 @@ impl StrandedTransactions {
         let mut prepared = match recent.terms.takes_writes() {
             true => BTreeMap::new(),
             false => {
-                server::prepared_by_users(&client, include_str!("sql/prepared_at_endpoint.sql"))
-                    .await?
+                server::prepared_by_users(
+                    &recent.node,
+                    include_str!("sql/prepared_at_endpoint.sql"),
+                )
+                .await?
             }
         };
         if is_complete {

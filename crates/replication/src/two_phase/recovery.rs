@@ -77,10 +77,7 @@ async fn sweep(two_phase: &TwoPhase, suspects: Option<&BTreeSet<Gid>>) -> Result
     let client = recent.node.shared_sql().await?;
     let mut found = BTreeSet::new();
     for row in client.query_again(include_str!("sql/prepared.sql"), &[]).await? {
-        let gid = row.get::<_, &str>(0).parse::<Gid>().ok();
-        // Any role can prepare a transaction under another node's GID, but that is not a vote.
-        let Some(gid) = gid.filter(|gid| row.get(1) || gid.origin() == recent.node.identity.node)
-        else {
+        let Some(gid) = Gid::of_prepared(row.get(0), recent.node.identity.node, row.get(1)) else {
             continue;
         };
         if recent.branches.contains(&gid) {

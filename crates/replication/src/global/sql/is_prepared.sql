@@ -1,3 +1,3 @@
--- One row if the GID $1 is prepared. Unless this node is its origin ($2), only the agent's own vote counts.
-select from pg_catalog.pg_prepared_xacts
-where gid = $1 and database = pg_catalog.current_database() and ($2 or owner = current_user)
+-- If the GID $1 is prepared, one row with whether the agent's role owns it.
+select coalesce(owner = current_user, false) from pg_catalog.pg_prepared_xacts
+where gid = $1 and database = pg_catalog.current_database()

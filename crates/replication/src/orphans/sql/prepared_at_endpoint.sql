@@ -1,6 +1,7 @@
--- The xid and the GID of each prepared transaction that holds the lock of the router's prepare_marker.sql.
+-- The xid and the GID of each prepared transaction that holds the lock of the router's prepare_marker.sql, and whether
+-- the agent's role owns it.
 with locks as materialized (select * from pg_catalog.pg_locks where pid is null)
-select prepared.transaction::text, prepared.gid
+select prepared.transaction::text, prepared.gid, coalesce(prepared.owner = current_user, false)
 from pg_catalog.pg_prepared_xacts prepared
 join locks own on own.transactionid = prepared.transaction
 join locks marker on marker.virtualtransaction = own.virtualtransaction
