@@ -10,7 +10,7 @@
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`conflict`], [`policy`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`readiness`], [`source`], [`term`], [`verify`] |
-//! | **apply** | `(Command) -> Outcome` | [`state`] |
+//! | **apply** | `(Command) -> Outcome` | [`job`], [`state`] |
 //!
 //! The other modules define shared types ([`ids`], [`lsn`], [`time`], [`version`], [`change`]) and track recent writes
 //! ([`history`], [`rewrite`]).
@@ -27,6 +27,7 @@ pub mod group;
 pub mod guard;
 pub mod history;
 pub mod ids;
+pub mod job;
 pub mod lease;
 pub mod lsn;
 pub mod outcome;

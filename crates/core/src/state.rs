@@ -213,6 +213,8 @@ pub enum Command {
         /// The changes, in order.
         proposals: Vec<Proposal>,
     },
+    /// Changes the [`JobTable`](crate::job::JobTable), which Raft stores separately from the cluster state.
+    Job(crate::job::Change),
 }
 
 impl Command {
@@ -228,6 +230,7 @@ impl Command {
             Self::BeginTerm { .. } | Self::PruneTerm { .. } | Self::Decide { .. } => Level::TERMS,
             Self::RaiseLevel { level } => *level,
             Self::GrantDdlLock { .. } => Level::TERMS,
+            Self::Job(_) => Level::TERMS,
         }
     }
 }
@@ -246,6 +249,9 @@ pub enum Outcome {
 /// Why a command was refused. A refused command has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
+    /// A change of a job was refused.
+    #[error(transparent)]
+    Job(crate::job::Refusal),
     /// Another uuid under a known number: the node's data was wiped, or it is a copy under a wrong number.
     #[error(
         "node {node} is registered with identity {known}, not {got}: its data was wiped or belongs to another node. \
@@ -402,7 +408,7 @@ impl ClusterState {
                 self.known_present(*node).map(|()| changed(self.ddl_lock.grant(*node, *expected)))
             }
             Command::PruneTerm { id, end } => Ok(changed(self.terms.prune(*id, *end))),
-            Command::Decide { .. } => Ok(Outcome::Unchanged),
+            Command::Decide { .. } | Command::Job(_) => Ok(Outcome::Unchanged),
         };
         outcome.unwrap_or_else(Outcome::Refused)
     }

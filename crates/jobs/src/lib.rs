@@ -1,1 +1,43 @@
 //! Jobs: long-running operations whose intent is recorded in Raft, and which the agents reconcile.
+//!
+//! A component registers a runner for its kind of job on every node, and submits jobs on any node. The rules are in
+//! [`synapsedb_core::job`]. Without unfinished jobs, this component does not wake up.
+//!
+//! **Runs on:** every node; only the Raft leader assigns steps. **Invariant:** a step ends exactly once, and only after
+//! the previous step. Its runner can run more than once, and briefly on two nodes if one of them is cut off.
+//!
+//! **Layers:** `assignment` ← `handle` ← `api` · `scheduler` · `worker`
+
+pub mod api;
+mod assignment;
+mod handle;
+mod scheduler;
+mod worker;
+
+use prometheus_client::registry::Registry;
+use synapsedb_cluster::component::{Component, Port};
+use synapsedb_cluster::handles::ClusterHandles;
+
+pub use assignment::{Assignment, Progress, StepError};
+pub use handle::{Handle, RequestError, new_id};
+
+/// Creates the component. Runners work on data, so it belongs on the data runtime.
+pub fn new(cluster: &ClusterHandles) -> Component<Handle> {
+    let handle = Handle::new(cluster);
+    let mut metrics = Registry::default();
+    let gauges = scheduler::Gauges::default();
+    metrics.register(
+        "synapsedb_jobs",
+        "Unfinished jobs and retained finished jobs of the cluster",
+        gauges.clone(),
+    );
+    Component::new(handle.clone())
+        .with_metrics(metrics)
+        .with_routes(Port::Raft, api::routes(handle.clone()), api::document())
+        .with_task("jobs", async move |stop| {
+            let both =
+                async { tokio::join!(scheduler::run(&handle, &gauges), worker::run(&handle)) };
+            stop.run_until_cancelled(both).await;
+            Ok(())
+        })
+}

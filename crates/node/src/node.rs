@@ -87,6 +87,8 @@ async fn start(
     let state = cluster.raft.watch();
     data.within(|| remote_seed::offer(&cluster.peers, state, postgres.local(), spools));
 
+    let _jobs = data.within(|| agent.add(synapsedb_jobs::new(cluster)));
+
     // Registers this node as a member, and replaces a failed primary.
     let addresses = Addresses { peers: own.peers, postgres: own.postgres, http: own.http };
     let failover =

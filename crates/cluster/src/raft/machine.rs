@@ -1,7 +1,8 @@
 //! The replicated state machine: applies commands to `core::state` in log order, persists the state and publishes it.
 //!
 //! The decision log is kept apart from the cluster state, because it is large and changes with every global
-//! transaction: it is modified in place, and only the changed decisions are written.
+//! transaction: it is modified in place, and only the changed decisions are written. The jobs are kept apart too, so
+//! that their changes do not wake the watchers of the cluster state, and other commands do not rewrite them.
 
 use std::collections::VecDeque;
 use std::io::Cursor;
@@ -15,7 +16,8 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::state::{ClusterState, Command, Outcome};
+use synapsedb_core::job::JobTable;
+use synapsedb_core::state::{ClusterState, Command, Outcome, Refusal};
 use synapsedb_core::two_phase::{self, DecisionLog};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -56,6 +58,9 @@ pub(super) struct AppliedState {
     /// Set only in a snapshot.
     #[serde(default, skip_serializing_if = "DecisionLog::is_unused")]
     decisions: DecisionLog,
+    /// Set only in a snapshot and when the file is opened.
+    #[serde(default, skip_serializing_if = "JobTable::is_unused")]
+    pub(super) jobs: JobTable,
 }
 
 impl AppliedState {
@@ -87,6 +92,7 @@ impl StoredSnapshot {
         store::put(transaction, name::SNAPSHOT, &self)?;
         let decisions = std::mem::take(&mut self.content.decisions);
         decision_store::replace(transaction, &decisions, self.content.last_applied)?;
+        store::put(transaction, name::JOBS, &std::mem::take(&mut self.content.jobs))?;
         store::put(transaction, name::APPLIED, &self.content)?;
         self.content.last_applied.map_or(Ok(()), |through| store::purge(transaction, through))
     }
@@ -108,17 +114,23 @@ pub(super) struct Machine {
     published: watch::Sender<AppliedIndex>,
     state: watch::Sender<Arc<ClusterState>>,
     decisions: watch::Sender<DecisionLog>,
+    jobs: watch::Sender<Arc<JobTable>>,
 }
 
 impl Machine {
     pub(super) fn new(
         store: Store,
-        applied: AppliedState,
+        mut applied: AppliedState,
         decisions: watch::Sender<DecisionLog>,
     ) -> (Self, watch::Receiver<AppliedIndex>, watch::Receiver<Arc<ClusterState>>) {
         let (published, index) = watch::channel(applied.index());
         let (state, reader) = watch::channel(Arc::new(applied.state.clone()));
-        (Self { store, applied, published, state, decisions }, index, reader)
+        let jobs = watch::Sender::new(Arc::new(std::mem::take(&mut applied.jobs)));
+        (Self { store, applied, published, state, decisions, jobs }, index, reader)
+    }
+
+    pub(super) fn jobs(&self) -> watch::Receiver<Arc<JobTable>> {
+        self.jobs.subscribe()
     }
 
     /// Applies entries that do not hold decisions.
@@ -127,12 +139,21 @@ impl Machine {
         entries: Vec<Entry>,
     ) -> Result<Vec<Outcome>, StorageError<u64>> {
         let mut applied = self.applied.clone();
-        let outcomes = entries.into_iter().map(|entry| applied.apply(entry)).collect();
+        let mut jobs = self.jobs.borrow().clone();
+        let outcomes = entries.into_iter().map(|entry| applied.apply(entry, &mut jobs)).collect();
+        let changed_jobs = Some(jobs).filter(|jobs| !Arc::ptr_eq(jobs, &self.jobs.borrow()));
         // Nobody sees a state that a crash could take back.
-        let stored = applied.clone();
-        self.store
-            .write(move |transaction| store::put(transaction, name::APPLIED, &stored))
-            .await?;
+        let (stored, stored_jobs) = (applied.clone(), changed_jobs.clone());
+        let written = self.store.write(move |transaction| {
+            if let Some(jobs) = stored_jobs {
+                store::put(transaction, name::JOBS, &*jobs)?;
+            }
+            store::put(transaction, name::APPLIED, &stored)
+        });
+        written.await?;
+        if let Some(jobs) = changed_jobs {
+            self.jobs.send_replace(jobs);
+        }
         self.publish(applied);
         Ok(outcomes)
     }
@@ -171,7 +192,7 @@ impl AppliedState {
         self.last_applied.map(|last| last.index)
     }
 
-    fn apply(&mut self, entry: Entry) -> Outcome {
+    fn apply(&mut self, entry: Entry, jobs: &mut Arc<JobTable>) -> Outcome {
         self.last_applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => Outcome::Unchanged,
@@ -179,15 +200,23 @@ impl AppliedState {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
                 Outcome::Unchanged
             }
-            EntryPayload::Normal(request) => self.apply_request(&request),
+            EntryPayload::Normal(request) => self.apply_request(&request, jobs),
         }
     }
 
-    fn apply_request(&mut self, request: &Request) -> Outcome {
+    fn apply_request(&mut self, request: &Request, jobs: &mut Arc<JobTable>) -> Outcome {
         if let Some((_, outcome)) = self.recent.iter().find(|(id, _)| *id == request.id) {
             return outcome.clone();
         }
-        let outcome = self.state.apply(&request.command);
+        let outcome = if let Command::Job(change) = &request.command {
+            match Arc::make_mut(jobs).apply(change) {
+                Ok(true) => Outcome::Applied,
+                Ok(false) => Outcome::Unchanged,
+                Err(refusal) => Outcome::Refused(Refusal::Job(refusal)),
+            }
+        } else {
+            self.state.apply(&request.command)
+        };
         if self.recent.len() == REMEMBERED {
             self.recent.pop_front();
         }
@@ -226,7 +255,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         let decisions = self.decisions.borrow().clone();
-        let applied = AppliedState { decisions, ..self.applied.clone() };
+        let jobs = JobTable::clone(&self.jobs.borrow());
+        let applied = AppliedState { decisions, jobs, ..self.applied.clone() };
         Builder { store: self.store.clone(), applied }
     }
 
@@ -253,6 +283,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut content = self.store.run(StorageIOError::write, install).await?;
         let decisions = std::mem::take(&mut content.decisions);
         self.decisions.send_replace(decisions);
+        self.jobs.send_replace(Arc::new(std::mem::take(&mut content.jobs)));
         self.publish(content);
         Ok(())
     }

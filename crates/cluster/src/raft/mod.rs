@@ -19,6 +19,7 @@ use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::job::JobTable;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
 use synapsedb_core::two_phase::{DecisionLog, Proposal};
 use tokio::sync::watch;
@@ -196,6 +197,7 @@ struct Shared {
     state: watch::Receiver<Arc<ClusterState>>,
     decisions: watch::Receiver<DecisionLog>,
     decision_queue: decision_queue::Queue,
+    jobs: watch::Receiver<Arc<JobTable>>,
     /// The index of the last entry when the agent started.
     initial_index: Option<u64>,
     /// This node leads without a majority, or with a stalled disk: it neither counts as leader nor renews its lease.
@@ -251,7 +253,7 @@ pub async fn new(
     let (decided, decisions) = watch::channel(loaded.decisions);
     let (machine, applied, state) = machine::Machine::new(store.clone(), loaded.applied, decided);
     let network = network::Network::new(peers.clone(), &identity, state.clone());
-    let log = log::Log::new(store.clone());
+    let (log, jobs) = (log::Log::new(store.clone()), machine.jobs());
     let raft = RaftNode::new(me, openraft_config, network, log, machine)
         .await
         .with_context(|| format!("could not start Raft from {}", file.display()))?;
@@ -265,6 +267,7 @@ pub async fn new(
         state,
         decisions,
         decision_queue: decision_queue::Queue::default(),
+        jobs,
         initial_index: loaded.last_index,
         silenced: AtomicBool::new(false),
         led_at: watch::Sender::new(Instant::now()),
@@ -328,6 +331,11 @@ impl Handle {
     /// latest decisions after a restart until [`Handle::has_current_state`]. A borrow blocks Raft, so keep it short.
     pub fn decisions(&self) -> watch::Receiver<DecisionLog> {
         self.shared.decisions.clone()
+    }
+
+    /// The jobs as this node has applied them.
+    pub fn jobs(&self) -> watch::Receiver<Arc<JobTable>> {
+        self.shared.jobs.clone()
     }
 
     /// The replicated state as this node has applied it.

@@ -46,6 +46,7 @@ pub(super) mod name {
     pub(in crate::raft) const APPLIED: &str = "applied";
     pub(in crate::raft) const SNAPSHOT: &str = "snapshot";
     pub(in crate::raft) const DECISIONS: &str = "decisions";
+    pub(in crate::raft) const JOBS: &str = "jobs";
 }
 
 /// Whose log it is.
@@ -211,6 +212,7 @@ impl Store {
         let vote: Option<Vote<u64>> = self.meta(name::VOTE)?;
         let purged: Option<LogId<u64>> = self.meta(name::PURGED)?;
         let mut applied: AppliedState = self.meta(name::APPLIED)?.unwrap_or_default();
+        applied.jobs = self.meta(name::JOBS)?.unwrap_or_default();
         let mut decisions = DecisionLog::default();
         if let Some(header) = self.meta::<decision_store::Header>(name::DECISIONS)? {
             applied.last_applied = applied.last_applied.max(header.last_applied);
