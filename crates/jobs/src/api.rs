@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::http::Privileged;
 use synapsedb_cluster::http::api::{ErrorBody, rfc3339};
+use synapsedb_cluster::raft::ProposeError;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::job::{self, Ending, Job, Placement};
 use synapsedb_core::state::Refusal;
@@ -75,7 +76,10 @@ impl IntoResponse for RequestError {
                 (StatusCode::NOT_FOUND, "not_found")
             }
             Self::Refused(_) => (StatusCode::CONFLICT, "refused"),
-            Self::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
+            Self::Unavailable(ProposeError::OlderMember { .. }) => {
+                (StatusCode::CONFLICT, "refused")
+            }
+            Self::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "no_majority"),
         };
         ErrorBody::new(code, self.to_string()).with(status)
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use synapsedb_core::job::{Attempt, Job};
+use synapsedb_core::job::{Attempt, Job, JobTable};
 use tokio_util::sync::CancellationToken;
 use utoipa::ToSchema;
 
@@ -51,6 +51,12 @@ impl Assignment {
     /// The index of the step, and the number of its assignment.
     pub fn attempt(&self) -> Attempt {
         self.job.attempt()
+    }
+
+    /// The job as it is in `jobs`, unless the step has ended or has been reassigned.
+    pub fn current<'a>(&self, jobs: &'a JobTable) -> Option<&'a Job> {
+        let job = jobs.get(&self.job.id);
+        job.filter(|job| !job.state.is_finished() && job.attempt() == self.attempt())
     }
 
     /// Decodes the job's parameters from JSON.

@@ -105,6 +105,21 @@ impl Handle {
         self.propose(id, Action::Cancel).await
     }
 
+    /// Saves a checkpoint in Raft, where later attempts find it in [`Job::checkpoint`].
+    ///
+    /// # Errors
+    /// See [`RequestError`]. The checkpoint is refused if the step is no longer assigned to the caller.
+    pub async fn checkpoint(&self, step: &Assignment, data: String) -> Result<(), RequestError> {
+        let action = Action::Checkpoint { expected: step.attempt(), data: data.clone() };
+        self.propose(&step.job.id, action).await?;
+        // The next attempt may run on this node.
+        let is_applied = |jobs: &Arc<JobTable>| {
+            step.current(jobs).is_none_or(|job| job.checkpoint.as_ref() == Some(&data))
+        };
+        let _ = self.watch().wait_for(is_applied).await;
+        Ok(())
+    }
+
     /// The jobs as this node has applied them.
     pub fn table(&self) -> Arc<JobTable> {
         self.watch().borrow().clone()

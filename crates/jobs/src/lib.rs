@@ -6,11 +6,12 @@
 //! **Runs on:** every node; only the Raft leader assigns steps. **Invariant:** a step ends exactly once, and only after
 //! the previous step. Its runner can run more than once, and briefly on two nodes if one of them is cut off.
 //!
-//! **Layers:** `assignment` ← `handle` ← `api` · `scheduler` · `worker`
+//! **Layers:** `assignment` · `liveness` ← `handle` ← `api` · `scheduler` · `worker`
 
 pub mod api;
 mod assignment;
 mod handle;
+mod liveness;
 mod scheduler;
 mod worker;
 
@@ -20,6 +21,7 @@ use synapsedb_cluster::handles::ClusterHandles;
 
 pub use assignment::{Assignment, Progress, StepError};
 pub use handle::{Handle, RequestError, new_id};
+pub use liveness::Liveness;
 
 /// Creates the component. Runners work on data, so it belongs on the data runtime.
 pub fn new(cluster: &ClusterHandles) -> Component<Handle> {

@@ -1,32 +1,25 @@
 //! On the Raft leader, assigns steps and takes them from lost nodes. On every node, counts the jobs for the metrics.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use synapsedb_cluster::gossip::{Facts, View};
 use synapsedb_cluster::runtime::tick;
-use synapsedb_core::ids::NodeId;
-use synapsedb_core::job::{self, Availability};
-use tokio::time::Instant;
+use synapsedb_core::job;
 
 use crate::handle::Handle;
+use crate::liveness::Liveness;
 
 /// How often the nodes are checked while a job is unfinished.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A node gets no steps if its last heartbeat is older than this.
-const HEARTBEAT_AGE_MS_MAX: u64 = 2_000;
-/// A node loses its steps after it has not been running for this long. A restart of its agent takes less.
-const LOST_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) type Gauges = Family<[(&'static str, &'static str); 1], Gauge>;
 
 /// Runs until the future is dropped.
 pub(crate) async fn run(handle: &Handle, gauges: &Gauges) {
     let (cluster, mut changes) = (&handle.shared.cluster, handle.watch());
-    let mut down_since = BTreeMap::new();
+    let mut liveness = Liveness::default();
     loop {
         let jobs = changes.borrow_and_update().clone();
         for (state, count) in jobs.counts() {
@@ -34,9 +27,9 @@ pub(crate) async fn run(handle: &Handle, gauges: &Gauges) {
         }
         let is_idle = jobs.unfinished().is_empty();
         if is_idle {
-            down_since.clear();
+            liveness = Liveness::default();
         } else {
-            let nodes = availability(&cluster.gossip.view(), &mut down_since);
+            let nodes = liveness.observe(&cluster.gossip.view());
             if cluster.raft.is_leader() && cluster.raft.has_current_state() {
                 let actions = job::plan(&jobs, &cluster.raft.state(), &nodes);
                 let proposals = actions.into_iter().map(|(id, action)| propose(handle, id, action));
@@ -56,22 +49,4 @@ async fn propose(handle: &Handle, id: String, action: job::Action) {
     if let Err(error) = handle.propose(&id, action).await {
         tracing::debug!(job = id, "could not schedule the job: {error}");
     }
-}
-
-fn availability(view: &View, down_since: &mut BTreeMap<NodeId, Instant>) -> Availability {
-    let mut nodes = Availability::default();
-    for (&node, seen) in &view.members {
-        let is_recent = seen.heartbeat_age_ms.is_some_and(|age| age <= HEARTBEAT_AGE_MS_MAX);
-        if is_recent && seen.facts.as_ref().is_some_and(Facts::server_is_up) {
-            down_since.remove(&node);
-            nodes.running.insert(node);
-            continue;
-        }
-        let silence = Duration::from_millis(seen.heartbeat_age_ms.unwrap_or(seen.since_ms));
-        if down_since.entry(node).or_insert_with(Instant::now).elapsed().max(silence) >= LOST_AFTER
-        {
-            nodes.lost.insert(node);
-        }
-    }
-    nodes
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use synapsedb_cluster::runtime::tick;
-use synapsedb_core::job::{Action, Ending, Job, JobTable, State};
+use synapsedb_core::job::{Action, Ending, JobTable, State};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -58,17 +58,11 @@ fn reconcile(handle: &Handle, jobs: &JobTable) -> Vec<Assignment> {
         });
     }
     for assignment in running.values() {
-        if current(jobs, assignment).is_none_or(|job| job.state == State::Cancelling) {
+        if assignment.current(jobs).is_none_or(|job| job.state == State::Cancelling) {
             assignment.stop.cancel();
         }
     }
     new
-}
-
-/// The job, if the assignment is still valid.
-fn current<'a>(jobs: &'a JobTable, assignment: &Assignment) -> Option<&'a Job> {
-    let job = jobs.get(&assignment.job.id);
-    job.filter(|job| !job.state.is_finished() && job.attempt() == assignment.attempt())
 }
 
 async fn run_step(handle: Handle, assignment: Assignment) {
@@ -80,7 +74,7 @@ async fn run_step(handle: Handle, assignment: Assignment) {
         (Ending::Failed, "internal error; see the agent log for details".to_owned())
     });
     tracing::info!(job, step, ?ending, "a step of a job has ended");
-    while current(&handle.table(), &assignment).is_some() {
+    while assignment.current(&handle.table()).is_some() {
         let action = Action::End { expected, ending, message: message.clone() };
         match handle.propose(job, action).await {
             Ok(()) | Err(RequestError::Refused(_)) => break,
@@ -88,7 +82,7 @@ async fn run_step(handle: Handle, assignment: Assignment) {
         }
     }
     // The step would start again if this node had not yet applied its end.
-    let _ = handle.watch().wait_for(|jobs| current(jobs, &assignment).is_none()).await;
+    let _ = handle.watch().wait_for(|jobs| assignment.current(jobs).is_none()).await;
     handle.shared.running.lock().remove(job);
 }
 
@@ -111,7 +105,7 @@ async fn run_until_ended(handle: &Handle, assignment: &Assignment) -> (Ending, S
         };
         retries_after_stop += u32::from(assignment.must_stop());
         if retries_after_stop > RETRIES_AFTER_STOP_MAX
-            || current(&handle.table(), assignment).is_none()
+            || assignment.current(&handle.table()).is_none()
         {
             return (Ending::Cancelled, format!("could not determine the step's effects: {error}"));
         }

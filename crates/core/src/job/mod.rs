@@ -29,6 +29,8 @@ pub const DEFINITION_BYTES_MAX: usize = 64 * 1024;
 pub const TABLE_BYTES_MAX: usize = 512 * 1024;
 /// A longer result message is truncated.
 pub const MESSAGE_BYTES_MAX: usize = 2_000;
+/// The size limit of a checkpoint.
+pub const CHECKPOINT_BYTES_MAX: usize = 16 * 1024;
 const ID_BYTES_MAX: usize = 64;
 
 /// What a job is to do. It never changes.
@@ -163,6 +165,8 @@ pub struct Job {
     pub node: Option<NodeId>,
     /// How often the current step has been assigned.
     pub assignments: u32,
+    /// The last checkpoint that a runner has saved.
+    pub checkpoint: Option<String>,
     /// When it was submitted.
     pub submitted_at: Timestamp,
     /// When it finished.
@@ -201,6 +205,14 @@ pub enum Action {
         /// The node that runs the attempt.
         node: NodeId,
     },
+    /// Replaces the job's checkpoint. Because only the current attempt can do so, a runner that saves a checkpoint
+    /// before an irreversible action knows that every later attempt will learn of that action.
+    Checkpoint {
+        /// The position that the proposer knew.
+        expected: Attempt,
+        /// Data in a format that the kind defines.
+        data: String,
+    },
     /// Ends the current step.
     End {
         /// The position that the proposer knew.
@@ -234,6 +246,9 @@ pub enum Refusal {
          Split the operation"
     )]
     InvalidSize,
+    /// The checkpoint exceeds its limit.
+    #[error("a checkpoint must not exceed {CHECKPOINT_BYTES_MAX} bytes. Nothing was changed")]
+    CheckpointTooLarge,
     /// The unfinished jobs have reached a limit.
     #[error("too many unfinished jobs. No job was created. Wait for other jobs, or cancel them")]
     Full,
@@ -271,7 +286,9 @@ impl Job {
 
     fn bytes(&self) -> usize {
         let messages = self.results.iter().map(|result| result.message.len());
-        self.definition.bytes() + messages.sum::<usize>()
+        self.definition.bytes()
+            + self.checkpoint.as_ref().map_or(0, String::len)
+            + messages.sum::<usize>()
     }
 
     fn end_step(&mut self, ending: Ending, message: &str) {
@@ -337,6 +354,13 @@ impl JobTable {
                     job.state = State::Running;
                 }
             }
+            Action::Checkpoint { data, .. } if data.len() > CHECKPOINT_BYTES_MAX => {
+                return Err(Refusal::CheckpointTooLarge);
+            }
+            Action::Checkpoint { expected, data } => {
+                let previous = self.at_attempt(id, *expected)?.checkpoint.replace(data.clone());
+                return Ok(previous.as_ref() != Some(data));
+            }
             Action::End { expected, ending, message } => {
                 self.at_attempt(id, *expected)?.end_step(*ending, message);
             }
@@ -378,6 +402,7 @@ impl JobTable {
             results: Vec::new(),
             node: None,
             assignments: 0,
+            checkpoint: None,
             submitted_at: at,
             finished_at: None,
         });

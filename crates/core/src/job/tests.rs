@@ -96,13 +96,16 @@ fn step_moves_from_a_lost_node_and_fences_its_result() {
     let mut table = table_with(&[Placement::Any]);
     assert_eq!(schedule(&mut table, &[1, 2, 3], &[]), (State::Running, Some(2)));
     let expected = table.get("a").unwrap().attempt();
+    let checkpoint = |data: &str| Action::Checkpoint { expected, data: data.to_owned() };
+    assert_eq!(apply(&mut table, "a", checkpoint("saved")), Ok(true));
     assert_eq!(schedule(&mut table, &[1, 3], &[]), (State::Running, Some(2)));
     assert_eq!(schedule(&mut table, &[1, 3], &[2]), (State::Running, Some(1)));
     assert_eq!(schedule(&mut table, &[1, 2, 3], &[]), (State::Running, Some(1)));
     let late = Action::End { expected, ending: Ending::Failed, message: String::new() };
-    for stale in [late, Action::Assign { expected, node: node(3) }] {
+    for stale in [late, checkpoint("late"), Action::Assign { expected, node: node(3) }] {
         assert_eq!(apply(&mut table, "a", stale), Err(Refusal::Stale("a".into())));
     }
+    assert_eq!(table.get("a").unwrap().checkpoint.as_deref(), Some("saved"));
     assert_eq!(end(&mut table, "a", Ending::Succeeded), State::Succeeded);
 }
 
