@@ -183,6 +183,10 @@ impl SentTexts {
         if let Some(then) = then {
             ddl.query = format!("{}; {then}", ddl.query);
         }
+        if ddl.tag == "CREATE TABLE" {
+            // It has created the table here, so a peer that has one already must compare the two.
+            ddl.query = sql::without_if_not_exists(&ddl.query);
+        }
         if ddl.tag.starts_with("DROP ") {
             // Not all that a DROP names need be there: something may have been made on one node only.
             ddl.query = sql::dropping_what_exists(&ddl.query);
@@ -238,7 +242,7 @@ impl ParsedQuery {
     }
 }
 
-/// Whether an error of a repeated statement says that its effect is already there: it was run on two nodes by hand.
+/// Whether an error of a repeated statement means that the statement may have been run on this node too.
 pub fn already_there(tag: &str, sqlstate: &str) -> bool {
     let dropped = tag.starts_with("DROP ");
     match sqlstate {

@@ -97,6 +97,9 @@ fn remedy(kind: &str, code: &str) -> &'static str {
         "42P07" | "42710" | "42P06" | "42701" | "42723" => {
             "compare the existing object with the origin's; drop it here and retry, or skip"
         }
+        "55000" if kind != "ddl" => {
+            "resolve the quarantined statement of its transaction; then retry"
+        }
         code if code.starts_with("23") => "change or delete the conflicting row; then retry",
         code if code.starts_with("53") => "free disk space or memory on the server; then retry",
         _ if kind == "ddl" => "make the definitions match on these nodes; then retry or skip",

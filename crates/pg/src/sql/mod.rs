@@ -8,6 +8,7 @@
 pub mod commits;
 mod computed_values;
 mod conditional;
+mod created_object;
 mod event_trigger;
 mod fallback;
 mod keyword;
@@ -24,6 +25,7 @@ use std::panic::catch_unwind;
 
 pub use computed_values::{with_bound, with_defaults};
 pub use conditional::{detaching_in_any_state, ignoring_missing_relation};
+pub use created_object::{CreatedObject, without_if_not_exists};
 pub use event_trigger::{StatementPosition, fired};
 pub use fallback::mentions;
 use pg_query::NodeEnum;

@@ -60,6 +60,7 @@ pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
         ("the maintenance of replica identities", include_str!("schema/upkeep.sql")),
         ("the policies", include_str!("schema/policy.sql")),
         ("the replay of DDL", include_str!("schema/run_ddl.sql")),
+        ("the definitions of objects", include_str!("schema/definitions.sql")),
         ("the tracking of table alterations", include_str!("schema/altered.sql")),
         ("the durability classes", include_str!("schema/durability.sql")),
         ("the vector distance functions", include_str!("schema/vectors.sql")),

@@ -70,7 +70,7 @@ impl ApplyWorker<'_> {
         position: u32,
         plans: PlanAge,
     ) -> ApplyResult<bool> {
-        let is_row = matches!(raw.first(), Some(b'I' | b'U' | b'D'));
+        let is_row = matches!(raw.first(), Some(b'I' | b'U' | b'D')) && !self.has_name_clash();
         let plan = self.plans.named(relation_id(raw)).and_then(|(_, plan)| plan).filter(|_| is_row);
         let joins = plan.filter(|plan| match self.decode(raw) {
             Ok(Message::Change(change)) => self.plans[*plan].takes_sets(&change),

@@ -14,6 +14,7 @@ mod known_writes;
 mod local_writes;
 mod logged_row;
 mod merge;
+mod name_clash;
 mod policy;
 mod quarantine;
 mod recheck;
@@ -64,6 +65,7 @@ pub(super) struct RowByRowState {
     flusher: WalFlusher,
     local_writes: local_writes::LocalWrites,
     sets: keyless_sets::KeylessSets,
+    clashes: name_clash::NameClashes,
 }
 
 impl RowByRowState {
@@ -76,6 +78,7 @@ impl RowByRowState {
     fn begin(&mut self) {
         (self.awaits, self.row_images, self.sets) = Default::default();
         self.local_writes.clear();
+        self.clashes.begin();
     }
 }
 
@@ -474,6 +477,7 @@ impl ApplyWorker<'_> {
 
     async fn change(&mut self, raw: &Bytes) -> ChangeResult<()> {
         let message = self.decode(raw)?;
+        self.check_name_clashes(&message)?;
         match message {
             Message::Change(Change::Truncate { relations, .. }) => {
                 self.truncate_row_by_row(&relations).await
@@ -534,10 +538,11 @@ impl ApplyWorker<'_> {
                 if !there {
                     return Err(ApplyError::Failed(failure).into());
                 }
-                tracing::warn!(origin = %self.source.origin, lsn = %failure.commit_lsn,
-                    "skipping {} because it has already taken effect on this node: {}", ddl.tag, failure.text());
-                self.session.reset().await?;
-                self.query("rollback to savepoint change", &[]).await?;
+                let (lsn, text) = (failure.commit_lsn, failure.text());
+                self.undo_change().await?;
+                Box::pin(self.accept_existing(ddl, ApplyError::Failed(failure).into())).await?;
+                tracing::warn!(origin = %self.source.origin, %lsn,
+                    "skipping {} because it has already taken effect on this node: {text}", ddl.tag);
                 Ok(())
             }
             other => other.map_err(ChangeError::from),

@@ -106,6 +106,7 @@ impl ApplyWorker<'_> {
         let [Some(relation), Some(message), ..] = row.as_slice() else {
             return Err(ChangeError::row("the quarantined change has no message"));
         };
+        self.check_awaited_statement(&id).await?;
         let commit_lsn: Lsn = text(row, 2)?.parse().map_err(anyhow::Error::from)?;
         let unix_us: i64 = text(row, 3)?.parse().map_err(anyhow::Error::from)?;
         let commit_time = Timestamp::from_unix_us(unix_us);
