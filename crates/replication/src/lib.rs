@@ -56,6 +56,7 @@ pub use config::{Config, DurabilityConfig};
 pub use lifecycle::{seed, upgrade};
 pub use monitoring::Handle;
 pub use monitoring::orphan_periods::{OrphanPeriod, WalPoint};
+pub use repair::obsolete::SchemaComparison;
 pub use terms::Verdict;
 pub use this_node::clock::sql_time;
 

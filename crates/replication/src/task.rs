@@ -98,6 +98,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     position::serve(parts);
     super::monitoring::late_transactions::serve(parts);
     verify::serve(comparisons);
+    super::repair::obsolete::serve(&recent.node);
     apply::row_transfer::serve(&recent.node);
     guard::serve(recent);
     outcome::serve(recent);

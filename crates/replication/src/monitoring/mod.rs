@@ -34,6 +34,7 @@ use tokio::sync::watch;
 use super::durability::Durability;
 use super::recent::RecentWrites;
 use super::recent::outcome;
+use super::repair::obsolete::{self, SchemaComparison};
 use super::repair::verify::Comparisons;
 use super::spool::{Frame, Spool};
 use super::terms::{TermTracker, Verdict};
@@ -108,6 +109,14 @@ impl Handle {
             );
         }
         warnings
+    }
+
+    /// Discards the quarantined changes and verification results whose cause no longer exists.
+    ///
+    /// # Errors
+    /// The server, or the origin of a quarantined change, does not respond.
+    pub async fn discard_obsolete(&self, comparison: &SchemaComparison) -> Result<()> {
+        obsolete::discard(&self.parts.comparisons, comparison).await
     }
 
     /// Whether the slot is there and the peers have said that this node's data is what they know.

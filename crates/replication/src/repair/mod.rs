@@ -4,6 +4,7 @@
 pub(crate) mod api;
 pub(crate) mod foreign_keys;
 pub(crate) mod globals;
+pub(crate) mod obsolete;
 pub(crate) mod quarantine;
 pub(crate) mod recheck;
 pub(crate) mod sequences;

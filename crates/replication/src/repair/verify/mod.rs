@@ -11,6 +11,7 @@ mod job;
 mod local;
 mod protocol;
 mod repair;
+mod resolved;
 mod statements;
 mod table;
 
@@ -72,6 +73,7 @@ pub(crate) struct Job {
     id: Uuid,
     body: Mutex<JobBody>,
     cancelled: CancellationToken,
+    findings: Mutex<resolved::Findings>,
 }
 
 impl Job {
@@ -136,7 +138,8 @@ impl Comparisons {
         while jobs.len() >= jobs_max.max(1) {
             jobs.pop_front();
         }
-        let job = Arc::new(Job { id, body: Mutex::new(body), cancelled: CancellationToken::new() });
+        let (cancelled, findings) = (CancellationToken::new(), Mutex::default());
+        let job = Arc::new(Job { id, body: Mutex::new(body), cancelled, findings });
         jobs.push_back(job.clone());
         self.asked.notify_one();
         Ok(job)
@@ -150,9 +153,15 @@ impl Comparisons {
             if body.state != JobState::Done {
                 continue;
             }
+            if body.table.is_none() {
+                // Tables that have been renamed since are now listed under their new names.
+                different.clear();
+            }
+            let findings = job.findings.lock();
             for table in &body.tables {
                 let name = format!("{}.{}", table.schema, table.name);
-                match table.left > 0 || table.schema_difference.is_some() {
+                let differs = table.left > 0 || table.schema_difference.is_some();
+                match differs && !findings.resolved.contains(&name) {
                     true => drop(different.insert(name)),
                     false => drop(different.remove(&name)),
                 }
@@ -185,6 +194,9 @@ pub(crate) async fn run(comparisons: Arc<Comparisons>, stop: Shutdown) -> Result
             () = async {
                 let job = comparisons.next().await;
                 job::run(&comparisons, &job).await;
+                if let Err(error) = comparisons.identify_findings(&job).await {
+                    tracing::debug!("could not look up the differing tables: {error:#}");
+                }
             } => {}
         }
     }
