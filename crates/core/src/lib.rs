@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
-//! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`conflict`], [`policy`] |
+//! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`], [`policy`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`job`], [`state`] |
 //!
@@ -21,6 +21,7 @@ pub mod conflict;
 pub mod ddl_lock;
 pub mod deadlock;
 pub mod delivery;
+pub mod drift;
 pub mod durability;
 pub mod failover;
 pub mod group;

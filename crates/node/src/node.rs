@@ -120,6 +120,7 @@ async fn start(
     });
     let ddl_lock = agent.add(ddl_lock::new(config.schema, cluster, &postgres, &replication));
     agent.add(deadlock::new(deadlock_dependencies(cluster, &replication, &router, ddl_lock)));
+    data.within(|| agent.add(synapsedb_schema::drift::new(cluster, &postgres, &replication)));
 
     // Serves the routes, metrics and status of every component added before.
     let surface = agent.take_api_surface();

@@ -1,3 +1,4 @@
 //! The schema manager: coordinates DDL, runs migrations and detects schema drift.
 
 pub mod lock;
+pub mod drift;

@@ -13,8 +13,9 @@ use tower_http::limit::RequestBodyLimitLayer;
 use super::Config;
 use super::api::ErrorBody;
 
-/// The routes that wait for transactions or transfer a large row, and the time that they get in addition.
-const SLOW_PATHS: [&str; 3] = ["/switchover", "/maintenance", "/replication/orphans/export"];
+/// The routes that wait for transactions or read much data, and the time that they get in addition.
+const SLOW_PATHS: [&str; 4] =
+    ["/switchover", "/maintenance", "/schema/diff", "/replication/orphans/export"];
 const SLOW_EXTRA: Duration = Duration::from_secs(45);
 
 #[derive(Clone, Copy)]

@@ -139,6 +139,11 @@ const REPLICATION: Dashboard = Dashboard {
             )],
         },
         Panel {
+            title: "Schema objects that differ from the majority",
+            unit: "none",
+            queries: &[always("synapsedb_schema_differing_objects", "{{node}}")],
+        },
+        Panel {
             title: "Transactions that were tried again",
             unit: "ops",
             queries: &[

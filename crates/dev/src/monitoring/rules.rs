@@ -114,6 +114,15 @@ pub const ALERTS: &[Alert] = &[
         quiet: "",
     },
     Alert {
+        name: "SchemaDrift",
+        watched: "synapsedb_schema_differing_objects",
+        condition: "> 0",
+        lasting: "1m",
+        severity: "critical",
+        summary: "The schema of {{ $labels.node }} differs from that of other nodes",
+        quiet: "",
+    },
+    Alert {
         name: "UnresolvedOrphans",
         watched: "synapsedb_orphans_unresolved",
         condition: "> 0",
