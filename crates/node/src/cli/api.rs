@@ -28,6 +28,11 @@ pub(super) fn get(node: &Node, path: &str, query: &[(&str, String)]) -> Result<V
     parse(node, request(Method::GET, node, path).query(query).send(TIMEOUT))
 }
 
+/// Gets a route of a node, with the given timeout.
+pub(super) fn get_within(node: &Node, path: &str, timeout: Duration) -> Result<Value> {
+    parse(node, request(Method::GET, node, path).send(timeout))
+}
+
 /// Posts JSON to a route of a node.
 pub(super) fn post(node: &Node, path: &str, body: &Value) -> Result<Value> {
     post_within(node, path, body, TIMEOUT)

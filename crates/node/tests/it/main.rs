@@ -22,6 +22,7 @@ mod deadlocks;
 mod degraded;
 mod disk;
 mod doors;
+mod drift;
 mod drivers;
 mod dumps;
 mod durability;
