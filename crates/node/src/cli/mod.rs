@@ -28,6 +28,7 @@ mod recover;
 mod repl;
 mod restore;
 mod sample;
+mod schema;
 mod status;
 mod status_table;
 mod switchover;
@@ -51,13 +52,13 @@ use logging::log_to_stderr;
 const FAILURE: u8 = 1;
 /// Exit code of `status`, `repl` and `conflicts`: the cluster works, but not all of it.
 const DEGRADED: u8 = 3;
-/// Exit code of `verify`: the nodes do not hold the same rows.
+/// Exit code of `verify` and `schema diff`: the nodes differ.
 const DIFFERENT: u8 = 4;
 
 /// Multi-master replication and high availability for stock PostgreSQL servers.
 ///
 /// Exit status: 0 success, 1 failure, 2 usage error, 3 degraded (status, repl, conflicts, orphans, txn), 4 the nodes
-/// differ (verify).
+/// differ (verify, schema diff).
 #[derive(Parser)]
 #[command(name = "synapsedb", version, disable_help_subcommand = true)]
 struct Cli {
@@ -92,6 +93,9 @@ enum Command {
     Locks(locks::Arguments),
     /// Compare the rows of all nodes, and optionally repair differences
     Verify(verify::Arguments),
+    /// Manage the schema
+    #[command(subcommand)]
+    Schema(schema::Command),
     /// Take, list, verify and expire backups
     #[command(subcommand)]
     Backup(backup::Command),
@@ -204,6 +208,7 @@ pub fn main() -> ExitCode {
         Command::Txn(command) => txn::run(&command),
         Command::Locks(arguments) => locks::run(&arguments),
         Command::Verify(arguments) => verify::run(&arguments),
+        Command::Schema(command) => schema::run(&command),
         Command::Backup(command) => backup::run(&command),
         Command::Restore(arguments) => restore::run(&arguments),
         Command::History(arguments) => history::run(&arguments),
