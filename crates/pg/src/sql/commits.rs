@@ -58,6 +58,8 @@ struct Words<'a> {
     first: [&'a [u8]; 5],
     /// The offset of its first token.
     start: usize,
+    /// The offset after its last token.
+    end: usize,
     count: usize,
     previous: &'a [u8],
     concurrently: bool,
@@ -80,6 +82,7 @@ fn statements(text: &[u8]) -> impl Iterator<Item = Words<'_>> {
                 if words.count == 0 {
                     words.start = token.start;
                 }
+                words.end = token.end;
                 words.push(token.kind, &text[token.start..token.end]);
             } else if words.count > 0 {
                 break;
@@ -87,6 +90,11 @@ fn statements(text: &[u8]) -> impl Iterator<Item = Words<'_>> {
         }
         (words.count > 0).then_some(words)
     })
+}
+
+/// The texts of the statements of a query string, without opening parentheses before their verbs.
+pub fn texts(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    statements(text).map(|words| &text[words.start..words.end])
 }
 
 impl CommitPoint {

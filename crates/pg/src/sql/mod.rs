@@ -5,6 +5,7 @@
 //! expressions nest too deeply for the serialized parse tree (about 50 levels, such as a long chain of `||`) are
 //! analyzed by their tokens instead ([`fallback`]).
 
+pub mod advisory;
 pub mod commits;
 mod computed_values;
 mod conditional;
@@ -13,11 +14,14 @@ mod event_trigger;
 mod fallback;
 mod keyword;
 mod lexer;
+pub mod maintenance;
 pub mod parse_settings;
 pub mod reads;
+pub mod schema_lock;
 pub mod statement;
 mod tag;
 mod temporary;
+mod tokens;
 pub mod traits;
 pub mod traits_cache;
 

@@ -63,12 +63,17 @@ impl Flags {
     /// an extension or an operator, or a DO whose body speaks of one.
     pub const DEFINES: Self = Self(1 << 15);
 
+    /// It may create a table from a query or contain DDL in a string: CREATE, SELECT INTO or DO.
+    pub const CREATES: Self = Self(1 << 24);
+    /// It has ANALYZE, VACUUM, CLUSTER or REINDEX.
+    pub const MAINTAINS: Self = Self(1 << 25);
+
     /// It may change a setting for the rest of its transaction only: SET LOCAL, `set_config` with `true`.
     pub const SETS_LOCALLY: Self = Self(1 << 16);
     /// It may change `synapsedb.commit_scope`: a statement that changes settings mentions that name.
     pub const SETS_SCOPE: Self = Self(1 << 17);
 
-    const NAMES: [(Self, &str); 18] = [
+    const NAMES: [(Self, &str); 20] = [
         (Self::MAY_SET, "MAY_SET"),
         (Self::SETS_UNNAMED, "SETS_UNNAMED"),
         (Self::MAY_HOLD, "MAY_HOLD"),
@@ -85,6 +90,8 @@ impl Flags {
         (Self::BACKSLASH, "BACKSLASH"),
         (Self::CHANNELS, "CHANNELS"),
         (Self::DEFINES, "DEFINES"),
+        (Self::CREATES, "CREATES"),
+        (Self::MAINTAINS, "MAINTAINS"),
         (Self::SETS_LOCALLY, "SETS_LOCALLY"),
         (Self::SETS_SCOPE, "SETS_SCOPE"),
     ];
@@ -309,7 +316,14 @@ impl Scan {
     #[inline]
     fn word(&mut self, word: Option<Keyword>, piece: &[u8]) {
         match (self.verb, word) {
-            (None, word) => self.begin(word.unwrap_or(Keyword::Other)),
+            (None, None) => {
+                let verbs = ["vacuum", "cluster", "reindex"];
+                if verbs.iter().any(|verb| piece.eq_ignore_ascii_case(verb.as_bytes())) {
+                    self.flags |= Flags::MAINTAINS;
+                }
+                self.begin(Keyword::Other);
+            }
+            (None, Some(word)) => self.begin(word),
             (Some(verb), Some(word)) => self.go_on(verb, word),
             (Some(_), None) => self.name(piece),
         }
@@ -321,6 +335,11 @@ impl Scan {
         self.tokens = 0;
         self.flags |= keyword::flags_of_verb(word);
         self.updates = word == Keyword::Update;
+        match word {
+            Keyword::Create | Keyword::Do => self.flags |= Flags::CREATES,
+            Keyword::Analyze => self.flags |= Flags::MAINTAINS,
+            _ => {}
+        }
     }
 
     /// Takes a keyword behind the verb.
@@ -330,6 +349,9 @@ impl Scan {
             K::Insert | K::Update | K::Delete | K::Merge | K::Into if verb != K::Explain => {
                 self.flags |= Flags::WRITES;
                 self.updates |= word == K::Update;
+                if word == K::Into && !matches!(self.previous, Some(K::Insert | K::Merge)) {
+                    self.flags |= Flags::CREATES;
+                }
             }
             K::Share if matches!(self.previous, Some(K::For | K::Key)) => {
                 self.flags |= Flags::WRITES;

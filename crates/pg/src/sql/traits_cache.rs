@@ -4,29 +4,44 @@ use super::traits::{Flags, Traits};
 
 /// How many texts are remembered.
 const TEXTS_MAX: usize = 64;
-/// Longer texts are not remembered.
+/// Longer texts are not found by their prefixes.
 const REMEMBERED_BYTES_MAX: usize = 1024;
+/// Of the longer texts up to this size, only the latest is remembered.
+const LATEST_BYTES_MAX: usize = 64 * 1024;
 /// By so many bytes of its beginning a text is found again.
 const HEAD_BYTES: usize = 32;
 /// Lengths that differ by less than this are most often the same.
 const LENGTH_STEP: u64 = 16;
 
-/// Caches the traits of query strings by their prefixes, using at most about 128 KiB.
+/// Caches the traits of query strings by their prefixes, using at most about 256 KiB.
 #[derive(Debug)]
 pub struct TraitsCache {
     known: Vec<(Vec<u8>, Flags)>,
+    /// A proxy examines one message several times.
+    latest_long: (Vec<u8>, Flags),
 }
 
 impl Default for TraitsCache {
     fn default() -> Self {
         // What an empty text does, which is nothing.
-        Self { known: vec![(Vec::new(), Flags::default()); TEXTS_MAX] }
+        Self {
+            known: vec![(Vec::new(), Flags::default()); TEXTS_MAX],
+            latest_long: Default::default(),
+        }
     }
 }
 
 impl TraitsCache {
     /// The same as [`Traits::of`], sooner for a text that is like an earlier one but for its numbers.
     pub fn traits(&mut self, text: &[u8]) -> Flags {
+        if (REMEMBERED_BYTES_MAX + 1..=LATEST_BYTES_MAX).contains(&text.len()) {
+            let (latest, flags) = &mut self.latest_long;
+            if latest != text {
+                text.clone_into(latest);
+                *flags = Traits::of(text).flags;
+            }
+            return *flags;
+        }
         let (same, flags) = &mut self.known[place(text)];
         if !alike(same, text) {
             *flags = Traits::of(text).flags;

@@ -21,7 +21,7 @@ const NONE: Flags = Flags::NONE;
 fn without_calls(text: &str) -> Flags {
     let mut flags = Traits::of(text.as_bytes()).flags;
     flags.remove(Flags::CALLS | Flags::COMMITS | Flags::UTILITY | Flags::DEFINES);
-    flags.remove(Flags::SETS_LOCALLY);
+    flags.remove(Flags::SETS_LOCALLY | Flags::CREATES | Flags::MAINTAINS);
     flags
 }
 
