@@ -6,7 +6,7 @@
 //!
 //! **Layers:** `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `http` ←
 //! `postgres` · `tls` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ←
-//! `handles` · `members` · `replication_service` · `transaction_service`
+//! `handles` · `maintenance_service` · `members` · `replication_service` · `transaction_service`
 
 pub mod component;
 pub mod config_section;
@@ -15,6 +15,7 @@ pub mod gossip;
 pub mod handles;
 pub mod http;
 pub mod identity;
+pub mod maintenance_service;
 pub mod members;
 pub mod metrics;
 pub mod os;

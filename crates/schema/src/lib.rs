@@ -2,3 +2,4 @@
 
 pub mod lock;
 pub mod drift;
+pub mod maintenance;
