@@ -87,7 +87,7 @@ async fn start(
     let state = cluster.raft.watch();
     data.within(|| remote_seed::offer(&cluster.peers, state, postgres.local(), spools));
 
-    let _jobs = data.within(|| agent.add(synapsedb_jobs::new(cluster)));
+    let jobs = data.within(|| agent.add(synapsedb_jobs::new(cluster)));
 
     // Registers this node as a member, and replaces a failed primary.
     let addresses = Addresses { peers: own.peers, postgres: own.postgres, http: own.http };
@@ -105,7 +105,11 @@ async fn start(
         read_again,
         development,
     );
-    let router = agent.add(router::new(config.router, world)?);
+    let service = Arc::new(replication.clone());
+    let create = || synapsedb_schema::maintenance::new(cluster, &postgres, service, &jobs);
+    let maintenance = Some(data.within(|| agent.add(create())));
+    let router =
+        agent.add(router::new(config.router, router::Environment { maintenance, ..world })?);
 
     let dependencies =
         Dependencies { cluster, replication: &replication, failover: &failover, router: &router };

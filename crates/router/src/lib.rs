@@ -30,6 +30,7 @@ use prometheus_client::registry::Registry;
 use rustls::RootCertStore;
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::maintenance_service::MaintenanceService;
 use synapsedb_cluster::replication_service::ReplicationService;
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_cluster::{gossip, peers, postgres, tls};
@@ -96,6 +97,8 @@ pub struct Environment {
     pub replication: Option<Arc<dyn ReplicationService>>,
     /// Commits the transactions whose `synapsedb.commit_scope` is not `local`.
     pub transactions: Option<Arc<dyn TransactionService>>,
+    /// Repeats maintenance commands on the other nodes.
+    pub maintenance: Option<Arc<dyn MaintenanceService>>,
     /// Answers clients that ask for TLS; without it they are told that there is none.
     pub tls: Option<tls::clients::Files>,
     /// The authorities that servers' certificates are checked against, unless the configuration names others.
@@ -126,6 +129,7 @@ impl Environment {
             peers: Some(peers.clone()),
             replication: Some(replication),
             transactions: Some(transactions),
+            maintenance: None,
             tls: Some(tls.client_files(config.client_authority(), config.client_revocations())),
             authorities: tls.authorities(),
             read_again,
@@ -178,6 +182,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
         peers,
         replication,
         transactions,
+        maintenance: environment.maintenance,
         draining,
         write_pause,
         permit,
@@ -193,13 +198,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
         Arc::new(Admission::new(tls, development)),
     ));
     registry.register_collector(Box::new(Collector::new(&overview)));
-    if let Some(peers) = &overview.cluster.peers {
-        login::cancel::serve(&workers, peers);
-        login::roles::serve(&overview.cluster);
-        route::default_scopes::serve(&overview.cluster);
-        stats::serve(&overview, peers);
-        session::drop_database::serve(&workers, peers);
-    }
+    serve_peers(&overview, &workers);
     let handle =
         Handle { overview: Arc::clone(&overview), read_listen, write_listen, split_listen };
     let task = Task::new(WorkerResources { overview, dialer, listeners, commands });
@@ -209,4 +208,15 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
         .with_metrics(registry)
         .with_routes(Port::Stats, stats::routes(handle), stats::document())
         .with_status("router", move || reporter.status()))
+}
+
+/// Serves the requests of the other agents' routers.
+fn serve_peers(overview: &Arc<Overview>, workers: &Arc<Workers>) {
+    if let Some(peers) = &overview.cluster.peers {
+        login::cancel::serve(workers, peers);
+        login::roles::serve(&overview.cluster);
+        route::default_scopes::serve(&overview.cluster);
+        stats::serve(overview, peers);
+        session::drop_database::serve(workers, peers);
+    }
 }

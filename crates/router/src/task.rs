@@ -391,11 +391,7 @@ impl Thread {
                     });
                 }
                 Command::CancelCommit(key_data, done) => {
-                    for entry in self.worker().sessions.borrow().values() {
-                        if entry.current.borrow().as_ref().is_some_and(|key| key.data == key_data) {
-                            entry.cancel_commit();
-                        }
-                    }
+                    cancel_dedicated(self.worker(), &key_data);
                     let _ = done.send(());
                 }
                 Command::Look(done) => {
@@ -537,6 +533,21 @@ async fn cancel(worker: &Worker, pid: u32, key: &[u8]) {
     if let Err(error) = target.send(&worker.servers).await {
         let address = &target.address.tcp;
         tracing::debug!("could not send a cancel request to {address}: {error}");
+    }
+}
+
+/// Does what a cancel request for a dedicated connection cannot do on the server that issued its key.
+fn cancel_dedicated(worker: &Worker, key_data: &[u8]) {
+    for entry in worker.sessions.borrow().values() {
+        let Some(current) = entry.current.borrow().clone() else { continue };
+        let has_moved = entry.former_key.get().is_some_and(|former| former == key_data);
+        if has_moved || current.data == key_data {
+            entry.cancel_commit();
+        }
+        if has_moved {
+            let servers = Rc::clone(&worker.servers);
+            worker.servers.events.spawn(async move { _ = current.send(&servers).await });
+        }
     }
 }
 

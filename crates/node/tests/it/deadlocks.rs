@@ -6,7 +6,7 @@ use synapsedb_dev::{Cluster, HttpPort, Node, eventually, transactions};
 use tokio::task::JoinHandle;
 use tokio_postgres::error::DbError;
 
-use crate::failover::{pause, says};
+use crate::failover::{make_primary, pause, says};
 use crate::{NOTICED, binary};
 
 type Outcome = JoinHandle<Result<(), tokio_postgres::Error>>;
@@ -42,10 +42,12 @@ struct Ring {
 #[tokio::test(flavor = "multi_thread")]
 async fn rings_lose_their_youngest_transaction() {
     let cluster = start().await;
+    // Advisory locks through an endpoint are taken on the primary.
+    make_primary(&cluster, 1).await;
     let with = |lock, node| Link { lock, ..link(node, 1) };
     let rings = [
         vec![link(1, 0), link(2, 1)],
-        vec![with(Lock::Table, 1), with(Lock::Advisory, 3)],
+        vec![with(Lock::Table, 3), with(Lock::Advisory, 1)],
         vec![link(2, 0), link(3, 1), link(1, 1)],
     ];
     for (index, links) in rings.iter().enumerate() {

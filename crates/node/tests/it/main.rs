@@ -41,6 +41,7 @@ mod large;
 mod large_values;
 mod listening;
 mod machines;
+mod maintenance;
 mod manual;
 mod mirror;
 mod not_replicated;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use synapsedb_cluster::maintenance_service::MaintenanceService;
 use synapsedb_cluster::replication_service::ReplicationService;
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_cluster::{gossip, peers, postgres};
@@ -57,6 +58,7 @@ pub(crate) struct Cluster {
     pub(crate) peers: Option<peers::Handle>,
     pub(crate) replication: Option<Arc<dyn ReplicationService>>,
     pub(crate) transactions: Option<Arc<dyn TransactionService>>,
+    pub(crate) maintenance: Option<Arc<dyn MaintenanceService>>,
     /// This agent is stopping: no new session.
     pub(crate) draining: CancellationToken,
     /// Active during a switchover.

@@ -137,6 +137,8 @@ pub(crate) struct SessionEntry {
     pub(crate) route: Cell<Route>,
     /// The server connection it has, for cancel requests.
     pub(crate) current: RefCell<Option<Rc<CancelKey>>>,
+    /// The BackendKeyData body that the client knows, if its dedicated connection has been replaced.
+    pub(crate) former_key: OnceCell<bytes::Bytes>,
     /// Why it keeps its server connection between transactions.
     pub(crate) pin: Cell<Option<&'static str>>,
     /// The server connection that it has is its own, and in no pool.
@@ -168,6 +170,7 @@ impl SessionEntry {
             secret,
             activity: Cell::new(Activity::Idle),
             current: RefCell::default(),
+            former_key: OnceCell::new(),
             pin: Cell::new(None),
             dedicated: Cell::new(false),
             asked: Cell::new(None),

@@ -160,6 +160,8 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
             session.wrapper.fail();
             let was_copying = server.expected.is_copying();
             let fate = failed(session, server, body);
+            session.preamble.failed(server);
+            session.maintenance.failed();
             // By Execute: the server passes over all that precedes a Sync, and has ignored those in front of the data.
             if was_copying && server.expected.cycles() == 0 {
                 session.inbox.set_batch_open(true);
@@ -241,6 +243,7 @@ fn answers_marker(session: &mut Session, server: &mut Connection, tag: u8, body:
             server.expected.marked();
             true
         }
+        backend::DATA_ROW if session.maintenance.takes_row(body) => true,
         backend::DATA_ROW if session.scope.is_probing() => {
             session.scope.note_row(body);
             true
@@ -272,6 +275,7 @@ fn completed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Act
         return Action::Drop;
     }
     session.requests.complete();
+    session.note_completion(body);
     session.warnings.statement_ended();
     match body {
         b"DISCARD ALL\0" | b"DEALLOCATE ALL\0" => all_dropped(session, server),

@@ -1,6 +1,7 @@
 //! A client session: waits for a request, checks out a server connection, relays bytes in both directions, and releases
 //! the connection when the transaction ends.
 
+mod advisory_locks;
 mod checkout;
 mod client_statements;
 mod commit_scope;
@@ -15,6 +16,8 @@ mod input_buffer;
 mod listen;
 mod local_response;
 mod marker_sql;
+mod lock_functions;
+mod maintenance;
 mod outcome;
 mod pacing;
 mod parameters;
@@ -64,12 +67,14 @@ use crate::servers::traffic::Flow;
 use crate::wire::messages::Failure;
 use crate::wire::request::{Extent, extent};
 use crate::wire::socket::Socket;
+use advisory_locks::LockRouting;
 use client_statements::ClientStatements;
 use commit_scope::ScopeState;
 use commit_warnings::CommitWarnings;
 use custom_settings::CustomSettings;
 use input_buffer::InputBuffer;
 use local_response::LocalResponder;
+use maintenance::MaintenanceTracker;
 use outcome::RequestTracker;
 use pacing::Pacing;
 use parameters::ReportedParameters;
@@ -80,7 +85,7 @@ use split::SplitState;
 use startup_settings::StartupSettings;
 use token_report::TokenReport;
 use unnamed::UnnamedStatement;
-use upstream::MarkerState;
+use upstream::{MarkerState, PreambleState};
 use worker::Worker;
 use wrapper::Wrapper;
 
@@ -136,6 +141,9 @@ pub(crate) struct Session {
     retry: RetryBuffer,
     /// What is known of it when not all of its requests go where its endpoint leads.
     split: Option<Box<SplitState>>,
+    locks: LockRouting,
+    preamble: PreambleState,
+    maintenance: MaintenanceTracker,
     pacing: Pacing,
     transferred: ByteCounts,
 }
@@ -174,6 +182,7 @@ impl Session {
     ) -> Self {
         account.clients.set(account.clients.get() + 1);
         let consistency = worker.config().consistency;
+        let locks = LockRouting::new(worker.lock_functions.of(&account.database));
         let unnamed = UnnamedStatement::of(entry.client.pid);
         let split = SplitState::at(entry.client.endpoint, &worker.catalogs, &account.database);
         let (wanted, reported) = (Rc::clone(&baseline.settings), Rc::clone(&baseline.reported));
@@ -218,6 +227,9 @@ impl Session {
             home: None,
             retry: RetryBuffer::default(),
             split,
+            locks,
+            preamble: PreambleState::default(),
+            maintenance: MaintenanceTracker::default(),
             pacing: Pacing::default(),
             transferred: ByteCounts::default(),
         }
@@ -267,6 +279,7 @@ impl Session {
                     }
                     // Of one whose server was lost no answer comes.
                     self.pacing.resume();
+                    self.reset_route();
                     if self.split.is_some()
                         && let Err(failure) = self.find_route().await
                     {
@@ -551,6 +564,9 @@ impl Session {
             self.scope.responded(status);
         }
         self.prepared.settle();
+        self.locks.responded(status == b'I' && is_last && !self.inbox.is_batch_open());
+        self.preamble.responded();
+        self.repeat_maintenance(server.node(), status);
         self.requests.responded(&self.worker.markers, &mut self.unsent);
         add(&self.account.counters.cycles, 1);
         if status == b'I' {

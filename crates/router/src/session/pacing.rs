@@ -12,8 +12,8 @@ pub(super) struct Pacing {
     is_paused: bool,
     /// Requests that have waited are in the input buffer.
     has_backlog: bool,
-    /// The current request may deallocate prepared statements, so the next one must wait.
-    may_deallocate: bool,
+    /// The next request must wait, for example because the current one may deallocate prepared statements.
+    is_alone: bool,
     /// The router, not the client, has classified the request as a read.
     is_guess: bool,
     /// The request will run again, and the rest of its response is discarded.
@@ -67,14 +67,18 @@ impl Pacing {
     }
 
     pub(super) fn note_deallocation(&mut self, may_deallocate: bool) {
-        self.may_deallocate |= may_deallocate;
+        self.is_alone |= may_deallocate;
+    }
+
+    /// Makes the next request wait for the response to the current one.
+    pub(super) fn pause_after_request(&mut self) {
+        self.is_alone = true;
     }
 
     /// The end of a request has been sent. Statement pooling, like a reader, takes one request at a time.
     pub(super) fn request_sent(&mut self, mode: PoolMode) {
-        self.is_paused = self.is_on_reader
-            || mode == PoolMode::Statement
-            || std::mem::take(&mut self.may_deallocate);
+        self.is_paused =
+            self.is_on_reader || mode == PoolMode::Statement || std::mem::take(&mut self.is_alone);
     }
 
     /// The last outstanding ReadyForQuery has arrived: waiting requests continue, on this or another connection.

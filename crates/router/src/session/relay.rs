@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use synapsedb_pg::sql::traits::Flags;
 
+use super::advisory_locks::LockAction;
 use super::commit_scope::Commit;
 use super::{Checkout, Session, downstream, upstream};
 use crate::config::Endpoint;
@@ -30,6 +31,8 @@ pub(super) enum StopReason {
     Rerun,
     /// A transaction begins that must wait until the node shows what it must see.
     MustCatchUp,
+    /// The next request may take an advisory lock, and is not routed to the primary.
+    AdvisoryLock(LockAction),
     /// The next request needs an endpoint bracket that its own connection cannot open.
     NeedsBracket,
     /// The next message ends a write transaction whose commit scope is not `local`.
@@ -199,6 +202,9 @@ impl Session {
         sent.map_err(lost)?;
         if terminated {
             return Err(StopReason::ClientLost(EndedBy::Client));
+        }
+        if let Some(action) = self.locks.due.take() {
+            return Err(StopReason::AdvisoryLock(action));
         }
         if std::mem::take(&mut self.marking.awaits_bracket) {
             return Err(StopReason::NeedsBracket);

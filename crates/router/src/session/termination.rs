@@ -57,6 +57,9 @@ impl Session {
                 Ok(None)
             }
             StopReason::Interrupted(end) => self.end_soon(end, checkout).await,
+            StopReason::AdvisoryLock(action) => {
+                Box::pin(self.prepare_for_lock(action, checkout)).await
+            }
             StopReason::NeedsBracket => match self.open_bracket_for(&mut checkout.server).await {
                 Ok(()) => Ok(Some(checkout)),
                 Err(failure) => {
@@ -178,6 +181,8 @@ impl Session {
         self.prepared.clear_used();
         (self.marking, self.wrapper, self.warnings, self.scope) = Default::default();
         self.entry.stalled.set(None);
+        (self.preamble, self.maintenance) = Default::default();
+        self.locks.responded(true);
         self.entry.current.borrow_mut().take();
         if self.baseline.dedicated.is_none() {
             self.entry.pin.set(None);

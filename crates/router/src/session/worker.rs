@@ -13,6 +13,7 @@ use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::traits_cache::TraitsCache;
 
 use super::custom_settings::SetterCache;
+use super::lock_functions::LockFunctions;
 use super::outcome::Markers;
 use super::per_database::PerDatabase;
 use super::pid;
@@ -48,6 +49,7 @@ pub(crate) struct Worker {
     pub(super) scratch: RefCell<Box<[u8]>>,
     /// Where bytes are put together that do not go on as they came.
     pub(super) spliced: RefCell<Vec<u8>>,
+    pub(super) lock_functions: PerDatabase<LockFunctions>,
     /// What is known of the databases' functions.
     pub(super) catalogs: Catalogs,
     /// Those that change settings.
@@ -76,6 +78,7 @@ impl Worker {
             traffic: Traffic::default(),
             scratch: RefCell::new(vec![0; READ_BYTES].into()),
             spliced: RefCell::default(),
+            lock_functions: PerDatabase::default(),
             catalogs: Catalogs::default(),
             setters: PerDatabase::default(),
             definitions,

@@ -14,6 +14,7 @@ use super::*;
 use crate::testing::{GossipStatus, node, state_at, view};
 use server::{PASSWORD, Server, USER};
 
+mod advisory_locks;
 mod breakers;
 mod by_statement;
 mod cancel;
@@ -30,6 +31,7 @@ mod pools;
 mod reload;
 mod replicating;
 mod routing;
+mod schema_lock;
 mod server;
 mod server_tls;
 mod split;
@@ -100,6 +102,7 @@ fn start_with(
         peers: None,
         replication: None,
         transactions: None,
+        maintenance: None,
         tls: Some(files.clone()),
         authorities: tls::authorities(cluster.file.path()).unwrap(),
         read_again: Box::new(move || {

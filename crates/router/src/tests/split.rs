@@ -15,7 +15,7 @@ const TABLES: &str = "\
     create view watched as select hidden(1, 1) as a";
 
 /// Two servers with the same tables, and a router whose reads go to the first and whose writes to the second.
-async fn pair(config: Config) -> ([Server; 2], TestRouter) {
+pub(super) async fn pair(config: Config) -> ([Server; 2], TestRouter) {
     let servers = [Server::start(), Server::start()];
     for server in &servers {
         let extra = format!("dbname=postgres password='{PASSWORD}'");
@@ -40,7 +40,7 @@ async fn pair(config: Config) -> ([Server; 2], TestRouter) {
     (servers, running)
 }
 
-async fn value(client: &Client, sql: &str) -> String {
+pub(super) async fn value(client: &Client, sql: &str) -> String {
     let rows = client.simple_query(sql).await.unwrap();
     let rows = rows.iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => row.get(0),
@@ -49,7 +49,7 @@ async fn value(client: &Client, sql: &str) -> String {
     rows.last().unwrap_or_default().to_owned()
 }
 
-async fn refused(client: &Client, sql: &str) -> (String, String) {
+pub(super) async fn refused(client: &Client, sql: &str) -> (String, String) {
     let error = client.simple_query(sql).await.unwrap_err();
     let error = error.as_db_error().unwrap();
     (error.code().code().to_owned(), error.message().to_owned())
@@ -193,7 +193,6 @@ async fn what_stays_in_the_session_is_at_the_primary() {
     client.batch_execute("unlisten x").await.unwrap();
     // In a transaction on the reader there is no way to it, and none to write.
     for sql in [
-        "select pg_advisory_lock(1)",
         "listen x",
         "prepare p as select 1",
         "set transaction read write",

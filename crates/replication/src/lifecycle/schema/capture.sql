@@ -294,7 +294,11 @@ begin
             using hint = 'Keep large values in a column of type bytea.';
         return false;
     end if;
-    if tag = 'REINDEX' or tag like '% SUBSCRIPTION' or tag = 'COMMENT' and kind = 'subscription' then
+    -- The router has the other nodes repeat it.
+    if tag = 'REINDEX' then
+        return false;
+    end if;
+    if tag like '% SUBSCRIPTION' or tag = 'COMMENT' and kind = 'subscription' then
         raise notice '% is not replicated: it took effect on this node only', tag;
         return false;
     end if;

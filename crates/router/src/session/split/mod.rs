@@ -290,6 +290,11 @@ impl Session {
         }
     }
 
+    /// Routes the current request to the primary because of an advisory lock.
+    pub(super) fn route_to_primary(&mut self) {
+        self.go(Decision::write(RouteReason::Fixed("advisory locks are taken on the primary")));
+    }
+
     /// The session has got a connection for the request at hand.
     pub(super) fn went_to(&mut self, node: NodeId) {
         if let Some(split) = &mut self.split {

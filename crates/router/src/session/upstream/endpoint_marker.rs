@@ -278,6 +278,7 @@ impl Forwarder<'_, '_> {
                 self.server.is_bracketed = true;
             }
         }
+        self.send_preamble(plan);
         self.end_batch();
         self.session.marking.has_pending_control |= controls;
     }

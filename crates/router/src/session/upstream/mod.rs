@@ -4,7 +4,9 @@
 mod endpoint_marker;
 mod inspection;
 mod interception;
+mod lock_requests;
 mod outcome_marker;
+mod preamble;
 mod prepare;
 
 use std::rc::Rc;
@@ -14,6 +16,7 @@ use synapsedb_pg::sql::traits::Flags;
 
 pub(super) use self::endpoint_marker::MarkerState;
 use self::endpoint_marker::{Plan, prepared_shape, unknown_shape};
+pub(super) use self::preamble::PreambleState;
 use super::statements::{self, NAME_PREFIX, Statement};
 use super::{Session, router_settings};
 use crate::servers::account::add;
@@ -134,6 +137,11 @@ impl<'a> Forwarder<'a, '_> {
     }
 
     fn pass_on(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
+        if let Some(step) =
+            self.route_message(tag, length).or_else(|| self.precede_message(tag, length))
+        {
+            return Ok(step);
+        }
         match tag {
             b'Q' => self.query(length),
             b'P' => self.parse(length),
@@ -215,6 +223,9 @@ impl<'a> Forwarder<'a, '_> {
 
     fn query(&mut self, length: usize) -> Result<Step, Failure> {
         if length > self.session.worker.query_bytes_max() && !self.examines_long_query(length) {
+            if let Some(step) = self.route_query(self.received(self.at, length), ANYTHING, length) {
+                return Ok(step);
+            }
             self.too_long();
             if let Some(step) = self.intercept_query(None, ANYTHING, length) {
                 return Ok(step);
@@ -229,6 +240,9 @@ impl<'a> Forwarder<'a, '_> {
             let Some(body) = self.body(length) else { return Ok(Step::More) };
             let text = body.strip_suffix(b"\0").unwrap_or(body);
             let (seen, before) = (self.session.worker.traits(text), self.session.traits);
+            if let Some(step) = self.route_query(text, seen, length) {
+                return Ok(step);
+            }
             // A hidden COMMIT must not make the transaction look as if it had run a utility statement.
             let is_hidden = self.session.wrapper.is_ending();
             self.session.note_text(text, if is_hidden { Flags::END } else { seen });
@@ -244,7 +258,9 @@ impl<'a> Forwarder<'a, '_> {
                 return Ok(step);
             }
             let executed = self.executed(text, seen);
-            if executed.iter().any(|(_, name)| self.must_wait_for(name.as_bytes())) {
+            if executed.iter().any(|(_, name)| self.must_wait_for(name.as_bytes()))
+                || !self.plan_preamble(text, seen)
+            {
                 return Ok(self.wait());
             }
             let is_opaque = self.session.reads_differently(seen);

@@ -1,0 +1,173 @@
+//! Follows ANALYZE, VACUUM FULL, CLUSTER and REINDEX until they have committed on the primary, and then passes them to
+//! the service that repeats them on the other nodes.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::Deserialize;
+use synapsedb_cluster::maintenance_service::MaintenanceCommand;
+use synapsedb_core::ids::NodeId;
+use synapsedb_pg::quote;
+use synapsedb_pg::sql::maintenance::Maintenance;
+
+use super::Session;
+use crate::servers::connection;
+
+/// How many different commands of one transaction are tracked.
+const COMMANDS_MAX: usize = 10_000;
+
+/// The maintenance commands of a session's current transaction.
+#[derive(Default)]
+pub(super) struct MaintenanceTracker {
+    /// The statements whose completion the server has not reported.
+    sent: VecDeque<Maintenance>,
+    /// The result of the latest context query.
+    context: Option<Context>,
+    uncommitted: Vec<MaintenanceCommand>,
+    committed: Vec<MaintenanceCommand>,
+    /// A savepoint follows an uncommitted command, so a ROLLBACK may leave the command in effect.
+    has_savepoint: bool,
+    /// The latest statement failed or was a ROLLBACK.
+    has_failed: bool,
+}
+
+/// The row of `maintenance_context.sql`.
+#[derive(Clone, Deserialize)]
+struct Context {
+    session_user: String,
+    role: String,
+    settings: BTreeMap<String, String>,
+    temporary: Vec<String>,
+}
+
+/// The query for the context of these statements, unless none of them is repeated.
+pub(super) fn context_query(statements: &[Maintenance]) -> Option<String> {
+    let mut commands = statements.iter().flat_map(|statement| &statement.commands).peekable();
+    commands.peek()?;
+    let valid = commands.filter(|command| std::str::from_utf8(&command.sql).is_ok());
+    let names: Vec<_> =
+        valid.filter_map(|command| command.unqualified.as_deref().map(quote::literal)).collect();
+    Some(quote::fill(include_str!("maintenance_context.sql"), &[("names", &names.join(","))]))
+}
+
+impl MaintenanceTracker {
+    /// The statements are being sent, and no earlier request is in progress.
+    pub(super) fn sent(&mut self, statements: Vec<Maintenance>) {
+        self.sent.extend(statements);
+    }
+
+    /// Takes the DataRow of a hidden statement. Returns whether it is the row of the context query.
+    pub(super) fn takes_row(&mut self, body: &[u8]) -> bool {
+        if self.sent.is_empty() {
+            return false;
+        }
+        let row = connection::row(&Bytes::copy_from_slice(body)).unwrap_or_default();
+        let [Some(label), Some(encoded)] = &row[..] else { return false };
+        if label != "synapsedb.maintenance" {
+            return false;
+        }
+        let json = STANDARD.decode(encoded.replace('\n', "")).unwrap_or_default();
+        self.context = serde_json::from_slice(&json).ok();
+        true
+    }
+
+    /// The server has reported an error.
+    pub(super) fn failed(&mut self) {
+        self.sent.clear();
+        self.has_failed = true;
+    }
+
+    fn commit(&mut self) {
+        self.committed.append(&mut self.uncommitted);
+        self.has_savepoint = false;
+    }
+}
+
+impl Session {
+    /// Takes the body of a CommandComplete.
+    pub(super) fn note_completion(&mut self, body: &[u8]) {
+        let tracker = &mut self.maintenance;
+        if tracker.sent.is_empty() && tracker.uncommitted.is_empty() {
+            return;
+        }
+        let tag = body.strip_suffix(b"\0").unwrap_or(body);
+        tracker.has_failed = tag == b"ROLLBACK";
+        match tag {
+            b"COMMIT" => tracker.commit(),
+            b"ROLLBACK" if !tracker.has_savepoint => tracker.uncommitted.clear(),
+            b"SAVEPOINT" => tracker.has_savepoint = !tracker.uncommitted.is_empty(),
+            _ => {}
+        }
+        if tracker.sent.front().is_some_and(|next| next.tag.as_bytes() == tag)
+            && let Some(statement) = tracker.sent.pop_front()
+        {
+            self.note_maintenance(statement);
+        }
+    }
+
+    fn note_maintenance(&mut self, statement: Maintenance) {
+        let Context { session_user, role, mut settings, temporary } =
+            self.maintenance.context.clone().unwrap_or_else(|| self.known_context());
+        let role = statement.settings.role.unwrap_or(role);
+        settings
+            .extend(statement.settings.search_path.map(|path| ("search_path".to_owned(), path)));
+        let tracker = &mut self.maintenance;
+        for command in statement.commands {
+            if command.unqualified.is_some_and(|name| temporary.contains(&name)) {
+                continue;
+            }
+            let Ok(sql) = String::from_utf8(command.sql) else {
+                tracing::warn!(
+                    "{} is not repeated on the other nodes: it is not valid UTF-8",
+                    statement.tag
+                );
+                continue;
+            };
+            let command = MaintenanceCommand {
+                tag: statement.tag.to_owned(),
+                sql,
+                is_concurrent: command.is_concurrent,
+                session_user: session_user.clone(),
+                role: role.clone(),
+                settings: settings.clone(),
+            };
+            // These commit by themselves.
+            let is_committed = statement.tag == "VACUUM" || command.is_concurrent;
+            let list = if is_committed { &mut tracker.committed } else { &mut tracker.uncommitted };
+            if list.len() < COMMANDS_MAX && list.last() != Some(&command) {
+                list.push(command);
+            }
+        }
+    }
+
+    /// The context as of the start of the transaction, for the few positions at which no query can be inserted.
+    fn known_context(&self) -> Context {
+        let setting = |name: &str| self.wanted.get(name).cloned();
+        let path = setting("search_path").map(|path| ("search_path".to_owned(), path));
+        Context {
+            session_user: setting("session_authorization")
+                .unwrap_or_else(|| self.account.user.clone()),
+            role: setting("role").unwrap_or_else(|| "none".to_owned()),
+            settings: path.into_iter().collect(),
+            temporary: Vec::new(),
+        }
+    }
+
+    /// Takes a ReadyForQuery of the server of `origin`, and passes on the commands that have committed.
+    pub(super) fn repeat_maintenance(&mut self, origin: NodeId, status: u8) {
+        let tracker = &mut self.maintenance;
+        if status == b'I' && !tracker.has_failed {
+            tracker.commit();
+        }
+        if !tracker.committed.is_empty()
+            && let Some(service) = &self.worker.routes.cluster.maintenance
+        {
+            service.repeat(origin, std::mem::take(&mut tracker.committed));
+        }
+        if status == b'I' {
+            *tracker = MaintenanceTracker::default();
+        }
+    }
+}

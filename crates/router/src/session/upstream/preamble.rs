@@ -1,0 +1,158 @@
+//! Inserts hidden statements before a client's statement: the DDL lock before DDL that reads the database first, and a
+//! query for the context of a maintenance command.
+//!
+//! They are sent by the extended protocol without a Sync. If one fails, the client receives its error, and the server
+//! skips the client's statement. Outside a transaction block they run in a transaction of their own where they would
+//! otherwise change the statement's behavior; the DDL lock then stays with the node until another node requests it.
+
+use synapsedb_pg::quote;
+use synapsedb_pg::sql::commits::Shape;
+use synapsedb_pg::sql::maintenance::{self, Maintenance};
+use synapsedb_pg::sql::schema_lock;
+use synapsedb_pg::sql::traits::Flags;
+
+use super::endpoint_marker::Plan;
+use super::{Forwarder, NOBODY, Step};
+use crate::config::Endpoint;
+use crate::servers::connection::Connection;
+use crate::session::Session;
+use crate::session::maintenance::context_query;
+use crate::wire::messages::{put_message, second_text};
+
+const LOCK_SCHEMA: &str = include_str!("../lock_schema.sql");
+/// Commits the preceding statements without the warning of a lone COMMIT.
+const END_TRANSACTION: [&str; 2] = ["begin", "commit"];
+
+/// The preamble of the current Query.
+#[derive(Default)]
+pub(crate) struct PreambleState {
+    /// It is sent immediately before the Query.
+    due: Option<Preamble>,
+    /// It was sent, and no Sync follows it.
+    lacks_sync: bool,
+}
+
+struct Preamble {
+    statements: Vec<String>,
+    maintenance: Vec<Maintenance>,
+    /// The query string must be the first to take a snapshot in its transaction.
+    sets_characteristics: bool,
+}
+
+impl PreambleState {
+    /// Takes an error. If the server skips the Query because of it, sends the Sync whose response ends the Query.
+    pub(crate) fn failed(&mut self, server: &mut Connection) {
+        let expected = &server.expected;
+        let is_ours = expected.is_skipping() && !expected.is_hidden() && !expected.is_prelude();
+        if is_ours && std::mem::take(&mut self.lacks_sync) {
+            put_message(&mut server.unsent, b'S', &[]);
+        }
+    }
+
+    /// The Query has ended.
+    pub(crate) fn responded(&mut self) {
+        self.lacks_sync = false;
+    }
+}
+
+impl Session {
+    /// What must precede a query string with these traits.
+    fn preamble_of(&self, text: &[u8], traits: Flags) -> Option<Preamble> {
+        if !traits.has(Flags::CREATES.with(Flags::MAINTAINS)) {
+            return None;
+        }
+        let (cluster, route) = (&self.worker.routes.cluster, self.entry.route.get());
+        cluster.local.as_ref().filter(|local| local.control.database == self.account.database)?;
+        if route.guarded || self.baseline.dedicated == Some("replication") {
+            return None;
+        }
+        let mut statements = Vec::new();
+        if let Some(lock) =
+            traits.has(Flags::CREATES).then(|| schema_lock::early_lock(text)).flatten()
+        {
+            statements.extend(lock.lock_timeout.map(|value| {
+                let value = quote::literal(&value);
+                format!("select from pg_catalog.set_config('lock_timeout', {value}, true)")
+            }));
+            statements.push(LOCK_SCHEMA.to_owned());
+        }
+        let is_repeated = traits.has(Flags::MAINTAINS)
+            && route.to == Endpoint::Write
+            && cluster.maintenance.is_some();
+        let maintenance = if is_repeated { maintenance::statements(text) } else { Vec::new() };
+        statements.extend(context_query(&maintenance));
+        (!statements.is_empty() || !maintenance.is_empty()).then(|| Preamble {
+            statements,
+            maintenance,
+            sets_characteristics: schema_lock::sets_characteristics(text),
+        })
+    }
+}
+
+impl Forwarder<'_, '_> {
+    /// Determines the preamble of a Query. Returns false if the Query must wait for earlier responses.
+    pub(super) fn plan_preamble(&mut self, text: &[u8], seen: Flags) -> bool {
+        let preamble = self.session.preamble_of(text, seen);
+        let waits = preamble.is_some() && self.is_busy();
+        self.session.preamble.due = preamble.filter(|_| !waits);
+        !waits
+    }
+
+    /// Sends the preamble of a Query, after whatever `plan` has sent.
+    pub(super) fn send_preamble(&mut self, plan: Plan) {
+        let Some(preamble) = self.session.preamble.due.take() else { return };
+        self.session.maintenance.sent(preamble.maintenance);
+        let in_block = self.server.status == b'T'
+            || plan == Plan::Wrapper
+            || self.session.wrapper.is_hidden_for_scope();
+        if preamble.statements.is_empty()
+            || self.server.status == b'E'
+            || self.session.inbox.is_batch_open()
+            || self.server.expected.is_copying()
+            || in_block && preamble.sets_characteristics
+        {
+            return;
+        }
+        self.run_all(&preamble.statements, !in_block);
+        put_message(self.splice.output(), b'C', &[b"S", NOBODY, b"\0"]);
+        self.server.expected.fence();
+        self.session.preamble.lacks_sync = true;
+        // After an error, the server would skip the following requests too.
+        self.session.pacing.pause_after_request();
+    }
+
+    /// Sends the preamble of a Parse or Bind. Returns `None` if the message continues as usual.
+    pub(super) fn precede_message(&mut self, tag: u8, length: usize) -> Option<Step> {
+        let (text, traits) = match tag {
+            // The server analyzes the query of CREATE TABLE AS when it parses the statement.
+            b'P' => {
+                let text = second_text(self.body(length)?)?;
+                let mut traits = self.session.parsed_traits(text);
+                traits.remove(Flags::MAINTAINS);
+                (text, traits)
+            }
+            b'B' => self.session.prepared_text(second_text(self.received(self.at, length))?)?,
+            _ => return None,
+        };
+        let preamble = self.session.preamble_of(text, traits)?;
+        let must_be_first = !preamble.maintenance.is_empty() || Shape::of(text).runs_routine;
+        if self.is_busy() {
+            return Some(self.wait());
+        }
+        self.session.maintenance.sent(preamble.maintenance);
+        let (in_block, is_first) =
+            (self.is_in_block() == Some(true), !self.session.marking.batch.bound);
+        if in_block || is_first || !must_be_first {
+            let is_separate = !in_block && is_first && (must_be_first || tag == b'P');
+            self.run_all(&preamble.statements, is_separate);
+        }
+        None
+    }
+
+    fn run_all(&mut self, statements: &[String], is_separate: bool) {
+        statements.iter().for_each(|sql| self.run_once(sql));
+        if is_separate && !statements.is_empty() {
+            END_TRANSACTION.iter().for_each(|sql| self.run_once(sql));
+        }
+    }
+}
