@@ -1,5 +1,5 @@
 //! The schema manager: coordinates DDL, runs migrations and detects schema drift.
 
-pub mod lock;
 pub mod drift;
+pub mod lock;
 pub mod maintenance;

@@ -99,7 +99,14 @@ impl ApplyWorker<'_> {
     async fn is_equivalent(&mut self, ddl: &Ddl, object: &CreatedObject) -> ChangeResult<bool> {
         let Some(query) = object.replacement.clone() else { return Ok(false) };
         let settings = Some(ddl.settings.clone().unwrap_or_default());
-        let replacement = Ddl { query, settings, creates: None, fills: Vec::new(), ..ddl.clone() };
+        let replacement = Ddl {
+            query,
+            settings,
+            creates: None,
+            fills: Vec::new(),
+            concurrent: None,
+            ..ddl.clone()
+        };
         let is_equivalent = match self.replace_and_compare(&replacement, &object.name).await {
             Ok(is_equivalent) => is_equivalent,
             // For example, the object is of another kind, or belongs to another role.
