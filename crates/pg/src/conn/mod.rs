@@ -144,6 +144,36 @@ impl Connection {
         }
     }
 
+    /// Runs one statement by the simple protocol and discards its output. `copy_data` is the input of a
+    /// `COPY … FROM STDIN`. Otherwise like [`Connection::query`].
+    pub async fn execute(&mut self, sql: &str, copy_data: Option<&str>) -> Result<()> {
+        frontend::query(self.writer.buffer(), sql)?;
+        if let Some(data) = copy_data {
+            // The server discards these messages if the statement fails.
+            frontend::copy_data(self.writer.buffer(), data.as_bytes())?;
+            frontend::copy_done(self.writer.buffer());
+        }
+        let Self { reader, writer, .. } = self;
+        let responses = async {
+            let mut failed = None;
+            loop {
+                match reader.next().await {
+                    Ok((backend::ERROR_RESPONSE, body)) => {
+                        failed = failed.or(Some(Error::server("", ServerError::parse(&body))));
+                    }
+                    Ok((backend::READY_FOR_QUERY, _)) => return failed.map_or(Ok(()), Err),
+                    Ok((backend::COPY_IN_RESPONSE, _)) if copy_data.is_none() => {
+                        return Err(Error::protocol("the statement started a COPY without data"));
+                    }
+                    Ok(_) => {}
+                    Err(closed) => return Err(failed.unwrap_or(closed)),
+                }
+            }
+        };
+        let (result, sent) = tokio::join!(responses, writer.flush());
+        result.and(sent)
+    }
+
     /// Says goodbye and closes.
     pub async fn close(mut self) {
         self.writer.close().await;

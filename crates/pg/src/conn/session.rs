@@ -93,7 +93,10 @@ async fn authenticate(config: &Config, reader: &mut Reader, writer: &mut Writer)
                     .ok_or_else(|| failed("the server does not offer SCRAM-SHA-256".into()))?;
                 let mut nonce = [0; 18];
                 SystemRandom::new().fill(&mut nonce).map_err(|error| scram(&error))?;
-                let begun = ClientExchange::of_password(password()?, &config.keys, channel, nonce);
+                let begun = match config.keys.given() {
+                    Some(keys) => ClientExchange::new(keys, channel, nonce),
+                    None => ClientExchange::of_password(password()?, &config.keys, channel, nonce),
+                };
                 let first = begun.first();
                 reference::sasl_initial_response(begun.mechanism(), &first, writer.buffer())
                     .map_err(|error| scram(&error))?;

@@ -21,6 +21,24 @@ struct CachedKeys {
 }
 
 impl KeyCache {
+    /// A cache with which a connection that has no password logs in with these keys.
+    pub fn without_password(keys: Keys) -> Self {
+        let (password, salt, keys) = (String::new(), Vec::new(), Arc::new(keys));
+        let cached = CachedKeys { password, salt, rounds: NonZeroU32::MIN, keys };
+        Self(Arc::new(Mutex::new(Some(cached))))
+    }
+
+    /// The keys of the last login.
+    pub fn last(&self) -> Option<Arc<Keys>> {
+        self.0.lock().as_ref().map(|cached| Arc::clone(&cached.keys))
+    }
+
+    /// The keys that were passed to [`KeyCache::without_password`].
+    pub(crate) fn given(&self) -> Option<Arc<Keys>> {
+        let cached = self.0.lock();
+        cached.as_ref().filter(|cached| cached.salt.is_empty()).map(|cached| cached.keys.clone())
+    }
+
     /// The keys of a password for a server with this salt.
     pub(super) fn of(&self, password: &str, salt: &[u8], rounds: NonZeroU32) -> Arc<Keys> {
         let mut kept = self.0.lock();
