@@ -22,6 +22,7 @@ use synapsedb_ops::remote_seed;
 use synapsedb_replication as replication;
 use synapsedb_router as router;
 use synapsedb_schema::lock as ddl_lock;
+use synapsedb_schema::migration;
 
 /// Runs the agent of this configuration, which is in `file`, until `stop` is cancelled or a component fails.
 /// Answers its clients if they are to go on at the next agent.
@@ -125,6 +126,8 @@ async fn start(
     let ddl_lock = agent.add(ddl_lock::new(config.schema, cluster, &postgres, &replication));
     agent.add(deadlock::new(deadlock_dependencies(cluster, &replication, &router, ddl_lock)));
     data.within(|| agent.add(synapsedb_schema::drift::new(cluster, &postgres, &replication)));
+    let service = Arc::new(replication.clone());
+    data.within(|| agent.add(migration::new(dir, cluster, &postgres, service, &jobs)));
 
     // Serves the routes, metrics and status of every component added before.
     let surface = agent.take_api_surface();

@@ -3,3 +3,4 @@
 pub mod drift;
 pub mod lock;
 pub mod maintenance;
+pub mod migration;

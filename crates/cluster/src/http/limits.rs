@@ -3,7 +3,7 @@
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use axum::extract::{Request, State};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
@@ -17,11 +17,15 @@ use super::api::ErrorBody;
 const SLOW_PATHS: [&str; 4] =
     ["/switchover", "/maintenance", "/schema/diff", "/replication/orphans/export"];
 const SLOW_EXTRA: Duration = Duration::from_secs(45);
+/// The routes that receive SQL files. They get the additional time, and a body limit that fits into a call to a peer.
+const UPLOAD_PATHS: [&str; 2] = ["/schema/jobs", "/schema/plan"];
+const UPLOAD_BYTES_MAX: usize = 15 * 1024 * 1024;
 
 #[derive(Clone, Copy)]
 struct Limits {
     request_timeout: Duration,
     header_bytes_max: usize,
+    body_bytes_max: usize,
 }
 
 /// The router within its limits.
@@ -29,13 +33,14 @@ pub(super) fn around(router: axum::Router, config: &Config) -> axum::Router {
     let limits = Limits {
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         header_bytes_max: config.header_bytes_max,
+        body_bytes_max: config.body_bytes_max,
     };
     router
-        .layer(RequestBodyLimitLayer::new(config.body_bytes_max))
+        .layer(RequestBodyLimitLayer::new(config.body_bytes_max.max(UPLOAD_BYTES_MAX)))
         .layer(from_fn_with_state(limits, enforce))
 }
 
-async fn enforce(State(limits): State<Limits>, request: Request, next: Next) -> Response {
+async fn enforce(State(limits): State<Limits>, mut request: Request, next: Next) -> Response {
     let head = head_bytes(request.uri(), request.headers());
     if head > limits.header_bytes_max {
         let message = format!(
@@ -46,7 +51,17 @@ async fn enforce(State(limits): State<Limits>, request: Request, next: Next) -> 
             .with(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
     }
     let path = request.uri().path().to_owned();
-    let extra = if SLOW_PATHS.contains(&path.as_str()) { SLOW_EXTRA } else { Duration::ZERO };
+    let is_upload = UPLOAD_PATHS.contains(&path.as_str());
+    let body_bytes_max = limits.body_bytes_max.max(if is_upload { UPLOAD_BYTES_MAX } else { 0 });
+    let length = request.headers().get(header::CONTENT_LENGTH);
+    if length.and_then(|length| length.to_str().ok()?.parse().ok()) > Some(body_bytes_max) {
+        let message = format!("{path}: the request body exceeds {body_bytes_max} bytes");
+        return ErrorBody::new("payload_too_large", message).with(StatusCode::PAYLOAD_TOO_LARGE);
+    }
+    // This limits a body of unknown length.
+    DefaultBodyLimit::max(body_bytes_max).apply(&mut request);
+    let is_slow = is_upload || SLOW_PATHS.contains(&path.as_str());
+    let extra = if is_slow { SLOW_EXTRA } else { Duration::ZERO };
     let timeout = limits.request_timeout + extra;
     let run = AssertUnwindSafe(next.run(request)).catch_unwind();
     match tokio::time::timeout(timeout, run).await {

@@ -89,6 +89,9 @@ enum Command {
     /// List, show or resolve prepared transactions
     #[command(subcommand)]
     Txn(txn::Command),
+    /// Plan, apply and monitor schema migrations
+    #[command(subcommand)]
+    Schema(schema::Command),
     /// Show lock waits and deadlocks on all nodes
     Locks(locks::Arguments),
     /// Compare the rows of all nodes, and optionally repair differences
@@ -206,6 +209,7 @@ pub fn main() -> ExitCode {
         Command::Conflicts(command) => conflicts::run(&command),
         Command::Orphans(command) => orphans::run(&command),
         Command::Txn(command) => txn::run(&command),
+        Command::Schema(command) => schema::run(&command),
         Command::Locks(arguments) => locks::run(&arguments),
         Command::Verify(arguments) => verify::run(&arguments),
         Command::Schema(command) => schema::run(&command),

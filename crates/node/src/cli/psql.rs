@@ -65,7 +65,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
 }
 
 /// The password of the database's owner; `None` leaves it to psql (`PGPASSWORD`, `.pgpass` or a prompt).
-fn owner_password(cluster: &Cluster) -> Result<Option<String>> {
+pub(super) fn owner_password(cluster: &Cluster) -> Result<Option<String>> {
     if std::env::var_os("PGPASSWORD").is_some() {
         return Ok(None);
     }
@@ -74,7 +74,7 @@ fn owner_password(cluster: &Cluster) -> Result<Option<String>> {
 }
 
 /// The administrator's generated password, unless it has been changed by SQL.
-fn admin_password(cluster: &Cluster) -> Result<Option<String>> {
+pub(super) fn admin_password(cluster: &Cluster) -> Result<Option<String>> {
     let mut files =
         cluster.nodes.iter().map(|node| admin::password_file(&cluster.node_dir(node.id)));
     let file = files.find(|file| file.exists()).with_context(|| {

@@ -43,6 +43,7 @@ mod listening;
 mod machines;
 mod maintenance;
 mod manual;
+mod migrations;
 mod mirror;
 mod not_replicated;
 mod orphans;

@@ -67,6 +67,7 @@ pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
         ("the view of subscriptions", include_str!("sql/subscription.sql")),
         ("the records of orphans", include_str!("../orphans/sql/schema.sql")),
         ("the records of global transactions", include_str!("schema/global.sql")),
+        ("the history of migrations", include_str!("schema/migrations.sql")),
         ("the event triggers", include_str!("schema/triggers.sql")),
         ("the dump exclusions", include_str!("schema/hide.sql")),
     ] {

@@ -11,5 +11,6 @@ select (select pg_catalog.count(*) from (
             and pg_catalog.bool_or(substr(data, 1, 1) = 'T' or substr(data, 1, 1) in ('I', 'U', 'D') and substr(data, 2, 4) not in (
                 select pg_catalog.oidsend(oid) from pg_catalog.pg_class
                 where relnamespace = 'synapsedb'::pg_catalog.regnamespace
-                    and relname not in ('ddl', 'policy', 'global_object', 'sequence_taken', 'orphan', 'orphan_statement')))) unpublished),
+                    and relname not in ('ddl', 'policy', 'global_object', 'sequence_taken', 'orphan', 'orphan_statement',
+                        'migration')))) unpublished),
     (select pg_catalog.count(*) from pg_catalog.pg_subscription)

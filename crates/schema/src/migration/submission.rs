@@ -1,0 +1,45 @@
+//! The input of a migration job: the files, and the credentials with which they run.
+
+use serde::{Deserialize, Serialize};
+use synapsedb_pg::scram::Keys;
+use utoipa::ToSchema;
+
+pub(super) const JOB_KIND: &str = "migration";
+
+/// The body of `POST /schema/jobs` and `POST /schema/plan`.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = MigrationSubmission)]
+#[serde(deny_unknown_fields)]
+pub struct Submission {
+    /// The role that runs the files.
+    pub role: String,
+    /// The role's SCRAM-SHA-256 `ClientKey` followed by its `ServerKey`, in hexadecimal.
+    pub scram_keys: String,
+    /// The files, in the order in which they run.
+    pub files: Vec<File>,
+}
+
+/// A migration file.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = MigrationFile)]
+#[serde(deny_unknown_fields)]
+pub struct File {
+    /// The name under which it is recorded.
+    pub name: String,
+    /// Its contents.
+    pub sql: String,
+}
+
+impl Submission {
+    /// A submission by a role that has logged in with `keys`.
+    pub fn new(role: String, keys: &Keys, files: Vec<File>) -> Self {
+        Self { role, scram_keys: hex::encode(keys.to_bytes().as_flattened()), files }
+    }
+
+    /// The keys, unless they are malformed.
+    pub(super) fn keys(&self) -> Option<Keys> {
+        let mut bytes = [[0; 32]; 2];
+        hex::decode_to_slice(&self.scram_keys, bytes.as_flattened_mut()).ok()?;
+        Some(Keys::from_bytes(bytes))
+    }
+}
