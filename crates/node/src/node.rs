@@ -21,8 +21,7 @@ use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::remote_seed;
 use synapsedb_replication as replication;
 use synapsedb_router as router;
-use synapsedb_schema::lock as ddl_lock;
-use synapsedb_schema::migration;
+use synapsedb_schema::{drift, lock as ddl_lock, maintenance, migration};
 
 /// Runs the agent of this configuration, which is in `file`, until `stop` is cancelled or a component fails.
 /// Answers its clients if they are to go on at the next agent.
@@ -96,19 +95,18 @@ async fn start(
         failover::new(config.failover.clone(), addresses, dir, cluster, &postgres, &replication);
     let failover = agent.add(failover);
 
-    let service = Arc::new(replication.clone());
+    let service = || Arc::new(replication.clone());
     let world = router::Environment::new(
         &config.router,
         cluster,
         &postgres,
-        service,
+        service(),
         replication.transactions(),
         read_again,
         development,
     );
-    let service = Arc::new(replication.clone());
-    let create = || synapsedb_schema::maintenance::new(cluster, &postgres, service, &jobs);
-    let maintenance = Some(data.within(|| agent.add(create())));
+    let maintenance =
+        Some(data.within(|| agent.add(maintenance::new(cluster, &postgres, service(), &jobs))));
     let router =
         agent.add(router::new(config.router, router::Environment { maintenance, ..world })?);
 
@@ -118,16 +116,15 @@ async fn start(
     agent.add(switchover::new(dependencies));
     agent.add(abandoned::new(config.failover, dependencies));
 
-    data.within(|| agent.add(backup::new(config.backup, dir, cluster, &postgres, &replication)));
-    let (transactions, service) = (replication.transactions(), Arc::new(replication.clone()));
     data.within(|| {
-        agent.add(synapsedb_transactions::new(cluster, &postgres, transactions, service))
+        agent.add(backup::new(config.backup, dir, cluster, &postgres, &replication));
+        let transactions = replication.transactions();
+        agent.add(synapsedb_transactions::new(cluster, &postgres, transactions, service()));
+        agent.add(drift::new(cluster, &postgres, &replication));
+        agent.add(migration::new(dir, cluster, &postgres, service(), &jobs));
     });
     let ddl_lock = agent.add(ddl_lock::new(config.schema, cluster, &postgres, &replication));
     agent.add(deadlock::new(deadlock_dependencies(cluster, &replication, &router, ddl_lock)));
-    data.within(|| agent.add(synapsedb_schema::drift::new(cluster, &postgres, &replication)));
-    let service = Arc::new(replication.clone());
-    data.within(|| agent.add(migration::new(dir, cluster, &postgres, service, &jobs)));
 
     // Serves the routes, metrics and status of every component added before.
     let surface = agent.take_api_surface();

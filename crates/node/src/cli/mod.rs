@@ -89,16 +89,13 @@ enum Command {
     /// List, show or resolve prepared transactions
     #[command(subcommand)]
     Txn(txn::Command),
-    /// Plan, apply and monitor schema migrations
+    /// Plan, apply and monitor migrations, and compare schemas
     #[command(subcommand)]
     Schema(schema::Command),
     /// Show lock waits and deadlocks on all nodes
     Locks(locks::Arguments),
     /// Compare the rows of all nodes, and optionally repair differences
     Verify(verify::Arguments),
-    /// Manage the schema
-    #[command(subcommand)]
-    Schema(schema::Command),
     /// Take, list, verify and expire backups
     #[command(subcommand)]
     Backup(backup::Command),
@@ -212,7 +209,6 @@ pub fn main() -> ExitCode {
         Command::Schema(command) => schema::run(&command),
         Command::Locks(arguments) => locks::run(&arguments),
         Command::Verify(arguments) => verify::run(&arguments),
-        Command::Schema(command) => schema::run(&command),
         Command::Backup(command) => backup::run(&command),
         Command::Restore(arguments) => restore::run(&arguments),
         Command::History(arguments) => history::run(&arguments),

@@ -16,6 +16,44 @@ use crate::this_node::origin::{GLOBAL_ORIGIN, origin_name};
 /// What the own spool says before the slot is made: a slot beside an empty spool then means that the spool was lost.
 const BEFORE_SLOT: Lsn = Lsn(1);
 
+/// The scripts of the internal schema in the order of their installation, each with its name for errors.
+const SCHEMA: &[(&str, &str)] = &[
+    // Until the end it is seen by dumps, and may be changed.
+    ("the removal of dump exclusions", include_str!("schema/reveal.sql")),
+    ("schema synapsedb", include_str!("schema/schema.sql")),
+    ("the detection of user code", include_str!("schema/user_code.sql")),
+    ("the lock on definitions", include_str!("schema/definition_lock.sql")),
+    ("the owner functions", include_str!("schema/as_owner.sql")),
+    ("the administrator", include_str!("schema/admin.sql")),
+    ("the global DDL lock", include_str!("schema/ddl_lock.sql")),
+    ("the draining of writes", include_str!("schema/drain.sql")),
+    ("the write barriers", include_str!("schema/write_barrier.sql")),
+    ("the replication of global objects", include_str!("schema/globals.sql")),
+    ("the sequences", include_str!("schema/sequences.sql")),
+    ("the replication of rewritten values", include_str!("schema/values.sql")),
+    ("the settings of DDL", include_str!("schema/ddl_settings.sql")),
+    ("the queue of concurrent DDL", include_str!("schema/pending_ddl.sql")),
+    ("the indexes that became valid", include_str!("schema/indexes.sql")),
+    ("the copying of tables", include_str!("schema/table_copy.sql")),
+    ("the constraints of detached partitions", include_str!("schema/detach.sql")),
+    ("the lookup of function sources", include_str!("schema/function_source.sql")),
+    ("the detection of uncaptured relations", include_str!("schema/uncaptured.sql")),
+    ("the capture of DDL", include_str!("schema/capture.sql")),
+    ("the maintenance of replica identities", include_str!("schema/upkeep.sql")),
+    ("the policies", include_str!("schema/policy.sql")),
+    ("the replay of DDL", include_str!("schema/run_ddl.sql")),
+    ("the definitions of objects", include_str!("schema/definitions.sql")),
+    ("the tracking of table alterations", include_str!("schema/altered.sql")),
+    ("the durability classes", include_str!("schema/durability.sql")),
+    ("the vector distance functions", include_str!("schema/vectors.sql")),
+    ("the view of subscriptions", include_str!("sql/subscription.sql")),
+    ("the records of orphans", include_str!("../orphans/sql/schema.sql")),
+    ("the records of global transactions", include_str!("schema/global.sql")),
+    ("the history of migrations", include_str!("schema/migrations.sql")),
+    ("the event triggers", include_str!("schema/triggers.sql")),
+    ("the dump exclusions", include_str!("schema/hide.sql")),
+];
+
 /// What was committed here since the end of the spool can no longer be read from the WAL, by nobody.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -35,42 +73,7 @@ pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
     // Clients keep running while an agent restarts. An upgrade of the schema takes exclusive locks: it fails and is
     // retried before a client's deadlock_timeout expires.
     client.batch_execute("set lock_timeout = '100ms'").await?;
-    for (what, sql) in [
-        // Until the end it is seen by dumps, and may be changed.
-        ("the removal of dump exclusions", include_str!("schema/reveal.sql")),
-        ("schema synapsedb", include_str!("schema/schema.sql")),
-        ("the detection of user code", include_str!("schema/user_code.sql")),
-        ("the lock on definitions", include_str!("schema/definition_lock.sql")),
-        ("the owner functions", include_str!("schema/as_owner.sql")),
-        ("the administrator", include_str!("schema/admin.sql")),
-        ("the global DDL lock", include_str!("schema/ddl_lock.sql")),
-        ("the draining of writes", include_str!("schema/drain.sql")),
-        ("the write barriers", include_str!("schema/write_barrier.sql")),
-        ("the replication of global objects", include_str!("schema/globals.sql")),
-        ("the sequences", include_str!("schema/sequences.sql")),
-        ("the replication of rewritten values", include_str!("schema/values.sql")),
-        ("the settings of DDL", include_str!("schema/ddl_settings.sql")),
-        ("the queue of concurrent DDL", include_str!("schema/pending_ddl.sql")),
-        ("the indexes that became valid", include_str!("schema/indexes.sql")),
-        ("the copying of tables", include_str!("schema/table_copy.sql")),
-        ("the constraints of detached partitions", include_str!("schema/detach.sql")),
-        ("the lookup of function sources", include_str!("schema/function_source.sql")),
-        ("the detection of uncaptured relations", include_str!("schema/uncaptured.sql")),
-        ("the capture of DDL", include_str!("schema/capture.sql")),
-        ("the maintenance of replica identities", include_str!("schema/upkeep.sql")),
-        ("the policies", include_str!("schema/policy.sql")),
-        ("the replay of DDL", include_str!("schema/run_ddl.sql")),
-        ("the definitions of objects", include_str!("schema/definitions.sql")),
-        ("the tracking of table alterations", include_str!("schema/altered.sql")),
-        ("the durability classes", include_str!("schema/durability.sql")),
-        ("the vector distance functions", include_str!("schema/vectors.sql")),
-        ("the view of subscriptions", include_str!("sql/subscription.sql")),
-        ("the records of orphans", include_str!("../orphans/sql/schema.sql")),
-        ("the records of global transactions", include_str!("schema/global.sql")),
-        ("the history of migrations", include_str!("schema/migrations.sql")),
-        ("the event triggers", include_str!("schema/triggers.sql")),
-        ("the dump exclusions", include_str!("schema/hide.sql")),
-    ] {
+    for (what, sql) in SCHEMA {
         client.batch_execute(sql).await.with_context(|| format!("could not install {what}"))?;
     }
     client.batch_execute("reset lock_timeout").await?;

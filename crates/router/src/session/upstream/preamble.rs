@@ -103,7 +103,7 @@ impl Forwarder<'_, '_> {
         let Some(preamble) = self.session.preamble.due.take() else { return };
         self.session.maintenance.sent(preamble.maintenance);
         let in_block = self.server.status == b'T'
-            || plan == Plan::Wrapper
+            || matches!(plan, Plan::Wrapper { .. })
             || self.session.wrapper.is_hidden_for_scope();
         if preamble.statements.is_empty()
             || self.server.status == b'E'
