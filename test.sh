@@ -50,7 +50,9 @@ QUICK_TESTS=(
     cli::up_makes_a_cluster_and_finds_it_again
     conflicts::the_later_of_two_inserts_stays
     ddl::a_table_lives_through_its_changes
+    ddl_lock::ddl_on_different_nodes_runs_as_on_one_server
     deadlocks::rings_lose_their_youngest_transaction
+    drift::differences_are_reported_until_they_are_repaired
     drivers::psql
     durability::a_commit_of_class_quorum_is_on_the_disk_of_a_majority
     failover::a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers
@@ -59,6 +61,7 @@ QUICK_TESTS=(
     guide::the_twelve_checks_of_the_guide_pass_where_something_is_built
     http::every_port_tells_health_readiness_status_and_metrics
     join::a_node_whose_spool_is_lost_is_reseeded
+    migrations::files_are_planned_applied_once_and_resumed_after_errors
     raft::another_leader_is_elected_and_the_old_one_follows
     router::writes_go_to_one_node_and_reads_to_any
     rows::the_later_write_of_one_row_wins_everywhere
