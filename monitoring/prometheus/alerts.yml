@@ -86,6 +86,13 @@ groups:
         annotations:
           summary: "A comparison found rows that differ between the nodes"
           manual: docs/monitoring.md#nodesdiffer
+      - alert: SchemaDrift
+        expr: "synapsedb_schema_differing_objects > 0"
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The schema of {{ $labels.node }} differs from that of other nodes"
+          manual: docs/monitoring.md#schemadrift
       - alert: UnresolvedOrphans
         expr: "synapsedb_orphans_unresolved > 0"
         for: 0s
