@@ -123,10 +123,12 @@ begin
 end
 $lock$;
 
--- Whether the session's DDL is coordinated. The agent's own statements follow from DDL that was coordinated.
+-- Whether the session's DDL is coordinated. The agent's own statements follow from DDL that was coordinated. A
+-- migration runs a user's statements, even if it was submitted with the agent's role.
 create or replace function synapsedb.coordinates_ddl() returns boolean language sql stable
     return pg_catalog.current_setting('session_replication_role') <> 'replica'
-        and not (session_user = current_user and pg_catalog.current_setting('application_name') like 'synapsedb %');
+        and not (session_user = current_user and pg_catalog.current_setting('application_name') like 'synapsedb %'
+            and pg_catalog.current_setting('application_name') <> 'synapsedb migration');
 
 -- Called for every statement that is replicated. The start trigger has usually obtained the lock already.
 create or replace function synapsedb.require_ddl_lock() returns boolean language plpgsql
