@@ -7,14 +7,16 @@ create or replace function synapsedb.await_barrier() returns trigger language pl
 set search_path = pg_catalog, pg_temp as $await$
 declare
     deadline constant timestamptz := clock_timestamp() + nullif(current_setting('lock_timeout'), '0')::interval;
+    -- A table can have the triggers of several lifted barriers.
+    lifted text := coalesce(current_setting('synapsedb.lifted_barriers', true), '');
     is_up boolean;
     is_needed boolean;
 begin
-    while current_setting('synapsedb.lifted_barrier', true) is distinct from tg_argv[0] loop
+    while strpos(lifted, '<' || tg_argv[0] || '>') = 0 loop
         select bool_or(name = 'synapsedb barrier ' || tg_argv[0]), bool_or(waits_for_lock) into is_up, is_needed
             from synapsedb.agent_sessions();
         if is_up is not true or (synapsedb.read_ddl_gate()).state = 'unavailable' then
-            perform set_config('synapsedb.lifted_barrier', tg_argv[0], true);
+            lifted := set_config('synapsedb.lifted_barriers', lifted || '<' || tg_argv[0] || '>', true);
         elsif is_needed then
             raise exception 'could not serialize access due to a concurrent change of table "%" on another node', tg_table_name
                 using errcode = 'serialization_failure', hint = 'The statement had no effect. Retry the transaction.';
