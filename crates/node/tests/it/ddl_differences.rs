@@ -119,6 +119,24 @@ async fn a_concurrent_detach_reaches_all_nodes_with_its_constraint() {
     ];
     cluster.all_show(checks, &expected).await;
     assert_not_quarantined(&cluster, 1, "aging").await;
+
+    node.sql(
+        "create table zoned (zone varchar(10) primary key) partition by list (zone);
+         create table zoned_a partition of zoned for values in ('a')",
+    )
+    .await;
+    node.sql("alter table zoned detach partition zoned_a concurrently").await;
+    let compared =
+        "select synapsedb.object_definition(tableoid, oid) ->> 'constraint zoned_a_zone_check'
+        from pg_class where relname = 'zoned_a'";
+    let expected = ["CHECK (zone IS NOT NULL AND zone::text = 'a'::character varying(10))"];
+    for number in [1, 2] {
+        let server = cluster.node(number).agent_server();
+        eventually("the definitions are equal", NOTICED, async || {
+            server.shows(compared, &expected).await
+        })
+        .await;
+    }
 }
 
 /// Has a cluster of its own, because the rows pass through the quarantine.

@@ -244,7 +244,9 @@ declare
 begin
     begin
         -- pg_upgrade parses expressions again, which moves the cast of an array, as in varchar IN (…), to its elements.
-        select jsonb_object_agg(property, replace(replace(value, '::character varying::text', '::character varying'), ']::text[]', ']'))
+        -- The constraint of a concurrent detach lacks the casts to text that the other nodes add when they parse it.
+        select jsonb_object_agg(property, replace(
+                regexp_replace(value, '(::character varying(?:[(][0-9]+[)])?)::text', E'\\1', 'g'), ']::text[]', ']'))
             into definition from synapsedb.object_properties(class, object) where value is not null;
         raise exception using errcode = 'SY002';
     exception when sqlstate 'SY002' then
