@@ -111,6 +111,9 @@ impl<'a> Comparison<'a> {
         if purpose == Purpose::Monitoring && !self.outcome.nodes.contains(&self.agent.node) {
             return None;
         }
+        if purpose == Purpose::Monitoring && states.values().any(|state| state.is_pausing) {
+            return None;
+        }
         if self.outcome.nodes.len() < 2 {
             return (!self.is_partial()).then(Vec::new);
         }

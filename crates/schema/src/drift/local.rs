@@ -32,6 +32,9 @@ const SESSION: [(&str, &str); 3] = [
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A scan of at least this many objects is followed by a longer pause, which other coordinators respect too.
+const LARGE_SCAN_OBJECTS: usize = 4_000;
+const LARGE_SCAN_PAUSE: Duration = Duration::from_secs(600);
 
 /// A longer value of a property is truncated.
 const VALUE_CHARS_MAX: i32 = 1_000;
@@ -78,7 +81,8 @@ async fn state(agent: &Agent) -> Result<NodeState> {
     let version = check_idle(&*agent.replication.shared_sql().await?).await?;
     let position = agent.replication.position_of(agent.node, POSITION_TIMEOUT).await?;
     let (published, applied) = (position.published, position.applied);
-    Ok(NodeState { version, ddl_before, ddl_after: last_ddl(), published, applied })
+    let is_pausing = agent.scanning.try_lock().is_ok_and(|next| *next > Instant::now() + PAUSE_MAX);
+    Ok(NodeState { version, ddl_before, ddl_after: last_ddl(), published, applied, is_pausing })
 }
 
 /// Fails while this node has schema changes that its position does not account for. Returns the major version.
@@ -119,6 +123,9 @@ async fn scan(
         let fingerprint = Fingerprint { hash: row.try_get(3)?, is_unstable: row.get(4) };
         scan.inventory.insert(row.get(0), fingerprint);
         scan.addresses.insert(row.get(0), (row.get(1), row.get(2)));
+    }
+    if scan.inventory.len() >= LARGE_SCAN_OBJECTS {
+        *next_comparison = Instant::now() + LARGE_SCAN_PAUSE;
     }
     let digest = drift::digest(&scan.inventory);
     agent.scans.lock().insert(coordinator, scan);

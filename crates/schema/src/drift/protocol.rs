@@ -36,6 +36,8 @@ pub(super) struct NodeState {
     pub(super) published: Lsn,
     /// The last applied transaction of every other node.
     pub(super) applied: VersionVector,
+    /// Whether the node has recently scanned a large schema, so that automatic comparisons must wait.
+    pub(super) is_pausing: bool,
 }
 
 /// The result of a comparison for one node.

@@ -30,6 +30,9 @@ pub(super) async fn run(agent: &Agent) {
     let mut retry = RETRY_MIN;
     loop {
         wait_until_due(agent).await;
+        // First, because a migration can resume during the pause after the last scan.
+        let earliest = *agent.scanning.lock().await;
+        sleep_until(earliest).await;
         let _ = timeout(QUIET_WAIT_MAX, wait_until_quiet(agent)).await;
         wait_for_turn(agent).await;
         let is_covered = due_at(agent) > Instant::now();
