@@ -37,6 +37,10 @@ async fn a_job_survives_kills_and_commits_each_step_once() {
     let project = Project::start().await;
     let cluster = &project.cluster;
 
+    // A step that was announced but failed must not make later jobs wait for its node.
+    let abandoned = project.write("abandoned.sql", "create index concurrently on missing (a)");
+    project.fails(&["apply", &abandoned], &["42P01"]);
+
     // All agents are killed, and later the whole node that runs the job.
     let sql = "set search_path = app; create schema app; insert into public.log values ('a');
         create index concurrently log_entry on public.log (entry);

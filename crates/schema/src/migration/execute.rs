@@ -72,6 +72,9 @@ pub(super) async fn run(member: &Member, step: &Assignment) -> Result<String, St
         };
         has_recovered = true;
         let is_built = recovered.interrupted.as_ref().is_some_and(is_built);
+        if has_begun && (failure.is_some() || step.must_stop()) {
+            withdraw_announcement(member, step, &scripts, &recovered).await;
+        }
         if let Some(failure) = failure {
             return Err(StepError::Failed(format!(
                 "{failure}. {}",
@@ -98,6 +101,39 @@ pub(super) async fn run(member: &Member, step: &Assignment) -> Result<String, St
             Err(Halt::Retry(error)) => return Err(StepError::Retry(error)),
         }
     }
+}
+
+/// Resets the checkpoint to the job's last commit, or empties it. Otherwise later jobs would wait for this node
+/// whenever it is down, because of a part that never committed.
+async fn withdraw_announcement(
+    member: &Member,
+    step: &Assignment,
+    scripts: &[Script],
+    recovered: &Recovered,
+) {
+    if let Some(Interrupted { file, index, leftover, .. }) = &recovered.interrupted {
+        let script = scripts.iter().find(|script| script.name == *file);
+        let statement = script.and_then(|script| script.statements.get(*index));
+        // The statement may have had an effect.
+        if *leftover != Leftover::Nothing || statement.is_some_and(|one| one.kind == Kind::Routine)
+        {
+            return;
+        }
+    }
+    let identity = &member.cluster.identity;
+    let mut recorded = scripts.iter().filter_map(|script| recovered.history.0.get(&script.name));
+    let last = recorded.rfind(|one| one.job == step.job.id).map(|one| Checkpoint {
+        node: identity.node,
+        incarnation: identity.incarnation,
+        file: one.name.clone(),
+        statements: one.statements,
+        is_complete: one.complete,
+        standalone: None,
+        build: None,
+    });
+    let Ok(data) = last.as_ref().map(serde_json::to_string).transpose() else { return };
+    // If this fails, the earlier checkpoint remains, which is safe.
+    let _ = member.jobs.checkpoint(step, data.unwrap_or_default()).await;
 }
 
 async fn run_files(

@@ -50,7 +50,7 @@ impl History {
     pub(super) fn includes(&self, name: &str, statements: usize, is_complete: bool) -> bool {
         self.0
             .get(name)
-            .is_some_and(|one| (one.statements, one.complete) >= (statements, is_complete))
+            .is_some_and(|one| one.complete || (!is_complete && one.statements >= statements))
     }
 
     /// The number of applied statements after which a file continues; `None` if it is complete.

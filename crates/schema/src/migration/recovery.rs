@@ -60,7 +60,8 @@ pub(super) async fn recover(
     sources.retain(|node| !recovered_before && state.active(*node).is_some());
     let (history, mut interrupted) = (member.history().await?, None);
     for other in jobs.all().filter(|other| other.definition.kind == JOB_KIND) {
-        let Some(checkpoint) = &other.checkpoint else { continue };
+        let checkpoint = other.checkpoint.as_deref().filter(|data| !data.is_empty());
+        let Some(checkpoint) = checkpoint else { continue };
         let Checkpoint { node, incarnation, file, statements, is_complete, standalone, build } =
             serde_json::from_str(checkpoint)?;
         if history.includes(&file, statements, is_complete) || (recovered_before && other.id != job)
