@@ -40,6 +40,8 @@ pub fn new(cluster: &ClusterHandles) -> Component<Handle> {
             let both =
                 async { tokio::join!(scheduler::run(&handle, &gauges), worker::run(&handle)) };
             stop.run_until_cancelled(both).await;
+            // The runners hold this handle. The cycle would keep the Raft store locked against the next agent.
+            handle.shared.runners.send_modify(|runners| runners.clear());
             Ok(())
         })
 }
