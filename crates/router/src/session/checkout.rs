@@ -196,7 +196,10 @@ impl Session {
         });
         let got = got.await;
         self.reading.excused &= got.is_ok();
-        self.reading.finishes_prepared = false;
+        if std::mem::take(&mut self.reading.finishes_prepared) && got.is_ok() {
+            // A pipelined write must not pass a switchover's pause on this connection.
+            self.pacing.pause_after_request();
+        }
         let (server, pool) =
             got.map_err(|unreached: ConnectFailure| unreached.failure(endpoint))?;
         self.waited(since);
