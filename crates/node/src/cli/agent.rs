@@ -39,7 +39,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if arguments.check {
         return check_server(&config);
     }
-    super::log_to_stderr("info,openraft=warn");
+    // These two modules log every failed heartbeat, which is 40 lines per second for a member that is down.
+    super::log_to_stderr(
+        "info,openraft=warn,openraft::replication=off,openraft::engine::handler::replication_handler=error",
+    );
     let dir = &config.node.data_dir;
     std::fs::create_dir_all(dir)
         .with_context(|| format!("could not create directory {}", dir.display()))?;
