@@ -113,15 +113,14 @@ impl<'a> BlockerWatch<'a> {
                 Some(_) => true,
                 None => !is_active,
             };
-            let signaled = client
+            // Logged first, because this future is dropped as soon as the blocked statement completes.
+            let action = if terminate { "terminating" } else { "canceling the statement of" };
+            tracing::warn!(%origin, lsn = %self.statement.commit_lsn,
+                "{action} process {pid} ({client_name}): its transaction delayed replicated DDL or TRUNCATE for more \
+                 than {limit_ms} ms (replication.{key})");
+            client
                 .query(include_str!("sql/cancel_blocker.sql"), &[&pid, &started, &terminate])
                 .await?;
-            if !signaled.is_empty() {
-                let action = if terminate { "terminated" } else { "canceled the statement of" };
-                tracing::warn!(%origin, lsn = %self.statement.commit_lsn,
-                    "{action} process {pid} ({client_name}): its transaction delayed replicated DDL or TRUNCATE for \
-                     more than {limit_ms} ms (replication.{key})");
-            }
             self.canceled.insert((pid, started), Instant::now());
         }
         Ok(())

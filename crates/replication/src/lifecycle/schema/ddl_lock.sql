@@ -61,9 +61,10 @@ begin
         raise exception 'canceling statement due to lock timeout' using errcode = 'lock_not_available',
             detail = format('The statement was waiting for %s.', awaited), hint = 'Run `synapsedb locks` to see what blocks it.';
     end if;
+    -- A background build waits for every older snapshot, but the apply workers rarely wait for the build.
     if needs_apply and waited > interval '200 ms' and exists (
         select from synapsedb.agent_sessions()
-        where waits_for_lock and (name like 'synapsedb apply %' or name = 'synapsedb index build')
+        where waits_for_lock and (name like 'synapsedb apply %' or name = 'synapsedb index build' and waited > interval '3 s')
             and pg_backend_pid() = any (pg_blocking_pids(pid)))
     then
         raise exception '%', case when has_run then 'could not serialize access due to a concurrent change on another node'

@@ -1,6 +1,7 @@
--- What settles concurrent writes on a table: set and shown by these functions, replicated like rows.
+-- What settles concurrent writes on a table: set and shown by these functions, replicated like rows. A new replica identity
+-- invalidates no write, so the table is not drained.
 create or replace function synapsedb.set_policy(relation regclass, policy text) returns void
-language plpgsql security definer set search_path = pg_catalog, pg_temp as $policy$
+language plpgsql security definer set search_path = pg_catalog, pg_temp set synapsedb.ddl_drain = off as $policy$
 declare
     described record;
     wanted text := btrim(policy);
