@@ -1,7 +1,7 @@
 //! The global DDL lock: which node may run DDL.
 //!
-//! Raft records each grant with an epoch. The holder renews a [lease](crate::lease) as the primary does, so the lock can
-//! be taken from a node that is lost. Its agent passes the result to the server as a [`Gate`].
+//! Raft records each grant with an epoch. The holder renews a [lease](crate::lease) as the primary does, so the lock
+//! can be taken from a node that is lost. Its agent passes the result to the server as a [`Gate`].
 
 use serde::{Deserialize, Serialize};
 

@@ -8,8 +8,8 @@
 //! |---|---|---|
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
-//! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`], [`policy`] |
-//! | | | [`failover`], [`guard`], [`outcome`], [`readiness`], [`source`], [`term`], [`verify`] |
+//! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
+//! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`job`], [`state`] |
 //!
 //! The other modules define shared types ([`ids`], [`lsn`], [`time`], [`version`], [`change`]) and track recent writes

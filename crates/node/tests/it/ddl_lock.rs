@@ -131,6 +131,12 @@ async fn await_sleep(node: &Node, statement: &str) {
         .await;
 }
 
+fn reseed(cluster: &Cluster, node: &Node) {
+    node.stop();
+    cluster.command(&["node", "reseed", &node.number().to_string(), "--yes", "--timeout", "120"]);
+    node.start();
+}
+
 /// The nodes have equal schemas and rows, an empty quarantine and no leftover of a barrier.
 async fn assert_agreement(cluster: &Cluster) {
     eventually("the schemas are equal", NOTICED, async || {

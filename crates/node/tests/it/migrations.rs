@@ -251,7 +251,7 @@ impl Project {
         let cluster = cluster(3).await;
         make_primary(&cluster, 1).await;
         pause(&cluster).await;
-        cluster.node(1).sql("create table log (id bigserial primary key, entry text)").await;
+        cluster.node(1).sql("create table log (entry text, id bigserial primary key)").await;
         cluster.all_show("select count(*) from log", &["0"]).await;
         Self { cluster, directory: tempfile::tempdir().unwrap() }
     }

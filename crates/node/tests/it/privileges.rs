@@ -40,6 +40,8 @@ async fn every_function_pins_its_search_path() {
         "capture_ddl|f|t",
         // Commits, which a SET clause forbids. Only the agent can call it.
         "look_at_sequences|f|f",
+        // Like capture_ddl.
+        "start_ddl|f|t",
     ];
     assert_eq!(cluster.node(1).rows(unpinned).await, exceptions);
 }

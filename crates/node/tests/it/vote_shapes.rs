@@ -399,7 +399,11 @@ async fn a_table_rewrite_does_not_hide_an_unseen_write() {
     )
     .await;
     let gate = votes.commit_unseen("update widened set n = 1 where id = 1").await;
-    votes.origin().sql("alter table widened alter n type bigint").await;
+    // A drain would wait for the unseen write.
+    votes
+        .origin()
+        .sql("set synapsedb.ddl_drain = off; alter table widened alter n type bigint")
+        .await;
     votes.commit("update widened set n = 2 where id = 2").await;
     let error = votes.try_commit("update widened set n = 2 where id = 1").await.unwrap_err();
     assert!(error.contains("40001"), "{error}");
@@ -437,7 +441,9 @@ async fn foreign_keys_hold_against_unseen_and_uncommitted_writes() {
     votes.catch_up(votes.origin()).await;
     votes.commit("insert into late values (3)").await;
     votes.cluster.all_show("select id from late", &["3"]).await;
-    let add = "alter table late add foreign key (id) references children";
+    // A drain would hold up the insert before its vote.
+    let add =
+        "set synapsedb.ddl_drain = off; alter table late add foreign key (id) references children";
     votes.assert_waits_and_loses(add, "insert into late values (99)").await;
 }
 

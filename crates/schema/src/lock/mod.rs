@@ -5,7 +5,8 @@
 //! **Runs on:** every node. **Invariant:** at most one node's gate is open, and a node opens its gate only after it has
 //! applied all DDL that the reachable nodes have.
 //!
-//! **Layers:** `config` · `sessions` ← `agent` ← `gate` · `requests` · `barrier` ← `member` · `drain` ← `holder` · `api`
+//! **Layers:** `config` · `sessions` ← `agent` ← `gate` · `requests` · `barrier` ← `member` · `drain` ←
+//! `holder` · `api`
 
 mod agent;
 mod api;

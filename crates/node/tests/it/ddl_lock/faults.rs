@@ -2,8 +2,8 @@
 
 use synapsedb_dev::{HttpPort, Node, eventually};
 
-use super::{assert_agreement, open, outcome};
-use crate::failover::pause;
+use super::{assert_agreement, open, outcome, reseed};
+use crate::failover::{pause, says};
 use crate::{NOTICED, binary, skip};
 
 async fn await_state(node: &Node, expected: &[&str]) {
@@ -40,9 +40,9 @@ async fn lock_moves_on_from_a_holder_that_is_cut_off() {
     // Its next statement follows everything that happened meanwhile.
     await_state(holder, &["not_held"]).await;
     assert_eq!(holder.server().sqlstate("create table note ()").await, "42P07");
-    holder.sql("alter table note add unique (v)").await;
 
-    // The holder is down, with its server.
+    // The holder is lost with its server. The next holder has the DDL that was acknowledged in class `quorum`.
+    holder.sql("set synchronous_commit = on; alter table note add unique (v)").await;
     holder.kill_agent();
     holder.kill_postgres();
     other.sql("alter table note rename v to w").await;
@@ -56,4 +56,20 @@ async fn lock_moves_on_from_a_holder_that_is_cut_off() {
     cluster.wait_ready().await;
     assert_agreement(&cluster).await;
     cluster.all_show("select count(w) from note, alone", &["0"]).await;
+
+    // The holder is cut off after its DDL has committed, but before another node has received it.
+    holder.sql("select synapsedb.lock_schema()").await;
+    holder.pause_decoding().await;
+    holder.sql("create table late (id int primary key)").await;
+    holder.sql("create table clash (id int primary key, v int)").await;
+    holder.cut_off();
+    holder.resume_decoding().await;
+    other.sql("create table clash (id int primary key, v text)").await;
+    holder.rejoin();
+    cluster.all_show("select count(*) from late", &["0"]).await;
+    says(&cluster, &["schema", "diff"], "public.clash: differs from the majority on node 3").await;
+    reseed(&cluster, holder);
+    cluster.wait_ready().await;
+    assert_agreement(&cluster).await;
+    cluster.all_show("select count(length(v)) from clash, late", &["0"]).await;
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use synapsedb_dev::client::Server;
-use synapsedb_dev::{Cluster, Node, eventually};
+use synapsedb_dev::{Cluster, eventually};
 use tokio::task::JoinHandle;
 
-use super::assert_agreement;
+use super::{assert_agreement, reseed};
 use crate::failover::{self, primary, router};
 use crate::{NOTICED, repl};
 
@@ -139,12 +139,6 @@ async fn await_ready_or_reseed(cluster: &Cluster) {
         }
     })
     .await;
-}
-
-fn reseed(cluster: &Cluster, node: &Node) {
-    node.stop();
-    cluster.command(&["node", "reseed", &node.number().to_string(), "--yes", "--timeout", "120"]);
-    node.start();
 }
 
 #[tokio::test(flavor = "multi_thread")]

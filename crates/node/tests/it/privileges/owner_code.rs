@@ -292,6 +292,8 @@ async fn code_that_is_added_during_apply_runs_as_the_owner() {
         replicate(&cluster, &format!("insert into {table} values (2)")).await;
         let steps = async {
             let session = two.session().await;
+            // A drain would apply the row before the table changes.
+            session.rows("set synapsedb.ddl_drain = off").await.unwrap();
             session.rows(&format!("begin; lock table {table}")).await.unwrap();
             cluster.node(1).sql(&format!("insert into {table} values (3)")).await;
             let waits = format!(
@@ -355,6 +357,8 @@ async fn ddl_without_a_conflicting_table_lock_waits_for_the_apply_worker() {
         create table held.other (id int primary key, v int); insert into held.t values (1, 0)";
     replicate(&cluster, setup).await;
     let (blocker, owner) = (two.session().await, two.session().await);
+    // Neither the global DDL lock nor a drain may be what the statements wait for.
+    owner.rows("set synapsedb.ddl_drain = off; select synapsedb.lock_schema()").await.unwrap();
     blocker.rows("begin; select from held.t for update").await.unwrap();
     cluster.node(1).sql("update held.t set v = 1").await;
     let waits = "select count(*) from pg_locks where locktype = 'transactionid' and not granted";
