@@ -119,8 +119,10 @@ in_production() {
 }
 
 monitoring() {
-    docker exec synapsedb-prometheus promtool check config /etc/synapsedb/prometheus.yml &&
-        await cargo run --quiet --locked --profile test --package synapsedb-dev -- monitoring --ask http://localhost:9090
+    # Any other selection than that of test.sh changes the features of the dependencies, and builds them again.
+    cargo build --quiet --locked --profile test --workspace --test it --bin synapsedb-dev &&
+        docker exec synapsedb-prometheus promtool check config /etc/synapsedb/prometheus.yml &&
+        await "${CARGO_TARGET_DIR:-target}/debug/synapsedb-dev" monitoring --ask http://localhost:9090
 }
 
 # Says why the cluster cannot run here.
