@@ -106,9 +106,9 @@ async fn start(
         development,
     );
     let maintenance =
-        Some(data.within(|| agent.add(maintenance::new(cluster, &postgres, service(), &jobs))));
-    let router =
-        agent.add(router::new(config.router, router::Environment { maintenance, ..world })?);
+        data.within(|| agent.add(maintenance::new(cluster, &postgres, service(), &jobs)));
+    let world = router::Environment { maintenance: Some(maintenance.clone()), ..world };
+    let router = agent.add(router::new(config.router, world)?);
 
     let dependencies =
         Dependencies { cluster, replication: &replication, failover: &failover, router: &router };
@@ -121,7 +121,7 @@ async fn start(
         let transactions = replication.transactions();
         agent.add(synapsedb_transactions::new(cluster, &postgres, transactions, service()));
         agent.add(drift::new(cluster, &postgres, &replication));
-        agent.add(migration::new(dir, cluster, &postgres, service(), &jobs));
+        agent.add(migration::new(dir, cluster, &postgres, service(), maintenance, &jobs));
     });
     let ddl_lock = agent.add(ddl_lock::new(config.schema, cluster, &postgres, &replication));
     agent.add(deadlock::new(deadlock_dependencies(cluster, &replication, &router, ddl_lock)));

@@ -26,6 +26,7 @@ async fn files_are_planned_applied_once_and_resumed_after_errors() {
     directory_runs_in_order_and_once(&project).await;
     invalid_files_change_nothing(&project).await;
     failed_step_reports_how_to_continue(&project).await;
+    maintenance_commands_reach_all_nodes(&project).await;
     plan_reports_locks_and_rewrites(&project).await;
     files_run_with_the_privileges_of_their_role(&project).await;
     cancellation_rolls_back_the_current_step(&project).await;
@@ -160,6 +161,15 @@ async fn failed_step_reports_how_to_continue(project: &Project) {
         "select indisvalid and not indisunique from pg_index where indrelid = 'twice'::regclass";
     project.cluster.all_show(index, &["t"]).await;
     project.cluster.all_show(LOG, &["a"]).await;
+}
+
+async fn maintenance_commands_reach_all_nodes(project: &Project) {
+    let sql = "create schema loaded; set search_path = loaded;
+        create table t (id int primary key) with (autovacuum_enabled = off);
+        insert into t select generate_series(1, 100); analyze t";
+    project.succeeds(&["apply", &project.write("analyze.sql", sql)]);
+    let analyzed = "select attname from pg_stats where schemaname = 'loaded'";
+    project.cluster.all_show(analyzed, &["id"]).await;
 }
 
 async fn plan_reports_locks_and_rewrites(project: &Project) {

@@ -1,15 +1,11 @@
 //! Follows ANALYZE, VACUUM FULL, CLUSTER and REINDEX until they have committed on the primary, and then passes them to
 //! the service that repeats them on the other nodes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde::Deserialize;
-use synapsedb_cluster::maintenance_service::MaintenanceCommand;
+use synapsedb_cluster::maintenance_service::{MaintenanceCommand, MaintenanceContext};
 use synapsedb_core::ids::NodeId;
-use synapsedb_pg::quote;
 use synapsedb_pg::sql::maintenance::Maintenance;
 
 use super::Session;
@@ -24,32 +20,13 @@ pub(super) struct MaintenanceTracker {
     /// The statements whose completion the server has not reported.
     sent: VecDeque<Maintenance>,
     /// The result of the latest context query.
-    context: Option<Context>,
+    context: Option<MaintenanceContext>,
     uncommitted: Vec<MaintenanceCommand>,
     committed: Vec<MaintenanceCommand>,
     /// A savepoint follows an uncommitted command, so a ROLLBACK may leave the command in effect.
     has_savepoint: bool,
     /// The latest statement failed or was a ROLLBACK.
     has_failed: bool,
-}
-
-/// The row of `maintenance_context.sql`.
-#[derive(Clone, Deserialize)]
-struct Context {
-    session_user: String,
-    role: String,
-    settings: BTreeMap<String, String>,
-    temporary: Vec<String>,
-}
-
-/// The query for the context of these statements, unless none of them is repeated.
-pub(super) fn context_query(statements: &[Maintenance]) -> Option<String> {
-    let mut commands = statements.iter().flat_map(|statement| &statement.commands).peekable();
-    commands.peek()?;
-    let valid = commands.filter(|command| std::str::from_utf8(&command.sql).is_ok());
-    let names: Vec<_> =
-        valid.filter_map(|command| command.unqualified.as_deref().map(quote::literal)).collect();
-    Some(quote::fill(include_str!("maintenance_context.sql"), &[("names", &names.join(","))]))
 }
 
 impl MaintenanceTracker {
@@ -68,8 +45,7 @@ impl MaintenanceTracker {
         if label != "synapsedb.maintenance" {
             return false;
         }
-        let json = STANDARD.decode(encoded.replace('\n', "")).unwrap_or_default();
-        self.context = serde_json::from_slice(&json).ok();
+        self.context = MaintenanceContext::decode(encoded);
         true
     }
 
@@ -108,33 +84,11 @@ impl Session {
     }
 
     fn note_maintenance(&mut self, statement: Maintenance) {
-        let Context { session_user, role, mut settings, temporary } =
-            self.maintenance.context.clone().unwrap_or_else(|| self.known_context());
-        let role = statement.settings.role.unwrap_or(role);
-        settings
-            .extend(statement.settings.search_path.map(|path| ("search_path".to_owned(), path)));
+        let context = self.maintenance.context.clone().unwrap_or_else(|| self.known_context());
         let tracker = &mut self.maintenance;
-        for command in statement.commands {
-            if command.unqualified.is_some_and(|name| temporary.contains(&name)) {
-                continue;
-            }
-            let Ok(sql) = String::from_utf8(command.sql) else {
-                tracing::warn!(
-                    "{} is not repeated on the other nodes: it is not valid UTF-8",
-                    statement.tag
-                );
-                continue;
-            };
-            let command = MaintenanceCommand {
-                tag: statement.tag.to_owned(),
-                sql,
-                is_concurrent: command.is_concurrent,
-                session_user: session_user.clone(),
-                role: role.clone(),
-                settings: settings.clone(),
-            };
+        for command in context.commands(statement) {
             // These commit by themselves.
-            let is_committed = statement.tag == "VACUUM" || command.is_concurrent;
+            let is_committed = command.tag == "VACUUM" || command.is_concurrent;
             let list = if is_committed { &mut tracker.committed } else { &mut tracker.uncommitted };
             if list.len() < COMMANDS_MAX && list.last() != Some(&command) {
                 list.push(command);
@@ -143,10 +97,10 @@ impl Session {
     }
 
     /// The context as of the start of the transaction, for the few positions at which no query can be inserted.
-    fn known_context(&self) -> Context {
+    fn known_context(&self) -> MaintenanceContext {
         let setting = |name: &str| self.wanted.get(name).cloned();
         let path = setting("search_path").map(|path| ("search_path".to_owned(), path));
-        Context {
+        MaintenanceContext {
             session_user: setting("session_authorization")
                 .unwrap_or_else(|| self.account.user.clone()),
             role: setting("role").unwrap_or_else(|| "none".to_owned()),

@@ -36,8 +36,8 @@ pub(super) async fn run(member: &Member, step: &Assignment) -> Result<String, St
         }
         if !quarantined.is_empty() {
             return Err(StepError::Failed(format!(
-                "the migration is committed, but the nodes differ. Remove the cause and run `synapsedb repl retry`; \
-                 `synapsedb repl quarantine` lists all changes: {}",
+                "the migration is committed, but {}. Remove the cause and run `synapsedb repl retry`; \
+                 `synapsedb repl quarantine` lists all changes",
                 quarantined.join("; ")
             )));
         }

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::anyhow;
+use synapsedb_cluster::maintenance_service::{MaintenanceCommand, MaintenanceContext};
 use synapsedb_jobs::{Assignment, StepError};
 use synapsedb_pg::conn::Connection;
 use synapsedb_pg::quote::{fill, literal};
+use synapsedb_pg::sql::maintenance;
 use synapsedb_pg::sql::script::{Kind, ScriptStatement};
 use synapsedb_pg::{Error, ErrorKind};
 
@@ -43,6 +45,8 @@ struct Run<'a> {
     counts: (usize, usize),
     interrupted: Option<&'a Interrupted>,
     session: Connection,
+    /// What the other nodes must repeat when the current part has committed.
+    repeated: Vec<MaintenanceCommand>,
 }
 
 pub(super) async fn run(member: &Member, step: &Assignment) -> Result<String, StepError> {
@@ -159,11 +163,25 @@ async fn run_files(
         let pid = session.backend_pid();
         member.server.authorize(pid, script, &step.job.id).await.map_err(Halt::Retry)?;
         let interrupted = recovered.interrupted.as_ref().filter(|one| one.file == script.name);
-        let mut run = Run { member, step, submission, script, counts, interrupted, session };
+        let mut run = Run {
+            member,
+            step,
+            submission,
+            script,
+            counts,
+            interrupted,
+            session,
+            repeated: Vec::new(),
+        };
         let parts = script.parts(start, standalone.get(&script.name).unwrap_or(&BTreeSet::new()));
         run.restore_session(start).await?;
         for part in &parts {
             run.run_part(part).await?;
+            if !run.repeated.is_empty() {
+                member
+                    .maintenance
+                    .repeat(member.cluster.identity.node, std::mem::take(&mut run.repeated));
+            }
         }
         run.session.close().await;
     }
@@ -343,11 +361,25 @@ impl Run<'_> {
         let ScriptStatement { line, text, tag, copy_data, .. } = &script.statements[index];
         let activity = format!("{}, line {line}: {tag}", script.name);
         self.step.report((before + index) as u64, total as u64, activity);
+        if script::is_maintenance(&script.statements[index]) {
+            self.note_maintenance(text).await.map_err(|error| self.judge(Some(index), &error))?;
+        }
         tokio::select! {
             biased;
             () = self.step.stopped() => Err(Halt::Stopped),
             result = self.session.execute(text, copy_data.as_deref()) => Ok(result),
         }
+    }
+
+    async fn note_maintenance(&mut self, text: &str) -> Result<(), Error> {
+        let statements = maintenance::statements(text.as_bytes());
+        let Some(query) = MaintenanceContext::query(&statements) else { return Ok(()) };
+        let rows = self.session.query(&query).await?;
+        if let Some(context) = rows.first().and_then(|row| MaintenanceContext::decode(row.text(1)?))
+        {
+            self.repeated.extend(statements.into_iter().flat_map(|one| context.commands(one)));
+        }
+        Ok(())
     }
 
     async fn setting(&mut self, index: usize) -> Result<(), Halt> {
@@ -429,14 +461,6 @@ fn describe(recovered: &Recovered, scripts: &[Script]) -> String {
 async fn summary(member: &Member, job: &str, scripts: &[Script]) -> anyhow::Result<String> {
     let history = member.history().await?;
     let is_new = |script: &&Script| history.0.get(&script.name).is_some_and(|one| one.job == job);
-    let applied: Vec<&Script> = scripts.iter().filter(is_new).collect();
-    let mut summary = format!(
-        "Files applied: {}; skipped as already applied: {}",
-        applied.len(),
-        scripts.len() - applied.len()
-    );
-    if applied.iter().any(|script| script.statements.iter().any(script::is_local)) {
-        summary += ". VACUUM, ANALYZE, CLUSTER and REINDEX ran only on the node of this step";
-    }
-    Ok(summary)
+    let applied = scripts.iter().filter(is_new).count();
+    Ok(format!("Files applied: {applied}; skipped as already applied: {}", scripts.len() - applied))
 }

@@ -97,6 +97,6 @@ impl History {
                 scripts.iter().filter(is_complete).count()
             ),
         };
-        format!("{state}{others}. Run `synapsedb schema apply` again to continue from there")
+        format!("{state}{others}. Run `synapsedb schema apply` again to apply what remains")
     }
 }

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, to_value};
 use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::maintenance_service::MaintenanceService;
 use synapsedb_cluster::replication_service::ReplicationService;
 use synapsedb_core::ids::NodeId;
 use synapsedb_jobs::{Liveness, StepError};
@@ -28,6 +29,7 @@ pub(super) struct Member {
     pub(super) server: Server,
     pub(super) store: Store,
     pub(super) replication: Arc<dyn ReplicationService>,
+    pub(super) maintenance: Arc<dyn MaintenanceService>,
     pub(super) jobs: synapsedb_jobs::Handle,
     /// The job that last had a temporary failure on this node, and the weight of its failures.
     pub(super) retries: parking_lot::Mutex<(String, u32)>,

@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::maintenance_service::MaintenanceService;
 use synapsedb_cluster::postgres;
 use synapsedb_cluster::replication_service::ReplicationService;
 use synapsedb_jobs::Assignment;
@@ -41,6 +42,7 @@ pub fn new(
     cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     replication: Arc<dyn ReplicationService>,
+    maintenance: Arc<dyn MaintenanceService>,
     jobs: &synapsedb_jobs::Handle,
 ) -> Component<()> {
     let member = Arc::new(Member {
@@ -48,6 +50,7 @@ pub fn new(
         server: server::Server::new(postgres.local()),
         store: store::Store::new(node_dir.join("secrets/migrations")),
         replication,
+        maintenance,
         jobs: jobs.clone(),
         retries: parking_lot::Mutex::default(),
     });

@@ -71,7 +71,7 @@ pub struct PlannedLock {
     pub relation: String,
     /// The lock mode, such as `ACCESS EXCLUSIVE`.
     pub mode: String,
-    /// `reads and writes`, `writes` or `nothing`.
+    /// `reads and writes`, `writes`, `DDL and VACUUM` or `some DDL`.
     pub blocks: String,
     /// The size according to the last VACUUM or ANALYZE; null if the relation does not exist yet.
     pub estimated_bytes: Option<u64>,
@@ -176,7 +176,9 @@ impl Planner {
         }
         let note = match statement.kind {
             Kind::Routine => Some("runs as a step of its own if it commits"),
-            _ if script::is_local(statement) => Some("runs on one node only"),
+            _ if script::is_maintenance(statement) => {
+                Some("the other nodes repeat it later, unless it is a plain VACUUM")
+            }
             _ => None,
         };
         Ok(PlannedStatement {
@@ -233,7 +235,8 @@ fn planned_lock((relation, mode, estimated_bytes): (String, LockMode, Option<u64
     let blocks = match mode {
         LockMode::AccessExclusive => "reads and writes",
         _ if mode >= LockMode::Share => "writes",
-        _ => "nothing",
+        LockMode::ShareUpdateExclusive => "DDL and VACUUM",
+        _ => "some DDL",
     };
     PlannedLock {
         relation,

@@ -161,8 +161,8 @@ pub(super) fn is_setting(statement: &ScriptStatement) -> bool {
     matches!(statement.kind, Kind::Setting(_))
 }
 
-/// Whether a statement takes effect only on the node that runs it.
-pub(super) fn is_local(statement: &ScriptStatement) -> bool {
+/// Whether a statement is a maintenance command, which replication does not carry.
+pub(super) fn is_maintenance(statement: &ScriptStatement) -> bool {
     matches!(statement.tag, "VACUUM" | "ANALYZE" | "CLUSTER" | "REINDEX")
 }
 

@@ -5,6 +5,7 @@
 //! skips the client's statement. Outside a transaction block they run in a transaction of their own where they would
 //! otherwise change the statement's behavior; the DDL lock then stays with the node until another node requests it.
 
+use synapsedb_cluster::maintenance_service::MaintenanceContext;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::commits::Shape;
 use synapsedb_pg::sql::maintenance::{self, Maintenance};
@@ -16,7 +17,6 @@ use super::{Forwarder, NOBODY, Step};
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::session::Session;
-use crate::session::maintenance::context_query;
 use crate::wire::messages::{put_message, second_text};
 
 const LOCK_SCHEMA: &str = include_str!("../lock_schema.sql");
@@ -80,7 +80,7 @@ impl Session {
             && route.to == Endpoint::Write
             && cluster.maintenance.is_some();
         let maintenance = if is_repeated { maintenance::statements(text) } else { Vec::new() };
-        statements.extend(context_query(&maintenance));
+        statements.extend(MaintenanceContext::query(&maintenance));
         (!statements.is_empty() || !maintenance.is_empty()).then(|| Preamble {
             statements,
             maintenance,

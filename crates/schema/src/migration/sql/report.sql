@@ -7,7 +7,7 @@ with part as (
 select (select pg_catalog.count(distinct name) from part where is_complete) = pg_catalog.cardinality($1::text[])
         and not exists (select from synapsedb.pending_ddl d
             join part p on d.origin = p.node and d.commit_time between p.started_at and p.committed_at),
-    (select pg_catalog.format('change %s of %s: %s', q.id, coalesce(p.name, 'the history'), pg_catalog.left(q.reason, 300))
+    (select pg_catalog.format('a change of %s (ID %s): %s', coalesce(p.name, 'the history'), q.id, pg_catalog.left(q.reason, 300))
         from synapsedb.quarantine q
         left join part p on q.origin = p.node
             and q.commit_time between case q.kind when 'ddl' then p.started_at else p.finished_at end and p.committed_at

@@ -1,4 +1,4 @@
--- What determines the meaning of a maintenance command, as JSON in Base64, which no client encoding changes.
+-- What determines the meaning of a maintenance command, as hex-encoded JSON, which no client encoding changes.
 select 'synapsedb.maintenance', pg_catalog.encode(pg_catalog.convert_to(pg_catalog.json_build_object(
     'session_user', session_user,
     'role', pg_catalog.current_setting('role'),
@@ -11,4 +11,4 @@ select 'synapsedb.maintenance', pg_catalog.encode(pg_catalog.convert_to(pg_catal
         where relnamespace operator(pg_catalog.=) pg_catalog.pg_my_temp_schema()
             and relname operator(pg_catalog.=) any (array[{names}]::pg_catalog.name[])
         limit 256)
-)::pg_catalog.text, 'UTF8'), 'base64')
+)::pg_catalog.text, 'UTF8'), 'hex')
