@@ -155,11 +155,12 @@ fn skip(cluster: &Cluster, id: EntryId, node: Option<u16>, yes: bool) -> Result<
     }
     let path = format!("/replication/quarantine/{number}/skip");
     let given_up = api::post(node, &path, &json!({}))?;
+    let table = given_up["table_name"].as_str();
+    let table = table.map(|name| format!(" on {}.{name}", field(&given_up, "schema_name")));
     super::print_line(format_args!(
-        "Discarded: {} on {}.{} from node {}; the change is recorded in the agent log.",
+        "Discarded: {}{} from node {}; the change is recorded in the agent log.",
         field(&given_up, "kind"),
-        field(&given_up, "schema_name"),
-        field(&given_up, "table_name"),
+        table.unwrap_or_default(),
         field(&given_up, "origin"),
     ));
     Ok(())

@@ -267,7 +267,12 @@ impl Run<'_> {
                     }
                 },
                 Ok(()) = decisions.changed() => {
-                    effects = coordinator.step(clock::now(), Event::LogChanged(decisions.borrow().status(gid)));
+                    let log = decisions.borrow();
+                    // The remaining voters could have sufficed, so an unavailable one is not the cause.
+                    if coordinator.is_voting() && log.status(gid) == Status::Aborted {
+                        reason = Some(failure::more_specific(reason, failure::aborted()));
+                    }
+                    effects = coordinator.step(clock::now(), Event::LogChanged(log.status(gid)));
                     continue;
                 }
                 true = is_committed(&mut self.branch) => Some(Event::Committed),

@@ -70,6 +70,9 @@ fn render(diff: &Diff) -> Vec<String> {
         (_, 0) if diff.skipped.is_empty() => {
             "The comparison is incomplete because DDL is in progress. Try again when it has finished.".to_owned()
         }
+        (_, 0) if diff.nodes.len() > 1 => {
+            format!("No difference was confirmed between {compared}, but the comparison is incomplete.")
+        }
         (_, 0) => "No difference was confirmed, but the comparison is incomplete.".to_owned(),
         (_, 1) => format!("1 object differs between {compared}."),
         (_, count) => format!("{count} objects differ between {compared}."),

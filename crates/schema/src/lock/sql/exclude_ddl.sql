@@ -1,4 +1,4 @@
--- Waits briefly until no transaction runs DDL. New ones queue behind this request, so a stream of them cannot starve it.
+-- Hands the global DDL lock to another node once DDL has ended here. New DDL queues behind this request, and cannot starve it.
 begin;
 set local lock_timeout = '200ms';
 lock table synapsedb.ddl_lock in exclusive mode
