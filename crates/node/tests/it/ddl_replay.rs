@@ -106,7 +106,9 @@ async fn build_survives_kills_and_delays_only_dependent_ddl(cluster: &Cluster) {
     cluster.all_show("select count(*) from t, unrelated", &["5001"]).await;
     wait_until(peer, PENDING, &["create|t_v_idx"]).await;
     status_shows(peer, "CREATE INDEX CONCURRENTLY public.t_v_idx").await;
-    assert_eq!(peer.server().sqlstate("insert into t values (-1, 1, 1)").await, "40001");
+    for sql in ["insert into t values (-1, 1, 1)", "alter table t add unique using index t_v_idx"] {
+        assert_eq!(peer.server().sqlstate(sql).await, "40001", "{sql}");
+    }
 
     let build = "from pg_stat_activity where application_name = 'synapsedb index build' and wait_event = 'virtualxid'";
     wait_until(peer, &format!("select count(*) {build}"), &["1"]).await;

@@ -202,6 +202,7 @@ impl ApplyWorker<'_> {
                 generated: text(row, 4)? == "t",
                 in_primary_key: text(row, 5)? == "t",
                 missing: row[6].as_ref().map(|_| text(row, 6).map(str::to_owned)).transpose()?,
+                is_initially_null: text(row, 13).is_ok_and(|value| value == "t"),
             })
         });
         let columns = columns.collect::<Result<_>>()?;

@@ -16,6 +16,8 @@ pub(crate) struct LocalColumn {
     pub(crate) in_primary_key: bool,
     /// What it is in rows from before it was added, as text.
     pub(crate) missing: Option<String>,
+    /// It is null in those rows, although it may have a default by now.
+    pub(crate) is_initially_null: bool,
 }
 
 /// The definition of the local table.

@@ -97,7 +97,8 @@ impl Plan {
         }
         let added = local.iter().filter(|column| !told(column) && !column.generated);
         let added = added.filter_map(|column| {
-            let value = quote::literal(column.missing.as_deref()?);
+            let null = column.is_initially_null.then(|| "null".to_owned());
+            let value = column.missing.as_deref().map(quote::literal).or(null)?;
             Some((quote::ident(&column.name), format!("{value}::{}", column.type_name)))
         });
         // The default of a column that an insert omits is user code too.
@@ -297,7 +298,7 @@ impl Plan {
     }
 
     fn update(&self, present: &[bool], place: ValueSource) -> String {
-        let (mut sql, parameters) = self.update_found(present, place);
+        let (mut sql, parameters) = self.update_found(present, place, &[]);
         if self.primary_key {
             if let ValueSource::Group { .. } = place {
                 // What a later transaction of the group writes again is left to that one.
@@ -310,7 +311,12 @@ impl Plan {
     }
 
     /// An update of the row that has the key, whoever wrote it; and the number of its parameters.
-    fn update_found(&self, present: &[bool], place: ValueSource) -> (String, usize) {
+    fn update_found(
+        &self,
+        present: &[bool],
+        place: ValueSource,
+        constants: &[(String, String)],
+    ) -> (String, usize) {
         let updated: Vec<usize> =
             (0..self.columns.len()).filter(|index| self.is_sent(*index, present)).collect();
         let parts = updated.iter().enumerate().map(|(number, index)| {
@@ -323,7 +329,8 @@ impl Plan {
         let (compared, sets): (Vec<_>, Vec<_>) =
             parts.partition(|(index, _)| self.columns[*index].compared());
         let compared: String = compared.iter().map(|(_, same)| format!(" and t.{same}")).collect();
-        let sets = list(sets.into_iter().map(|(_, set)| set));
+        let constants = constants.iter().map(|(name, value)| format!("{name} = {value}"));
+        let sets = list(sets.into_iter().map(|(_, set)| set).chain(constants));
         let sets = if sets.is_empty() {
             let first = self.columns.iter().find(|column| column.updatable());
             let first = first.map(|column| quote::ident(&column.local.name));
@@ -368,7 +375,7 @@ impl Plan {
         match shape {
             Shape::Insert | Shape::InsertMany => self.insert(ValueSource::Statement),
             Shape::Update(present) | Shape::UpdateMany(present) => {
-                self.update_found(present, ValueSource::Statement).0
+                self.update_found(present, ValueSource::Statement, &[]).0
             }
             Shape::Delete | Shape::DeleteMany => {
                 format!(
@@ -379,6 +386,18 @@ impl Plan {
                 )
             }
         }
+    }
+
+    /// Like [`Plan::unchecked`], for a row that has won against a concurrent write. The loser may have set columns
+    /// that the winner's origin did not have yet. They get the values that they have there.
+    pub(super) fn replacing(&self, shape: &Shape) -> String {
+        let has_policy = self.keys.as_ref().is_some_and(|keys| keys.policy().is_some());
+        if let Shape::Update(present) = shape
+            && !has_policy
+        {
+            return self.update_found(present, ValueSource::Statement, &self.added).0;
+        }
+        self.unchecked(shape)
     }
 
     /// SQL that finds the row by its key; its parameters begin with number `first`.

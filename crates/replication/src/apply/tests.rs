@@ -27,6 +27,7 @@ fn local(name: &str, type_name: &str, in_primary_key: bool) -> LocalColumn {
         generated: false,
         in_primary_key,
         missing: None,
+        is_initially_null: false,
     }
 }
 

@@ -162,9 +162,10 @@ fn insert<'a>(target: &Target, rows: &[RowChange<'a>], bound: &mut Values<'a>) -
         values.push(format!("s.c{place}"));
     }
     for column in target.added_columns() {
-        let Some(missing) = &column.missing else { continue };
+        let null = column.is_initially_null.then(|| "null".to_owned());
+        let Some(value) = column.missing.as_deref().map(quote::literal).or(null) else { continue };
         names.push(quote::ident(&column.name));
-        values.push(format!("{}::{}", quote::literal(missing), column.type_name));
+        values.push(format!("{value}::{}", column.type_name));
     }
     let names = if names.is_empty() { String::new() } else { format!("({})", names.join(", ")) };
     let (values, changes) = (values.join(", "), changes(target, &places, rows, bound)?);

@@ -69,6 +69,8 @@ pub(super) struct Column {
     pub(super) is_always_identity: bool,
     /// Its value in the rows from before it was added.
     pub(super) missing: Option<String>,
+    /// It is null in those rows, although it may have a default by now.
+    pub(super) is_initially_null: bool,
 }
 
 /// An operator, with the casts that select it whatever the types of its operands are. A polymorphic operand has none.

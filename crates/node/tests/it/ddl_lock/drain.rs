@@ -17,6 +17,7 @@ pub async fn check_constraint_fails_on_a_row_in_flight(cluster: &Cluster) {
         ("alter table checked add check (v > 0)", "23514"),
         ("do $$ begin alter table public.\"checked\" alter v type smallint; end $$", "22003"),
         ("create unique index on checked (v)", "23505"),
+        ("create index on checked ((1 / (v + 70000)))", "22012"),
     ] {
         let writer = routed(cluster, 2).await;
         writer.rows("begin").await.unwrap();
@@ -28,6 +29,37 @@ pub async fn check_constraint_fails_on_a_row_in_flight(cluster: &Cluster) {
         cluster.node(1).sql("delete from checked").await;
         cluster.all_show("select count(*) from checked", &["0"]).await;
     }
+}
+
+/// `ADD COLUMN` does not drain, so these rows arrive after the statements that follow it.
+pub async fn rows_in_flight_get_the_initial_values_of_new_columns(cluster: &Cluster) {
+    create(cluster, "widened").await;
+    cluster.node(1).sql("insert into widened values (1, 1)").await;
+    cluster.all_show("select count(*) from widened", &["1"]).await;
+    let writer =
+        open(cluster.node(3), "update widened set v = 9; insert into widened values (2, 2)").await;
+    for statement in [
+        "alter table widened add plain int, add filled int default 7",
+        "alter table widened alter plain set default 8, alter filled set default 8",
+        "update widened set plain = v, filled = v",
+    ] {
+        cluster.node(1).sql(statement).await;
+    }
+    writer.rows("commit").await.unwrap();
+    cluster.all_show("table widened order by id", &["1|9||7", "2|2||7"]).await;
+
+    // With a conflict policy, it does drain.
+    cluster.node(1).sql("select synapsedb.set_policy('widened', 'merge_columns')").await;
+    cluster.all_show("select table_name from synapsedb.policy", &["widened"]).await;
+    let writer = open(cluster.node(3), "update widened set v = 5").await;
+    let ddl = spawn(
+        cluster.node(1).session().await,
+        "alter table widened add copy int; update widened set copy = v",
+    );
+    says(cluster, &["locks"], "writes to drain").await;
+    writer.rows("commit").await.unwrap();
+    assert_eq!(ddl.await.unwrap().1, "ok");
+    cluster.all_show("select distinct v, copy from widened", &["5|5"]).await;
 }
 
 pub async fn rename_waits_for_open_writers_and_holds_up_new_ones(cluster: &Cluster) {

@@ -15,7 +15,7 @@ use crate::failover::{self, primary, router};
 use crate::{NOTICED, repl};
 
 /// `#` is the number of a table, and `@` a number that is used once. Any of them may fail.
-const DDL: [&str; 12] = [
+const DDL: [&str; 14] = [
     "alter table t# rename v to w",
     "alter table t# rename w to v",
     "alter table t# alter v type bigint",
@@ -23,6 +23,8 @@ const DDL: [&str; 12] = [
     "alter table t# add constraint small check (v < 990)",
     "alter table t# drop constraint small",
     "alter table t# add column extra text default 'x'",
+    "alter table t# add column extra text",
+    "alter table t# alter extra set default '@'",
     "alter table t# drop column extra",
     "create table other_# (id int primary key, c@ int)",
     "drop table other_#",

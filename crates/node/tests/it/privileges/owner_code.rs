@@ -275,10 +275,7 @@ async fn code_that_is_added_during_apply_runs_as_the_owner() {
     replicate(&cluster, include_str!("probe.sql")).await;
     for (table, change) in [
         ("late_check", "add check (probe()) not valid"),
-        (
-            "late_default",
-            "add v boolean; alter table late_default alter v set default immutable_probe()",
-        ),
+        ("late_default", "add v boolean default probe()"),
     ] {
         let create =
             "(id int primary key, t text check (length(t) > 0), at timestamptz check (at < now()))";

@@ -408,7 +408,10 @@ impl ApplyWorker<'_> {
             (None, None) => RowChange::Insert(&new),
         };
         let parameters = self.plans[plan].parameters(&change, None);
-        let sql = self.plans[plan].unchecked(&change.shape());
+        let sql = match here.is_some_and(|here| here.concurrent) {
+            true => self.plans[plan].replacing(&change.shape()),
+            false => self.plans[plan].unchecked(&change.shape()),
+        };
         self.session.queue("savepoint written", &[])?;
         if numbered_anew.is_some() {
             self.delete_here(plan, &new).await?;

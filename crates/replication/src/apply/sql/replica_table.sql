@@ -19,7 +19,8 @@ select c.oid::text,
             where r.ev_class = c.oid and r.ev_type <> '1' and r.ev_enabled in ('R', 'A')) as fires,
     not coalesce(k.indimmediate, true) as key_is_deferrable,
     c.relkind = 'p' as is_partitioned,
-    (select synapsedb.plain_signature(pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)))) as signature
+    (select synapsedb.plain_signature(pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)))) as signature,
+    synapsedb.is_initially_null(c.oid, a.attnum)
 from pg_catalog.pg_class c
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace
 -- A table without columns has one row here, without a name.

@@ -14,10 +14,15 @@ create unlogged sequence if not exists synapsedb.ddl_gate minvalue 0;
 create or replace function synapsedb.read_ddl_gate(out state text, out epoch text) language plpgsql
 set search_path = pg_catalog, pg_temp as $read$
 declare
-    gate constant bigint := pg_sequence_last_value('synapsedb.ddl_gate'::regclass);
-    remaining_ms constant float8 := coalesce(gate >> 20, date_part('epoch', pg_postmaster_start_time()) * 1000 + 5000)
-        - date_part('epoch', clock_timestamp()) * 1000;
+    started_ms constant bigint := date_part('epoch', pg_postmaster_start_time()) * 1000;
+    gate bigint := pg_sequence_last_value('synapsedb.ddl_gate'::regclass);
+    remaining_ms float8;
 begin
+    -- After the server has started, the gate is closed while the agent has time to write it.
+    if gate is null or gate >> 20 < started_ms then
+        gate := (started_ms + 5000) << 20;
+    end if;
+    remaining_ms := (gate >> 20) - date_part('epoch', clock_timestamp()) * 1000;
     epoch := (gate >> 2) & 262143;
     state := case
         when remaining_ms not between -3000 and 10000 or gate & 3 = 3 then 'unavailable'
@@ -228,7 +233,14 @@ begin
     then
         return synapsedb.forget_ddl_text();
     end if;
-    return synapsedb.acquire_ddl_lock(false) is not null and synapsedb.drain_named(tag, source, caller <> '', schemas);
+    if synapsedb.acquire_ddl_lock(false) is null then
+        return false;
+    end if;
+    -- PostgreSQL would report that the index is missing or invalid.
+    if tag = 'ALTER TABLE' and left(source, 10000) ~* 'using[[:space:]]+index' then
+        perform synapsedb.refuse_before_pending(tag, source);
+    end if;
+    return synapsedb.drain_named(tag, source, caller <> '', schemas);
 end
 $prepare$;
 

@@ -71,8 +71,8 @@ create or replace function synapsedb.is_drain_enabled() returns boolean language
     return coalesce(nullif(pg_catalog.current_setting('synapsedb.ddl_drain', true), '')::boolean, true);
 
 -- What the statements of a text do to the tables and schemas that they name: `changes` a table in a way that can invalidate a
--- write, `keeps` its writes valid, `splits` its default partition, or changes a `schema`. The text is not parsed, so the
--- result can be incomplete.
+-- write, `keeps` its writes valid, `widens` it by a column, `splits` its default partition, or changes a `schema`. The text is not
+-- parsed, so the result can be incomplete.
 create or replace function synapsedb.named_targets(source text) returns table (effect text, name text)
 language plpgsql set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $named$
 declare
@@ -98,9 +98,10 @@ begin
                 return query select 'changes', found[1]
                     union all select 'references', m[1] from regexp_matches(found[2], '\mreferences\s+' || qualified, 'gi') m;
             else
-                return query values ('keeps', found[1]);
+                return query select 'keeps', found[1] union all select 'widens', found[1] where found[2] ~* '\madd\M';
             end if;
-        elsif statement ~* '^\s*create\s+unique\s+index\M' then
+        -- An expression or a predicate can raise an error for a row.
+        elsif statement ~* '^\s*create\s+(unique\s+index\M|index\M(?!\s+concurrently\M).*(\([^)]*\(|\mwhere\M))' then
             return query select 'changes', (regexp_match(statement, '\son\s+(?:only\s+)?' || qualified, 'i'))[1];
         elsif statement ~* '^\s*create\s.*\mpartition\s+of\M' then
             return query select 'splits', (regexp_match(statement, '\mpartition\s+of\s+' || qualified, 'i'))[1];
@@ -137,7 +138,7 @@ begin
     noted := set_config('synapsedb.ddl_text', coalesce(key, ''), true);
     folded := lower(source);
     if strpos(folded, 'alter') + strpos(folded, 'drop') + strpos(folded, 'partition') = 0
-        and (strpos(folded, 'unique') = 0 or strpos(folded, 'index') = 0)
+        and (strpos(folded, 'index') = 0 or strpos(folded, 'unique') + strpos(folded, 'where') = 0 and folded not like '%(%(%')
     then
         noted := set_config('synapsedb.ddl_keeps', 'all', true);
         return false;
@@ -154,6 +155,10 @@ begin
             union select relation from targets where effect = 'references' and relation is not null
                 and exists (select from targets where effect = 'changes' and relation is not null
                     and not synapsedb.is_new_table(relation))
+            -- A conflict policy compares and combines whole rows, which must have the same columns.
+            union select relation from targets where effect = 'widens' and exists (
+                select from synapsedb.policy p, to_regclass(format('%I.%I', p.schema_name, p.table_name)) ruled
+                where p.policy <> 'last_write_wins' and relation in (ruled, pg_partition_root(ruled)))
             union select p.partdefid from targets join pg_partitioned_table p on p.partrelid = relation
                 where effect = 'splits' and p.partdefid <> 0),
         array(select n.oid from targets join pg_namespace n on n.nspname = names[1] where effect = 'schema'),

@@ -118,11 +118,22 @@ begin
 end
 $prerequisite$;
 
+-- Fails if a local statement depends on a pending one. It cannot wait, because a build waits for its snapshot.
+create or replace function synapsedb.refuse_before_pending(tag text, statement text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $refuse$
+declare
+    prerequisite constant text := synapsedb.pending_prerequisite(tag, statement);
+begin
+    if prerequisite is not null then
+        raise exception 'could not run % because % from another node has not completed on this node', tag, prerequisite
+            using errcode = 'serialization_failure', hint = 'Retry when the view synapsedb.pending_index is empty.';
+    end if;
+end
+$refuse$;
+
 -- Completes a captured statement for the other nodes.
 create or replace function synapsedb.complete_ddl(captured jsonb, object oid) returns jsonb
 language plpgsql set search_path = pg_catalog, pg_temp as $complete$
-declare
-    prerequisite text;
 begin
     captured := synapsedb.with_session_settings(captured, object);
     if captured ->> 'tag' in ('CREATE INDEX', 'DROP INDEX') then
@@ -131,11 +142,7 @@ begin
     if exists (select from synapsedb.pending_ddl p
         where not captured ? 'concurrent' or p.index_name = captured #>> '{concurrent,index}')
     then
-        prerequisite := synapsedb.pending_prerequisite(captured ->> 'tag', captured ->> 'query');
-    end if;
-    if prerequisite is not null then
-        raise exception 'could not run % because % from another node has not completed on this node', captured ->> 'tag', prerequisite
-            using errcode = 'serialization_failure', hint = 'Retry when the view synapsedb.pending_index is empty.';
+        perform synapsedb.refuse_before_pending(captured ->> 'tag', captured ->> 'query');
     end if;
     return captured;
 end
@@ -336,7 +343,7 @@ $end$;
 
 revoke all on function synapsedb.with_concurrent_index(jsonb, oid), synapsedb.lock_literal_types(jsonb),
     synapsedb.pending_prerequisite(text, text), synapsedb.complete_ddl(jsonb, oid), synapsedb.wait_for_pending(text),
-    synapsedb.admit_ddl(text), synapsedb.refuse_unchecked_write(),
+    synapsedb.admit_ddl(text), synapsedb.refuse_unchecked_write(), synapsedb.refuse_before_pending(text, text),
     synapsedb.run_concurrent_ddl(text, text, text, json, jsonb, integer, bigint, pg_lsn, timestamptz, bytea),
     synapsedb.committed_pending_ddl(), synapsedb.begin_pending_ddl(bigint), synapsedb.check_pending_build(bigint),
     synapsedb.end_pending_ddl(bigint, text, text) from public;

@@ -87,6 +87,7 @@ select pg_catalog.json_build_object(
                     where e.attnum = a.attnum and not l.collisdeterministic),
             'is_generated', a.attgenerated <> '',
             'is_always_identity', a.attidentity = 'a',
+            'is_initially_null', synapsedb.is_initially_null(a.attrelid, a.attnum),
             'missing', case when a.atthasmissing then (a.attmissingval::text::text[])[1] end) order by a.attnum)
         from pg_catalog.pg_attribute a where a.attrelid = t.oid and a.attnum > 0 and not a.attisdropped), '[]'),
     'foreign_keys', coalesce((
