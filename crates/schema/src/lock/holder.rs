@@ -127,7 +127,12 @@ async fn take_over(agent: &Agent, epoch: Epoch) {
             sleep(PAUSE).await;
             continue;
         };
-        set_progress(agent, Progress::CatchingUp, agent.lagging_workers(&target));
+        // While the node catches up, a waiter that blocks an apply worker fails, so this must not be reported in vain.
+        let lagging = agent.lagging_workers(&target);
+        if lagging.is_empty() {
+            return set_progress(agent, Progress::Waiting, lagging);
+        }
+        set_progress(agent, Progress::CatchingUp, lagging);
         // The positions are collected again, because the only node that had a transaction may have failed since.
         if agent.apply(&target, ATTEMPT).await.is_empty() {
             return;

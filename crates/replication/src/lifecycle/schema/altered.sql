@@ -80,10 +80,12 @@ $rewriters$;
 
 -- Whether a column is null in the rows that precede it, whatever its default is now. The default with which a column was added is
 -- either its missing value, or was stored by a rewrite. The table's file is then newer than that default, and has a higher OID.
+-- A default that was created together with the table, as its system columns were, has always applied.
 create or replace function synapsedb.is_initially_null(relation oid, number smallint) returns boolean
 language sql stable strict set search_path = pg_catalog, pg_temp as $null$
     select not (a.atthasmissing or a.attnotnull or t.typnotnull) and c.relkind = 'r' and a.attgenerated = ''
-        and t.typdefault is null and (d.oid is null or d.oid > c.relfilenode)
+        and t.typdefault is null and (d.oid is null or d.oid > c.relfilenode
+            and d.xmin <> (select xmin from pg_attribute where (attrelid, attnum) = (relation, -1)))
     from pg_attribute a join pg_class c on c.oid = a.attrelid join pg_type t on t.oid = a.atttypid
     left join pg_attrdef d on (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
     where (a.attrelid, a.attnum) = (relation, number)
