@@ -52,6 +52,8 @@ async fn write_every_kind(bank: &Bank, old: &Stalled<'_>) {
         "update wide set c750 = id, c1499 = -id",
         "update parents set id = 3 where id = 2",
         "call deposit_each(2, 3, 4)",
+        // The router closes the procedure's bracket after its response. Until then, direct writes are orphans too.
+        "select",
     ] {
         session.rows(statement).await.unwrap();
     }

@@ -398,6 +398,9 @@ async fn without_markers_nothing_is_known() {
 async fn marked_transactions_are_applied_by_procedures() {
     let _turn = TURN.lock().await;
     let cluster = shared().await;
+    // When the record of an earlier test's revert is pruned, the apply workers create their procedures again.
+    cluster.wait_ready().await;
+    cluster.all_show("select count(*) from synapsedb.altered", &["0"]).await;
     let node = primary(&cluster).await;
     node.sql("create table quick (id int primary key, v text)").await;
     cluster.all_show("select count(*) from quick", &["0"]).await;
