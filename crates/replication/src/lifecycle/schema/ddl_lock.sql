@@ -9,6 +9,12 @@ create table if not exists synapsedb.ddl_lock (
 -- snapshots, and an unlogged one is empty after a crash and in every copy of the server.
 create unlogged sequence if not exists synapsedb.ddl_gate minvalue 0;
 
+-- The epoch of the grant if this value of the gate is open. Every statement checks it three times, so it can be inlined.
+create or replace function synapsedb.open_epoch(gate bigint) returns text language sql volatile
+    return case when gate & 3 = 1
+        and pg_catalog.abs((gate >> 20) - 5000 - pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) * 1000) < 5000
+        then ((gate >> 2) & 262143)::text end;
+
 -- The state of the gate: `open`, `closed`, `catching up` or `unavailable`. An agent that has missed its deadline by three
 -- seconds is absent, which counts as having no majority. A deadline far in the future means that the clock was set back.
 create or replace function synapsedb.read_ddl_gate(out state text, out epoch text) language plpgsql
@@ -23,10 +29,10 @@ begin
         gate := (started_ms + 5000) << 20;
     end if;
     remaining_ms := (gate >> 20) - date_part('epoch', clock_timestamp()) * 1000;
-    epoch := (gate >> 2) & 262143;
+    epoch := synapsedb.open_epoch(gate);
     state := case
         when remaining_ms not between -3000 and 10000 or gate & 3 = 3 then 'unavailable'
-        when gate & 3 = 1 and remaining_ms > 0 then 'open'
+        when epoch is not null then 'open'
         when gate & 3 = 2 then 'catching up'
         else 'closed' end;
 end
@@ -89,17 +95,15 @@ begin
 end
 $wait$;
 
--- Waits until this node holds the global DDL lock, which it then keeps until the transaction ends. Returns the epoch of the
--- grant, or null if the lock is unavailable and DDL may run without it.
-create or replace function synapsedb.acquire_ddl_lock(has_run boolean) returns text
-language plpgsql set search_path = pg_catalog, pg_temp as $acquire$
+-- The slow path of acquire_ddl_lock().
+create or replace function synapsedb.await_ddl_lock(has_run boolean) returns text
+language plpgsql set search_path = pg_catalog, pg_temp as $await$
 declare
     started constant timestamptz := clock_timestamp();
     earlier constant text := nullif(nullif(current_setting('synapsedb.ddl_epoch', true), ''), 'none');
     gate record;
     step integer := 0;
 begin
-    lock table synapsedb.ddl_lock in row share mode;
     loop
         gate := synapsedb.read_ddl_gate();
         exit when gate.state in ('open', 'unavailable');
@@ -119,6 +123,24 @@ begin
             hint = 'Check `synapsedb status`, then run the statement again.';
     end if;
     return null;
+end
+$await$;
+
+-- Waits until this node holds the global DDL lock, which it then keeps until the transaction ends. Returns the epoch of the
+-- grant, or null if the lock is unavailable and DDL may run without it.
+create or replace function synapsedb.acquire_ddl_lock(has_run boolean) returns text
+language plpgsql set search_path = pg_catalog, pg_temp as $acquire$
+declare
+    gate bigint;
+    epoch text;
+begin
+    lock table synapsedb.ddl_lock in row share mode;
+    gate := pg_sequence_last_value('synapsedb.ddl_gate'::regclass);
+    epoch := synapsedb.open_epoch(gate);
+    if epoch = coalesce(nullif(current_setting('synapsedb.ddl_epoch', true), ''), epoch) then
+        return epoch;
+    end if;
+    return synapsedb.await_ddl_lock(has_run);
 end
 $acquire$;
 
@@ -159,9 +181,10 @@ $require$;
 create or replace function synapsedb.check_ddl_lock() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $check$
 declare
+    gate constant bigint := pg_sequence_last_value('synapsedb.ddl_gate'::regclass);
     epoch text;
 begin
-    if current_setting('synapsedb.ddl_epoch', true) not in ('', 'none') then
+    if current_setting('synapsedb.ddl_epoch', true) not in ('', 'none', coalesce(synapsedb.open_epoch(gate), '')) then
         epoch := synapsedb.acquire_ddl_lock(true);
     end if;
     return null;
@@ -229,6 +252,7 @@ begin
     end if;
     -- A text of many statements is examined only until one of them has taken the lock.
     if source is null or coalesce(current_setting('synapsedb.ddl_epoch', true), '') = ''
+        and (caller <> '' or pg_my_temp_schema() <> 0 or strpos(lower(source || path collate "C"), 'temp') > 0)
         and synapsedb.may_be_temporary(tag, source, caller <> '', path)
     then
         return synapsedb.forget_ddl_text();
@@ -253,7 +277,7 @@ begin
 end
 $start$;
 
-revoke all on function synapsedb.read_ddl_gate(), synapsedb.agent_sessions(), synapsedb.wake_agent(),
+revoke all on function synapsedb.read_ddl_gate(), synapsedb.agent_sessions(), synapsedb.wake_agent(), synapsedb.await_ddl_lock(boolean),
     synapsedb.wait_for_agent(text, timestamptz, integer, boolean, boolean), synapsedb.acquire_ddl_lock(boolean),
     synapsedb.require_ddl_lock(), synapsedb.check_ddl_lock(), synapsedb.may_be_temporary(text, text, boolean, text)
     from public;

@@ -123,7 +123,9 @@ create or replace function synapsedb.forget_ddl_text() returns boolean language 
 create or replace function synapsedb.drain_named(tag text, source text, is_nested boolean, path name[]) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp as $named$
 declare
-    key constant text := case when not is_nested then concat(statement_timestamp(), octet_length(source), path) end;
+    -- A text of several statements is examined once.
+    key constant text := case when not is_nested and strpos(source, ';') > 0
+        then concat(statement_timestamp(), octet_length(source), path) end;
     noted text;
     folded text;
     tables oid[];
@@ -136,7 +138,7 @@ begin
         return false;
     end if;
     noted := set_config('synapsedb.ddl_text', coalesce(key, ''), true);
-    folded := lower(source);
+    folded := lower(source collate "C");
     if strpos(folded, 'alter') + strpos(folded, 'drop') + strpos(folded, 'partition') = 0
         and (strpos(folded, 'index') = 0 or strpos(folded, 'unique') + strpos(folded, 'where') = 0 and folded not like '%(%(%')
     then

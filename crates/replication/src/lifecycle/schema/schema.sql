@@ -47,9 +47,7 @@ create table if not exists synapsedb.keyless (
 -- A number for a row that a user's statement puts into a table here. That of a sequence would become the session's lastval().
 -- No two sessions have one process id, and each row of one session moves the WAL on.
 create or replace function synapsedb.entry_number() returns bigint language sql volatile
-set search_path = pg_catalog, pg_temp as $number$
-    select ((pg_catalog.pg_current_wal_insert_lsn() - '0/0') % 2199023255552)::bigint * 4194304 + pg_catalog.pg_backend_pid()
-$number$;
+    return ((pg_catalog.pg_current_wal_insert_lsn() - '0/0') % 2199023255552)::bigint * 4194304 + pg_catalog.pg_backend_pid();
 revoke all on function synapsedb.entry_number() from public;
 
 -- A DDL statement passes through here on its way into the stream: inserted and deleted at once, always empty. A table

@@ -170,11 +170,21 @@ begin
 end
 $end$;
 
-create or replace function synapsedb.note_materialized_view() returns event_trigger
+-- identify_table() notes unlogged tables too, but not after a fallback to an earlier release, whose agent replaces it.
+create or replace function synapsedb.note_captured() returns event_trigger
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $note$
+declare
+    gate constant bigint := pg_sequence_last_value('synapsedb.ddl_gate'::regclass);
 begin
+    -- Only an agent of this release opens the gate.
+    if tg_tag = 'CREATE TABLE' and synapsedb.open_epoch(gate) is not null then
+        return;
+    end if;
     insert into synapsedb.captured_relation
-        select objid from pg_event_trigger_ddl_commands() where object_type = 'materialized view' on conflict do nothing;
+        select objid from pg_event_trigger_ddl_commands()
+        where object_type = 'materialized view'
+            or object_type = 'table' and (select relpersistence from pg_class where oid = objid) = 'u'
+        on conflict do nothing;
 end
 $note$;
 
@@ -188,9 +198,10 @@ begin
         -- Triggers fire in the order of their names, and the second must follow synapsedb_upkeep.
         create event trigger synapsedb_watch_start on ddl_command_start execute function synapsedb.begin_statement();
         create event trigger synapsedb_watch_end on ddl_command_end execute function synapsedb.end_statement();
-        create event trigger synapsedb_note_materialized_view on ddl_command_end when tag in ('CREATE MATERIALIZED VIEW')
-            execute function synapsedb.note_materialized_view();
-        alter event trigger synapsedb_note_materialized_view enable always;
+        create event trigger synapsedb_note_captured on ddl_command_end
+            when tag in ('CREATE MATERIALIZED VIEW', 'CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO')
+            execute function synapsedb.note_captured();
+        alter event trigger synapsedb_note_captured enable always;
     end if;
 end
 $triggers$;

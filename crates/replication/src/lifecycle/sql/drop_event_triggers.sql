@@ -12,7 +12,7 @@ end
 $pending$;
 drop event trigger if exists synapsedb_watch_start;
 drop event trigger if exists synapsedb_watch_end;
-drop event trigger if exists synapsedb_note_materialized_view;
+drop event trigger if exists synapsedb_note_captured;
 drop event trigger if exists synapsedb_upkeep;
 drop event trigger if exists synapsedb_capture;
 drop event trigger if exists synapsedb_note_path;
