@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use load::{Load, Told, Way};
+use load::{KEYS_OF_ONE, Load, Told, Way};
 use postgres_protocol::message::frontend;
 use rustix::process::Signal;
 use synapsedb_dev::client::{Server, Session, words};
@@ -107,6 +107,11 @@ async fn what_is_told_of_an_interrupted_commit_is_the_truth() {
         [Way::Block, Way::Block, Way::Batch, Way::Batch, Way::Single, Way::Single, Way::Query];
     let before = all_outcomes(&cluster).await;
     let load = Load::start(&cluster.write_endpoint(), "told", &ways);
+    // Until a router has loaded the functions that change settings, losing a server can lose a session's state.
+    let running = format!(
+        "select count(distinct id / {KEYS_OF_ONE}) from told where id % {KEYS_OF_ONE} > 10"
+    );
+    cluster.all_show(&running, &[&ways.len().to_string()]).await;
     for round in 0..6 {
         tokio::time::sleep(Duration::from_millis(400)).await;
         let node = primary(&cluster).await;

@@ -109,9 +109,10 @@ impl Connection {
     /// # Errors
     /// The connection broke, or the server's error.
     pub(crate) async fn ask(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, QueryError> {
-        self.unless_failed(async |server| server.exchange(sql).await)
-            .await
-            .map_err(QueryError::Broken)?
+        let result = self.unless_failed(async |server| server.exchange(sql).await).await;
+        let result = result.map_err(QueryError::Broken)?;
+        self.is_cut |= matches!(result, Err(QueryError::Broken(_)));
+        result
     }
 
     /// Runs an exchange of the router's own, and cuts the connection if the node fails before it has responded.

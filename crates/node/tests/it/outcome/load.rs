@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use crate::router_transparency::wire::Wire;
 
 /// Keys of one writer.
-const KEYS_OF_ONE: i64 = 10_000_000;
+pub const KEYS_OF_ONE: i64 = 10_000_000;
 
 /// How a client writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
