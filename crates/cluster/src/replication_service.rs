@@ -46,6 +46,9 @@ pub trait ReplicationService: Send + Sync {
 
     /// Whether a routine or the server's configuration may set the commit scope.
     fn may_set_scope_indirectly(&self) -> bool;
+
+    /// Whether a routine or the server's configuration mentions the commit scope.
+    fn is_scope_mentioned(&self) -> bool;
 }
 
 /// The replication position of a node.

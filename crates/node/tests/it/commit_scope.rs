@@ -377,6 +377,18 @@ async fn hidden_setters(cluster: &Fixture, server: &Server, startup: &[(&str, &s
     client.query("call transfer_twice()", "E 0A000, Z I", 0).await;
     client.expect(x(batch(&["call transfer_twice()"])), "1, 2, E 0A000, Z I", 0).await;
     client.query("select add_globally(); commit; select 1", "E 0A000, Z I", 0).await;
+    let in_block = format!("do $$ begin {}; commit; end $$", by_name.replace("select", "perform"));
+    for sql in [
+        format!("{by_name}; commit; select 1"),
+        format!("{COMPUTED}; {ADD}; commit; select 1"),
+        in_block,
+    ] {
+        client.query(&sql, "E 0A000, Z I", 0).await;
+    }
+    // The scope cannot be read in a failed transaction.
+    client.query("begin; select 1 / 0", "C BEGIN, E 22012, Z E", 0).await;
+    client.query("rollback; select add_globally(); commit; select 1", "E 25P02, Z E", 0).await;
+    client.query("rollback", "C ROLLBACK, Z I", 0).await;
     // Requests in scope local are not affected.
     client.query("call archive()", "C CALL, Z I", 0).await;
     client.expect(x(batch(&["call archive()"])), "1, 2, C CALL, Z I", 0).await;

@@ -30,6 +30,8 @@ pub(crate) struct MarkingRules {
     checks_left: AtomicU8,
     /// How many more checks must find nothing that can set the commit scope without a statement that names it.
     scope_checks_left: AtomicU8,
+    /// The same for routines and configuration that mention the scope.
+    mention_checks_left: AtomicU8,
 }
 
 impl MarkingRules {
@@ -48,6 +50,11 @@ impl MarkingRules {
         self.scope_checks_left.load(Ordering::Relaxed) > 0
     }
 
+    /// Whether a routine or the server's configuration mentions the commit scope.
+    pub(crate) fn is_scope_mentioned(&self) -> bool {
+        self.mention_checks_left.load(Ordering::Relaxed) > 0
+    }
+
     /// A DDL statement with this command tag and text commits on this node.
     pub(crate) fn note_ddl(&self, tag: &str, text: &str) {
         let mentions = |word: &[u8]| contains(text.as_bytes(), word);
@@ -55,6 +62,9 @@ impl MarkingRules {
             && (mentions(b"commit_scope") || mentions(b"set_config"))
         {
             self.scope_checks_left.store(CHECKS_AFTER_DDL, Ordering::Relaxed);
+            if mentions(b"commit_scope") || mentions(b"'synapsedb.") {
+                self.mention_checks_left.store(CHECKS_AFTER_DDL, Ordering::Relaxed);
+            }
         }
         let Some(("CREATE" | "ALTER", object)) = tag.split_once(' ') else { return };
         if CALLING_OBJECTS.contains(&object) || tag == "CREATE SCHEMA" {
@@ -69,7 +79,9 @@ impl MarkingRules {
     pub(crate) async fn check(&self, client: &Client) -> Result<()> {
         let row = client.query_one(include_str!("sql/marking_rules.sql"), &[]).await?;
         self.is_forbidden.store(!row.get::<_, bool>(0), Ordering::Relaxed);
-        for (checks_left, column) in [(&self.checks_left, 1), (&self.scope_checks_left, 2)] {
+        for (checks_left, column) in
+            [(&self.checks_left, 1), (&self.scope_checks_left, 2), (&self.mention_checks_left, 3)]
+        {
             let least = u8::from(row.get::<_, bool>(column));
             let next = |left: u8| Some(left.saturating_sub(1).max(least));
             let _ = checks_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);

@@ -118,6 +118,8 @@ pub(crate) struct Session {
     has_hidden_scope: bool,
     /// A statement of the session may have set the scope without naming it.
     may_hide_scope: bool,
+    /// A statement of the session has passed a part of the name of the scope's parameter to a function.
+    has_spelled_scope: bool,
     /// Something was said on the lent connection since the last look at what it has left there.
     active: bool,
     /// What the statements since then may have done.
@@ -215,6 +217,7 @@ impl Session {
             scope: ScopeState::default(),
             has_hidden_scope: false,
             may_hide_scope: false,
+            has_spelled_scope: false,
             active: false,
             traits: Flags::default(),
             hides_next_tag: false,
@@ -464,10 +467,11 @@ impl Session {
         }
         if self.must_sample() {
             self.sample(&mut checkout.server).await;
-            if self.leaves_nothing() {
-                self.give_back(checkout);
-                return None;
-            }
+        }
+        // If the connection was lost meanwhile, the pool discards it, and the session continues.
+        if self.leaves_nothing() {
+            self.give_back(checkout);
+            return None;
         }
         let names = self.custom_names(&checkout.server);
         let interner = &self.worker.servers.settings;
@@ -585,6 +589,8 @@ impl Session {
     fn note_text(&mut self, text: &[u8], seen: Flags) {
         self.scope.note_text(text, seen);
         self.may_hide_scope |= scope_setters::hides_setter(text, seen);
+        self.has_spelled_scope |=
+            seen.has(Flags::CALLS.with(Flags::SETS_UNNAMED)) && scope_setters::spells_scope(text);
         let seen = seen.with(self.custom.note_calls(&self.worker, text));
         self.traits = self.traits.with(seen);
         self.parse_state.note_change(&self.worker.statements, text, seen);

@@ -90,6 +90,10 @@ impl Markers {
         self.rules(database).is_some_and(ReplicationService::may_set_scope_indirectly)
     }
 
+    pub(super) fn is_scope_mentioned(&self, database: &str) -> bool {
+        self.rules(database).is_some_and(ReplicationService::is_scope_mentioned)
+    }
+
     fn rules(&self, database: &str) -> Option<&dyn ReplicationService> {
         let written = self.written.as_ref().filter(|(replicated, _)| replicated == database);
         written.map(|(_, rules)| &**rules)

@@ -14,9 +14,12 @@ pub(super) struct ScopeSetters(Rc<str>);
 impl ScopeSetters {
     /// Whether a request may call one of the routines. `text` is empty if it is unknown.
     pub(super) fn are_reached_by(&self, text: &[u8]) -> bool {
-        let is_reached =
-            |name: &str| name == "*" || text.is_empty() || contains(text, name.as_bytes());
+        let is_reached = |name: &str| match name.strip_prefix('?') {
+            Some(name) => spells_scope(text) && contains(text, name.as_bytes()),
+            None => name == "*" || text.is_empty() || contains(text, name.as_bytes()),
+        };
         self.0.split_whitespace().any(is_reached)
+            || spells_scope(text) && contains(text, b"set_config")
     }
 }
 
@@ -35,6 +38,11 @@ impl ScopeSetterCache {
         self.0.borrow_mut().insert(node, (version, setters.clone()));
         setters
     }
+}
+
+/// Whether a text has a string constant from which the name of the scope's parameter can be computed.
+pub(super) fn spells_scope(text: &[u8]) -> bool {
+    contains(text, b"'synapsedb.'") || contains(text, b"'synapsedb.commit")
 }
 
 /// Whether a query string may set the scope by a computed name, or through a routine that it creates.

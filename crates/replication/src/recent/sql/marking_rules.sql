@@ -1,6 +1,7 @@
 -- Whether every role may write messages into the WAL, which is PostgreSQL's default, and whether a query can write without
 -- naming a function: through a view, a policy, an operator, a cast, a domain, an aggregate or the notation row.function.
 -- Third, whether the configuration sets the commit scope, or a routine names it or computes the name of a parameter.
+-- Fourth, the same without the routines that do not mention the scope.
 with functions as (
     select p.oid, p.provolatile = 'v' as is_volatile, l.lanname not in ('c', 'internal') as runs_sql, p.proargtypes,
         p.pronargs - p.pronargdefaults <= 1 as takes_one
@@ -33,4 +34,9 @@ coalesce(pg_catalog.current_setting('synapsedb.commit_scope', true), '') not in 
     where p.oid >= 16384 and case when n.nspname not in ('synapsedb', 'pg_synapsedb') then
         p.prosrc ~* 'commit_scope|set_config\s*\((?!\s*''[^'']*''\s*,)'
         -- A body in SQL syntax is stored as a tree, in which set_config has this OID.
-        or pg_catalog.strpos(p.prosqlbody::text, ':funcid 2078 ') > 0 end)
+        or pg_catalog.strpos(p.prosqlbody::text, ':funcid 2078 ') > 0 end),
+    coalesce(pg_catalog.current_setting('synapsedb.commit_scope', true), '') not in ('', 'local') or exists (
+        select from pg_catalog.pg_proc p join pg_catalog.pg_namespace n on n.oid = p.pronamespace
+        where p.oid >= 16384 and case when n.nspname not in ('synapsedb', 'pg_synapsedb') then
+            case when pg_catalog.strpos(p.prosqlbody::text, ':funcid 2078 ') > 0
+                then pg_catalog.pg_get_function_sqlbody(p.oid) else p.prosrc end ~* 'commit_scope|''synapsedb[.](''|commit)' end)

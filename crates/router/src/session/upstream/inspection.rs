@@ -8,6 +8,7 @@ use synapsedb_pg::sql::commits::{CommitPoint, Commits, Shape};
 use synapsedb_pg::sql::traits::Flags;
 
 use super::{Forwarder, Step};
+use crate::session::Session;
 use crate::session::commit_scope::{Inspection, Probe};
 use crate::session::scope_setters::hides_setter;
 
@@ -57,7 +58,12 @@ impl Forwarder<'_, '_> {
             return None;
         }
         if is_impossible {
-            return None;
+            // Applications that never mention the scope keep such query strings.
+            let Session { has_spelled_scope, worker, account, .. } = &*self.session;
+            let is_mentioned =
+                *has_spelled_scope || worker.markers.is_scope_mentioned(&account.database);
+            let is_refused = is_mentioned && point == CommitPoint::Elsewhere;
+            return is_refused.then(|| self.refuse_unless_local(true, length)).flatten();
         }
         let was_intercepted = self.session.may_be_global();
         if !self.inspect(text.unwrap_or_default()) {
