@@ -82,6 +82,7 @@ pub fn new(
     let node = Arc::new(ThisNode {
         shared_session: tokio::sync::Mutex::default(),
         stragglers: tokio::sync::watch::Sender::default(),
+        late_rows: tokio::sync::watch::Sender::default(),
         config,
         identity,
         peers,

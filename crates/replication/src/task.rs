@@ -106,6 +106,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     snapshot::serve(recent, &Handle::new(parts.clone()));
     let mut loops = JoinSet::new();
     loops.spawn(verify::run(comparisons.clone(), stop.clone()));
+    loops.spawn(verify::automatic::run(comparisons.clone(), stop.clone()));
     loops.spawn(publisher(parts.clone(), stop.clone()));
     loops.spawn(fetchers(recent.clone(), stop.clone()));
     loops.spawn(generations(recent.clone(), stop.clone()));

@@ -151,7 +151,7 @@ impl ApplyWorker<'_> {
             self.await_local_decoding().await?;
         }
         let concerns = self.foreign_keys(&described).await?;
-        let dropped = self.dropped_columns(&described).await?;
+        let dropped = self.check_alterations(&described, &keys).await?;
         let is_here = |name: &str| local.columns.iter().any(|found| found.name == name);
         // One that was made anew here is not the one of who has not seen the drop.
         let gone = dropped.iter().filter(|column| !column.seen || !is_here(&column.name));
@@ -226,20 +226,33 @@ impl ApplyWorker<'_> {
     }
 
     /// The columns that were dropped here lately, and whether the open transaction had seen that.
-    async fn dropped_columns(&mut self, relation: &Relation) -> ApplyResult<Vec<DroppedColumn>> {
+    /// If it had not seen another alteration that can give its rows different values here, the table is verified later.
+    async fn check_alterations(
+        &mut self,
+        relation: &Relation,
+        keys: &LocalKeys,
+    ) -> ApplyResult<Vec<DroppedColumn>> {
         let node = self.check.without_origin("r");
-        let sql = include_str!("sql/dropped_columns.sql").replace("{without_origin}", &node);
+        let sql = include_str!("sql/alterations.sql").replace("{without_origin}", &node);
         self.session.prepare("", &sql)?;
         let rows = self.look_up("", relation).await?;
-        let dropped = rows.iter().map(|row| {
-            let name = text(row, 0)?.to_owned();
-            Ok(DroppedColumn { name, seen: self.has_seen_drop(row)? })
-        });
-        Ok(dropped.collect::<Result<_>>()?)
+        let is_relevant =
+            |name| keys.policy.is_some() || relation.columns.iter().any(|it| it.name == name);
+        let mut dropped = Vec::new();
+        for row in &rows {
+            let (change, seen) = (text(row, 0)?, self.has_seen_alteration(row)?);
+            if let Some(name) = change.strip_prefix('-') {
+                dropped.push(DroppedColumn { name: name.to_owned(), seen });
+            } else if !seen && change.strip_prefix('=').is_none_or(is_relevant) {
+                let table = synapsedb_pg::quote::qualified(&relation.schema, &relation.name);
+                self.recent.node.late_rows.send_if_modified(|tables| tables.insert(table));
+            }
+        }
+        Ok(dropped)
     }
 
-    /// Whether the open transaction had seen the transaction that a row of `dropped_columns.sql` tells.
-    fn has_seen_drop(&self, row: &[Option<Bytes>]) -> Result<bool> {
+    /// Whether the open transaction had seen the transaction that a row of `alterations.sql` tells.
+    fn has_seen_alteration(&self, row: &[Option<Bytes>]) -> Result<bool> {
         let (Some(_), Some(header)) = (&row[3], self.cursor.header()) else { return Ok(true) };
         let (xid, roident, unix_us): (u32, u32, i64) =
             (text(row, 1)?.parse()?, text(row, 2)?.parse()?, text(row, 3)?.parse()?);

@@ -12,7 +12,7 @@ pub(crate) mod tablespace;
 pub(crate) mod temporary_files;
 pub(crate) mod timing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -50,6 +50,8 @@ pub(crate) struct ThisNode {
     pub(crate) boot: uuid::Uuid,
     /// Of whom stragglers may still come, and in which epoch this node has taken the writes.
     pub(crate) stragglers: watch::Sender<BTreeMap<NodeId, Epoch>>,
+    /// The tables that have received rows written for an earlier definition, and have not been verified since.
+    pub(crate) late_rows: watch::Sender<BTreeSet<String>>,
     /// See [`ThisNode::shared_sql`].
     pub(crate) shared_session: tokio::sync::Mutex<Option<Arc<client::Client>>>,
 }

@@ -18,6 +18,7 @@ pub async fn check_constraint_fails_on_a_row_in_flight(cluster: &Cluster) {
         ("do $$ begin alter table public.\"checked\" alter v type smallint; end $$", "22003"),
         ("create unique index on checked (v)", "23505"),
         ("create index on checked ((1 / (v + 70000)))", "22012"),
+        ("create index concurrently failing on checked ((1 / (v + 70000)))", "22012"),
     ] {
         let writer = routed(cluster, 2).await;
         writer.rows("begin").await.unwrap();
@@ -26,7 +27,7 @@ pub async fn check_constraint_fails_on_a_row_in_flight(cluster: &Cluster) {
         await_sleep(cluster.node(1), statement).await;
         writer.rows("commit").await.unwrap();
         assert_eq!(ddl.await.unwrap().1, sqlstate, "{statement}");
-        cluster.node(1).sql("delete from checked").await;
+        cluster.node(1).sql("drop index if exists failing; delete from checked").await;
         cluster.all_show("select count(*) from checked", &["0"]).await;
     }
 }
@@ -116,6 +117,19 @@ pub async fn unexamined_statement_fails_if_rows_are_in_flight(cluster: &Cluster)
     cluster.all_show("select v from hidden", &["1"]).await;
     assert_eq!(outcome(&session, "select migrate()").await, "ok");
     cluster.all_show("select w from hidden", &["1"]).await;
+}
+
+pub async fn row_that_missed_a_conversion_is_reported(cluster: &Cluster) {
+    create(cluster, "converted").await;
+    let writer = open(cluster.node(2), "insert into converted values (1, 1)").await;
+    cluster
+        .node(1)
+        .sql("set synapsedb.ddl_drain = off; alter table converted alter v type int using v * 100")
+        .await;
+    writer.rows("commit").await.unwrap();
+    says(cluster, &["status"], "converted").await;
+    cluster.command(&["verify", "--repair", "--from", "2"]);
+    cluster.all_show("select v from converted", &["100"]).await;
 }
 
 pub async fn rename_without_a_drain_quarantines_the_row(cluster: &Cluster) {

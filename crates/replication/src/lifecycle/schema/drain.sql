@@ -101,7 +101,7 @@ begin
                 return query select 'keeps', found[1] union all select 'widens', found[1] where found[2] ~* '\madd\M';
             end if;
         -- An expression or a predicate can raise an error for a row.
-        elsif statement ~* '^\s*create\s+(unique\s+index\M|index\M(?!\s+concurrently\M).*(\([^)]*\(|\mwhere\M))' then
+        elsif statement ~* '^\s*create\s+(unique\s+index\M|index\M.*(\([^)]*\(|\mwhere\M))' then
             return query select 'changes', (regexp_match(statement, '\son\s+(?:only\s+)?' || qualified, 'i'))[1];
         elsif statement ~* '^\s*create\s.*\mpartition\s+of\M' then
             return query select 'splits', (regexp_match(statement, '\mpartition\s+of\s+' || qualified, 'i'))[1];

@@ -48,6 +48,7 @@ begin
     end if;
     select n.nspname, t.relname as table_name, c.relname, s.spcname, i.indisunique, i.indnullsnotdistinct,
         i.indexprs is null and i.indpred is null and c.relam = 403 as is_simple,
+        i.indexprs is not null or i.indpred is not null as has_expressions,
         array(select a.attname from unnest(i.indkey::int2[]) with ordinality k (attnum, place)
             join pg_attribute a on (a.attrelid, a.attnum) = (t.oid, k.attnum)
             where k.place <= i.indnkeyatts order by k.place) as columns,
@@ -66,6 +67,7 @@ begin
             'default_tablespace', coalesce(built.spcname, '')),
         'concurrent', jsonb_build_object('action', 'create', 'schema', built.nspname, 'table', built.table_name,
             'index', built.relname, 'unique', built.indisunique, 'nulls_not_distinct', built.indnullsnotdistinct,
+            'has_expressions', built.has_expressions,
             'columns', case when built.is_simple then built.columns end, 'literal_types', built.literal_types));
 end
 $with$;
@@ -176,15 +178,15 @@ begin
 end
 $admit$;
 
--- Until a unique index is valid, this node would accept duplicates that the other nodes refuse. A writer cannot wait here,
--- because the build waits for the writer.
+-- Until a unique index is valid, or the expressions of another index are computed for new rows, this node would accept rows that
+-- the other nodes refuse. A writer cannot wait here, because the build waits for the writer.
 create or replace function synapsedb.refuse_unchecked_write() returns trigger
 language plpgsql set search_path = pg_catalog, pg_temp as $refuse$
 begin
     if not exists (select from pg_index i join pg_class c on c.oid = i.indexrelid
-        where i.indrelid = tg_relid and c.relname = tg_argv[0]::name and i.indisvalid and i.indisunique)
+        where i.indrelid = tg_relid and c.relname = tg_argv[0]::name and case when i.indisunique then i.indisvalid else i.indisready end)
     then
-        raise exception 'could not write to table "%" because unique index "%" is still being built on this node',
+        raise exception 'could not write to table "%" because index "%" is still being built on this node',
             tg_table_name, tg_argv[0]
             using errcode = 'serialization_failure', hint = 'Retry the transaction, or run it on the node that created the index.';
     end if;
@@ -242,7 +244,7 @@ begin
             origin, incarnation, commit_lsn, commit_time, message
         from pg_class c where c.oid = relation
         returning id into strict entry;
-    if (details ->> 'unique')::boolean and (select relkind from pg_class where oid = relation) = 'r' then
+    if 'true' in (details ->> 'unique', details ->> 'has_expressions') and (select relkind from pg_class where oid = relation) = 'r' then
         -- A build on the same table holds a lock that conflicts with CREATE TRIGGER.
         perform synapsedb.wait_for_pending(format('%s INDEX CONCURRENTLY %I.%I', upper(p.action), p.schema_name, p.index_name))
             from synapsedb.pending_ddl p

@@ -195,6 +195,32 @@ pub struct JobsBody {
     pub jobs: Vec<JobBody>,
 }
 
+impl JobBody {
+    /// A comparison that has not started.
+    pub(super) fn waiting(
+        id: Uuid,
+        node: u16,
+        table: Option<String>,
+        repair_from: Option<u16>,
+    ) -> Self {
+        Self {
+            id: id.to_string(),
+            node,
+            table,
+            repair_from,
+            state: JobState::Waiting,
+            verdict: None,
+            error: None,
+            started_at: rfc3339(SystemTime::now()),
+            finished_at: None,
+            progress: ProgressBody::default(),
+            nodes: Vec::new(),
+            unreachable: Vec::new(),
+            tables: Vec::new(),
+        }
+    }
+}
+
 /// The routes of comparisons.
 pub(crate) fn routes(comparisons: Arc<Comparisons>) -> Router {
     Router::new()
@@ -221,21 +247,7 @@ async fn start(
         }
     }
     let id = Uuid::new_v4();
-    let body = JobBody {
-        id: id.to_string(),
-        node: here,
-        table: asked.table,
-        repair_from: asked.repair_from,
-        state: JobState::Waiting,
-        verdict: None,
-        error: None,
-        started_at: rfc3339(SystemTime::now()),
-        finished_at: None,
-        progress: ProgressBody::default(),
-        nodes: Vec::new(),
-        unreachable: Vec::new(),
-        tables: Vec::new(),
-    };
+    let body = JobBody::waiting(id, here, asked.table, asked.repair_from);
     match comparisons.start(body, id, comparisons.node.config.verify.jobs_max) {
         Ok(job) => (StatusCode::ACCEPTED, Json(job.body())).into_response(),
         Err(other) => {

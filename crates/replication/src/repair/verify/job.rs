@@ -23,8 +23,13 @@ pub(super) async fn run(comparisons: &Comparisons, job: &Job) {
     let mut nodes: Vec<NodeId> = comparisons.node.other_members().into_keys().collect();
     nodes.push(comparisons.node.identity.node);
     nodes.sort_unstable();
-    let mut participants =
-        Participants { comparisons, job: job.id, nodes, cancelled: &job.cancelled };
+    let mut participants = Participants {
+        comparisons,
+        job: job.id,
+        is_automatic: job.is_automatic,
+        nodes,
+        cancelled: &job.cancelled,
+    };
     let ended = compare(&mut participants, job).await;
     participants.end().await;
     job.update(|body| {

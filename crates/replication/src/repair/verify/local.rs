@@ -40,16 +40,17 @@ pub(super) struct VerifySession {
 
 /// Answers one call as JSON.
 pub(super) async fn answer(comparisons: &Comparisons, from: NodeId, call: Call) -> Result<Bytes> {
+    let session =
+        if call.is_automatic { &comparisons.automatic_session } else { &comparisons.session };
     match call.ask {
         // It needs no session and may take long.
         Request::Await { target } => json(&behind(comparisons, &target).await),
         Request::End => {
             comparisons.note_end(call.job);
-            let mut session = comparisons.session.lock().await;
-            session.take_if(|session| session.job == call.job);
+            session.lock().await.take_if(|session| session.job == call.job);
             json(&())
         }
-        ask => with_session(comparisons, from, call.job, ask).await,
+        ask => with_session(comparisons, &mut *session.lock().await, from, call.job, ask).await,
     }
 }
 
@@ -59,11 +60,11 @@ fn json(answer: &impl Serialize) -> Result<Bytes> {
 
 async fn with_session(
     comparisons: &Comparisons,
+    slot: &mut Option<VerifySession>,
     from: NodeId,
     job: Uuid,
     ask: Request,
 ) -> Result<Bytes> {
-    let mut slot = comparisons.session.lock().await;
     if comparisons.has_ended(job) {
         bail!("the comparison has ended");
     }

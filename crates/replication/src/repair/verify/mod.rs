@@ -7,6 +7,7 @@
 //! timestamps and are not replicated.
 
 pub mod api;
+pub(crate) mod automatic;
 mod job;
 mod local;
 mod protocol;
@@ -72,6 +73,8 @@ impl Metrics {
 pub(crate) struct Job {
     id: Uuid,
     body: Mutex<JobBody>,
+    /// The agent has started it, so it must not keep an operator from starting another.
+    is_automatic: bool,
     cancelled: CancellationToken,
     findings: Mutex<resolved::Findings>,
 }
@@ -98,6 +101,10 @@ pub(crate) struct Comparisons {
     asked: Notify,
     /// What a comparison has open on this node's server.
     session: tokio::sync::Mutex<Option<local::VerifySession>>,
+    /// The same for an automatic comparison.
+    automatic_session: tokio::sync::Mutex<Option<local::VerifySession>>,
+    /// The tables in which the last automatic comparison found differences.
+    different_after_ddl: Mutex<BTreeSet<String>>,
     /// The comparisons that ended last: what they had asked may still arrive.
     ended: Mutex<VecDeque<Uuid>>,
     metrics: Metrics,
@@ -111,6 +118,8 @@ impl Comparisons {
             jobs: Mutex::default(),
             asked: Notify::new(),
             session: tokio::sync::Mutex::default(),
+            automatic_session: tokio::sync::Mutex::default(),
+            different_after_ddl: Mutex::default(),
             ended: Mutex::default(),
             metrics: Metrics::register(registry),
         }
@@ -139,7 +148,8 @@ impl Comparisons {
             jobs.pop_front();
         }
         let (cancelled, findings) = (CancellationToken::new(), Mutex::default());
-        let job = Arc::new(Job { id, body: Mutex::new(body), cancelled, findings });
+        let job =
+            Arc::new(Job { id, is_automatic: false, body: Mutex::new(body), cancelled, findings });
         jobs.push_back(job.clone());
         self.asked.notify_one();
         Ok(job)
@@ -167,6 +177,7 @@ impl Comparisons {
                 }
             }
         }
+        different.extend(self.different_after_ddl.lock().iter().cloned());
         different.into_iter().collect()
     }
 

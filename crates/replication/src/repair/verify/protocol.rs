@@ -90,6 +90,8 @@ pub(super) enum Request {
 /// An [`Request`] of a comparison.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Call {
+    #[serde(default)]
+    pub(super) is_automatic: bool,
     pub(super) job: Uuid,
     pub(super) ask: Request,
 }
@@ -155,6 +157,7 @@ pub(super) enum RequestError {
 
 /// The nodes that take part in a comparison.
 pub(super) struct Participants<'a> {
+    pub(super) is_automatic: bool,
     pub(super) comparisons: &'a Comparisons,
     pub(super) job: Uuid,
     pub(super) nodes: Vec<NodeId>,
@@ -173,7 +176,7 @@ impl Participants<'_> {
         node: NodeId,
         ask: Request,
     ) -> Result<T, RequestError> {
-        let call = Call { job: self.job, ask };
+        let call = Call { job: self.job, is_automatic: self.is_automatic, ask };
         let answer = tokio::select! {
             biased;
             () = self.cancelled.cancelled() => return Err(RequestError::Cancelled),
@@ -257,10 +260,12 @@ impl Participants<'_> {
 
     /// Tells all nodes that the comparison is over; one that does not hear it finds out by itself.
     pub(super) async fn end(&self) {
-        let told = self
-            .nodes
-            .iter()
-            .map(|node| self.call(*node, Call { job: self.job, ask: Request::End }));
+        let told = self.nodes.iter().map(|node| {
+            self.call(
+                *node,
+                Call { job: self.job, is_automatic: self.is_automatic, ask: Request::End },
+            )
+        });
         let _ = tokio::time::timeout(Duration::from_secs(1), join_all(told)).await;
     }
 }
