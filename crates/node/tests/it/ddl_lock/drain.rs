@@ -128,7 +128,7 @@ pub async fn row_that_missed_a_conversion_is_reported(cluster: &Cluster) {
         .await;
     writer.rows("commit").await.unwrap();
     says(cluster, &["status"], "converted").await;
-    cluster.command(&["verify", "--repair", "--from", "2"]);
+    cluster.command(&["verify", "--repair", "--from", "2", "--yes"]);
     cluster.all_show("select v from converted", &["100"]).await;
 }
 
