@@ -26,6 +26,8 @@ const PAUSE: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub(crate) struct OwnCommits {
     recent: Mutex<VecDeque<(Lsn, u32)>>,
+    /// Locked for one query at a time, never for a wait: the publisher uses it too, and a synchronous commit becomes
+    /// visible only when the publisher has confirmed it.
     session: tokio::sync::Mutex<Option<Client>>,
 }
 
@@ -49,14 +51,8 @@ impl OwnCommits {
     /// # Errors
     /// The server cannot be asked.
     pub(crate) async fn wait_visible(&self, node: &ThisNode, lsn: Lsn) -> Result<()> {
-        let mut session = self.session.lock().await;
         while !self.are_visible(lsn) {
-            if session.as_ref().is_none_or(|client| client.is_closed()) {
-                *session = Some(node.sql("visible").await?);
-            }
-            let client =
-                session.as_ref().context("the session for visibility checks is not open")?;
-            self.look(client).await?;
+            self.look(node, lsn).await?;
             if !self.are_visible(lsn) {
                 tokio::time::sleep(PAUSE).await;
             }
@@ -70,14 +66,9 @@ impl OwnCommits {
     /// The server cannot be asked.
     pub(crate) async fn all_visible(&self, node: &ThisNode) -> Result<bool> {
         let Some((last, _)) = self.recent.lock().back().copied() else { return Ok(true) };
-        let mut session = self.session.lock().await;
         loop {
             let before = self.recent.lock().len();
-            if session.as_ref().is_none_or(|client| client.is_closed()) {
-                *session = Some(node.sql("visible").await?);
-            }
-            self.look(session.as_ref().context("the session for visibility checks is not open")?)
-                .await?;
+            self.look(node, last).await?;
             if self.are_visible(last) {
                 return Ok(true);
             }
@@ -87,8 +78,16 @@ impl OwnCommits {
         }
     }
 
-    /// Forgets the first commits as far as they are visible now.
-    async fn look(&self, client: &Client) -> Result<()> {
+    /// Forgets the first commits as far as they are visible now, unless another caller has done so through `lsn`.
+    async fn look(&self, node: &ThisNode, lsn: Lsn) -> Result<()> {
+        let mut session = self.session.lock().await;
+        if self.are_visible(lsn) {
+            return Ok(());
+        }
+        let client = match &mut *session {
+            Some(client) if !client.is_closed() => client,
+            closed => closed.insert(node.sql("visible").await?),
+        };
         let looked_at: Vec<(Lsn, u32)> =
             self.recent.lock().iter().take(LOOK_MAX).copied().collect();
         let ids: Vec<i64> = looked_at.iter().map(|(_, xid)| i64::from(*xid)).collect();
