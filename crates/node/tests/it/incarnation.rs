@@ -90,7 +90,8 @@ async fn waits_for_peers(node: &Node) {
 }
 
 /// An older spool is made good where the slot still reads what it lacks; where it does not, it is refused.
-async fn older_spool(cluster: &Cluster, new: &Path, old: &Path) {
+/// Returns the new end of the node's WAL if the node has resumed replication.
+async fn older_spool(cluster: &Cluster, new: &Path, old: &Path) -> Option<String> {
     let node = cluster.node(1);
     mix(new, old, "spool", node);
     node.start();
@@ -108,11 +109,14 @@ async fn older_spool(cluster: &Cluster, new: &Path, old: &Path) {
         }
         // Raft may have given it entries before it ended.
         replace(&node.folder().join("raft"), &new.join("raft"));
+        None
     } else {
         // It has gone on, and is the real one from now on.
         cluster.all_show(rows, &["200|200"]).await;
+        let end = node.value("select pg_current_wal_insert_lsn()").await;
         node.stop();
         replace(node.folder(), new);
+        Some(end)
     }
 }
 
@@ -139,7 +143,7 @@ async fn a_directory_rolled_back_to_an_older_copy_is_refused() {
     // Parts of it.
     mix(&new, &old, "pgdata", node);
     refuses(node, &new, "the server was replaced by an older copy");
-    older_spool(&cluster, &new, &old).await;
+    let end = older_spool(&cluster, &new, &old).await.unwrap_or(end);
 
     // All of it again; nobody is there to ask, and the server goes its own way, past what the peers have.
     cluster.node(2).stop();
