@@ -66,6 +66,7 @@ QUICK_TESTS=(
     router::writes_go_to_one_node_and_reads_to_any
     rows::the_later_write_of_one_row_wins_everywhere
     sequences::serial_and_identity_columns_do_not_collide
+    sharding::routing::transactions_run_on_the_owner_and_commit_by_what_they_wrote
     switchover::a_switchover_costs_no_client_an_error
     tls::a_stranger_is_refused_and_counted
     two_phase::workloads::writers_on_all_nodes_lose_no_update_and_break_no_constraint
@@ -139,7 +140,7 @@ check_with() {
 prepare_drivers() {
     local packages=() package
     [ -n "$(packaged_major)" ] || return 0
-    for package in python3-psycopg python3-asyncpg node-pg; do
+    for package in python3-psycopg python3-asyncpg python3-django python3-psycopg2 node-pg; do
         dpkg -s "$package" >/dev/null 2>&1 || packages+=("$package")
     done
     if command -v javac >/dev/null && [ ! -e /usr/share/java/postgresql.jar ]; then

@@ -31,6 +31,7 @@ from sql import Session, SqlError
 
 ROOT = Path(__file__).resolve().parents[2]
 SUCCESS = "00000"
+OWNERS = "select count(distinct owner) from synapsedb.shards"
 PREPARED = "select count(*) from pg_prepared_xacts where gid like 'synapsedb%'"
 ATTEMPTS = 5
 # The errors that a stalled node can cause before a commit: rolled back, no eligible node, or a lost connection.
@@ -296,8 +297,33 @@ def vectors(cluster: Cluster) -> str:
     return "the nearest document is the same on all nodes, by JSON and by pgvector with an HNSW index"
 
 
-def sharding(_: Cluster) -> str:
-    raise Skipped("not built yet")
+def write_to_owners(cluster: Cluster, made: str) -> None:
+    """Each row is written on its owner, and one transaction then changes the rows of all owners."""
+    with Session(cluster.write) as session:
+        session.run(f"select synapsedb.distribute('{made}', 'id')")
+        session.run(f"delete from {made}")
+    cluster.show(OWNERS, str(len(cluster.nodes)), 120)
+    with Session(cluster.write) as session:
+        for key in range(30):
+            session.run(f"insert into {made} values ({key}, (select node from synapsedb.node), 0)")
+        owned = f"select count(*) from {made} join synapsedb.shards on (shard, owner) = (synapsedb.shard_of(id), node)"
+        if session.value(owned) != "30":
+            raise InconclusiveError("rows were not written on the current owners of their shards")
+        session.run(f"update {made} set balance = balance + 1")
+
+
+def sharding(cluster: Cluster) -> str:
+    if len(cluster.nodes) < 3:
+        raise Skipped("shards are spread over three or more nodes")
+    made = table(cluster, "sharding", "id int primary key, node int, balance int")
+    try:
+        repeat(write_to_owners, cluster, made)
+        cluster.show(f"select sum(balance) from {made}", "30")
+        assert made in cluster.ask(0, "/shards")[1], "GET /shards does not list the table"
+    finally:
+        drop(cluster, made)
+    cluster.show(f"select ({OWNERS}) = 1 or exists (table synapsedb.distributed_tables)", "t", 120)
+    return "30 rows were written on the owners of their shards, and updated together by two-phase commit"
 
 
 def primary(cluster: Cluster) -> int:

@@ -6,7 +6,7 @@
 //!
 //! **Layers:** `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `http` ←
 //! `postgres` · `tls` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ←
-//! `handles` · `maintenance_service` · `members` · `replication_service` · `transaction_service`
+//! `handles` · `maintenance_service` · `members` · `replication_service` · `shard_service` · `transaction_service`
 
 pub mod component;
 pub mod config_section;
@@ -24,5 +24,6 @@ pub mod postgres;
 pub mod raft;
 pub mod replication_service;
 pub mod runtime;
+pub mod shard_service;
 pub mod tls;
 pub mod transaction_service;

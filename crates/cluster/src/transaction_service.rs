@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::{Epoch, NodeId};
+use synapsedb_core::shard::Votes;
 use synapsedb_core::two_phase::{Gid, Participant, Scope};
 
 /// Commits global transactions. The methods may be called from any thread and any executor.
@@ -40,6 +41,8 @@ pub struct CommitRequest {
     /// If it ran on the primary through the write or split endpoint, the primary's epoch. It then commits only within
     /// that epoch.
     pub epoch: Option<Epoch>,
+    /// The shard owners that must accept it.
+    pub votes: Votes,
     /// The process ID of the backend that prepared it.
     pub pid: u32,
 }

@@ -110,6 +110,15 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
     most_advanced(facts, &eligible).map_or(Decision::NobodyEligible, Decision::Appoint)
 }
 
+/// A shard owner that has failed by the rules for a primary. While failover is paused, the writes wait for it.
+pub fn failed_owner(facts: &Facts<'_>, config: &Config) -> Option<NodeId> {
+    facts
+        .state
+        .shards
+        .owners()
+        .find(|owner| !facts.state.paused && has_failed(facts, config, *owner))
+}
+
 fn can_serve(node: &NodeFacts) -> bool {
     node.reachable && node.agent == Agent::Alive && node.takes_writes && !node.has_failed
 }
@@ -129,11 +138,12 @@ fn should_give_way(facts: &Facts<'_>, config: &Config) -> bool {
 }
 
 fn must_replace(facts: &Facts<'_>, config: &Config) -> bool {
-    let Some(primary) = facts.state.primary.filter(|&node| facts.state.active(node).is_some())
-    else {
-        return true;
-    };
-    let Some(node) = facts.nodes.get(&primary).filter(|node| !node.has_failed) else { return true };
+    let primary = facts.state.primary.filter(|&node| facts.state.active(node).is_some());
+    primary.is_none_or(|primary| has_failed(facts, config, primary))
+}
+
+fn has_failed(facts: &Facts<'_>, config: &Config, node: NodeId) -> bool {
+    let Some(node) = facts.nodes.get(&node).filter(|node| !node.has_failed) else { return true };
     let since = |then_ms: u64| facts.now_ms.saturating_sub(then_ms);
     let cooling = facts.changed_ms.is_some_and(|changed| since(changed) < config.cooldown_ms);
     match (node.agent, node.reachable, node.takes_writes) {

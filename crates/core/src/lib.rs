@@ -36,6 +36,7 @@ pub mod policy;
 pub mod readiness;
 pub mod rewrite;
 pub mod sequence;
+pub mod shard;
 pub mod source;
 pub mod state;
 pub mod term;

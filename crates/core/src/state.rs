@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::ddl_lock::DdlLock;
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::lsn::Lsn;
+use crate::shard::{self, ShardMap};
 use crate::term::Terms;
 use crate::two_phase::Proposal;
 
@@ -59,7 +60,7 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, Member>,
     /// The node to which the write endpoint leads.
     pub primary: Option<NodeId>,
-    /// Grows by one with every change of `primary`.
+    /// Grows by one with every change of `primary`, and with every loss of a shard owner.
     pub epoch: Epoch,
     /// What all members can do at the least.
     #[serde(default)]
@@ -76,6 +77,9 @@ pub struct ClusterState {
     /// The node that may run DDL.
     #[serde(default, skip_serializing_if = "DdlLock::is_unused")]
     pub ddl_lock: DdlLock,
+    /// The owners of the shards.
+    #[serde(default, skip_serializing_if = "ShardMap::is_unused")]
+    pub shards: ShardMap,
 }
 
 /// A node as it registered last.
@@ -215,6 +219,13 @@ pub enum Command {
     },
     /// Changes the [`JobTable`](crate::job::JobTable), which Raft stores separately from the cluster state.
     Job(crate::job::Change),
+    /// Changes the owners of shards. A change that does not fit the state has no effect.
+    Shards {
+        /// The version of the map that the proposer knew.
+        expected: u64,
+        /// The change.
+        change: shard::Change,
+    },
 }
 
 impl Command {
@@ -230,7 +241,7 @@ impl Command {
             Self::BeginTerm { .. } | Self::PruneTerm { .. } | Self::Decide { .. } => Level::TERMS,
             Self::RaiseLevel { level } => *level,
             Self::GrantDdlLock { .. } => Level::TERMS,
-            Self::Job(_) => Level::TERMS,
+            Self::Job(_) | Self::Shards { .. } => Level::TERMS,
         }
     }
 }
@@ -408,6 +419,9 @@ impl ClusterState {
                 self.known_present(*node).map(|()| changed(self.ddl_lock.grant(*node, *expected)))
             }
             Command::PruneTerm { id, end } => Ok(changed(self.terms.prune(*id, *end))),
+            Command::Shards { expected, change } => Ok(changed(
+                *expected == self.shards.version && self.change_shards(change).is_some(),
+            )),
             Command::Decide { .. } | Command::Job(_) => Ok(Outcome::Unchanged),
         };
         outcome.unwrap_or_else(Outcome::Refused)
@@ -438,9 +452,15 @@ impl ClusterState {
         self.maintenance.get(&node) == Some(&Maintenance::Fenced)
     }
 
-    /// Whether the two states differ in nothing but their terms and the DDL lock.
+    /// Whether the two states differ in nothing but their terms, the DDL lock and the shard map.
     pub fn equals_but_for_terms(&self, other: &Self) -> bool {
-        *self == Self { terms: self.terms.clone(), ddl_lock: self.ddl_lock, ..other.clone() }
+        *self
+            == Self {
+                terms: self.terms.clone(),
+                ddl_lock: self.ddl_lock,
+                shards: self.shards.clone(),
+                ..other.clone()
+            }
     }
 
     fn begin_term(
@@ -454,7 +474,7 @@ impl ClusterState {
         let Some(incarnation) = primary.map(|member| member.incarnation) else {
             return Err(Refusal::StaleEpoch { expected: epoch, current: self.epoch });
         };
-        Ok(changed(self.terms.begin((node, incarnation), epoch, ends)))
+        Ok(changed(self.terms.begin((node, incarnation), epoch, ends, &self.shards)))
     }
 
     fn set_maintenance(
@@ -515,6 +535,9 @@ impl ClusterState {
         }
         if *known == new {
             return Ok(Outcome::Unchanged);
+        }
+        if new.incarnation > known.incarnation {
+            self.evict(node);
         }
         self.members.insert(node, new);
         Ok(Outcome::Applied)
@@ -633,6 +656,7 @@ impl ClusterState {
     }
 
     fn disown(&mut self, node: NodeId) {
+        self.evict(node);
         if self.primary == Some(node) {
             self.own(None);
         }
@@ -640,6 +664,7 @@ impl ClusterState {
 
     fn own(&mut self, primary: Option<NodeId>) {
         self.primary = primary;
+        self.shards.begin_epoch(primary);
         self.epoch = Epoch(self.epoch.0 + 1);
     }
 }

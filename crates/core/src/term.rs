@@ -1,4 +1,4 @@
-//! Primary terms: the periods in which one node accepts endpoint writes, and the position at which each term ended.
+//! Terms: the periods in which the primary or a shard owner accepts endpoint writes, and the positions of their ends.
 //!
 //! A transaction that went through the endpoint is stamped with its node's term. It is an *orphan* if it lies beyond
 //! the recorded end of that term. Other nodes apply a stamped transaction only when it can no longer become an orphan.
@@ -9,26 +9,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::lsn::Lsn;
+use crate::shard::ShardMap;
 
 /// A period in which one node takes the endpoint's writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Term {
-    /// The epoch in which the term began, which identifies it.
+    /// Identifies it: the epoch in which it began, or the next number that no earlier term has.
     pub id: Epoch,
     /// Its latest epoch. A term continues when its node becomes the primary again before any other has taken over.
     pub epoch: Epoch,
-    /// The primary.
+    /// The primary or owner.
     pub node: NodeId,
     /// The incarnation of the primary's data.
     pub incarnation: Incarnation,
     /// The commit LSN of the last transaction within the term; `None` while the term is open.
     pub end: Option<Lsn>,
+    /// Up to here a majority had its transactions at the last takeover that the term has outlasted.
+    #[serde(default)]
+    pub confirmed: Lsn,
 }
 
-/// The open term, and the ended terms whose orphans some member may still have to handle.
+/// The open terms, and the ended terms whose orphans some member may still have to handle.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
-    /// Oldest first; only the last can be open.
+    /// Oldest first. A node has at most one open term.
     list: Vec<Term>,
     /// The id of the latest term, even if that term has been pruned.
     latest: Epoch,
@@ -62,9 +66,19 @@ impl Terms {
         *self == Self::default()
     }
 
-    /// The term that has not ended.
-    pub fn open(&self) -> Option<&Term> {
-        self.list.last().filter(|term| term.end.is_none())
+    /// The terms that have not ended.
+    pub fn open(&self) -> impl Iterator<Item = &Term> {
+        self.list.iter().filter(|term| term.end.is_none())
+    }
+
+    /// Whether any term is open, so that failover is atomic.
+    pub fn has_open(&self) -> bool {
+        self.open().next().is_some()
+    }
+
+    /// The open term of a node.
+    pub fn open_of(&self, node: NodeId) -> Option<&Term> {
+        self.open().find(|term| term.node == node)
     }
 
     /// The ended terms, oldest first.
@@ -77,24 +91,52 @@ impl Terms {
         self.list.iter().rfind(|term| (term.node, term.incarnation) == (node, incarnation))
     }
 
-    /// Begins or continues the term of a primary, and returns whether anything changed. Another node's open term
-    /// ends at its position in `ends`; without a position it is pruned, so that it has no orphans.
+    /// Begins or continues the term of a primary, and returns whether anything changed. The terms of shard owners
+    /// continue. Any other open term ends at its position in `ends`, or is pruned without one and has no orphans.
     pub fn begin(
         &mut self,
-        (node, incarnation): (NodeId, Incarnation),
+        primary: (NodeId, Incarnation),
         epoch: Epoch,
         ends: &BTreeMap<NodeId, Lsn>,
+        shards: &ShardMap,
     ) -> bool {
-        if let Some(open) = self.list.last_mut().filter(|term| term.end.is_none()) {
-            if (open.node, open.incarnation) == (node, incarnation) {
-                return std::mem::replace(&mut open.epoch, epoch) != epoch;
+        let before = self.list.clone();
+        self.list.retain_mut(|term| {
+            let position = ends.get(&term.node).copied();
+            if term.end.is_none()
+                && ((term.node, term.incarnation) == primary || shards.is_owner(term.node))
+            {
+                (term.epoch, term.confirmed) =
+                    (epoch, term.confirmed.max(position.unwrap_or_default()));
+                return true;
             }
-            open.end = ends.get(&open.node).copied();
-            self.list.retain(|term| term.end.is_some());
+            term.end = term.end.or(position);
+            term.end.is_some()
+        });
+        if self.open_of(primary.0).is_none() {
+            self.start(primary, epoch);
         }
-        self.list.push(Term { id: epoch, epoch, node, incarnation, end: None });
-        self.latest = epoch;
-        true
+        self.list != before
+    }
+
+    /// Starts a term of a node that has no open one.
+    pub(crate) fn start(&mut self, (node, incarnation): (NodeId, Incarnation), epoch: Epoch) {
+        self.latest = epoch.max(Epoch(self.latest.0 + 1));
+        self.list.push(Term {
+            id: self.latest,
+            epoch,
+            node,
+            incarnation,
+            end: None,
+            confirmed: Lsn::ZERO,
+        });
+    }
+
+    /// Ends the open term of a node that has given away its last shard.
+    pub(crate) fn end(&mut self, node: NodeId, end: Lsn) {
+        for term in self.list.iter_mut().filter(|term| term.node == node) {
+            term.end = term.end.or(Some(end));
+        }
     }
 
     /// Removes a term unless its end differs from `end`, and returns whether it was removed.
@@ -107,11 +149,11 @@ impl Terms {
     /// Places the transaction at `lsn` that is stamped with term `id`. Up to `confirmed`, a majority is known to
     /// have had the term's transactions while its lease was valid, so no takeover can record an earlier end.
     pub fn place(&self, id: Epoch, lsn: Lsn, confirmed: Lsn) -> Placement {
-        match self.list.iter().find(|term| term.id == id).map(|term| term.end) {
+        match self.list.iter().find(|term| term.id == id).map(|term| (term.end, term.confirmed)) {
             None if id > self.latest => Placement::Undecided,
             None => Placement::Within,
-            Some(Some(end)) if lsn > end => Placement::Beyond,
-            Some(None) if lsn > confirmed => Placement::Undecided,
+            Some((Some(end), _)) if lsn > end => Placement::Beyond,
+            Some((None, recorded)) if lsn > confirmed.max(recorded) => Placement::Undecided,
             Some(_) => Placement::Within,
         }
     }
@@ -156,7 +198,7 @@ mod tests {
 
     fn begin(terms: &mut Terms, number: u16, epoch: u64, ends: &[(u16, u64)]) -> bool {
         let ends = ends.iter().map(|(number, lsn)| (node(*number), Lsn(*lsn))).collect();
-        terms.begin((node(number), Incarnation(1)), Epoch(epoch), &ends)
+        terms.begin((node(number), Incarnation(1)), Epoch(epoch), &ends, &ShardMap::default())
     }
 
     #[test]
@@ -188,7 +230,10 @@ mod tests {
         let mut terms = Terms::default();
         begin(&mut terms, 1, 1, &[]);
         assert!(begin(&mut terms, 1, 3, &[]));
-        assert_eq!(terms.open().map(|term| (term.id, term.epoch)), Some((Epoch(1), Epoch(3))));
+        assert_eq!(
+            terms.open().next().map(|term| (term.id, term.epoch)),
+            Some((Epoch(1), Epoch(3)))
+        );
         assert_eq!(terms.ended().count(), 0);
     }
 

@@ -38,6 +38,7 @@ pub mod template;
 pub mod tidy;
 pub mod transactions;
 pub(crate) mod turns;
+pub mod warehouses;
 
 pub use binary::{Binary, binary};
 pub use cluster::Cluster;

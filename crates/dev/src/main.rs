@@ -126,6 +126,8 @@ enum Measured {
     Schema(bench::schema::Options),
     /// The replication lag during `CREATE INDEX CONCURRENTLY` on a large table.
     Index(bench::index::Options),
+    /// Transactions on distributed tables, beside the same on the primary.
+    Sharding(bench::sharding::Options),
     /// Backups and their restore, beside `pg_basebackup`
     Backup(bench::backup::Options),
 }
@@ -226,6 +228,7 @@ fn bench(subject: Measured) -> Result<()> {
         Measured::Commit(options) => async_run(bench::commit::run(binary, options)),
         Measured::Transactions(options) => async_run(bench::transactions::run(binary, options)),
         Measured::Router(options) => async_run(bench::router::run(binary, options)),
+        Measured::Sharding(options) => async_run(bench::sharding::run(binary, options)),
         Measured::Index(options) => async_run(bench::index::run(binary, options)),
         Measured::Schema(options) => async_run(bench::schema::run(binary, options)),
         Measured::Backup(options) => async_run(bench::backup::run(binary, options)),

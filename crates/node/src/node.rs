@@ -22,6 +22,7 @@ use synapsedb_ops::remote_seed;
 use synapsedb_replication as replication;
 use synapsedb_router as router;
 use synapsedb_schema::{drift, lock as ddl_lock, maintenance, migration};
+use synapsedb_sharding as sharding;
 
 /// Runs the agent of this configuration, which is in `file`, until `stop` is cancelled or a component fails.
 /// Answers its clients if they are to go on at the next agent.
@@ -74,7 +75,6 @@ async fn start(
     let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
     let (development, read_again) = (config.node.development, config.read_again(file.to_owned()));
     let dir = &config.node.data_dir;
-
     // The local server depends on nothing and takes longest to start.
     let postgres = agent.add(postgres::new(config.postgres.clone())?);
     let cluster = &join_cluster(&config, &identity, Participation::Full, agent).await?;
@@ -107,13 +107,16 @@ async fn start(
     );
     let maintenance =
         data.within(|| agent.add(maintenance::new(cluster, &postgres, service(), &jobs)));
-    let world = router::Environment { maintenance: Some(maintenance.clone()), ..world };
+    let sharding = data.within(|| agent.add(sharding::new(cluster, &postgres, &replication)));
+    let shards = Some(Arc::new(sharding.clone()) as _);
+    let world = router::Environment { maintenance: Some(maintenance.clone()), shards, ..world };
     let router = agent.add(router::new(config.router, world)?);
 
     let dependencies =
         Dependencies { cluster, replication: &replication, failover: &failover, router: &router };
     agent.add(lease::new(config.failover.clone(), dependencies));
-    agent.add(switchover::new(dependencies));
+    let pause = agent.add(switchover::new(dependencies));
+    agent.add(sharding::balancer(&sharding, pause, &jobs));
     agent.add(abandoned::new(config.failover, dependencies));
 
     data.within(|| {

@@ -32,6 +32,14 @@ pub struct Client {
 ///
 /// Errors say address, role and database, never the password; see [`crate::ErrorKind`] for the cases.
 pub async fn connect(config: &Config) -> Result<Client> {
+    connect_listening(config, Box::new(drop)).await
+}
+
+/// Receives a session's notifications.
+pub type Listener = Box<dyn Fn(tokio_postgres::Notification) + Send>;
+
+/// Like [`connect`], for a session that runs LISTEN.
+pub async fn connect_listening(config: &Config, listener: Listener) -> Result<Client> {
     transport::in_time(config, async {
         let socket = transport::open(config).await?;
         let mut login = tokio_postgres::Config::new();
@@ -46,7 +54,7 @@ pub async fn connect(config: &Config) -> Result<Client> {
         let (inner, connection) = connected.map_err(|error| refused(config, error))?;
         check_version(config, connection.parameter("server_version"))?;
         let (is_open, open) = watch::channel(());
-        tokio::spawn(drive(connection, config.address(), is_open));
+        tokio::spawn(drive(connection, config.address(), listener, is_open));
         Ok(Client { inner, config: config.clone(), prepared: Mutex::default(), open })
     })
     .await
@@ -56,11 +64,13 @@ pub async fn connect(config: &Config) -> Result<Client> {
 async fn drive(
     mut connection: tokio_postgres::Connection<Socket, tokio_postgres::tls::NoTlsStream>,
     address: String,
+    listener: Listener,
     _is_open: watch::Sender<()>,
 ) {
     while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
         match message {
             Ok(AsyncMessage::Notice(notice)) => tracing::debug!(%address, %notice, "notice"),
+            Ok(AsyncMessage::Notification(notification)) => listener(notification),
             Ok(_) => {}
             Err(error) => {
                 // Whoever waits on the client gets the error; here it only explains the end.

@@ -1,7 +1,7 @@
 //! The cluster's client endpoints, which route each transaction to a node that can serve it.
 //!
 //! **Runs on:** every node. All agents of one host share the endpoint addresses, and a failed agent simply drops out.
-//! **Invariant:** a write transaction goes only to the primary that the cluster has agreed on; a client sees what it
+//! **Invariant:** a write transaction goes only to the agreed primary or to a shard owner; a client sees what it
 //! would see on a dedicated connection; no password is stored.
 //!
 //! Each worker is a thread with its own clients and server connections ([`task`]). For each transaction, a client's
@@ -32,6 +32,7 @@ use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::maintenance_service::MaintenanceService;
 use synapsedb_cluster::replication_service::ReplicationService;
+use synapsedb_cluster::shard_service::ShardService;
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_cluster::{gossip, peers, postgres, tls};
 use synapsedb_core::ids::NodeId;
@@ -99,6 +100,8 @@ pub struct Environment {
     pub transactions: Option<Arc<dyn TransactionService>>,
     /// Repeats maintenance commands on the other nodes.
     pub maintenance: Option<Arc<dyn MaintenanceService>>,
+    /// Describes the distributed tables, and lets their owners catch up with each other.
+    pub shards: Option<Arc<dyn ShardService>>,
     /// Answers clients that ask for TLS; without it they are told that there is none.
     pub tls: Option<tls::clients::Files>,
     /// The authorities that servers' certificates are checked against, unless the configuration names others.
@@ -130,6 +133,7 @@ impl Environment {
             replication: Some(replication),
             transactions: Some(transactions),
             maintenance: None,
+            shards: None,
             tls: Some(tls.client_files(config.client_authority(), config.client_revocations())),
             authorities: tls.authorities(),
             read_again,
@@ -183,6 +187,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
         replication,
         transactions,
         maintenance: environment.maintenance,
+        shards: environment.shards,
         draining,
         write_pause,
         permit,

@@ -357,7 +357,7 @@ impl Thread {
             routes.reroute();
             let patience = self.worker().config().node_wait(Endpoint::Write);
             for entry in self.worker().sessions.borrow().values() {
-                entry.primary_is(agreed.primary);
+                entry.primary_is(Some(&agreed));
                 match entry.stalled.get() {
                     Some(since) if since.elapsed() > patience => entry.primary_is(None),
                     Some(_) => entry.wake(),

@@ -23,9 +23,12 @@ pub struct Proposal {
 pub struct Condition {
     /// The [`voters`]. The quorums of rivals intersect only if both used the same voters.
     pub voters: BTreeMap<NodeId, Incarnation>,
-    /// If set, the transaction's origin must be the primary of this epoch.
+    /// If set, the transaction's origin must be the primary or a shard owner in this epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<Epoch>,
+    /// The version of the shard map, which determined the owners that voted.
+    #[serde(default)]
+    pub shard_version: u64,
 }
 
 /// The members that vote on global transactions: the active members, all of which hold the data.
@@ -58,6 +61,7 @@ impl Condition {
     /// Whether a transaction of `origin` may commit in `state`.
     pub fn holds(&self, origin: NodeId, state: &ClusterState) -> bool {
         self.voters == voters(state)
-            && self.epoch.is_none_or(|epoch| (state.primary, state.epoch) == (Some(origin), epoch))
+            && self.epoch.is_none_or(|epoch| state.epoch == epoch && state.is_writer(origin))
+            && self.shard_version == state.shards.version
     }
 }

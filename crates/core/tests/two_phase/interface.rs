@@ -112,7 +112,8 @@ fn commit_becomes_an_abort_when_its_condition_fails() {
             assert_eq!(after.apply(change), state::Outcome::Applied);
         }
         let command = Command::Commit { gid: gid(1, origin), time: Timestamp(2) };
-        let condition = Some(Condition { voters: voters(&before), epoch: epoch.map(Epoch) });
+        let condition =
+            Some(Condition { voters: voters(&before), epoch: epoch.map(Epoch), shard_version: 0 });
         let result = Proposal { command: command.clone(), condition }.into_command(&after);
         assert!(result == command || result == Command::Abort { gid: gid(1, origin) });
         result == command

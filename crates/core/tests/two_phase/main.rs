@@ -18,6 +18,7 @@ mod rules;
 mod scenario;
 mod search;
 mod server;
+mod shards;
 mod world;
 
 use synapsedb_core::two_phase::Scope;

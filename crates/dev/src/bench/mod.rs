@@ -7,6 +7,7 @@
 pub mod backup;
 pub mod commit;
 mod cpu;
+mod cpu_limit;
 mod durability;
 mod endurance;
 pub mod index;
@@ -16,6 +17,7 @@ mod report;
 pub mod router;
 pub mod schema;
 pub mod shapes;
+pub mod sharding;
 mod system;
 pub mod transactions;
 mod writer;

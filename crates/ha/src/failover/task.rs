@@ -149,7 +149,14 @@ impl Task {
         let facts =
             Facts { state: &state, nodes: &nodes, changed_ms: observer.changed_ms(), now_ms };
         match decide(&facts, &self.config.core()) {
-            Decision::Keep => self.decided(true, false),
+            Decision::Keep => {
+                self.decided(true, false);
+                let failed = synapsedb_core::failover::failed_owner(&facts, &self.config.core());
+                if let Some(owner) = failed.filter(|_| is_reachable(me, &state, &view, me, age / 2))
+                {
+                    self.evict(owner, state.shards.version).await;
+                }
+            }
             Decision::NobodyEligible => self.decided(true, true),
             Decision::Appoint(node) => {
                 self.decided(true, false);
@@ -162,6 +169,15 @@ impl Task {
                 self.appoint(node, before, Command::SetPrimary { node, expected: state.epoch })
                     .await;
             }
+        }
+    }
+
+    async fn evict(&self, owner: NodeId, expected: u64) {
+        let change = synapsedb_core::shard::Change::Evict(owner);
+        if let Ok(Outcome::Applied) = self.propose(Command::Shards { expected, change }).await {
+            let news = format!("node {owner} has failed, and the primary takes over its shards");
+            tracing::info!("failover: {news}");
+            self.environment.history.note(news);
         }
     }
 

@@ -152,11 +152,15 @@ impl Member {
             );
             lease_state.last = Some((epoch, primary));
             // Where no term is open and writes need no majority, no takeover depends on the end of this permit.
-            let is_bounded = self.needs_majority() || self.raft.state().terms.open().is_some();
+            let is_bounded = self.needs_majority() || self.raft.state().terms.has_open();
             self.replication
                 .set_permit(epoch, if is_bounded { until_ms } else { Permit::NEVER_MS });
             match (self.has_older_peer(), self.needs_majority()) {
                 (true, _) => self.router.permit().give_unlimited(),
+                // An earlier state may still list an owner whose term has ended.
+                (false, true) if self.raft.state().epoch == epoch => {
+                    self.router.permit().give_with_owners(primary, until_ms)
+                }
                 (false, true) => self.router.permit().give(primary, until_ms),
                 (false, false) => self.router.permit().give(primary, Permit::NEVER_MS),
             }

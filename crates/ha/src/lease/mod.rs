@@ -2,7 +2,7 @@
 //! after that lease has expired. [`synapsedb_core::lease`] defines the rules.
 //!
 //! **Runs on:** every node grants; the primary takes over and renews. **Invariant:** the routers never forward writes
-//! to two nodes concurrently, and a primary accepts no write before it has applied the previous term to its recorded
+//! in two epochs concurrently, and a primary accepts no write before it has applied the previous term to its recorded
 //! end.
 //!
 //! **Layers:** `member` ← `term` ← `takeover` ← `task`

@@ -174,7 +174,7 @@ async fn catch_up(
     if !term::has_begun(&state, epoch) && may_hold_stranded_transactions(member).await? {
         // Once the term has begun, such a transaction commits within it. Its conflicts must be found before that.
         let mut early = target.clone();
-        if let Some(term) = state.terms.open().filter(|_| state.active_nodes().count() > 3) {
+        for term in state.terms.open().filter(|_| state.active_nodes().count() > 3) {
             // With more than three nodes, the end of that stream cannot be applied before its term has ended.
             drop(member.replication.wait_for_position(member.me, target.clone(), ATTEMPT).await);
             early.remove(term.node);

@@ -33,11 +33,12 @@ pub(super) fn is_wanted(member: &Member) -> bool {
 
 /// Whether this node's term is recorded for `epoch`.
 pub(super) fn has_begun(state: &ClusterState, epoch: Epoch) -> bool {
-    state.terms.open().is_some_and(|term| term.epoch == epoch)
+    state.terms.open().any(|term| term.epoch == epoch)
 }
 
 /// Ends the previous primary's term at the highest of the `received` positions, which a majority reported after the
-/// previous lease had ended, and begins this node's term. Returns why that is not possible yet.
+/// previous lease had ended, and begins this node's term. The terms of the remaining shard owners are
+/// confirmed up to such a position. Returns why that is not possible yet.
 pub(super) async fn begin(
     member: &Member,
     epoch: Epoch,
@@ -45,8 +46,16 @@ pub(super) async fn begin(
 ) -> Result<()> {
     let state = member.raft.state();
     let mut ends = BTreeMap::new();
-    let open = state.terms.open().filter(|term| term.node != member.me);
-    if let Some(term) = open.filter(|term| member.replication.follows(term)) {
+    for term in state.terms.open().filter(|term| term.node != member.me) {
+        if !member.replication.follows(term) {
+            if state
+                .present()
+                .any(|(node, known)| (node, known.incarnation) == (term.node, term.incarnation))
+            {
+                bail!("the spool of node {} is not open yet", term.node);
+            }
+            continue;
+        }
         let mut positions: BTreeMap<_, _> =
             received.iter().map(|(node, spooled)| (*node, spooled.get(term.node))).collect();
         let end = positions.values().copied().max().unwrap_or_default();
@@ -57,12 +66,6 @@ pub(super) async fn begin(
             bail!("a majority has not yet received node {} up to {end}", term.node);
         }
         ends.insert(term.node, end);
-    } else if let Some(term) = open
-        && state
-            .present()
-            .any(|(node, known)| (node, known.incarnation) == (term.node, term.incarnation))
-    {
-        bail!("the spool of node {} is not open yet", term.node);
     }
     record(member, epoch, ends).await
 }
@@ -82,10 +85,18 @@ pub(super) async fn maintain(member: &Member, epoch: Epoch) {
     }
 }
 
-/// Prunes the open term, if there is one. Its transactions are then applied under the rules for direct writes.
+/// Prunes the open terms. Their transactions are then applied under the rules for direct writes.
 pub(super) async fn abandon(member: &Member) -> Result<()> {
-    let Some(id) = member.raft.state().terms.open().map(|term| term.id) else { return Ok(()) };
-    propose(member, Command::PruneTerm { id, end: None }).await
+    let state = member.raft.state();
+    // Without terms there can be only one writer.
+    if let Some(owner) = state.shards.owners().next() {
+        let change = synapsedb_core::shard::Change::Evict(owner);
+        return propose(member, Command::Shards { expected: state.shards.version, change }).await;
+    }
+    for term in state.terms.open() {
+        propose(member, Command::PruneTerm { id: term.id, end: None }).await?;
+    }
+    Ok(())
 }
 
 async fn record(member: &Member, epoch: Epoch, ends: BTreeMap<NodeId, Lsn>) -> Result<()> {

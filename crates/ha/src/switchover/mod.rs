@@ -11,6 +11,7 @@
 mod api;
 mod maintenance;
 mod patroni;
+mod pause;
 mod prepared;
 
 use std::collections::BTreeMap;
@@ -32,6 +33,7 @@ use synapsedb_router as router;
 
 use crate::dependencies::Dependencies;
 use crate::failover;
+pub use pause::Handle;
 use prepared::PreparedTransactions;
 
 /// The service under which an agent holds up its clients' writes.
@@ -67,6 +69,9 @@ struct HoldRequest {
     /// Before they go on, this agent must know of the primary in this epoch.
     #[serde(default)]
     epoch: u64,
+    /// The same for the version of the shard map.
+    #[serde(default)]
+    shard_version: u64,
 }
 
 /// The parameters of a switchover.
@@ -113,7 +118,7 @@ struct Switchover {
 }
 
 /// Makes the component.
-pub fn new(dependencies: Dependencies<'_>) -> Component<()> {
+pub fn new(dependencies: Dependencies<'_>) -> Component<Handle> {
     let Dependencies { cluster, replication, failover, router } = dependencies;
     let ClusterHandles { identity, peers, gossip, raft, .. } = cluster;
     let me = identity.node;
@@ -139,7 +144,7 @@ pub fn new(dependencies: Dependencies<'_>) -> Component<()> {
         .merge(patroni::routes(switchover));
     let document =
         api::document().merge_from(maintenance::document()).merge_from(patroni::document());
-    Component::new(())
+    Component::new(Handle(shared.clone()))
         .with_routes(Port::Raft, routes, document)
         .with_warnings("maintenance", move || shared.warnings())
 }
@@ -150,7 +155,9 @@ impl Switchover {
             (true, _) => {}
             (false, 0) => {
                 let mut state = self.raft.watch();
-                let knows = state.wait_for(|state| state.epoch.0 >= hold.epoch);
+                let knows = state.wait_for(|state| {
+                    state.epoch.0 >= hold.epoch && state.shards.version >= hold.shard_version
+                });
                 // One that does not hear of it lets them go when their time is over.
                 if !matches!(tokio::time::timeout(AGREED_WITHIN, knows).await, Ok(Ok(_))) {
                     return 0;
@@ -162,7 +169,11 @@ impl Switchover {
             }
             (false, ms) => self.router.hold_writes(hold.holder, Duration::from_millis(ms)),
         }
-        self.router.writing_at(hold.primary).await
+        let (state, mut open) = (self.raft.state(), 0);
+        for node in state.shards.owners().chain([hold.primary]) {
+            open += self.router.writing_at(node).await;
+        }
+        open
     }
 
     /// Has all agents that live do so; how many transactions are open, or who does not answer.
@@ -271,8 +282,14 @@ impl Switchover {
         let (begun, held_for) = (Instant::now(), HELD_FOR * patience);
         let for_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (holder, primary) = (rand::random(), from);
-        let hold =
-            HoldRequest { holder, primary, for_ms: for_ms(held_for), looks: false, epoch: 0 };
+        let hold = HoldRequest {
+            holder,
+            primary,
+            for_ms: for_ms(held_for),
+            looks: false,
+            epoch: 0,
+            shard_version: 0,
+        };
         let settled = async {
             let mut open = self.hold(hold).await?;
             while open > 0 && begun.elapsed() < ENDED_WITHIN * patience {

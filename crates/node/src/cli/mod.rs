@@ -29,6 +29,7 @@ mod repl;
 mod restore;
 mod sample;
 mod schema;
+mod shards;
 mod status;
 mod status_table;
 mod switchover;
@@ -89,6 +90,9 @@ enum Command {
     /// List, show or resolve prepared transactions
     #[command(subcommand)]
     Txn(txn::Command),
+    /// List, move and rebalance shards, and suggest shard keys
+    #[command(subcommand)]
+    Shards(shards::Command),
     /// Plan, apply and monitor migrations, and compare schemas
     #[command(subcommand)]
     Schema(schema::Command),
@@ -206,6 +210,7 @@ pub fn main() -> ExitCode {
         Command::Conflicts(command) => conflicts::run(&command),
         Command::Orphans(command) => orphans::run(&command),
         Command::Txn(command) => txn::run(&command),
+        Command::Shards(command) => shards::run(&command),
         Command::Schema(command) => schema::run(&command),
         Command::Locks(arguments) => locks::run(&arguments),
         Command::Verify(arguments) => verify::run(&arguments),

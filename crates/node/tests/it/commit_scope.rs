@@ -77,7 +77,7 @@ async fn cluster() -> Fixture {
 }
 
 /// The number of transactions that the routers have committed by vote.
-async fn global_commits(cluster: &Cluster) -> f64 {
+pub async fn global_commits(cluster: &Cluster) -> f64 {
     let mut sum = 0.0;
     for node in cluster.nodes() {
         sum += node.metric("synapsedb_router_global_commits_total", "outcome=\"committed\"").await;

@@ -48,12 +48,12 @@ async fn run(server: &Server, mut command: Command, checks: &[&str]) {
     assert_eq!(printed.lines().collect::<Vec<_>>(), checks, "{name}: {said}");
 }
 
-fn script(name: &str) -> PathBuf {
+pub fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/drivers").join(name)
 }
 
 /// The interpreter for which distributions package their drivers, if it can load a module.
-fn python(module: &str) -> Option<PathBuf> {
+pub fn python(module: &str) -> Option<PathBuf> {
     let interpreters = ["/usr/bin/python3", "python3"].map(PathBuf::from);
     interpreters.into_iter().find(|interpreter| {
         let load = Command::new(interpreter).args(["-c", &format!("import {module}")]).output();

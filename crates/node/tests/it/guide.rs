@@ -170,7 +170,7 @@ async fn the_twelve_checks_of_the_guide_pass_where_something_is_built() {
         let line = said.lines().find(|line| line.starts_with(check));
         assert!(line.is_some_and(|line| line.contains(" PASS ")), "{said}");
     }
-    assert!(said.ends_with("10 passed, 0 failed, 2 skipped\n"), "{said}");
+    assert!(said.ends_with("11 passed, 0 failed, 1 skipped\n"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

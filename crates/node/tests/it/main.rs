@@ -60,6 +60,7 @@ mod router_transparency;
 mod rows;
 mod runs;
 mod sequences;
+mod sharding;
 mod split;
 mod stale_reads;
 mod streaming;

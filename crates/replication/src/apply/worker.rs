@@ -348,6 +348,7 @@ impl<'a> ApplyWorker<'a> {
         if self.cursor.is_between_transactions()
             && node.activity.awaits_disk_only(self.source.origin)
             && !self.recent.branches.are_in_use()
+            && !node.has_shard_owners()
         {
             while Instant::now() < until {
                 self.wait(async {

@@ -50,6 +50,10 @@ const SCHEMA: &[(&str, &str)] = &[
     ("the records of orphans", include_str!("../orphans/sql/schema.sql")),
     ("the records of global transactions", include_str!("schema/global.sql")),
     ("the history of migrations", include_str!("schema/migrations.sql")),
+    ("the votes of shard owners", include_str!("schema/shard_votes.sql")),
+    ("the triggers of distributed tables", include_str!("schema/shard_triggers.sql")),
+    ("the distribution of tables", include_str!("schema/distribute.sql")),
+    ("the row locks across shard owners", include_str!("schema/row_locks.sql")),
     ("the event triggers", include_str!("schema/triggers.sql")),
     ("the dump exclusions", include_str!("schema/hide.sql")),
 ];

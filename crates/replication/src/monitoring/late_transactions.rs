@@ -39,7 +39,7 @@ impl Handle {
         let node = &self.parts.recent.node;
         // With terms, the endpoints' late transactions are orphans, and direct writes in class local keep their rules.
         let is_needed = node.config.durability.class > Class::Local
-            || self.promises_quorum() && node.raft.state().terms.open().is_none();
+            || self.promises_quorum() && !node.raft.state().terms.has_open();
         // Nobody was the primary before the first.
         if is_needed && epoch > Epoch(1) {
             node.stragglers.send_replace(

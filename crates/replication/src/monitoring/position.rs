@@ -142,7 +142,7 @@ async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
 
 async fn look(client: &Client) -> Result<(Lsn, VersionVector)> {
     let (mut read, mut applied) = (Lsn::ZERO, VersionVector::new());
-    for row in client.query(include_str!("sql/position.sql"), &[]).await? {
+    for row in client.query_again(include_str!("sql/position.sql"), &[]).await? {
         read = read.max(row.get::<_, String>(0).parse()?);
         let name: Option<String> = row.get(1);
         let origin = name.as_deref().and_then(parse_origin_name);

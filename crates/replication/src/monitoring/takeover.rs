@@ -53,6 +53,28 @@ impl Handle {
         }
     }
 
+    /// Whether the primary of an epoch is known to have completed its takeover.
+    pub fn is_taken_over(&self, epoch: Epoch) -> bool {
+        self.parts.recent.terms.is_taken_over(epoch)
+    }
+
+    /// Whether this primary must own all shards, because orphans are being replayed or reverted.
+    pub fn needs_all_shards(&self) -> bool {
+        *self.parts.recent.terms.needs_all_shards.borrow()
+    }
+
+    /// Whether no transaction of an earlier term of this node is left, so that it can begin another term.
+    pub async fn has_finished_terms(&self) -> bool {
+        let recent = &self.parts.recent;
+        let Some((_, spool)) = recent.spools.get(recent.node.identity.node) else { return false };
+        recent.terms.scan(&spool, Lsn(u64::MAX)).await.is_ok_and(|scan| scan.is_finished())
+    }
+
+    /// The number of this node's transactions that the agent has published since its start.
+    pub fn published_transactions(&self) -> u64 {
+        self.parts.recent.node.metrics.published_transactions.get()
+    }
+
     /// The number of transactions that users have prepared on this node. Global transactions do not count.
     ///
     /// # Errors

@@ -47,6 +47,10 @@ struct Resolver<'a> {
     recent: &'a RecentWrites,
     replication: &'a Handle,
     progress: BTreeMap<Epoch, Progress>,
+    /// In this round, orphans are being replayed or reverted.
+    needs_all_shards: bool,
+    /// In this round, a replay waits for the shards of other nodes.
+    awaits_shards: bool,
 }
 
 /// Resolves orphans whenever this node is the primary.
@@ -54,7 +58,13 @@ struct Resolver<'a> {
 /// # Errors
 /// The server or a spool reports an error that does not concern one orphan; the caller starts the loop again.
 pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<()> {
-    let mut resolver = Resolver { recent, replication, progress: BTreeMap::new() };
+    let mut resolver = Resolver {
+        recent,
+        replication,
+        progress: BTreeMap::new(),
+        needs_all_shards: false,
+        awaits_shards: false,
+    };
     let mut epoch = Epoch::default();
     loop {
         let state = recent.node.raft.state();
@@ -67,7 +77,13 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
             for term in state.terms.ended() {
                 resolver.term(term).await?;
             }
-            recent.terms.resolved.send_replace(applied);
+            recent
+                .terms
+                .needs_all_shards
+                .send_replace(std::mem::take(&mut resolver.needs_all_shards));
+            if !std::mem::take(&mut resolver.awaits_shards) {
+                recent.terms.resolved.send_replace(applied);
+            }
         }
         tick::rest(INTERVAL).await;
     }
@@ -98,6 +114,8 @@ impl Resolver<'_> {
             let scan = recent.terms.scan(&spool, through).await?;
             finished_at = scan.finished_at(term.id).filter(|at| *at <= through);
             has_orphans = !scan.orphans().is_empty();
+            self.needs_all_shards |=
+                !has_departed && scan.unreverted().next().is_some() && recent.node.is_up(term.node);
             let later =
                 scan.orphans().iter().filter(|(lsn, _)| recorded < **lsn && **lsn <= through);
             let pending = later.map(|(lsn, orphan)| (*lsn, *orphan)).filter(|(_, orphan)| {
@@ -105,6 +123,13 @@ impl Resolver<'_> {
             });
             let pending: Vec<_> = pending.collect();
             drop(scan);
+            if pending.iter().any(|(_, orphan)| orphan.acknowledgment == Acknowledgment::Possible) {
+                recent.terms.needs_all_shards.send_replace(true);
+                if recent.node.raft.state().shards.owners().next().is_some() {
+                    (self.needs_all_shards, self.awaits_shards) = (true, true);
+                    return Ok(());
+                }
+            }
             if !pending.is_empty() {
                 let is_complete =
                     has_departed || finished_at.is_some() || self.has_applied_all(term).await;
@@ -220,7 +245,7 @@ impl PendingOrphan<'_> {
     async fn replay(&self, replayer: &mut Replayer<'_>) -> Result<Option<String>> {
         let (mut reader, header) = ChangeReader::at(self.spool, self.lsn).await?;
         replayer.prepare(&header).await?;
-        self.client.batch_execute("begin").await?;
+        self.client.batch_execute("begin; select synapsedb.lock_all_shards()").await?;
         let replayed = async {
             let changes = replayer.apply(&mut reader).await?;
             self.commit(&header, None, changes).await

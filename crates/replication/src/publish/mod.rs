@@ -306,7 +306,11 @@ impl<'a> Publisher<'a> {
             self.event(event).await?;
         }
         self.show()?;
-        if (self.hurry() || self.recent.branches.are_in_use()) && !self.batcher.is_bulk() {
+        if (self.hurry()
+            || self.recent.branches.are_in_use()
+            || self.recent.node.has_shard_owners())
+            && !self.batcher.is_bulk()
+        {
             self.batcher.skip_delay();
             return Ok(());
         }

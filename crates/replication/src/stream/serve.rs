@@ -133,7 +133,10 @@ where
     let (gather, mut next_batch) =
         (Duration::from_millis(recent.node.config.gather_max_ms), Instant::now());
     loop {
-        if Instant::now() < next_batch && durability.is_some_and(|it| it.is_outside_quorum(peer)) {
+        if Instant::now() < next_batch
+            && !recent.node.has_shard_owners()
+            && durability.is_some_and(|it| it.is_outside_quorum(peer))
+        {
             tokio::time::sleep_until(next_batch).await;
         }
         next_batch = Instant::now() + gather;
@@ -150,9 +153,11 @@ where
                 Class::Applied => io.write_u32_le(HURRY_VISIBLE).await?,
             }
         }
-        let (state, (term, lsn)) = (recent.node.raft.state(), *confirmed.borrow_and_update());
-        let of_primary = request.confirmations && state.primary == Some(request.origin);
-        if of_primary && std::mem::replace(&mut sent_confirmed, (term, lsn)) != (term, lsn) {
+        let state = recent.node.raft.state();
+        let term = state.terms.open_of(request.origin).map(|term| term.id).unwrap_or_default();
+        let lsn = confirmed.borrow_and_update().get(&term).copied().unwrap_or_default();
+        let of_writer = request.confirmations && state.is_writer(request.origin);
+        if of_writer && std::mem::replace(&mut sent_confirmed, (term, lsn)) != (term, lsn) {
             io.write_u32_le(CONFIRMED).await?;
             io.write_u64_le(term.0).await?;
             io.write_u64_le(lsn.0).await?;
@@ -160,7 +165,7 @@ where
         io.flush().await?;
         // A peer that confirms the primary's stream by itself gets the position with the next frame.
         let is_awaited =
-            of_primary && (durability.is_none() || !TermTracker::confirms_alone(&state, peer));
+            of_writer && (durability.is_none() || !TermTracker::confirms_alone(&state, peer));
         tokio::select! {
             piece = tokio::time::timeout(alive, reader.next_piece()) => match piece {
                 Ok(piece) => {

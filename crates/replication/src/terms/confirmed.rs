@@ -1,7 +1,9 @@
-//! Tracks the position up to which the open term's transactions are certain to lie within the term.
+//! Tracks the position up to which each open term's transactions are certain to lie within the term.
 //!
 //! A takeover collects positions from a majority, and only after every member's permit has ended. So a transaction
 //! that a majority had while some member's permit was valid is covered by every end that can be recorded.
+
+use std::collections::BTreeMap;
 
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::Epoch;
@@ -12,8 +14,8 @@ use tokio::sync::watch;
 /// The confirmed position, and this member's part of the lease.
 #[derive(Default)]
 pub(super) struct ConfirmedPosition {
-    /// The id of a term, and the position in its primary's stream.
-    position: watch::Sender<(Epoch, Lsn)>,
+    /// By the id of a term, the position in its node's stream.
+    position: watch::Sender<BTreeMap<Epoch, Lsn>>,
     /// The epoch whose writes may pass, and until when on [`tick::lease_clock_ms`].
     permit: watch::Sender<(Epoch, u64)>,
 }
@@ -38,18 +40,16 @@ impl ConfirmedPosition {
     /// Records a position that this member or another has confirmed.
     pub(super) fn advance(&self, term: Epoch, lsn: Lsn) {
         self.position.send_if_modified(|position| {
-            let is_later = (term, lsn) > *position;
-            *position = (term, lsn).max(*position);
-            is_later
+            let known = position.entry(term).or_default();
+            std::mem::replace(known, lsn.max(*known)) < lsn
         });
     }
 
     pub(super) fn of(&self, term: Epoch) -> Lsn {
-        let (confirmed, lsn) = *self.position.borrow();
-        if confirmed == term { lsn } else { Lsn::ZERO }
+        self.position.borrow().get(&term).copied().unwrap_or_default()
     }
 
-    pub(super) fn watch(&self) -> watch::Receiver<(Epoch, Lsn)> {
+    pub(super) fn watch(&self) -> watch::Receiver<BTreeMap<Epoch, Lsn>> {
         self.position.subscribe()
     }
 }

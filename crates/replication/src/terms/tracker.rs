@@ -64,6 +64,8 @@ pub struct TermTracker {
     pub(crate) stranded: watch::Sender<Vec<String>>,
     /// On the primary: up to where it has replayed or discarded each node's acknowledged orphans.
     pub(crate) resolved: watch::Sender<VersionVector>,
+    /// On the primary: orphans are being replayed or reverted, for which it must be the only writer.
+    pub(crate) needs_all_shards: watch::Sender<bool>,
 }
 
 impl TermTracker {
@@ -79,6 +81,7 @@ impl TermTracker {
             own: watch::Sender::default(),
             stranded: watch::Sender::default(),
             resolved: watch::Sender::default(),
+            needs_all_shards: watch::Sender::default(),
         }
     }
 
@@ -94,8 +97,12 @@ impl TermTracker {
     /// Whether this node is the primary and has completed its takeover. Its lease may have lapsed since.
     pub(crate) fn takes_writes(&self) -> bool {
         let state = self.node.raft.state();
-        state.primary == Some(self.node.identity.node)
-            && self.taken_over.load(Ordering::Acquire) == state.epoch.0
+        state.primary == Some(self.node.identity.node) && self.is_taken_over(state.epoch)
+    }
+
+    /// Whether this node knows that the primary of an epoch has completed its takeover.
+    pub(crate) fn is_taken_over(&self, epoch: Epoch) -> bool {
+        self.taken_over.load(Ordering::Acquire) == epoch.0
     }
 
     /// A majority has acknowledged this node's own stream up to `lsn`.
@@ -109,8 +116,8 @@ impl TermTracker {
         self.confirmed.advance(term, lsn);
     }
 
-    /// Follows the latest term that has a confirmed position, and that position.
-    pub(crate) fn watch_confirmed(&self) -> watch::Receiver<(Epoch, Lsn)> {
+    /// Follows the confirmed position of each term.
+    pub(crate) fn watch_confirmed(&self) -> watch::Receiver<BTreeMap<Epoch, Lsn>> {
         self.confirmed.watch()
     }
 
@@ -122,15 +129,16 @@ impl TermTracker {
     /// Confirms what a majority is known to have of the open term.
     fn confirm(&self) {
         let (state, here) = (self.node.raft.state(), self.node.identity.node);
-        let Some(term) = state.terms.open() else { return };
-        if term.node == here {
-            self.confirmed.majority_has(term, Lsn(self.replicated.load(Ordering::Acquire)));
-        } else if Self::confirms_alone(&state, here)
-            && let Some((incarnation, spool)) = self.spools.get(term.node)
-            && incarnation == term.incarnation
-        {
-            let received = *spool.tail_watch().borrow();
-            self.confirmed.majority_has(term, received);
+        for term in state.terms.open() {
+            if term.node == here {
+                self.confirmed.majority_has(term, Lsn(self.replicated.load(Ordering::Acquire)));
+            } else if Self::confirms_alone(&state, here)
+                && let Some((incarnation, spool)) = self.spools.get(term.node)
+                && incarnation == term.incarnation
+            {
+                let received = *spool.tail_watch().borrow();
+                self.confirmed.majority_has(term, received);
+            }
         }
     }
 

@@ -62,6 +62,11 @@ impl ThisNode {
         self.stragglers.borrow().get(&origin) == Some(&self.raft.state().epoch)
     }
 
+    /// Whether several nodes own shards. Their transactions wait for replication, which must then not delay rows.
+    pub(crate) fn has_shard_owners(&self) -> bool {
+        self.raft.state().shards.owners().next().is_some()
+    }
+
     /// Whether it knows the cluster that it is a member of: before that, whoever else is a member.
     pub(crate) fn knows_members(&self) -> bool {
         self.raft.state().present().any(|(node, _)| node == self.identity.node)

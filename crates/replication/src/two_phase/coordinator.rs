@@ -13,6 +13,7 @@ use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::transaction_service::{BranchActivity, CommitFailure, CommitRequest};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::shard::Votes;
 use synapsedb_core::two_phase::coordinator::{Effect, Event, Response};
 use synapsedb_core::two_phase::{
     Command, Condition, Coordinator, Gid, Participant, Proposal, Status, Vote, voters,
@@ -127,10 +128,7 @@ impl Run<'_> {
         let (gid, recent) = (&self.request.gid, &self.two_phase.recent);
         let (response, reason) = match self.vote_request().await {
             Ok((request, changes)) => self.decide(&request, &changes).await,
-            Err(failure) => {
-                recent.node.raft.propose_decision(Command::Abort { gid: gid.clone() }.into());
-                (Response::Aborted, Some(failure))
-            }
+            Err(failure) => self.abort(failure),
         };
         match response {
             Response::Committed => CommitProgress::Committed,
@@ -144,6 +142,41 @@ impl Run<'_> {
                 CommitProgress::Aborted(victim.or(reason).unwrap_or_else(failure::aborted))
             }
         }
+    }
+
+    /// Aborts the transaction before any vote.
+    fn abort(&self, failure: CommitFailure) -> (Response, Option<CommitFailure>) {
+        self.two_phase
+            .recent
+            .node
+            .raft
+            .propose_decision(Command::Abort { gid: self.request.gid.clone() }.into());
+        (Response::Aborted, Some(failure))
+    }
+
+    /// Who votes in the current state of the cluster.
+    fn participants(&self) -> Result<(Condition, Vec<Participant>), CommitFailure> {
+        let (recent, CommitRequest { gid, scope, epoch, votes, .. }) =
+            (&self.two_phase.recent, self.request);
+        let state = recent.node.raft.state();
+        let condition = Condition {
+            voters: voters(&state),
+            epoch: *epoch,
+            shard_version: state.shards.version,
+        };
+        let mut participants =
+            vec![Participant { voters: condition.voters.keys().copied().collect(), scope: *scope }];
+        if *votes != Votes::default() {
+            // Before its takeover has completed, the primary may lack writes of the previous owner.
+            if !recent.terms.is_taken_over(state.epoch) {
+                return Err(failure::unavailable(gid.origin(), "a failover is in progress"));
+            }
+            participants.push(Participant {
+                voters: state.voters_for(*votes),
+                scope: synapsedb_core::two_phase::Scope::All,
+            });
+        }
+        Ok((condition, participants))
     }
 
     /// Waits for the decoded changes, and determines what the writer can have seen.
@@ -222,11 +255,10 @@ impl Run<'_> {
     ) -> (Response, Option<CommitFailure>) {
         let (gid, two_phase) = (&self.request.gid, self.two_phase);
         let raft = &two_phase.recent.node.raft;
-        let condition = Condition { voters: voters(&raft.state()), epoch: self.request.epoch };
-        let participants = vec![Participant {
-            voters: condition.voters.keys().copied().collect(),
-            scope: self.request.scope,
-        }];
+        let (condition, participants) = match self.participants() {
+            Ok(found) => found,
+            Err(failure) => return self.abort(failure),
+        };
         let (mut coordinator, mut effects) =
             Coordinator::start(clock::now(), gid.clone(), participants.clone());
         let (pid, accepted) = (self.request.pid, vec![gid.origin()]);

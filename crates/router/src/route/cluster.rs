@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use synapsedb_cluster::maintenance_service::MaintenanceService;
 use synapsedb_cluster::replication_service::ReplicationService;
+use synapsedb_cluster::shard_service::ShardService;
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_cluster::{gossip, peers, postgres};
 use synapsedb_core::ids::NodeId;
@@ -59,6 +60,7 @@ pub(crate) struct Cluster {
     pub(crate) replication: Option<Arc<dyn ReplicationService>>,
     pub(crate) transactions: Option<Arc<dyn TransactionService>>,
     pub(crate) maintenance: Option<Arc<dyn MaintenanceService>>,
+    pub(crate) shards: Option<Arc<dyn ShardService>>,
     /// This agent is stopping: no new session.
     pub(crate) draining: CancellationToken,
     /// Active during a switchover.
@@ -68,6 +70,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    /// Whether the lease lets writes pass to the primary or to a shard owner.
+    pub(crate) fn may_write_at(&self, node: NodeId) -> bool {
+        self.permit.allows(node)
+            || self.permit.covers_owners() && self.state.borrow().shards.is_owner(node)
+    }
+
     /// Whether a node's agent says that its server has ended or does not answer.
     pub(crate) fn server_has_failed(&self, node: NodeId) -> bool {
         let fault =

@@ -50,6 +50,8 @@ pub(crate) struct Routes {
 struct RoutingTable {
     primary: Result<Rc<Address>, RouteError>,
     readers: Result<Vec<Reader>, RouteError>,
+    /// The shard owners other than the primary.
+    owners: Vec<Rc<Address>>,
 }
 
 struct Reader {
@@ -65,6 +67,7 @@ impl Routes {
         let nowhere = RoutingTable {
             primary: Err(RouteError::NoPrimary),
             readers: Err(RouteError::NoPrimary),
+            owners: Vec::new(),
         };
         let routes = Self {
             servers,
@@ -81,7 +84,8 @@ impl Routes {
     /// Where transactions may go at this moment.
     pub(crate) fn addresses(&self) -> Vec<Rc<Address>> {
         let table = self.table.borrow();
-        let mut addresses: Vec<Rc<Address>> = table.primary.iter().cloned().collect();
+        let mut addresses: Vec<Rc<Address>> =
+            table.primary.iter().chain(&table.owners).cloned().collect();
         for reader in table.readers.iter().flatten() {
             if !addresses.iter().any(|known| known.node == reader.address.node) {
                 addresses.push(Rc::clone(&reader.address));
@@ -103,16 +107,7 @@ impl Routes {
             Endpoint::Write | Endpoint::Split if self.is_held(reading) => {
                 return Err(RouteError::Switchover);
             }
-            Endpoint::Write | Endpoint::Split => {
-                let primary = table.primary.clone()?;
-                let node = primary.node;
-                return self
-                    .cluster
-                    .permit
-                    .allows(node)
-                    .then_some(primary)
-                    .ok_or(RouteError::NoLease(node));
-            }
+            Endpoint::Write | Endpoint::Split => return self.writer(reading),
             Endpoint::Read => table.readers.as_ref().map_err(RouteError::clone)?,
         };
         if let Some(only) = reading.only {
@@ -183,11 +178,23 @@ impl Routes {
         match endpoint {
             Endpoint::Write | Endpoint::Split => {
                 !self.is_held(reading)
-                    && self.cluster.permit.allows(node)
-                    && matches!(&self.table.borrow().primary, Ok(primary) if primary.node == node)
+                    && self.writer(reading).is_ok_and(|writer| writer.node == node)
             }
             Endpoint::Read => true,
         }
+    }
+
+    /// The primary, or the owner of the session's shard.
+    fn writer(&self, reading: &ReadState) -> Result<Rc<Address>, RouteError> {
+        let table = self.table.borrow();
+        let primary = table.primary.as_ref().map_err(RouteError::clone)?;
+        let owner = reading.shard.and_then(|shard| self.cluster.state.borrow().owner_of(shard));
+        let writer =
+            table.owners.iter().find(|address| Some(address.node) == owner).unwrap_or(primary);
+        self.cluster
+            .may_write_at(writer.node)
+            .then(|| Rc::clone(writer))
+            .ok_or(RouteError::NoLease(primary.node))
     }
 
     /// Whether a switchover holds the session's next write.
@@ -247,9 +254,7 @@ impl Routes {
     ) -> Result<T, CheckoutError> {
         let mut state = self.cluster.state.clone();
         let replaced = async {
-            while endpoint == Endpoint::Read
-                || state.borrow_and_update().primary == Some(address.node)
-            {
+            while endpoint == Endpoint::Read || state.borrow_and_update().is_writer(address.node) {
                 if state.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -272,7 +277,7 @@ impl Routes {
         let state = Arc::clone(&cluster.state.borrow());
         let view = Arc::clone(&cluster.view.borrow());
         // Pools are found by the very address.
-        let known = self.addresses();
+        let known = RefCell::new(self.addresses());
         let address = |target: &Target| {
             let local = cluster.local.as_ref().filter(|_| target.node == cluster.own);
             let address = Address {
@@ -280,8 +285,10 @@ impl Routes {
                 tcp: target.address.clone(),
                 unix: local.and_then(|local| local.socket.clone()),
             };
-            let same = known.iter().find(|known| ***known == address);
-            same.cloned().unwrap_or_else(|| Rc::new(address))
+            let same = known.borrow().iter().find(|known| ***known == address).cloned();
+            let address = same.unwrap_or_else(|| Rc::new(address));
+            known.borrow_mut().push(Rc::clone(&address));
+            address
         };
         let targets = |endpoint| match choose(endpoint, &state, &view, cluster.own) {
             Choice::Try(targets) => Ok(targets),
@@ -303,8 +310,12 @@ impl Routes {
             };
             targets.iter().map(reader).collect()
         });
-        *self.table.borrow_mut() = RoutingTable { primary, readers };
-        let others = view.members.keys().copied().filter(|node| Some(*node) != state.primary);
+        let owner = |node| {
+            Some(address(&Target { node, address: state.active(node)?.addresses.postgres.clone() }))
+        };
+        let owners = state.shards.owners().filter_map(owner).collect();
+        *self.table.borrow_mut() = RoutingTable { primary, readers, owners };
+        let others = view.members.keys().copied().filter(|node| !state.is_writer(*node));
         self.servers.give_up(others.filter(|node| self.has_failed(*node)).collect());
     }
 }

@@ -8,6 +8,8 @@ use tokio::sync::watch;
 
 /// The low bits hold the node, so that it is read together with the instant and without a lock.
 const NODE_BITS: u32 = 16;
+/// The highest of those bits: the permit also covers the shard owners.
+const OWNERS: u16 = 1 << 15;
 /// Any node, for ever.
 const UNLIMITED: u64 = u64::MAX;
 
@@ -30,13 +32,28 @@ impl Permit {
     /// Whether writes may pass to a node now.
     pub fn allows(&self, node: NodeId) -> bool {
         let packed = self.packed.load(Ordering::Acquire);
-        packed == UNLIMITED || packed as u16 == node.get() && Self::now_ms() < packed >> NODE_BITS
+        packed == UNLIMITED
+            || packed as u16 & !OWNERS == node.get() && Self::now_ms() < packed >> NODE_BITS
+    }
+
+    /// Whether writes may pass to the shard owners now.
+    pub(crate) fn covers_owners(&self) -> bool {
+        let packed = self.packed.load(Ordering::Acquire);
+        packed as u16 & OWNERS != 0 && Self::now_ms() < packed >> NODE_BITS
     }
 
     /// They may to this node, until then.
     pub fn give(&self, node: NodeId, until_ms: u64) {
-        let had = self.allows(node);
-        self.packed.store(until_ms << NODE_BITS | u64::from(node.get()), Ordering::Release);
+        self.store(node.get(), until_ms, self.allows(node));
+    }
+
+    /// Like [`Self::give`], and also to the shard owners.
+    pub fn give_with_owners(&self, primary: NodeId, until_ms: u64) {
+        self.store(primary.get() | OWNERS, until_ms, self.allows(primary) && self.covers_owners());
+    }
+
+    fn store(&self, nodes: u16, until_ms: u64, had: bool) {
+        self.packed.store(until_ms << NODE_BITS | u64::from(nodes), Ordering::Release);
         if !had {
             self.begun.send_replace(());
         }

@@ -54,6 +54,8 @@ pub(crate) struct Connection {
     pub(crate) is_bracketed: bool,
     /// Whether `synapsedb.commit_scope` was other than `local` when it was opened, from whatever source.
     pub(crate) starts_global: bool,
+    /// Its initial `default_transaction_isolation` is `serializable`.
+    pub(crate) starts_serializable: bool,
     /// As in the last ReadyForQuery.
     pub(crate) status: u8,
     /// Read, and the end of its message is still to come.
@@ -144,7 +146,11 @@ impl Connection {
     /// Reads the initial commit scope, which can come from the role, the database or the server's configuration.
     async fn read_initial_scope(&mut self) -> io::Result<()> {
         self.starts_global = match self.exchange(include_str!("initial_scope.sql")).await {
-            Ok(rows) => rows.iter().flatten().flatten().any(|scope| !is_local_scope(scope)),
+            Ok(rows) => {
+                let column = |at: usize| rows.first()?.get(at)?.as_deref();
+                self.starts_serializable = column(1) == Some("serializable");
+                column(0).is_some_and(|scope| !is_local_scope(scope))
+            }
             // The scope is then checked at every commit.
             Err(QueryError::Refused(_)) => true,
             Err(QueryError::Broken(error)) => return Err(error),
@@ -353,6 +359,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         expected: PendingResponses::default(),
         is_bracketed: false,
         starts_global: false,
+        starts_serializable: false,
         status: b'I',
         inbox: Vec::new(),
         unsent: Vec::new(),

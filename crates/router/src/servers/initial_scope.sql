@@ -1,2 +1,2 @@
--- The commit scope with which a session starts.
-select pg_catalog.current_setting('synapsedb.commit_scope', true)
+-- The commit scope and the isolation level with which a session starts.
+select pg_catalog.current_setting('synapsedb.commit_scope', true), pg_catalog.current_setting('default_transaction_isolation')

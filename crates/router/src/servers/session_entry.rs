@@ -239,11 +239,12 @@ impl SessionEntry {
             && self.node() == Some(node)
     }
 
-    /// The cluster's primary is this one: a session that writes on another node is told.
-    pub(crate) fn primary_is(&self, primary: Option<NodeId>) {
-        let node = self.node();
+    /// The cluster has this state: a session that writes on another node is told.
+    /// A session on a shard owner continues. `None` stands for a lease that has not been renewed for too long.
+    pub(crate) fn primary_is(&self, state: Option<&synapsedb_core::state::ClusterState>) {
+        let (node, primary) = (self.node(), state.and_then(|state| state.primary));
         let writes = self.route.get().to == Endpoint::Write;
-        if writes && node.is_some_and(|node| Some(node) != primary) {
+        if writes && node.is_some_and(|node| !state.is_some_and(|state| state.is_writer(node))) {
             self.tell(EndRequest::PrimaryChanged(primary));
         }
         let listener =

@@ -1,7 +1,8 @@
 //! Moves a session that requests an advisory lock to the primary, so that all such locks exclude each other.
 //!
 //! An open transaction moves too if it can be started again without a visible difference: it is rolled back, and its
-//! BEGIN, SET and SAVEPOINT statements are repeated on the primary. Otherwise the request is refused.
+//! BEGIN, SET and SAVEPOINT statements are repeated on the primary. Otherwise the request is refused. A transaction
+//! moves to the owner of a shard in the same way.
 
 use std::rc::Rc;
 
@@ -186,6 +187,27 @@ impl Session {
         }
     }
 
+    /// Moves the transaction to the owner of a shard, unless it cannot be started again there.
+    pub(super) async fn move_to_owner(
+        &mut self,
+        shard: synapsedb_core::shard::Shard,
+        mut checkout: Checkout,
+    ) -> Result<Option<Checkout>, Termination> {
+        let (history, status) = (&self.locks.history, checkout.server.status);
+        if status != b'T' || history.has_read || history.setup().is_none() {
+            match self.find_obstacle(&mut checkout.server).await {
+                Ok(None) => {}
+                Ok(Some(_)) => return Ok(Some(checkout)),
+                Err(error) => return self.lose(checkout, &error).await,
+            }
+        }
+        self.reading.shard = Some(shard);
+        self.leave_home();
+        let moved = self.move_pooled(checkout).await;
+        self.reading.shard = None;
+        moved
+    }
+
     async fn find_obstacle(&self, server: &mut Connection) -> Result<Option<Obstacle>, QueryError> {
         let is_read_endpoint = self.entry.client.endpoint == Endpoint::Read;
         if is_read_endpoint && matches!(self.hint(), Some(Hint::Node(_))) {
@@ -233,6 +255,7 @@ impl Session {
         };
         let access = if server.guarded { "set transaction read only" } else { "" };
         let setup = format!("{setup}{access}");
+        server.unnamed = None;
         server.ask("rollback").await?;
         Ok(Some(setup))
     }
@@ -251,7 +274,10 @@ impl Session {
             self.locks.obstacle = self.entry.pin.get().map(Obstacle::State);
             return self.resume_on(pinned, setup).await;
         }
-        self.route_to_primary();
+        if self.reading.shard.is_none() {
+            self.route_to_primary();
+            self.shards.message = Default::default();
+        }
         match self.check_out(None).await {
             Ok(checkout) => self.resume_on(checkout, setup).await,
             Err(failure) => {
@@ -289,7 +315,7 @@ impl Session {
         self.stay_at(server.node());
         self.scope = ScopeState::of(&server);
         *self.entry.current.borrow_mut() = Some(server.cancel.clone());
-        self.entry.primary_is(self.worker.routes.cluster.state.borrow().primary);
+        self.entry.primary_is(Some(&self.worker.routes.cluster.state.borrow()));
         let (flow, since) = self.flow(&server);
         self.resume_on(Checkout { server, pool: None, flow, since }, setup).await
     }
@@ -341,7 +367,7 @@ impl Session {
                 self.note_text(statement, Traits::of(statement).flags);
             }
         }
-        if has_moved {
+        if has_moved && self.reading.shard.is_none() {
             // A function may take a session-level lock.
             self.traits = self.traits.with(Flags::MAY_HOLD);
         }

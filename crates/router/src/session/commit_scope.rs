@@ -185,6 +185,11 @@ impl Session {
             && !self.entry.route.get().guarded
     }
 
+    /// Whether every write must end with a COMMIT of its own, which can be intercepted.
+    pub(super) fn intercepts(&self) -> bool {
+        self.shards.catalog.is_some() || self.may_be_global()
+    }
+
     /// Whether the scope may be other than `local` after the current transaction.
     pub(super) fn may_stay_global(&self) -> bool {
         let may_change = self.scope.resets_to_global || self.traits.has(Flags::SETS_SCOPE);
@@ -221,6 +226,10 @@ impl Session {
 pub(super) fn explain(session: &mut Session, server: &Connection, body: &[u8]) -> Option<Bytes> {
     let is_hidden = session.wrapper.is_hidden_for_scope() || session.marking.is_hidden_block();
     let (message, hint) = match error_field(body, b'C')? {
+        "2D000" if is_hidden && session.shards.catalog.is_some() => (
+            "a procedure or DO block cannot end a transaction that may need two-phase commit",
+            "It locks rows in a database with distributed tables, or has a global scope. Commit from the client.",
+        ),
         "2D000" if is_hidden => (
             "a procedure or DO block cannot end a transaction unless synapsedb.commit_scope is \"local\"",
             USE_LOCAL_SESSION,

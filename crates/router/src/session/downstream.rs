@@ -134,14 +134,7 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
     }
     match tag {
         backend::READY_FOR_QUERY => ready(session, server, body.first().copied().unwrap_or(b'I')),
-        backend::NOTICE_RESPONSE => match session.warnings.error_for(body) {
-            Some(error) => {
-                session.wrapper.fail();
-                Action::Replace(error)
-            }
-            None if session.warnings.is_unwanted(body) => Action::Drop,
-            None => Action::Pass,
-        },
+        backend::NOTICE_RESPONSE => notice(session, body),
         backend::COMMAND_COMPLETE => completed(session, server, body),
         backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE => {
             let done = server.expected.completed();
@@ -189,6 +182,21 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
             Action::Pass
         }
         _ => Action::Pass,
+    }
+}
+
+fn notice(session: &mut Session, body: &[u8]) -> Action {
+    if messages::error_field(body, b'C') == Some(super::shards::NEEDS_VOTES) {
+        session.scope.is_suspect = true;
+        return Action::Drop;
+    }
+    match session.warnings.error_for(body) {
+        Some(error) => {
+            session.wrapper.fail();
+            Action::Replace(error)
+        }
+        None if session.warnings.is_unwanted(body) => Action::Drop,
+        None => Action::Pass,
     }
 }
 

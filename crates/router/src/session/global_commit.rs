@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use synapsedb_cluster::transaction_service::{CommitFailure, CommitRequest, TransactionService};
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::shard::Votes;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::Gid;
 use synapsedb_pg::sql::traits::Flags;
@@ -140,6 +141,7 @@ impl Session {
                 "cannot run PREPARE TRANSACTION while synapsedb.commit_scope is \"{value}\""
             );
             let hint = "Run SET LOCAL synapsedb.commit_scope = 'local' in the transaction.";
+            let hint = if self.shards.catalog.is_some() { super::shards::HINT } else { hint };
             return Err(failed("0A000", &message, Some(hint)));
         }
         if !has_written {
@@ -159,7 +161,7 @@ impl Session {
         let service = service.ok_or_else(not_replicated)?;
         let state = Arc::clone(&cluster.state.borrow());
         let epoch = (self.entry.route.get().to == Endpoint::Write).then_some(state.epoch);
-        if epoch.is_some() && state.primary != Some(origin) {
+        if epoch.is_some() && !state.is_writer(origin) {
             let message = connection_loss::moved(origin, state.primary);
             return Err(failed("40001", &message, Some("Retry the transaction.")));
         }
@@ -171,12 +173,15 @@ impl Session {
         if !attempt.register(&gid).await? {
             return Err(attempt.without_vote(*holds_cursor, value).await);
         }
+        // Elsewhere than at the write endpoint, no lease ensures that the node knows which shards it owns.
+        let is_unleased = epoch.is_none() && self.shards.catalog.is_some();
+        let votes = if is_unleased { Votes::ALL } else { Votes::parse(attempt.column(4)) };
         attempt.prepare(&gid, value).await.inspect_err(|why| {
             if matches!(why, NotPrepared::Lost(_)) || attempt.is_prepared() {
                 service.abort(&gid);
             }
         })?;
-        Ok((service, CommitRequest { gid, scope, epoch, pid }))
+        Ok((service, CommitRequest { gid, scope, epoch, votes, pid }))
     }
 
     /// Consumes the intercepted message and a Sync that follows it, and responds to them.
@@ -284,6 +289,17 @@ impl Attempt<'_> {
         // Outside a transaction block, PREPARE TRANSACTION would commit the implicit transaction.
         let statements = &["begin", sql.as_str()][usize::from(self.commit.in_block)..];
         match self.server.run_hidden(statements, Ending::Sync, &mut self.responses).await? {
+            Some(error)
+                if !self.column(4).is_empty()
+                    && error_field(&error, b'C') == Some("0A000")
+                    && error_field(&error, b'W').is_none() =>
+            {
+                Err(failed(
+                    "0A000",
+                    error_field(&error, b'M').unwrap_or_default(),
+                    Some(super::shards::HINT),
+                ))
+            }
             Some(error) => Err(explain(&error, scope)),
             None if self.cancel.is_cancelled() => Err(NotPrepared::Failed(encode(&canceled()))),
             None if self.is_prepared() => Ok(()),

@@ -29,6 +29,7 @@ mod relay;
 mod retry;
 mod router_settings;
 mod scope_setters;
+mod shards;
 mod split;
 pub(crate) mod startup_settings;
 mod statement_pooling;
@@ -144,6 +145,7 @@ pub(crate) struct Session {
     /// What is known of it when not all of its requests go where its endpoint leads.
     split: Option<Box<SplitState>>,
     locks: LockRouting,
+    shards: shards::ShardState,
     preamble: PreambleState,
     maintenance: MaintenanceTracker,
     pacing: Pacing,
@@ -231,6 +233,7 @@ impl Session {
             retry: RetryBuffer::default(),
             split,
             locks,
+            shards: shards::ShardState::default(),
             preamble: PreambleState::default(),
             maintenance: MaintenanceTracker::default(),
             pacing: Pacing::default(),
@@ -283,6 +286,7 @@ impl Session {
                     // Of one whose server was lost no answer comes.
                     self.pacing.resume();
                     self.reset_route();
+                    self.leave_home();
                     if self.split.is_some()
                         && let Err(failure) = self.find_route().await
                     {
@@ -568,7 +572,12 @@ impl Session {
             self.scope.responded(status);
         }
         self.prepared.settle();
-        self.locks.responded(status == b'I' && is_last && !self.inbox.is_batch_open());
+        let is_idle = status == b'I' && is_last && !self.inbox.is_batch_open();
+        self.locks.responded(is_idle);
+        if is_idle {
+            self.shards.transaction = Default::default();
+        }
+        self.shards.message = Default::default();
         self.preamble.responded();
         self.repeat_maintenance(server.node(), status);
         self.requests.responded(&self.worker.markers, &mut self.unsent);
@@ -612,6 +621,9 @@ impl Session {
             && let Some(name) = statement::create_database(text)
         {
             self.warn_unreplicated_database(&name);
+        }
+        if seen.has(Flags::CHANNELS) {
+            self.note_channels(text);
         }
         if seen.has(Flags::MAY_SET) {
             self.custom.note_names(text);

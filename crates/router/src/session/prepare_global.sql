@@ -5,4 +5,5 @@ select case when synapsedb.prepare_global($1) then true
     end,
     pg_catalog.current_setting('transaction_isolation'),
     pg_catalog.current_setting('transaction_read_only'),
-    pg_catalog.current_setting('transaction_deferrable')
+    pg_catalog.current_setting('transaction_deferrable'),
+    pg_catalog.current_setting('synapsedb.required_votes', true)

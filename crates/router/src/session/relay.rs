@@ -33,6 +33,8 @@ pub(super) enum StopReason {
     MustCatchUp,
     /// The next request may take an advisory lock, and is not routed to the primary.
     AdvisoryLock(LockAction),
+    /// The next request waits for a move to the owner of this shard, and for its node to catch up with all owners.
+    Placement(Option<synapsedb_core::shard::Shard>),
     /// The next request needs an endpoint bracket that its own connection cannot open.
     NeedsBracket,
     /// The next message ends a write transaction whose commit scope is not `local`.
@@ -58,7 +60,7 @@ impl Session {
             }
             // Neither a COMMIT nor its answer passes while another node may be taking the writes.
             if self.entry.route.get().to == Endpoint::Write
-                && !self.worker.routes.cluster.permit.allows(server.node())
+                && !self.worker.routes.cluster.may_write_at(server.node())
             {
                 self.entry.stalled.update(|since| since.or_else(|| Some(Instant::now())));
                 return Poll::Pending;
@@ -203,13 +205,21 @@ impl Session {
         if terminated {
             return Err(StopReason::ClientLost(EndedBy::Client));
         }
+        self.take_due().map_or(Ok(true), Err)
+    }
+
+    /// What the client's next message waits for.
+    fn take_due(&mut self) -> Option<StopReason> {
+        if let Some(shard) = self.shards.message.due.take() {
+            return Some(StopReason::Placement(shard));
+        }
         if let Some(action) = self.locks.due.take() {
-            return Err(StopReason::AdvisoryLock(action));
+            return Some(StopReason::AdvisoryLock(action));
         }
         if std::mem::take(&mut self.marking.awaits_bracket) {
-            return Err(StopReason::NeedsBracket);
+            return Some(StopReason::NeedsBracket);
         }
-        self.scope.commit.take().map_or(Ok(true), |commit| Err(StopReason::GlobalCommit(commit)))
+        self.scope.commit.take().map(StopReason::GlobalCommit)
     }
 
     /// Whether the client's next message must wait.

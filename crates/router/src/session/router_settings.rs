@@ -170,11 +170,15 @@ impl Session {
         match (setting, value) {
             (OwnSetting::Consistency, "") => {
                 self.reading.consistency = self.worker.config().consistency;
+                self.shards.has_own_consistency = false;
             }
             (OwnSetting::ReportToken, "") => self.token_report.set_enabled(false),
             (OwnSetting::Route, "") => self.set_hint(None)?,
             (setting, value) => match parse_value(setting, value)? {
-                SettingValue::Consistency(consistency) => self.reading.consistency = consistency,
+                SettingValue::Consistency(consistency) => {
+                    self.reading.consistency = consistency;
+                    self.shards.has_own_consistency = consistency != Consistency::Global;
+                }
                 // What was seen is not forgotten.
                 SettingValue::Token(token) => self.reading.must_see(&token),
                 SettingValue::ReportToken(reports) => self.token_report.set_enabled(reports),

@@ -60,6 +60,7 @@ impl Session {
             StopReason::AdvisoryLock(action) => {
                 Box::pin(self.prepare_for_lock(action, checkout)).await
             }
+            StopReason::Placement(shard) => Box::pin(self.place(shard, checkout)).await,
             StopReason::NeedsBracket => match self.open_bracket_for(&mut checkout.server).await {
                 Ok(()) => Ok(Some(checkout)),
                 Err(failure) => {
@@ -183,6 +184,7 @@ impl Session {
         self.entry.stalled.set(None);
         (self.preamble, self.maintenance) = Default::default();
         self.locks.responded(true);
+        (self.shards.transaction, self.shards.message) = Default::default();
         self.entry.current.borrow_mut().take();
         if self.baseline.dedicated.is_none() {
             self.entry.pin.set(None);

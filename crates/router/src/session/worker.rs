@@ -50,6 +50,8 @@ pub(crate) struct Worker {
     /// Where bytes are put together that do not go on as they came.
     pub(super) spliced: RefCell<Vec<u8>>,
     pub(super) lock_functions: PerDatabase<LockFunctions>,
+    /// The digests of statements whose transactions later needed the primary.
+    pub(super) on_primary: RefCell<std::collections::HashSet<u64>>,
     /// What is known of the databases' functions.
     pub(super) catalogs: Catalogs,
     /// Those that change settings.
@@ -79,6 +81,7 @@ impl Worker {
             scratch: RefCell::new(vec![0; READ_BYTES].into()),
             spliced: RefCell::default(),
             lock_functions: PerDatabase::default(),
+            on_primary: RefCell::default(),
             catalogs: Catalogs::default(),
             setters: PerDatabase::default(),
             definitions,

@@ -103,6 +103,7 @@ fn start_with(
         replication: None,
         transactions: None,
         maintenance: None,
+        shards: None,
         tls: Some(files.clone()),
         authorities: tls::authorities(cluster.file.path()).unwrap(),
         read_again: Box::new(move || {

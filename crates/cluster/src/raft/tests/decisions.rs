@@ -83,7 +83,8 @@ async fn a_proposal_outlasts_the_leader_and_is_checked_when_it_is_applied() {
     commit_all(&nodes[0], 1..2).await;
 
     let raft = &nodes[0].raft;
-    let condition = Some(Condition { voters: two_phase::voters(&raft.state()), epoch: None });
+    let condition =
+        Some(Condition { voters: two_phase::voters(&raft.state()), epoch: None, shard_version: 0 });
     raft.propose(register(&cluster, 1)).await.unwrap();
     raft.propose_decision(Proposal { command: commit(2), condition });
     let decision = eventually("it is decided", || log_of(&nodes[0]).decision(&gid(2)).cloned());

@@ -31,7 +31,7 @@ pub(super) fn fetch(cluster: &Cluster, id: &str) -> Result<JobBody> {
 }
 
 /// Shows the job's progress until it has finished.
-pub(super) fn follow(cluster: &Cluster, id: &str) -> Result<JobBody> {
+pub(in crate::cli) fn follow(cluster: &Cluster, id: &str) -> Result<JobBody> {
     let mut progress = Progress::start(&format!(
         "Waiting for job {id}, which continues if this command is interrupted"
     ));
@@ -57,7 +57,7 @@ pub(super) fn follow(cluster: &Cluster, id: &str) -> Result<JobBody> {
     result
 }
 
-pub(super) fn describe(job: &JobBody) -> String {
+pub(in crate::cli) fn describe(job: &JobBody) -> String {
     let mut text = format!("Job {} ({}): {}\n", job.id, job.title, job.state.word());
     let rows = job.steps.iter().map(|step| {
         let node = step.node.map_or("-".to_owned(), |node| node.to_string());

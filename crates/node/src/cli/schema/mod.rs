@@ -4,7 +4,7 @@ mod apply;
 mod cancel;
 mod diff;
 mod files;
-mod job;
+pub(super) mod job;
 mod ls;
 mod plan;
 mod show;
@@ -34,11 +34,11 @@ pub(super) enum Command {
     Diff(diff::Arguments),
 }
 
-/// The options of all migration commands.
+/// The options of the commands for migrations and shards.
 #[derive(clap::Args)]
 pub(super) struct Options {
     #[command(flatten)]
-    data: DataDir,
+    pub(super) data: DataDir,
     /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     output: Output,
@@ -59,7 +59,11 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
 }
 
 impl Options {
-    fn print<T: serde::Serialize>(&self, body: &T, as_text: impl Fn(&T) -> String) -> Result<()> {
+    pub(super) fn print<T: serde::Serialize>(
+        &self,
+        body: &T,
+        as_text: impl Fn(&T) -> String,
+    ) -> Result<()> {
         let is_json = self.json || self.output == Output::Json;
         print_line(if is_json { serde_json::to_string_pretty(body)? } else { as_text(body) });
         Ok(())

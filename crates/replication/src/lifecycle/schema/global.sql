@@ -60,6 +60,7 @@ begin
         return false;
     end if;
     insert into synapsedb.global_commit (gid) values (prepare_global.gid);
+    perform set_config('synapsedb.requested_votes', current_setting('synapsedb.required_votes', true), true);
     -- The votes make the transaction durable on other nodes.
     perform set_config('synchronous_commit', 'local', true);
     return true;

@@ -10,6 +10,9 @@ begin
     end if;
 end
 $pending$;
+drop event trigger if exists synapsedb_shards;
+drop event trigger if exists synapsedb_shards_drop;
+drop function if exists synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate() cascade;
 drop event trigger if exists synapsedb_watch_start;
 drop event trigger if exists synapsedb_watch_end;
 drop event trigger if exists synapsedb_note_captured;

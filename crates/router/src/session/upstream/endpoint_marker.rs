@@ -316,7 +316,7 @@ impl Forwarder<'_, '_> {
         let portal = marking.portals.iter().find(|portal| *portal.name == *name);
         let (traits, copies_in) =
             portal.map_or((Flags::default(), false), |portal| (portal.traits, portal.copies_in));
-        if traits.has(Flags::END) && self.session.may_be_global() {
+        if traits.has(Flags::END) && self.must_probe() {
             // A probe must not send a Sync here.
             self.session.inbox.set_batch_open(true);
             if !self.intercept_commit(traits) {

@@ -19,7 +19,7 @@ use crate::wire::messages::{HEADER_BYTES, put_message, second_text};
 
 const PROBE: &str = include_str!("../scope_probe.sql");
 /// A Query up to this size is buffered and examined even if it exceeds `router.query_bytes_max`.
-const QUERY_BYTES_MAX: usize = 16 << 20;
+pub(super) const QUERY_BYTES_MAX: usize = 16 << 20;
 
 impl Forwarder<'_, '_> {
     /// Whether a Query that exceeds `router.query_bytes_max` is examined nevertheless.
@@ -27,7 +27,7 @@ impl Forwarder<'_, '_> {
         if !self.session.may_be_global() && mentions_commit_scope(self.head(length)) {
             self.session.traits = self.session.traits.with(Flags::SETS_SCOPE);
         }
-        self.session.may_be_global() && length <= QUERY_BYTES_MAX
+        self.session.intercepts() && length <= QUERY_BYTES_MAX
     }
 
     /// Handles a Query, or a FunctionCall as the equivalent query. Returns `None` if the message continues as usual.
@@ -41,7 +41,7 @@ impl Forwarder<'_, '_> {
         if let Some(step) = self.inspect_query(text, seen, length) {
             return Some(step);
         }
-        if !self.session.may_be_global() {
+        if !self.session.intercepts() {
             return None;
         }
         let Some(in_block) = self.is_in_block() else { return Some(self.wait()) };
@@ -64,6 +64,10 @@ impl Forwarder<'_, '_> {
         let text = text.unwrap_or_default();
         match point {
             CommitPoint::None => None,
+            // If its writes need votes, the server rejects the commit.
+            CommitPoint::Elsewhere if !self.session.may_be_global() && !is_hidden => {
+                self.refuse_row_locks(length)
+            }
             CommitPoint::Elsewhere => {
                 let is_open = in_block || is_implicit;
                 // The probe shows the scope of the current transaction only.
@@ -78,7 +82,10 @@ impl Forwarder<'_, '_> {
                 Some(self.wrap_query(&text[..start], seen, resubmission, length))
             }
             CommitPoint::AtEnd | CommitPoint::Routine => {
-                if point == CommitPoint::Routine && !sets_scope {
+                if point == CommitPoint::Routine
+                    && !sets_scope
+                    && !self.session.shards.message.wraps_routine
+                {
                     match self.probe() {
                         None => return Some(self.wait()),
                         Some(Probe::Local) => return None,
@@ -110,7 +117,7 @@ impl Forwarder<'_, '_> {
         if sets_scope {
             self.session.traits = self.session.traits.with(Flags::SETS_SCOPE);
         }
-        if !shape.runs_routine || !self.session.may_be_global() {
+        if !shape.runs_routine || !self.session.intercepts() {
             return true;
         }
         let Some(in_block) = self.is_in_block() else { return false };
@@ -118,7 +125,9 @@ impl Forwarder<'_, '_> {
             return true;
         }
         let Some(probe) = self.probe() else { return false };
-        if probe != Probe::Failed && (sets_scope || probe != Probe::Local) {
+        if probe != Probe::Failed
+            && (sets_scope || probe != Probe::Local || self.session.shards.message.wraps_routine)
+        {
             // Inside a block, the routine cannot commit.
             self.run_once("begin");
             let batch = &mut self.session.marking.batch;
@@ -130,8 +139,21 @@ impl Forwarder<'_, '_> {
 
     /// Handles a statement that may end the transaction, by Query or Execute. Returns false if it must wait.
     pub(super) fn intercept_commit(&mut self, traits: Flags) -> bool {
-        if !ends_with_changes(traits) || !self.session.may_be_global() {
+        if !ends_with_changes(traits) || !self.must_probe() {
             return true;
+        }
+        if self.session.shards.transaction.has_checks()
+            && !self.has_failed()
+            && !self.server.expected.is_skipping()
+        {
+            if !self.is_busy() {
+                let checks = self.session.shards.transaction.take_checks();
+                self.send_probe_between(
+                    &checks.iter().map(String::as_str).collect::<Vec<_>>(),
+                    &[],
+                );
+            }
+            return false;
         }
         match self.probe() {
             None => false,
@@ -146,11 +168,18 @@ impl Forwarder<'_, '_> {
         }
     }
 
+    /// Whether a commit may need votes. In an open batch, the server may not have reported that yet.
+    pub(super) fn must_probe(&self) -> bool {
+        let (shards, batch) = (&self.session.shards, &self.session.marking.batch);
+        self.session.may_be_global()
+            || shards.catalog.is_some() && (batch.executed || shards.transaction.has_checks())
+    }
+
     /// Keeps a Sync from committing. Returns whether it did; `None` if the Sync must wait for earlier responses.
     pub(super) fn intercept_sync(&mut self) -> Option<bool> {
         let marking = &self.session.marking;
         let is_hidden_block = marking.is_hidden_block();
-        if !self.session.may_be_global()
+        if !self.session.intercepts()
             || marking.batch.copies_in
             || self.server.expected.is_copying()
         {
@@ -279,12 +308,29 @@ impl Forwarder<'_, '_> {
             &format!("Send each transaction as a separate query string. {USE_LOCAL_SESSION}"),
         );
         self.session.hides_next_tag = false;
+        Some(self.replace_with_error(&sql, length))
+    }
+
+    /// Refuses a query string that commits before its end if its row locks would have to be claimed first.
+    fn refuse_row_locks(&mut self, length: usize) -> Option<Step> {
+        self.session.shards.transaction.row_locks.first()?;
+        let sql = raise(
+            "0A000",
+            "cannot lock rows in a query string that commits before its end",
+            "The database has distributed tables. The string was not executed.",
+            "Send each transaction as a separate query string.",
+        );
+        Some(self.replace_with_error(&sql, length))
+    }
+
+    /// Replaces a Query or FunctionCall with a statement that raises an error.
+    pub(super) fn replace_with_error(&mut self, sql: &str, length: usize) -> Step {
         self.precede_query(Plan::Nothing, false);
         self.fence();
         put_message(self.splice.output_at(self.at), b'Q', &[sql.as_bytes(), b"\0"]);
         self.session.requests.query();
         self.session.query_sent(self.server);
-        Some(self.drop_message(length))
+        self.drop_message(length)
     }
 
     /// Whether a text may itself select a global scope.

@@ -4,13 +4,12 @@
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::{advisory, statement};
 
-use super::endpoint_marker::Plan;
 use super::{Forwarder, Step};
 use crate::config::Endpoint;
 use crate::session::advisory_locks::{LockAction, Obstacle};
 use crate::session::router_settings::raise;
 use crate::session::{Session, statements};
-use crate::wire::messages::{HEADER_BYTES, header, put_message, second_text, split_text};
+use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
 
 /// A request with one of these traits may call a function, or starts a transaction that may.
 const MAY_CALL: Flags = Flags::CALLS.with(Flags::MAY_HOLD).with(Flags::BEGIN);
@@ -119,12 +118,7 @@ impl<'a> Forwarder<'a, '_> {
             return None;
         }
         let sql = self.lock_refusal();
-        self.precede_query(Plan::Nothing, false);
-        self.fence();
-        put_message(self.splice.output_at(self.at), b'Q', &[sql.as_bytes(), b"\0"]);
-        self.session.requests.query();
-        self.session.query_sent(self.server);
-        Some(self.drop_message(length))
+        Some(self.replace_with_error(&sql, length))
     }
 
     fn route_bind(&mut self, name: &[u8]) {

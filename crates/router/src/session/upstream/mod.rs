@@ -6,6 +6,7 @@ mod inspection;
 mod interception;
 mod lock_requests;
 mod outcome_marker;
+mod placement;
 mod preamble;
 mod prepare;
 
@@ -76,7 +77,10 @@ pub(super) fn take<'a>(
         }
         let Some((tag, length)) = header(&data[up.at..])? else { break };
         match up.message(tag, length)? {
-            Step::Next => up.session.scope.message_done(),
+            Step::Next => {
+                up.session.scope.message_done();
+                up.session.shards.message = Default::default();
+            }
             Step::More => break,
             Step::Terminate => {
                 terminated = true;
@@ -137,8 +141,10 @@ impl<'a> Forwarder<'a, '_> {
     }
 
     fn pass_on(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
-        if let Some(step) =
-            self.route_message(tag, length).or_else(|| self.precede_message(tag, length))
+        if let Some(step) = self
+            .place_message(tag, length)
+            .or_else(|| self.route_message(tag, length))
+            .or_else(|| self.precede_message(tag, length))
         {
             return Ok(step);
         }

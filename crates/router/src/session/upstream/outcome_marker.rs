@@ -62,8 +62,7 @@ impl Forwarder<'_, '_> {
         let is_first = self.session.requests.bind(traits);
         // A portal with a name would outlive the marker's, which has none.
         // If the commit scope may be global, no marker may precede the probe, which waits for the Execute.
-        let commits =
-            traits.has(Flags::COMMITS) && portal.is_empty() && !self.session.may_be_global();
+        let commits = traits.has(Flags::COMMITS) && portal.is_empty() && !self.must_probe();
         let failed = self.server.status == b'E';
         let releases = self.session.traits.has(Flags::MAY_RELEASE);
         let settled = self.server.expected.is_settled();

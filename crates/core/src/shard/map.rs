@@ -1,0 +1,157 @@
+//! The owners of the shards, and how ownership changes.
+//!
+//! A shard belongs to the primary unless it has been transferred. Each owner has a term, and the primary's epoch and
+//! lease cover all of them. A lost owner is therefore handled like a lost primary: a new epoch begins, and the primary
+//! takes over.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Shard, ShardSet, Votes};
+use crate::ids::{Epoch, NodeId};
+use crate::lsn::Lsn;
+use crate::state::ClusterState;
+
+/// The shards that do not belong to the primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardMap {
+    /// Grows with every change of the map or the epoch, once the map has been used.
+    pub version: u64,
+    /// The owners other than the primary. A node stays listed until its term has ended.
+    owners: BTreeMap<NodeId, ShardSet>,
+    /// The move in progress.
+    pub transfer: Option<Transfer>,
+    /// The nodes over which the shards were last spread evenly. Manual moves last until these nodes change.
+    pub balanced_for: BTreeSet<NodeId>,
+}
+
+/// A planned move. Until it has finished, `from` votes for the shards, and no node commits to them by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transfer {
+    /// The shards. If there are none, the transfer only ends the term of a node without shards.
+    pub shards: ShardSet,
+    /// Their owner.
+    pub from: NodeId,
+    /// Their next owner.
+    pub to: NodeId,
+}
+
+/// A change of the map.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// Starts a transfer, and the term of the next owner.
+    Begin(Transfer),
+    /// The next owner has applied the previous owner's stream up to this position, which follows its last write.
+    Finish(Lsn),
+    /// Ends the transfer without effect.
+    Cancel,
+    /// Returns the shards of a failed owner to the primary, in a new epoch.
+    Evict(NodeId),
+    /// Sets [`ShardMap::balanced_for`].
+    Balanced(BTreeSet<NodeId>),
+}
+
+impl ShardMap {
+    /// Whether no shard has ever been moved.
+    pub fn is_unused(&self) -> bool {
+        self.version == 0
+    }
+
+    /// The owners other than the primary.
+    pub fn owners(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.owners.keys().copied()
+    }
+
+    /// Whether the node is one of [`Self::owners`].
+    pub fn is_owner(&self, node: NodeId) -> bool {
+        self.owners.contains_key(&node)
+    }
+
+    /// An epoch begins, in which the shards of `node` belong to the primary.
+    pub(crate) fn begin_epoch(&mut self, node: Option<NodeId>) {
+        self.owners.retain(|owner, _| Some(*owner) != node);
+        (self.transfer, self.balanced_for) = (None, BTreeSet::new());
+        self.version += u64::from(!self.is_unused());
+    }
+}
+
+impl ClusterState {
+    /// The node that owns a shard.
+    pub fn owner_of(&self, shard: Shard) -> Option<NodeId> {
+        let mut owners = self.shards.owners.iter();
+        owners.find(|(_, shards)| shards.contains(shard)).map(|(node, _)| *node).or(self.primary)
+    }
+
+    /// The shards of a node, including those that it is giving away.
+    pub fn shards_of(&self, node: NodeId) -> ShardSet {
+        match self.primary == Some(node) {
+            true => self.shards.owners.values().copied().fold(ShardSet::ALL, ShardSet::without),
+            false => self.shards.owners.get(&node).copied().unwrap_or_default(),
+        }
+    }
+
+    /// Whether the write endpoint may run transactions on a node.
+    pub fn is_writer(&self, node: NodeId) -> bool {
+        self.primary == Some(node) || self.shards.is_owner(node)
+    }
+
+    /// The nodes that cast these votes.
+    pub fn voters_for(&self, votes: Votes) -> BTreeSet<NodeId> {
+        let owners = votes.shards.iter().filter_map(|shard| self.owner_of(shard));
+        owners.chain(self.primary.filter(|_| votes.primary)).collect()
+    }
+
+    /// Applies a change. Returns `None`, and changes nothing, if it does not fit the state.
+    pub(crate) fn change_shards(&mut self, change: &Change) -> Option<()> {
+        match change {
+            Change::Begin(transfer) => self.begin_transfer(*transfer)?,
+            Change::Finish(end) => {
+                let Transfer { shards, from, to } = self.shards.transfer.take()?;
+                self.shards.owners.entry(to).and_modify(|owned| owned.0 |= shards.0);
+                self.shards.owners.entry(from).and_modify(|owned| *owned = owned.without(shards));
+                if self.shards.owners.get(&from).is_some_and(|owned| owned.is_empty()) {
+                    self.shards.owners.remove(&from);
+                    self.terms.end(from, *end);
+                }
+            }
+            Change::Cancel => _ = self.shards.transfer.take()?,
+            Change::Evict(node) => return self.evict(*node).then_some(()),
+            Change::Balanced(nodes) => {
+                // The owners are unchanged, so running transactions stay valid.
+                self.shards.balanced_for.clone_from(nodes);
+                return Some(());
+            }
+        }
+        self.shards.version += 1;
+        Some(())
+    }
+
+    /// Returns the shards of an owner to the primary. Returns whether the node was an owner.
+    pub(crate) fn evict(&mut self, node: NodeId) -> bool {
+        let is_owner = self.shards.is_owner(node);
+        if is_owner {
+            self.epoch = Epoch(self.epoch.0 + 1);
+            self.shards.begin_epoch(Some(node));
+        }
+        is_owner
+    }
+
+    fn begin_transfer(&mut self, transfer: Transfer) -> Option<()> {
+        let Transfer { shards, from, to } = transfer;
+        let incarnation = self.active(to).filter(|_| !self.is_fenced(to))?.incarnation;
+        self.terms.open_of(from).filter(|term| term.epoch == self.epoch)?;
+        if self.shards.transfer.is_some()
+            || from == to
+            || !shards.without(self.shards_of(from)).is_empty()
+        {
+            return None;
+        }
+        if !self.is_writer(to) {
+            self.shards.owners.insert(to, ShardSet::default());
+            self.terms.start((to, incarnation), self.epoch);
+        }
+        self.shards.transfer = Some(transfer);
+        Some(())
+    }
+}

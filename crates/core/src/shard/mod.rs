@@ -1,0 +1,10 @@
+//! Sharding: the shard of a key, the owners of the shards, and the choice of keys.
+
+pub mod balance;
+pub mod key;
+mod map;
+mod set;
+pub mod suggest;
+
+pub use map::{Change, ShardMap, Transfer};
+pub use set::{COUNT, Shard, ShardSet, Votes};

@@ -1,0 +1,75 @@
+//! Commit decisions and terms while shards change their owners.
+
+use std::collections::BTreeSet;
+
+use synapsedb_core::ids::{Epoch, Incarnation};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::shard::{Change, balance};
+use synapsedb_core::state::{Addresses, ClusterState, Command, Outcome};
+use synapsedb_core::term::Placement;
+use synapsedb_core::two_phase::{Condition, voters};
+
+use crate::model::node_id;
+
+fn change(state: &mut ClusterState, change: Change) {
+    assert_eq!(
+        state.apply(&Command::Shards { expected: state.shards.version, change }),
+        Outcome::Applied
+    );
+}
+
+/// Returns how many shards have moved.
+fn spread(state: &mut ClusterState, nodes: usize) -> usize {
+    let (nodes, mut moved) = ((0..nodes).map(node_id).collect::<BTreeSet<_>>(), 0);
+    while let Some(transfer) = balance::next_transfer(state, &nodes) {
+        change(state, Change::Begin(transfer));
+        change(state, Change::Finish(Lsn(5)));
+        moved += transfer.shards.len();
+    }
+    moved
+}
+
+fn three_owners() -> ClusterState {
+    let mut state = ClusterState::default();
+    for node in (0..3).map(node_id) {
+        state.apply(&Command::RegisterMember {
+            node,
+            uuid: String::new(),
+            incarnation: Incarnation(1),
+            addresses: Addresses::default(),
+            system_identifier: String::new(),
+            postgres_version: 0,
+        });
+    }
+    state.apply(&Command::SetPrimary { node: node_id(0), expected: Epoch(0) });
+    state.apply(&Command::BeginTerm { node: node_id(0), epoch: Epoch(1), ends: [].into() });
+    assert_eq!(spread(&mut state, 3), 42);
+    state
+}
+
+#[test]
+fn vote_of_a_former_owner_does_not_count() {
+    let state = three_owners();
+    let condition =
+        Condition { voters: voters(&state), epoch: None, shard_version: state.shards.version };
+    let (mut failed, mut drained) = (state.clone(), state.clone());
+    change(&mut failed, Change::Evict(node_id(2)));
+    assert_eq!(spread(&mut drained, 2), 21);
+    assert_eq!(
+        [state, failed, drained].map(|state| condition.holds(node_id(0), &state)),
+        [true, false, false]
+    );
+}
+
+#[test]
+fn takeover_ends_only_the_term_of_the_lost_owner() {
+    let mut state = three_owners();
+    let terms = [1, 2].map(|node| state.terms.open_of(node_id(node)).unwrap().id);
+    change(&mut state, Change::Evict(node_id(2)));
+    let ends = [1, 2].map(|node| (node_id(node), Lsn(10))).into();
+    state.apply(&Command::BeginTerm { node: node_id(0), epoch: state.epoch, ends });
+    let place = |lsn| terms.map(|term| state.terms.place(term, Lsn(lsn), Lsn::ZERO));
+    assert_eq!(place(10), [Placement::Within; 2]);
+    assert_eq!(place(11), [Placement::Undecided, Placement::Beyond]);
+    assert_eq!(state.shards_of(node_id(0)).len(), 43);
+}

@@ -1,0 +1,283 @@
+-- Derives the triggers that call shard_votes.sql from the schema. A database without distributed tables has none.
+
+-- The distributed tables and their partitions. Each node maintains its own copy.
+create table if not exists synapsedb.distribution (relation regclass primary key, key smallint not null);
+
+-- `integer`, `text` or `uuid` if the type, or its base type, can be that of a key.
+create or replace function synapsedb.key_type(type oid) returns text language plpgsql stable strict
+set search_path = pg_catalog, pg_temp as $type$
+begin
+    if type >= 16384 then
+        return synapsedb.key_type((select typbasetype from pg_type where oid = type));
+    end if;
+    return case when type in (20, 21, 23) then 'integer' when type in (25, 1043) then 'text' when type = 2950 then 'uuid' end;
+end
+$type$;
+
+-- Why a table cannot be distributed by a column; null if it can.
+create or replace function synapsedb.key_obstacle(relation oid, key smallint) returns text language sql stable
+set search_path = pg_catalog, pg_temp as $obstacle$
+    select case
+        when c.relkind not in ('r', 'p') then 'it is not an ordinary or partitioned table'
+        when c.relpersistence <> 'p' then 'the rows of temporary and unlogged tables are not replicated'
+        when c.oid < 16384 or c.relnamespace = 'synapsedb'::regnamespace then 'it is a system table'
+        when c.relkind = 'r' and not c.relispartition and exists (select from pg_inherits where c.oid in (inhrelid, inhparent))
+            then 'it uses inheritance'
+        when a.attnum is null then 'the key column does not exist'
+        when a.attgenerated <> '' then 'the key is a generated column'
+        when synapsedb.key_type(a.atttypid) is null
+            then format('the key has type %s, not smallint, integer, bigint, text, varchar or uuid', a.atttypid::regtype)
+        when exists (select from pg_collation where oid = a.attcollation and not collisdeterministic)
+            then 'the key has a nondeterministic collation'
+        end
+    from pg_class c left join pg_attribute a on (a.attrelid, a.attnum) = (c.oid, key) and key > 0 and not a.attisdropped
+    where c.oid = relation
+$obstacle$;
+
+-- The constraints of a table that reach beyond one shard. `proposed` maps table OIDs to the column numbers of further keys.
+-- `kind` is `unique`, `serial`, or for a foreign key to the table, `distributed child` or `undistributed child`.
+create or replace function synapsedb.cross_shard_constraints(relation oid, proposed jsonb)
+returns table (kind text, name name, columns smallint[], sequence oid) language plpgsql stable
+set search_path = pg_catalog, pg_temp as $constraints$
+#variable_conflict use_variable
+declare
+    key constant smallint := coalesce((proposed ->> relation::text)::smallint,
+        (select d.key from synapsedb.distribution d where d.relation = relation));
+begin
+    return query
+    select case when s.seqrelid is null then 'unique' else 'serial' end, c.relname,
+        case when i.indexprs is null and i.indpred is null then array(select unnest((i.indkey::smallint[])[0:i.indnkeyatts - 1]))
+            else array(select a.attnum from pg_attribute a where a.attrelid = relation and a.attnum > 0 and (a.attnum = any (i.indkey)
+                or concat(i.indexprs, i.indpred) ~ format(':varattno (0|%s) ', a.attnum))) end,
+        s.seqrelid
+    from pg_index i join pg_class c on c.oid = i.indexrelid
+    left join pg_constraint x on x.conindid = i.indexrelid and x.conrelid = relation and x.conexclop is not null
+    left join lateral (
+        select s.seqrelid from pg_attribute a
+        join pg_sequence s on s.seqrelid in (
+            select d.objid from pg_depend d where d.deptype = 'i'
+                and (d.classid, d.refclassid, d.refobjid, d.refobjsubid) = (1259, 1259, relation, a.attnum)
+            union all
+            select d.refobjid from pg_attrdef f join pg_depend d on (d.classid, d.objid) = ('pg_attrdef'::regclass, f.oid)
+            where (f.adrelid, f.adnum) = (relation, a.attnum))
+        where (a.attrelid, a.attnum) = (relation, i.indkey[0]) and synapsedb.key_type(a.atttypid) = 'integer'
+            and i.indnkeyatts = 1 and i.indpred is null and not i.indisexclusion and not i.indnullsnotdistinct
+            and synapsedb.block_length(s, (select sequence_stride from synapsedb.node)) is not null
+        limit 1) s on true
+    where i.indrelid = relation and key is not null and (i.indisunique or i.indisexclusion) and not exists (
+        select from generate_series(0, i.indnkeyatts - 1) n
+        where i.indkey[n] = key and not exists (select from pg_collation where oid = i.indcollation[n] and not collisdeterministic)
+            and case when x.oid is null then i.indclass[n] < 16384
+                else exists (select from pg_operator o where o.oid = x.conexclop[n + 1] and o.oprname = '=' and o.oid < 16384) end);
+    return query
+    select case when child.key is null then 'undistributed child' else 'distributed child' end, k.conname, k.confkey, null::oid
+    from pg_constraint k, lateral (select coalesce((proposed ->> k.conrelid::text)::smallint,
+        (select d.key from synapsedb.distribution d where d.relation = k.conrelid)) as key) child
+    where k.oid in (select tgconstraint from pg_trigger where tgrelid = relation) and k.contype = 'f' and k.confrelid = relation
+        and coalesce(key, child.key) is not null and (k.conkey[array_position(k.confkey, key)] = child.key) is not true;
+end
+$constraints$;
+
+-- The statements of a table's row trigger; null if it needs none. They use no operator that a user can define.
+create or replace function synapsedb.shard_trigger_code(relation oid) returns text language plpgsql stable
+set search_path = pg_catalog, pg_temp as $code$
+#variable_conflict use_variable
+declare
+    every_writer constant text := 'synapsedb.require_all_owners(tg_relid), synapsedb.require_primary(tg_relid)';
+begin
+    return (select string_agg(code, E'\n') from (
+        select format('if tg_op <> %L then shard := synapsedb.shard_of(%s.%I); if not synapsedb.owns_shard(shard) then '
+            'perform synapsedb.require_votes(tg_relid, synapsedb.vote(shard)); end if; end if; -- type %s',
+            v.without, v.version, a.attname, a.atttypid)
+        from synapsedb.distribution d join pg_attribute a on (a.attrelid, a.attnum) = (d.relation, d.key),
+            (values ('INSERT', 'old'), ('DELETE', 'new')) v (without, version)
+        where d.relation = relation
+        union all
+        select format('if tg_op = %L or tg_op = ''UPDATE'' and record_image_ne(row(%s), row(%s)) then %s; end if; -- types %s',
+            case when c.kind in ('unique', 'serial') then 'INSERT' else 'DELETE' end, a.before, a.after,
+            case c.kind
+                when 'unique' then 'perform synapsedb.require_votes(tg_relid, synapsedb.vote(65))'
+                when 'serial' then format('if not synapsedb.is_drawn(%s, %s) then perform %s; end if', c.sequence, a.after, every_writer)
+                when 'distributed child' then 'perform synapsedb.require_all_owners(null)'
+                else 'perform synapsedb.require_primary(null)' end, a.types)
+        from synapsedb.cross_shard_constraints(relation, null) c, lateral (
+            select string_agg(format('old.%I', attname), ', ') as before, string_agg(format('new.%I', attname), ', ') as after,
+                array_agg(atttypid) as types
+            from pg_attribute where attrelid = relation and attnum = any (c.columns) and not attisdropped) a) parts (code));
+end
+$code$;
+
+create or replace function synapsedb.note_undistributed_write() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $note$
+begin
+    if pg_sequence_last_value('synapsedb.primary_gate'::regclass) is distinct from 1 then
+        perform synapsedb.require_primary(tg_relid);
+    end if;
+    return null;
+end
+$note$;
+
+create or replace function synapsedb.note_distributed_truncate() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $note$
+begin
+    perform synapsedb.require_all_owners(tg_relid);
+    return null;
+end
+$note$;
+
+-- Creates or replaces an internal trigger, or removes it if `function` is null. CREATE TRIGGER would block the writers of every
+-- table of the database at once. Dumps omit internal triggers.
+create or replace function synapsedb.put_shard_trigger(relation regclass, name name, function regproc, type integer) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $put$
+declare
+    existing record;
+begin
+    select oid, tgfoid, tgenabled into existing from pg_trigger where (tgrelid, tgname) = (relation, name);
+    if existing.tgfoid is not distinct from function::oid and coalesce(existing.tgenabled, 'O') = 'O' then
+        return;
+    end if;
+    execute format('lock table only %s in share update exclusive mode', relation);
+    delete from pg_depend where (classid, objid) = ('pg_trigger'::regclass, existing.oid);
+    delete from pg_trigger where oid = existing.oid;
+    with created as (
+        insert into pg_trigger (oid, tgrelid, tgparentid, tgname, tgfoid, tgtype, tgenabled, tgisinternal, tgconstrrelid,
+            tgconstrindid, tgconstraint, tgdeferrable, tginitdeferred, tgnargs, tgattr, tgargs)
+        select pg_nextoid('pg_trigger', 'oid', 'pg_trigger_oid_index'), relation, 0, name, function, type, 'O', true, 0,
+            0, 0, false, false, 0, '', ''
+        where function is not null returning oid)
+    insert into pg_depend
+    select 'pg_trigger'::regclass, oid, 0, class, object, 0, kind from created,
+        (values ('pg_class'::regclass, relation::oid, 'a'::"char"), ('pg_proc', function::oid, 'n')) d (class, object, kind);
+    -- This also invalidates the cached triggers.
+    update pg_class set relhastriggers = true where oid = relation;
+end
+$put$;
+
+-- The trigger function with these statements. Equal tables share one.
+create or replace function synapsedb.shard_trigger_function(code text) returns regproc language plpgsql strict
+set search_path = pg_catalog, pg_temp as $function$
+declare
+    name constant text := 'pg_synapsedb.shard_' || md5(code);
+begin
+    if to_regproc(name) is null then
+        perform synapsedb.run_locally(format('create function %s() returns trigger language plpgsql security definer '
+            'set search_path = pg_catalog, pg_temp as %L', name, concat('declare shard integer; begin ', code, chr(10), 'return null; end')));
+    end if;
+    return name;
+end
+$function$;
+
+-- Runs DDL without replicating it.
+create or replace function synapsedb.run_locally(statement text) returns void language plpgsql
+set search_path = pg_catalog, pg_temp set session_replication_role = replica as $run$
+begin
+    execute statement;
+end
+$run$;
+
+-- The tables, their partitions, and the tables that foreign keys connect with them.
+create or replace function synapsedb.with_neighbors(tables oid[]) returns oid[] language sql stable
+set search_path = pg_catalog, pg_temp as $neighbors$
+    with family (oid) as (select unnest(tables) union select relid from unnest(tables) t, pg_partition_tree(t))
+    select array(select oid from family union select tgconstrrelid from family f join pg_trigger on tgrelid = f.oid and tgconstrrelid <> 0)
+$neighbors$;
+
+-- Updates the triggers of these tables, or of all. Raises an error if a table can no longer be distributed.
+create or replace function synapsedb.refresh_shard_triggers(tables oid[]) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $refresh$
+declare
+    t record;
+    is_sharded boolean;
+begin
+    delete from synapsedb.distribution where not exists (select from pg_class where oid = relation);
+    is_sharded := exists (select from synapsedb.distribution);
+    if is_sharded <> exists (select from pg_event_trigger where evtname = 'synapsedb_shards' and evtenabled = 'A') then
+        execute format('alter event trigger synapsedb_shards %1$s; alter event trigger synapsedb_shards_drop %1$s',
+            case when is_sharded then 'enable always' else 'disable' end);
+        tables := null;
+    elsif not is_sharded then
+        return;
+    end if;
+    for t in
+        select c.oid::regclass as relation, c.relkind, c.relpersistence, d.key as old_key,
+            case when not c.relispartition then d.key else (
+                select a.attnum from synapsedb.distribution root
+                join pg_attribute k on (k.attrelid, k.attnum) = (root.relation, root.key)
+                join pg_attribute a on (a.attrelid, a.attname) = (c.oid, k.attname)
+                where root.relation = pg_partition_root(c.oid)) end as key
+        from unnest(coalesce(tables, array(select oid from pg_class where oid >= 16384))) o join pg_class c on c.oid = o
+        left join synapsedb.distribution d on d.relation = c.oid
+        where c.relkind in ('r', 'p', 'f') and c.relpersistence <> 't' and c.relnamespace <> 'synapsedb'::regnamespace
+        order by c.oid
+    loop
+        if t.key is not null and synapsedb.key_obstacle(t.relation, t.key) is not null then
+            raise exception 'table % cannot be distributed: %', t.relation, synapsedb.key_obstacle(t.relation, t.key)
+                using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
+                hint = 'To make such a change to a distributed table, call synapsedb.undistribute() first.';
+        elsif t.key is distinct from t.old_key then
+            delete from synapsedb.distribution where relation = t.relation;
+            insert into synapsedb.distribution select t.relation, t.key where t.key is not null;
+        end if;
+    end loop;
+    for t in
+        select c.oid, c.relkind, d.key, is_sharded and c.relpersistence = 'p' as is_checked
+        from unnest(coalesce(tables, array(select oid from pg_class where oid >= 16384))) o join pg_class c on c.oid = o
+        left join synapsedb.distribution d on d.relation = c.oid
+        where c.relkind in ('r', 'p') and c.relpersistence <> 't' and c.relnamespace <> 'synapsedb'::regnamespace
+        order by c.oid
+    loop
+        -- The types are AFTER INSERT OR UPDATE OR DELETE FOR EACH ROW, BEFORE each of the four commands, and BEFORE TRUNCATE.
+        perform synapsedb.put_shard_trigger(t.oid, 'synapsedb_shard_row', case when t.is_checked and t.relkind = 'r'
+            then synapsedb.shard_trigger_function(synapsedb.shard_trigger_code(t.oid)) end, 29);
+        perform synapsedb.put_shard_trigger(t.oid, 'synapsedb_shard_statement',
+            case when t.key is not null then 'synapsedb.note_distributed_truncate'::regproc
+                when t.is_checked then 'synapsedb.note_undistributed_write'::regproc end,
+            case when t.key is null then 62 else 34 end);
+    end loop;
+end
+$refresh$;
+
+create or replace function synapsedb.refresh_shards_after_ddl() returns event_trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $after$
+declare
+    tables oid[];
+begin
+    if tg_event = 'sql_drop' then
+        if exists (select from pg_event_trigger_dropped_objects()
+            where not is_temporary and classid in ('pg_class'::regclass, 'pg_constraint'::regclass))
+        then
+            tables := array(select tgrelid from pg_trigger where tgname = 'synapsedb_shard_row' union select relation from synapsedb.distribution);
+        end if;
+    elsif tg_tag = 'ALTER SEQUENCE' then
+        tables := array(select relation from synapsedb.distribution);
+    else
+        tables := synapsedb.with_neighbors(array(
+            select coalesce(i.indrelid, o.objid) from pg_event_trigger_ddl_commands() o left join pg_index i on i.indexrelid = o.objid
+            where o.classid = 'pg_class'::regclass and o.schema_name not in ('pg_temp', 'synapsedb')));
+        tables := array(select unnest(tables) union select inhparent from pg_inherits where inhrelid = any (tables));
+    end if;
+    if cardinality(tables) > 0 then
+        perform synapsedb.refresh_shard_triggers(tables);
+    end if;
+end
+$after$;
+
+revoke all on function synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate(), synapsedb.run_locally(text),
+    synapsedb.put_shard_trigger(regclass, name, regproc, integer), synapsedb.shard_trigger_function(text),
+    synapsedb.refresh_shard_triggers(oid[]) from public;
+
+do $triggers$
+begin
+    if not exists (select from pg_catalog.pg_event_trigger where evtname = 'synapsedb_shards') then
+        create event trigger synapsedb_shards on ddl_command_end
+            when tag in ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE INDEX',
+                'ALTER TABLE', 'ALTER SEQUENCE')
+            execute function synapsedb.refresh_shards_after_ddl();
+        create event trigger synapsedb_shards_drop on sql_drop execute function synapsedb.refresh_shards_after_ddl();
+        alter event trigger synapsedb_shards disable;
+        alter event trigger synapsedb_shards_drop disable;
+    end if;
+    -- pg_upgrade does not keep internal triggers.
+    perform synapsedb.refresh_shard_triggers(null) where exists (select from synapsedb.distribution);
+end
+$triggers$;

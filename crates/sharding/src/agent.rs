@@ -1,0 +1,129 @@
+//! The state that the loops and services of one node share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use synapsedb_cluster::gossip::{Facts, MemberState};
+use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::postgres;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::shard::Change;
+use synapsedb_core::state::{ClusterState, Command, Outcome};
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client::{self, Client};
+use synapsedb_replication as replication;
+use tokio::sync::{Mutex, watch};
+
+/// The timeout of one call to a peer, and the interval of the loops.
+pub(crate) const ATTEMPT: Duration = Duration::from_secs(1);
+
+pub(crate) struct Agent {
+    pub(crate) node: NodeId,
+    pub(crate) cluster: ClusterHandles,
+    pub(crate) server: synapsedb_pg::Config,
+    pub(crate) replication: replication::Handle,
+    /// Whether the local database has distributed tables, or another node than the primary owns shards.
+    pub(crate) is_sharded: AtomicBool,
+    /// The version of the shard map that the local server follows.
+    pub(crate) gate_version: watch::Sender<u64>,
+    /// The local catalog, and the DDL that it includes.
+    pub(crate) catalog: Mutex<Option<(VersionVector, Arc<CatalogText>)>>,
+    /// When the other owners were last asked for their positions, and the result.
+    pub(crate) positions: Mutex<Option<(Instant, VersionVector)>>,
+    /// The router's catalog, with its digest: the local one, or that which another node has returned since.
+    pub(crate) analyzed: parking_lot::Mutex<(u64, Arc<synapsedb_cluster::shard_service::Catalog>)>,
+    pub(crate) metrics: Metrics,
+}
+
+/// The result of `catalog.sql`.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+pub(crate) struct CatalogText {
+    pub(crate) digest: u64,
+    /// Absent if no table is distributed.
+    pub(crate) json: Option<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct Metrics {
+    pub(crate) owned: Gauge,
+    pub(crate) rows: Gauge,
+    pub(crate) write_rate: Gauge<f64, AtomicU64>,
+    pub(crate) moved: Counter,
+}
+
+impl Agent {
+    pub(crate) fn new(
+        cluster: &ClusterHandles,
+        postgres: &postgres::Handle,
+        replication: &replication::Handle,
+        registry: &mut Registry,
+    ) -> Self {
+        let (metrics, registry) =
+            (Metrics::default(), registry.sub_registry_with_prefix("synapsedb_shards"));
+        registry.register("owned", "Shards that this node owns", metrics.owned.clone());
+        registry.register(
+            "rows",
+            "Estimated rows in the shards that this node owns",
+            metrics.rows.clone(),
+        );
+        registry.register(
+            "writes_per_second",
+            "Recent rate of this node's commits",
+            metrics.write_rate.clone(),
+        );
+        registry.register(
+            "moved",
+            "Shards that this node has moved as the primary",
+            metrics.moved.clone(),
+        );
+        Self {
+            node: cluster.identity.node,
+            cluster: cluster.clone(),
+            server: postgres.local(),
+            replication: replication.clone(),
+            is_sharded: AtomicBool::new(false),
+            gate_version: watch::Sender::new(0),
+            catalog: Mutex::default(),
+            positions: Mutex::default(),
+            analyzed: Default::default(),
+            metrics,
+        }
+    }
+
+    pub(crate) fn state(&self) -> Arc<ClusterState> {
+        self.cluster.raft.state()
+    }
+
+    pub(crate) fn is_sharded(&self) -> bool {
+        self.is_sharded.load(Ordering::Acquire)
+    }
+
+    /// Whether gossip reports that a node's agent is alive and that its server accepts writes.
+    pub(crate) fn is_running(&self, node: NodeId) -> bool {
+        self.cluster.gossip.view().members.get(&node).is_some_and(|member| {
+            member.state == MemberState::Alive
+                && member.facts.as_ref().is_some_and(Facts::takes_writes)
+        })
+    }
+
+    /// Opens a session for statements that can take long.
+    pub(crate) async fn connect(&self, purpose: &str) -> Result<Client> {
+        Ok(client::connect(&self.server.named(format!("synapsedb {purpose}"))).await?)
+    }
+
+    /// Changes the shard map, unless it has changed since `state`.
+    pub(crate) async fn propose(&self, state: &ClusterState, change: Change) -> Result<()> {
+        let outcome = self
+            .cluster
+            .raft
+            .propose(Command::Shards { expected: state.shards.version, change })
+            .await?;
+        ensure!(outcome == Outcome::Applied, "a failover or another move is in progress");
+        Ok(())
+    }
+}

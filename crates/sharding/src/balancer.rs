@@ -1,0 +1,189 @@
+//! On the primary, moves shards on request, and spreads them whenever the set of suitable nodes changes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
+use synapsedb_cluster::runtime::tick;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::shard::{Change, ShardSet, Transfer, balance};
+use synapsedb_core::state::ClusterState;
+use synapsedb_ha::switchover;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::agent::{ATTEMPT, Agent};
+use crate::{catalog, report};
+
+/// Takes a [`Request`], and returns a [`Summary`].
+const MOVE: &str = "shards.move";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+/// The longest pause after failed attempts, each of which has paused the clients.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// What the balancer is to do.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum Request {
+    Move(ShardSet, NodeId),
+    Rebalance,
+    /// Rebalance if the suitable nodes have changed.
+    Maintain,
+}
+
+/// What it has done.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Summary {
+    pub(crate) moved: usize,
+    pub(crate) longest_pause: Duration,
+}
+
+pub(crate) struct Balancer {
+    pub(crate) agent: Arc<Agent>,
+    pause: switchover::Handle,
+    /// Since when all routers know that tables are distributed. It is locked during a request.
+    known_since: Mutex<Option<Instant>>,
+}
+
+impl Balancer {
+    pub(crate) fn serve(agent: Arc<Agent>, pause: switchover::Handle) -> Arc<Self> {
+        let balancer = Arc::new(Self { agent, pause, known_since: Mutex::default() });
+        balancer.agent.cluster.peers.serve_json(MOVE, &balancer, async |balancer, _, request| {
+            balancer.execute(request).await.map_err(|error| format!("{error:#}"))
+        });
+        balancer
+    }
+
+    /// Has the primary execute a request.
+    pub(crate) async fn submit(&self, request: Request) -> Result<Summary> {
+        match self.agent.state().primary.context("the cluster has no primary")? {
+            primary if primary == self.agent.node => self.execute(request).await,
+            primary => {
+                self.agent.cluster.peers.call_json(primary, MOVE, &request, REQUEST_TIMEOUT).await
+            }
+        }
+    }
+
+    /// Never returns.
+    pub(crate) async fn run(&self) {
+        let mut pause = ATTEMPT;
+        loop {
+            tick::rest(pause).await;
+            let state = self.agent.state();
+            let is_due = state.primary == Some(self.agent.node)
+                && self.agent.is_sharded()
+                && self.agent.replication.is_taken_over(state.epoch);
+            if is_due && let Err(error) = self.execute(Request::Maintain).await {
+                tracing::info!("could not rebalance the shards yet: {error:#}");
+                pause = BACKOFF_MAX.min(2 * pause);
+            } else {
+                pause = ATTEMPT;
+            }
+        }
+    }
+
+    async fn execute(&self, request: Request) -> Result<Summary> {
+        let (agent, mut summary, mut known_since) =
+            (&self.agent, Summary::default(), self.known_since.lock().await);
+        loop {
+            let state = agent.state();
+            ensure!(state.primary == Some(agent.node), "the primary has changed");
+            let nodes = self.suitable_nodes(&state, &mut known_since).await?;
+            let has_unsuitable = state.shards.owners().any(|node| !nodes.contains(&node));
+            let transfer = match request {
+                Request::Move(shards, to) => {
+                    ensure!(
+                        nodes.contains(&to),
+                        "node {to} cannot own shards now: it must be in service and have caught up, in a cluster of at \
+                    least three nodes with a distributed table"
+                    );
+                    let part =
+                        |from| Transfer { shards: shards.within(state.shards_of(from)), from, to };
+                    state
+                        .active_nodes()
+                        .map(part)
+                        .find(|part| part.from != to && !part.shards.is_empty())
+                }
+                Request::Maintain if nodes == state.shards.balanced_for && !has_unsuitable => None,
+                Request::Maintain | Request::Rebalance => balance::next_transfer(&state, &nodes),
+            };
+            let Some(transfer) = transfer else {
+                if nodes != state.shards.balanced_for && !state.shards.is_unused() {
+                    agent.propose(&state, Change::Balanced(nodes)).await?;
+                }
+                return Ok(summary);
+            };
+            let (result, pause) = self.pause.while_paused(self.transfer(&state, transfer)).await;
+            result.with_context(|| format!("stopped after moving {} shards", summary.moved))?;
+            let Transfer { shards, from, to } = transfer;
+            tracing::info!(shards = shards.len(), %from, %to, pause_ms = pause.as_millis(), "moved shards");
+            agent.metrics.moved.inc_by(shards.len() as u64);
+            summary = Summary {
+                moved: summary.moved + shards.len(),
+                longest_pause: pause.max(summary.longest_pause),
+            };
+        }
+    }
+
+    /// The nodes that should own shards.
+    async fn suitable_nodes(
+        &self,
+        state: &ClusterState,
+        known_since: &mut Option<Instant>,
+    ) -> Result<BTreeSet<NodeId>> {
+        let (agent, mut nodes) = (&self.agent, BTreeSet::from([self.agent.node]));
+        if catalog::load(agent).await?.json.is_none()
+            || !state.terms.has_open()
+            || agent.replication.needs_all_shards()
+        {
+            *known_since = None;
+            return Ok(nodes);
+        }
+        let reports = report::of_members(agent).await;
+        if state.shards.owners().next().is_none() {
+            // A router does not track the row locks of a transaction that began before it knew of distributed tables.
+            if reports.iter().any(|(node, report)| !report.is_sharded && agent.is_running(*node)) {
+                return Ok(nodes);
+            }
+            let (client, age) = (
+                agent.replication.shared_sql().await?,
+                known_since.get_or_insert_with(Instant::now).elapsed().as_secs_f64(),
+            );
+            if !client
+                .query_again(include_str!("sql/earlier_writers.sql"), &[&age])
+                .await?
+                .is_empty()
+            {
+                return Ok(nodes);
+            }
+        }
+        // Failover decides whether an owner has failed.
+        let can_own = |node: &NodeId| {
+            state.shards.is_owner(*node)
+                || agent.is_running(*node) && reports.get(node).is_some_and(|report| report.can_own)
+        };
+        nodes.extend(
+            state
+                .active_nodes()
+                .filter(|node| !state.maintenance.contains_key(node))
+                .filter(can_own),
+        );
+        Ok(nodes)
+    }
+
+    async fn transfer(&self, state: &ClusterState, transfer: Transfer) -> Result<()> {
+        self.agent.propose(state, Change::Begin(transfer)).await?;
+        let mut states = self.agent.cluster.raft.watch();
+        let ended = states.wait_for(|new| new.shards.version > state.shards.version + 1);
+        let state =
+            timeout(5 * ATTEMPT, ended).await.context("the owner does not respond")??.clone();
+        ensure!(
+            transfer.shards.without(state.shards_of(transfer.to)).is_empty(),
+            "a transaction that has written to the shards on node {} is still open, or node {} is lagging",
+            transfer.from,
+            transfer.to
+        );
+        Ok(())
+    }
+}

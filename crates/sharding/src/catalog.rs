@@ -1,0 +1,70 @@
+//! Reads from the local server what the routers must know about the schema.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use anyhow::Result;
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_cluster::shard_service::{Catalog, Key};
+use synapsedb_pg::sql::effects::Objects;
+use tokio::time::{sleep, timeout};
+
+use crate::agent::{ATTEMPT, Agent, CatalogText};
+
+/// Keeps [`Agent::is_sharded`] current. It never returns.
+pub(crate) async fn run(agent: &Agent) {
+    let (mut ddl, mut states) = (agent.replication.last_ddl(), agent.cluster.raft.watch());
+    loop {
+        let has_owners = states.borrow_and_update().shards.owners().next().is_some();
+        agent.is_sharded.fetch_or(has_owners, Ordering::AcqRel);
+        ddl.mark_unchanged();
+        if *agent.replication.may_publish().borrow()
+            && let Ok(Ok(text)) = timeout(10 * ATTEMPT, load(agent)).await
+            && adopt(agent, &text).is_ok()
+        {
+            agent.is_sharded.store(has_owners || text.json.is_some(), Ordering::Release);
+            tokio::select! { _ = ddl.changed() => {} _ = states.changed() => {} }
+        }
+        // A migration changes the catalog many times.
+        sleep(ATTEMPT / 10).await;
+    }
+}
+
+/// The catalog with all DDL that this node has published or applied.
+pub(crate) async fn load(agent: &Agent) -> Result<Arc<CatalogText>> {
+    let mut cached = agent.catalog.lock().await;
+    let ddl = agent.replication.last_ddl().borrow().clone();
+    if let Some((_, text)) = cached.as_ref().filter(|(known, _)| *known == ddl) {
+        return Ok(text.clone());
+    }
+    // A local commit is published before its quorum makes it visible.
+    let own = [(agent.node, ddl.get(agent.node))].into_iter().collect();
+    agent.replication.wait_for_position(agent.node, own, ATTEMPT).await?;
+    let rows = agent
+        .replication
+        .shared_sql()
+        .await?
+        .query_again(include_str!("sql/catalog.sql"), &[])
+        .await?;
+    let (json, mut digest) =
+        (rows.first().map(|row| row.get::<_, String>(0)), DefaultHasher::new());
+    json.hash(&mut digest);
+    Ok(cached.insert((ddl, Arc::new(CatalogText { digest: digest.finish(), json }))).1.clone())
+}
+
+/// Makes a catalog that of the router.
+pub(crate) fn adopt(agent: &Agent, text: &CatalogText) -> Result<Arc<Catalog>> {
+    let (digest, known) = agent.analyzed.lock().clone();
+    let catalog = if digest == text.digest { known } else { Arc::new(parse(text)?) };
+    *agent.analyzed.lock() = (text.digest, catalog.clone());
+    Ok(catalog)
+}
+
+fn parse(text: &CatalogText) -> Result<Catalog> {
+    let Some(json) = &text.json else { return Ok(Catalog::default()) };
+    let (keys, definitions, has_deferred_triggers): (HashMap<String, Key>, Vec<_>, bool) =
+        serde_json::from_str(json)?;
+    Ok(Catalog { keys, objects: Objects::new(&definitions), has_deferred_triggers })
+}

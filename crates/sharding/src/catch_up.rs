@@ -1,0 +1,78 @@
+//! Waits until this node shows everything that the other owners have acknowledged.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use futures_util::future::try_join_all;
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::ClusterState;
+use synapsedb_core::version::VersionVector;
+use tokio::time::timeout;
+
+use crate::agent::{ATTEMPT, Agent};
+
+/// Returns the node's last commit, and then the version of its shard map.
+const POSITION: &str = "shards.position";
+/// How long an open transaction may block the rows of their owner. It cannot commit, and holds up the whole node.
+const BLOCKED_MAX: Duration = Duration::from_millis(100);
+
+pub(crate) fn serve(agent: &Arc<Agent>) {
+    agent.cluster.peers.serve_json(POSITION, agent, async |agent, _, ()| {
+        let position = agent.replication.position_of(agent.node, ATTEMPT).await;
+        Ok((position.map_err(|error| error.to_string())?.published, agent.state().shards.version))
+    });
+}
+
+/// Waits without a timeout. Concurrent callers share one round of requests.
+pub(crate) async fn with_owners(agent: &Agent) -> Result<()> {
+    let (called, mut last) = (Instant::now(), agent.positions.lock().await);
+    let target = match last.as_ref().filter(|(asked, _)| *asked > called) {
+        Some((_, target)) => target.clone(),
+        None => last.insert((Instant::now(), positions(agent).await?)).1.clone(),
+    };
+    drop(last);
+    let mut visible = agent.replication.applied().watch_visible();
+    while timeout(BLOCKED_MAX, visible.wait_for(|visible| visible.covers(&target))).await.is_err() {
+        let client = agent.replication.shared_sql().await?;
+        client.query_again(include_str!("sql/end_blockers.sql"), &[]).await?;
+    }
+    Ok(())
+}
+
+async fn positions(agent: &Agent) -> Result<VersionVector> {
+    let mut states = agent.cluster.raft.watch();
+    loop {
+        let state = states.borrow_and_update().clone();
+        tokio::select! {
+            target = positions_in(agent, &state) => return target,
+            changed = states.changed() => changed?,
+        }
+    }
+}
+
+/// An owner that has failed counts by the end of its term. Does not return if `state` is outdated.
+async fn positions_in(agent: &Agent, state: &ClusterState) -> Result<VersionVector> {
+    let ask = async |node| {
+        let response = agent.cluster.peers.call_json(node, POSITION, &(), ATTEMPT).await;
+        let (lsn, version): (Lsn, u64) =
+            response.with_context(|| format!("node {node} does not respond"))?;
+        if version > state.shards.version {
+            std::future::pending::<()>().await;
+        }
+        anyhow::Ok((node, lsn))
+    };
+    let others: Vec<_> =
+        state.terms.open().map(|term| term.node).filter(|node| *node != agent.node).collect();
+    let mut target: VersionVector =
+        try_join_all(others.into_iter().map(ask)).await?.into_iter().collect();
+    for term in state
+        .terms
+        .ended()
+        .filter(|term| term.node != agent.node && agent.replication.follows(term))
+    {
+        target.advance(term.node, term.end.unwrap_or_default());
+    }
+    Ok(target)
+}

@@ -1,0 +1,70 @@
+//! The sharding manager: keeps the server's view of shard ownership current, moves shards, and lets the owners catch up
+//! with each other. The rules are in [`synapsedb_core::shard`], and the server's side is in the files `shard_*.sql`,
+//! `distribute.sql` and `row_locks.sql` of replication's schema.
+//!
+//! **Runs on:** every node; only the primary starts moves. **Invariant:** a node commits to a shard without a vote only
+//! after it has applied every earlier write to that shard.
+//!
+//! **Layers:** `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ← `gate` · `service` ·
+//! `balancer` ← `api`
+
+mod agent;
+pub mod api;
+mod balancer;
+mod catalog;
+mod catch_up;
+mod gate;
+mod notifications;
+mod report;
+mod service;
+mod suggest;
+
+use std::sync::Arc;
+
+use prometheus_client::registry::Registry;
+use synapsedb_cluster::component::{Component, Port};
+use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::postgres;
+use synapsedb_ha::switchover;
+
+use agent::Agent;
+use balancer::Balancer;
+pub use service::Handle;
+
+/// Creates the part that every shard owner needs, and that the router uses.
+pub fn new(
+    cluster: &ClusterHandles,
+    postgres: &postgres::Handle,
+    replication: &synapsedb_replication::Handle,
+) -> Component<Handle> {
+    let mut metrics = Registry::default();
+    let agent = Arc::new(Agent::new(cluster, postgres, replication, &mut metrics));
+    let handle = Handle::serve(&agent);
+    let relay = handle.relay.clone();
+    report::serve(&agent);
+    Component::new(handle).with_metrics(metrics).with_task("shard ownership", async move |stop| {
+        let all = async {
+            // Replication installs the functions that these loops call.
+            drop(agent.replication.may_publish().wait_for(|installed| *installed).await);
+            tokio::join!(gate::run(&agent), relay.run(), report::run(&agent))
+        };
+        stop.run_until_cancelled(async { tokio::join!(all, catalog::run(&agent)) }).await;
+        Ok(())
+    })
+}
+
+/// Creates the part that moves shards and serves the API. It pauses the router, so it is a later component.
+pub fn balancer(
+    handle: &Handle,
+    pause: switchover::Handle,
+    jobs: &synapsedb_jobs::Handle,
+) -> Component<()> {
+    let (balancer, agent) = (Balancer::serve(handle.agent.clone(), pause), handle.agent.clone());
+    jobs.register(suggest::JOB_KIND, move |step| suggest::apply(agent.clone(), step));
+    Component::new(())
+        .with_routes(Port::Raft, api::routes(balancer.clone(), jobs.clone()), api::document())
+        .with_task("shard balancer", async move |stop| {
+            stop.run_until_cancelled(balancer.run()).await;
+            Ok(())
+        })
+}
