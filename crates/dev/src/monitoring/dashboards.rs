@@ -201,6 +201,25 @@ const REPLICATION: Dashboard = Dashboard {
             unit: "none",
             queries: &[always("sum(increase(synapsedb_deadlock_victims_total[5m]))", "victims")],
         },
+        Panel {
+            title: "Shards per node",
+            unit: "none",
+            queries: &[sometimes("synapsedb_shards_owned", "{{node}}", "no table is distributed")],
+        },
+        Panel {
+            title: "Rows per shard owner",
+            unit: "none",
+            queries: &[sometimes("synapsedb_shards_rows", "{{node}}", "no table is distributed")],
+        },
+        Panel {
+            title: "Commits per shard owner",
+            unit: "ops",
+            queries: &[sometimes(
+                "synapsedb_shards_writes_per_second",
+                "{{node}}",
+                "no table is distributed",
+            )],
+        },
     ],
 };
 
