@@ -16,17 +16,20 @@ RUN groupadd --system --gid 999 postgres \
  && apt-get install -y --no-install-recommends ca-certificates iputils-ping postgresql-client-17 \
  && rm -rf /var/lib/apt/lists/*
 
-FROM base AS postgres
+# Managers need the server's binaries too, to recover backups and copies of other nodes.
+FROM base AS server
 RUN mkdir -p /etc/postgresql-common/createcluster.d \
  && echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.d/none.conf \
  && apt-get update \
  && apt-get install -y --no-install-recommends \
       postgresql-17 postgresql-17-pgvector postgresql-17-pglogical postgresql-contrib-17- \
  && rm -rf /var/lib/apt/lists/* \
- && install -d -o postgres -g postgres -m 0700 /var/lib/postgresql/data /run/synapsedb \
+ && install -d -o postgres -g postgres -m 0700 /var/lib/postgresql/data /run/synapsedb /app/data/backups \
  && install -d -o postgres -g postgres /var/run/postgresql
+
+FROM server AS postgres
 ENV PATH=/usr/lib/postgresql/17/bin:$PATH PGDATA=/var/lib/postgresql/data PGUSER=synapsedb PGDATABASE=synapsedb
-COPY docker/postgres.sh /usr/local/bin/
+COPY docker/postgres.sh docker/tls.sh /usr/local/bin/
 USER postgres
 WORKDIR /var/lib/postgresql
 STOPSIGNAL SIGINT
@@ -46,11 +49,12 @@ FROM base AS prometheus
 RUN apt-get update \
  && apt-get install -y --no-install-recommends prometheus \
  && rm -rf /var/lib/apt/lists/* \
- && install -d -o postgres -g postgres /prometheus
+ && install -d -o postgres -g postgres /prometheus /ca
+COPY docker/prometheus.sh docker/tls.sh /usr/local/bin/
 USER postgres
 WORKDIR /prometheus
 EXPOSE 9090
-ENTRYPOINT ["prometheus", "--config.file=/etc/synapsedb/prometheus.yml", "--storage.tsdb.path=/prometheus"]
+ENTRYPOINT ["prometheus.sh"]
 
 FROM ${BUILD_IMAGE} AS binary
 ARG BINARY=
@@ -61,14 +65,14 @@ RUN if [ -n "$BINARY" ]; then install -D "docker/$BINARY" /out/synapsedb; else \
       && cargo build --profile dist --locked --package synapsedb && install -D target/dist/synapsedb /out/synapsedb; \
     fi
 
-FROM base AS manager
+FROM server AS manager
 COPY --from=binary /out/synapsedb /usr/local/bin/
-COPY docker/manager.sh docker/init.sh docker/ready.sh docker/token.sh /usr/local/bin/
+COPY docker/synapsedb.sh /usr/local/sbin/synapsedb
+COPY docker/manager.sh docker/init.sh docker/ready.sh docker/server.sh docker/tls.sh docker/token.sh /usr/local/bin/
 # A new volume takes over owner and mode of the folder that it is mounted on.
 RUN for number in $(seq 16); do \
-      install -d -o postgres -g postgres -m 0711 /var/lib/synapsedb "/nodes/$number" "/servers/$number"; \
-    done \
- && install -d -o postgres -g postgres -m 0700 /run/synapsedb
+      install -d -o postgres -g postgres -m 0711 /var/lib/synapsedb /ca "/nodes/$number" "/servers/$number"; \
+    done
 USER postgres
 WORKDIR /var/lib/synapsedb
 EXPOSE 5001 5002 7401 8080-8083 8404
@@ -77,6 +81,7 @@ ENTRYPOINT ["manager.sh"]
 # Agent and server in one container.
 FROM postgres AS node
 COPY --from=binary /out/synapsedb /usr/local/bin/
+COPY docker/synapsedb.sh /usr/local/sbin/synapsedb
 COPY docker/node.sh docker/ready.sh /usr/local/bin/
 USER root
 RUN install -d -o postgres -g postgres -m 0711 /var/lib/synapsedb

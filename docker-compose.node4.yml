@@ -41,13 +41,14 @@ services:
     environment:
       SYNAPSEDB_DATA: /var/lib/synapsedb
       SYNAPSEDB_MODE: ${SYNAPSEDB_MODE:-development}
+      SYNAPSEDB_TLS: ${SYNAPSEDB_TLS:-optional}
       SYNAPSEDB_ROUTER__PROXY_PROTOCOL_FROM: '["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]'
     healthcheck:
       test: [CMD, ready.sh]
       interval: 5s
       start_period: 300s
     ports: ["127.0.0.1:5435:5432", "127.0.0.1:8092-8095:8080-8083"]
-    volumes: [node4_data:/var/lib/synapsedb, node4_token:/run/synapsedb]
+    volumes: [node4_data:/var/lib/synapsedb, node4_token:/run/synapsedb, backups:/app/data/backups]
     depends_on: [node4-token]
 
 volumes:

@@ -2,6 +2,7 @@
 #   docker-compose up -d && docker-compose logs -f cluster-init
 # Everything is published on this machine only. SYNAPSEDB_MODE=development is for trying: the password is `synapsedb`, and
 # whoever reaches the HTTP ports may do everything. In production set SYNAPSEDB_MODE=production and POSTGRES_PASSWORD.
+# SYNAPSEDB_TLS=required rejects unencrypted connections to the endpoints, the servers and the HTTP API.
 version: "3.8"
 
 # Every service has its own image tag, because concurrent builds of one tag can fail. The images share their layers.
@@ -25,6 +26,8 @@ x-postgres: &postgres
   <<: *common
   build: {<<: *build, target: postgres}
   shm_size: 256m
+  environment:
+    SYNAPSEDB_TLS: ${SYNAPSEDB_TLS:-optional}
   stop_grace_period: 60s
   healthcheck:
     test: [CMD, pg_isready, -q, -U, synapsedb]
@@ -38,6 +41,13 @@ x-manager: &manager
   environment:
     SYNAPSEDB_DATA: /var/lib/synapsedb
     SYNAPSEDB_MODE: ${SYNAPSEDB_MODE:-development}
+    SYNAPSEDB_TLS: ${SYNAPSEDB_TLS:-optional}
+    # For restarts, reseeds and restores.
+    SYNAPSEDB_OPERATIONS__STOP_COMMAND: server.sh stop
+    SYNAPSEDB_OPERATIONS__START_COMMAND: server.sh start
+    SYNAPSEDB_OPERATIONS__DATA_DIR: /var/lib/postgresql/data
+    # For sessions that outlast a password change.
+    SYNAPSEDB_POSTGRES__TRUSTED_SOCKET: /run/server/.s.PGSQL.5432
     # HAProxy says who its clients are.
     SYNAPSEDB_ROUTER__PROXY_PROTOCOL_FROM: '["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]'
   healthcheck:
@@ -54,6 +64,7 @@ services:
     volumes:
       - postgres1_data:/var/lib/postgresql/data
       - postgres1_secrets:/run/synapsedb:ro
+      - postgres1_socket:/run/postgresql
       - ./config/pg_config.conf:/etc/synapsedb/pg_config.conf:ro
   postgres2:
     <<: *postgres
@@ -63,6 +74,7 @@ services:
     volumes:
       - postgres2_data:/var/lib/postgresql/data
       - postgres2_secrets:/run/synapsedb:ro
+      - postgres2_socket:/run/postgresql
       - ./config/pg_config.conf:/etc/synapsedb/pg_config.conf:ro
   postgres3:
     <<: *postgres
@@ -72,6 +84,7 @@ services:
     volumes:
       - postgres3_data:/var/lib/postgresql/data
       - postgres3_secrets:/run/synapsedb:ro
+      - postgres3_socket:/run/postgresql
       - ./config/pg_config.conf:/etc/synapsedb/pg_config.conf:ro
 
   cluster-manager1:
@@ -80,7 +93,12 @@ services:
     container_name: synapsedb-manager1
     command: ["1"]
     ports: ["127.0.0.1:8080-8083:8080-8083"]
-    volumes: [manager1_data:/var/lib/synapsedb]
+    volumes:
+      - manager1_data:/var/lib/synapsedb
+      - postgres1_data:/var/lib/postgresql/data
+      - postgres1_secrets:/run/synapsedb
+      - postgres1_socket:/run/server:ro
+      - backups:/app/data/backups
     depends_on: [postgres1, cluster-init]
   cluster-manager2:
     <<: *manager
@@ -88,7 +106,12 @@ services:
     container_name: synapsedb-manager2
     command: ["2"]
     ports: ["127.0.0.1:8084-8087:8080-8083"]
-    volumes: [manager2_data:/var/lib/synapsedb]
+    volumes:
+      - manager2_data:/var/lib/synapsedb
+      - postgres2_data:/var/lib/postgresql/data
+      - postgres2_secrets:/run/synapsedb
+      - postgres2_socket:/run/server:ro
+      - backups:/app/data/backups
     depends_on: [postgres2, cluster-init]
   cluster-manager3:
     <<: *manager
@@ -96,7 +119,12 @@ services:
     container_name: synapsedb-manager3
     command: ["3"]
     ports: ["127.0.0.1:8088-8091:8080-8083"]
-    volumes: [manager3_data:/var/lib/synapsedb]
+    volumes:
+      - manager3_data:/var/lib/synapsedb
+      - postgres3_data:/var/lib/postgresql/data
+      - postgres3_secrets:/run/synapsedb
+      - postgres3_socket:/run/server:ro
+      - backups:/app/data/backups
     depends_on: [postgres3, cluster-init]
 
   # Makes identity, certificates and passwords once, and ends when all nodes are ready.
@@ -112,11 +140,13 @@ services:
     entrypoint: [init.sh, cluster-manager1=postgres1, cluster-manager2=postgres2, cluster-manager3=postgres3]
     environment:
       SYNAPSEDB_MODE: ${SYNAPSEDB_MODE:-development}
+      SYNAPSEDB_TLS: ${SYNAPSEDB_TLS:-optional}
       POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:-}
       POSTGRES_PASSWORD_FILE: /run/secrets/postgres_password
     secrets: [postgres_password, grafana_password]
     volumes:
       - grafana_secrets:/grafana
+      - ca_certificate:/ca
       - cluster:/var/lib/synapsedb
       - manager1_data:/nodes/1
       - manager2_data:/nodes/2
@@ -140,8 +170,11 @@ services:
     build: {<<: *build, target: prometheus}
     container_name: synapsedb-prometheus
     ports: ["127.0.0.1:9090:9090"]
+    environment:
+      SYNAPSEDB_TLS: ${SYNAPSEDB_TLS:-optional}
     volumes:
       - prometheus_data:/prometheus
+      - ca_certificate:/ca:ro
       - ./monitoring/prometheus:/etc/synapsedb:ro
 
   grafana:
@@ -172,15 +205,20 @@ networks:
 # By these names the deployment guide backs them up.
 volumes:
   cluster: {name: synapsedb.com_cluster}
+  backups: {name: synapsedb.com_backups}
   postgres1_data: {name: synapsedb.com_postgres1_data}
   postgres2_data: {name: synapsedb.com_postgres2_data}
   postgres3_data: {name: synapsedb.com_postgres3_data}
   postgres1_secrets: {name: synapsedb.com_postgres1_secrets}
   postgres2_secrets: {name: synapsedb.com_postgres2_secrets}
   postgres3_secrets: {name: synapsedb.com_postgres3_secrets}
+  postgres1_socket: {name: synapsedb.com_postgres1_socket}
+  postgres2_socket: {name: synapsedb.com_postgres2_socket}
+  postgres3_socket: {name: synapsedb.com_postgres3_socket}
   manager1_data: {name: synapsedb.com_manager1_data}
   manager2_data: {name: synapsedb.com_manager2_data}
   manager3_data: {name: synapsedb.com_manager3_data}
+  ca_certificate: {name: synapsedb.com_ca_certificate}
   prometheus_data: {name: synapsedb.com_prometheus_data}
   grafana_data: {name: synapsedb.com_grafana_data}
   grafana_secrets: {name: synapsedb.com_grafana_secrets}

@@ -14,7 +14,8 @@ Usage: ./start.sh [--yes] [--foreground] [options of "synapsedb up"]
 
   --yes          install missing packages without asking
   --foreground   stay, and stop the cluster on Ctrl-C
-  --docker       run the cluster in containers, with HAProxy, Prometheus and Grafana (docs/docker.md)
+  --docker       run the cluster in containers, with HAProxy, Prometheus and Grafana (docs/docker.md);
+                 the default on a host that has Docker but no Rust
   -h, --help     this text
 
 Options of "synapsedb up" are passed on, such as --nodes 3, --data DIR, --port-base PORT,
@@ -61,7 +62,7 @@ start_containers() {
     local compose=(docker-compose) exit_code
     command -v docker >/dev/null || die 'Docker is needed for --docker: https://docs.docker.com/engine/install/'
     if docker compose version >/dev/null 2>&1; then compose=(docker compose); fi
-    command -v "${compose[0]}" >/dev/null || die 'Docker Compose is needed for --docker: apt-get install docker-compose'
+    command -v "${compose[0]}" >/dev/null || die 'Docker Compose is needed to start the containers: apt-get install docker-compose'
     docker info >/dev/null 2>&1 || die 'could not connect to Docker; check that it is running and that this user may use it (docker info)'
     check_engine
     cd "$ROOT"
@@ -71,16 +72,17 @@ start_containers() {
     [ "$exit_code" = 0 ] || exit 1
 }
 
+# A host that has built the binary before may have a local cluster, which containers must not silently replace.
+has_only_docker() {
+    [ ! -x "$(target_folder)/release/synapsedb" ] && command -v docker >/dev/null && ! (prepare_rust) 2>/dev/null
+}
+
 main() {
-    local mode=(--detach) arguments=()
-    if [ "${1:-}" = --docker ]; then
-        [ $# -eq 1 ] || die '--docker takes no other options: edit docker-compose.yml'
-        start_containers
-        return
-    fi
+    local mode=(--detach) arguments=() docker=''
     while [ $# -gt 0 ]; do
         case $1 in
         --yes | -y) YES=yes ;;
+        --docker) docker=yes ;;
         --foreground) mode=() ;;
         -h | --help)
             usage
@@ -90,6 +92,18 @@ main() {
         esac
         shift
     done
+    if [ -z "$docker" ] && has_only_docker; then
+        say 'no suitable Rust compiler was found: using Docker'
+        docker=yes
+    fi
+    if [ -n "$docker" ]; then
+        if [ "${#arguments[@]}" -gt 0 ] || [ "${#mode[@]}" -eq 0 ]; then
+            die "${arguments[0]:---foreground} does not apply to containers; nothing was started.
+Edit docker-compose.yml instead, or run the cluster without Docker, which needs Rust: $RUST_HINT"
+        fi
+        start_containers
+        return
+    fi
     # Rust is the one thing that is not installed for you: said before anything is changed.
     ! is_stale "$(target_folder)/release/synapsedb" || prepare_rust
     # shellcheck disable=SC2119

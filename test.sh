@@ -4,18 +4,22 @@ set -euo pipefail
 
 usage() {
     cat <<'TEXT'
-Usage: ./test.sh [--all]
+Usage: ./test.sh [--all [--minutes=N]]
 
 Runs the lints, the unit tests, the twelve checks of a running cluster and a cluster test of every component.
 
-  --all  Also run all other cluster tests, and the tests in containers if Docker is available.
+  --all        Also run all other cluster tests, and the tests in containers if Docker is available.
+  --minutes=N  Start no further group of cluster tests that would end more than N minutes after the start.
+               The omitted tests are listed, and counted as skipped.
 TEXT
 }
 
 all=''
+minutes=''
 for option in "$@"; do
     case $option in
     --all) all=yes ;;
+    --minutes=[1-9] | --minutes=[1-9][0-9] | --minutes=[1-9][0-9][0-9]) minutes=${option#*=} ;;
     -h | --help)
         usage
         exit
@@ -42,13 +46,19 @@ cd "$ROOT"
 # cluster of its module, or for its turn on it, keeps no other from running.
 THREADS=32
 
+# The number of groups in which the cluster tests run with --minutes.
+GROUP_COUNT=5
+
 # The cluster tests that run without --all.
 QUICK_TESTS=(
+    activity::sessions_of_all_nodes_are_listed_and_signaled_by_permitted_roles
     attached::a_server_that_fits_is_used
     backup::a_cluster_returns_to_a_backup_and_to_a_moment
     txn_commands::users_prepared_transactions_are_listed_and_finished
     cli::up_makes_a_cluster_and_finds_it_again
+    cluster_config::an_attached_server_is_configured_and_a_reverted_setting_is_not_applied_again
     conflicts::the_later_of_two_inserts_stays
+    databases::database_commands_reach_all_nodes
     ddl::a_table_lives_through_its_changes
     ddl_lock::ddl_on_different_nodes_runs_as_on_one_server
     deadlocks::rings_lose_their_youngest_transaction
@@ -58,10 +68,11 @@ QUICK_TESTS=(
     failover::a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers
     failover::the_locks_of_a_lost_nodes_clients_are_given_up_and_nobody_elses
     gossip::a_dead_agent_is_noticed_and_welcomed_back
-    guide::the_twelve_checks_of_the_guide_pass_where_something_is_built
+    guide::the_twelve_checks_of_the_guide_pass
     http::every_port_tells_health_readiness_status_and_metrics
     join::a_node_whose_spool_is_lost_is_reseeded
     migrations::files_are_planned_applied_once_and_resumed_after_errors
+    operations::an_attached_server_is_restarted_and_restored_with_the_operators_commands
     raft::another_leader_is_elected_and_the_old_one_follows
     router::writes_go_to_one_node_and_reads_to_any
     rows::the_later_write_of_one_row_wins_everywhere
@@ -78,6 +89,7 @@ log=$(mktemp -d)
 trap 'rm -rf "$log"' EXIT
 passed=0
 failed=0
+skipped=0
 
 # Adds what a log says of its tests: cargo test prints a result for every binary, nextest one summary.
 count() {
@@ -99,6 +111,7 @@ note_times() {
 # What the failed tests of a log have said, in a few words: in the log itself that stands far up, before long traces.
 why() {
     grep -A 2 "' .*panicked at " "$1" | grep -v -e '^stack backtrace:' -e '^ *[0-9]*: ' -e '^--$' | cut -c 1-600 || true
+    grep -B 10 '^==> failed: ' "$1" | cut -c 1-600 || true
 }
 
 # Runs one step: a failure without a failed test in its log, such as a build that fails, counts as one.
@@ -135,12 +148,13 @@ check_with() {
     if command -v "$tool" >/dev/null; then check "$@"; else say "skipped: $1, because $tool could not be installed"; fi
 }
 
-# The drivers of the router's tests: small, and each is left out where it cannot be installed. JDBC is used where a JDK
+# The drivers and pg_cron for the tests: small, and each is left out where it cannot be installed. JDBC is used where a JDK
 # is, which is not small.
 prepare_drivers() {
     local packages=() package
     [ -n "$(packaged_major)" ] || return 0
-    for package in python3-psycopg python3-asyncpg python3-django python3-psycopg2 node-pg; do
+    for package in python3-psycopg python3-asyncpg python3-django python3-psycopg2 node-pg \
+        "postgresql-$(packaged_major)-cron"; do
         dpkg -s "$package" >/dev/null 2>&1 || packages+=("$package")
     done
     if command -v javac >/dev/null && [ ! -e /usr/share/java/postgresql.jar ]; then
@@ -150,7 +164,7 @@ prepare_drivers() {
     for package in "${packages[@]}"; do
         apt_has "$package" || continue
         apt_install "$package" >/dev/null 2>&1 || unpack_modules "$package" >/dev/null 2>&1 ||
-            say "$package could not be installed: its driver is not tested"
+            say "$package could not be installed: its tests are skipped"
     done
 }
 
@@ -174,10 +188,11 @@ prepare_peers() {
     local folder package
     folder=/var/tmp/synapsedb-test-tools-$(id -u)
     command -v micromamba >/dev/null && mkdir -p "$folder" && [ -O "$folder" ] || return 1
-    for package in postgresql=15 postgresql=17 moto; do
+    for package in postgresql=15 postgresql=17 postgresql=18 moto; do
         [ -d "$folder/${package/=/-}/bin" ] ||
             micromamba create --quiet --yes --prefix "$folder/${package/=/-}" --channel conda-forge "$package" || return 1
     done
+    export SYNAPSEDB_TEST_POSTGRES_18=$folder/postgresql-18/bin
     export SYNAPSEDB_TEST_MOTO=$folder/moto/bin/moto_server
     export SYNAPSEDB_TEST_UPGRADE=$folder/postgresql-15/bin:$folder/postgresql-17/bin
 }
@@ -190,7 +205,9 @@ if [ "$(id -u)" -eq 0 ] && [ -n "$(packaged_major)" ]; then
 fi
 if [ -n "$(packaged_major)" ]; then
     command -v python3 >/dev/null || extra+=(python3)
-    if [ "$(id -u)" -eq 0 ]; then command -v zstd >/dev/null || extra+=(zstd); fi
+    if [ "$(id -u)" -eq 0 ]; then
+        for program in age zstd; do command -v "$program" >/dev/null || extra+=("$program"); done
+    fi
 fi
 # With Docker, the cluster is also tried in containers, whose images need these.
 if [ -n "$all" ] && docker info >/dev/null 2>&1 && [ "$(id -u)" -eq 0 ] && [ -n "$(packaged_major)" ]; then
@@ -207,21 +224,11 @@ if [ -n "$all" ]; then
     prepare_peers || say 'skipped: the tests with moto and of a major upgrade, whose programs micromamba installs'
     hindrance=$(scripts/test-docker.sh --possible) || true
 fi
-# The images are built concurrently. The test runs after the cluster tests: together they overload a small machine.
-containers=''
-in_containers() {
-    scripts/test-docker.sh --prepare >"$log/images" 2>&1 || return "$NO_IMAGES"
-    until [ -e "$log/tested" ]; do
-        # The run was broken off.
-        [ -d "$log" ] || return 1
-        sleep 1
-    done
-    scripts/test-docker.sh "$(target_folder)/debug/synapsedb" >"$log/containers" 2>&1
-}
-NO_IMAGES=3
+# The images are built concurrently. Their test runs by itself, because it would overload a small machine otherwise.
+images=''
 if [ -n "$all" ] && [ -z "$hindrance" ]; then
-    in_containers &
-    containers=$!
+    scripts/test-docker.sh --prepare >"$log/images" 2>&1 &
+    images=$!
 fi
 
 check 'format' cargo fmt --all --check
@@ -243,35 +250,48 @@ if cargo nextest --version >/dev/null 2>&1; then
 else
     step 'unit tests' cargo test --workspace --locked --no-fail-fast "${targets[@]}"
 fi
-# One process runs all cluster tests, so that those that break nothing can share a cluster.
-cluster_tests=(cargo test --workspace --locked --test it -- --test-threads="$THREADS")
-if [ -z "$all" ]; then
-    cluster_tests+=(--exact "${QUICK_TESTS[@]}")
-fi
-all_quick_tests_exist() {
-    local listed
-    listed=$(cargo test --workspace --locked --quiet --test it -- --list | sed 's/: test$//') || return 1
-    ! printf '%s\n' "${QUICK_TESTS[@]}" | grep -vxF -f <(printf '%s\n' "$listed")
-}
-check 'the names in QUICK_TESTS' all_quick_tests_exist
-step 'cluster tests' env SYNAPSEDB_TEST_TIMES="$log/times" "${cluster_tests[@]}"
-touch "$log/tested"
-
-# What was said by a step that has ended.
-replay() {
-    cat "$1"
-    return "$2"
-}
-if [ -n "$containers" ]; then
-    status=0
-    wait "$containers" || status=$?
-    if [ "$status" = "$NO_IMAGES" ]; then
+if [ -n "$images" ]; then
+    if wait "$images"; then
+        step 'the cluster in containers' scripts/test-docker.sh "$(target_folder)/debug/synapsedb"
+    else
         # Most often the mirrors do not answer from within containers.
         tail -n 20 "$log/images"
-        hindrance='its images could not be made (above)'
-    else
-        step 'the cluster in containers' replay "$log/containers" "$status"
+        hindrance='its images could not be built'
     fi
+fi
+
+# One process runs many cluster tests, so that those that break nothing can share a cluster.
+cluster_tests() {
+    SYNAPSEDB_TEST_TIMES=$log/times cargo test --workspace --locked --test it -- --test-threads="$THREADS" --exact "$@"
+}
+all_quick_tests_exist() {
+    ! printf '%s\n' "${QUICK_TESTS[@]}" | grep -vxF -f <(printf '%s\n' "${names[@]}")
+}
+# The first group depends on the commit, so that a slow machine does not always omit the same tests.
+run_groups() {
+    local size=$((${#names[@]} / GROUP_COUNT + 1)) longest=0 first turn started group
+    first=$(git rev-list --count HEAD 2>/dev/null || echo 0)
+    for ((turn = 0; turn < GROUP_COUNT; turn++)); do
+        group=("${names[@]:(first + turn) % GROUP_COUNT * size:size}")
+        [ "${#group[@]}" -gt 0 ] || continue
+        if ((turn > 0 && SECONDS + longest > minutes * 60)); then
+            say "skipped for lack of time: the cluster tests from ${group[0]} to ${group[-1]}"
+            skipped=$((skipped + ${#group[@]}))
+            continue
+        fi
+        started=$SECONDS
+        step "cluster tests, group $((turn + 1)) of $GROUP_COUNT" cluster_tests "${group[@]}"
+        longest=$((SECONDS - started > longest ? SECONDS - started : longest))
+    done
+}
+mapfile -t names < <(cargo test --workspace --locked --quiet --test it -- --list | sed -n 's/: test$//p')
+check 'the names in QUICK_TESTS' all_quick_tests_exist
+if [ -z "$all" ]; then
+    step 'cluster tests' cluster_tests "${QUICK_TESTS[@]}"
+elif [ -z "$minutes" ]; then
+    step 'cluster tests' cluster_tests
+else
+    run_groups
 fi
 if [ -n "$hindrance" ]; then say "skipped: the cluster in containers, because $hindrance"; fi
 
@@ -282,5 +302,7 @@ fi
 echo 'the ten slowest tests, in seconds:'
 sort -rn "$log/times" | awk 'NR <= 10 { seconds = $1; $1 = ""; printf "%8.1f %s\n", seconds, $0 }'
 [ -n "$all" ] || say './test.sh --all runs the remaining cluster tests'
-echo "$passed passed, $failed failed"
+summary="$passed passed, $failed failed"
+[ "$skipped" -eq 0 ] || summary+=", $skipped skipped"
+echo "$summary"
 [ "$failed" -eq 0 ]

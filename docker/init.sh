@@ -2,6 +2,8 @@
 # Makes the cluster once: identity, certificates, passwords. Hands each node what is its own, and waits until all are ready.
 #   init.sh AGENT=SERVER ...
 set -euo pipefail
+# shellcheck source=docker/tls.sh
+. tls.sh
 
 say() { printf '==> %s\n' "$*"; }
 die() {
@@ -51,7 +53,9 @@ hand_out() {
         install -d -m 0711 "$to/node-$number"
         cp "$data/cluster.json" "$to/"
         cp -a "$from/identity.json" "$from/tls" "$from/secrets" "$to/node-$number/"
+        [ ! -e "$from/cluster-config.json" ] || cp -a "$from/cluster-config.json" "$to/node-$number/"
         cp "$from/agent.toml" "$to/node-$number/agent.partial"
+        printf '\n[backup]\nstore = "/app/data/backups"\n' >>"$to/node-$number/agent.partial"
         sync
         mv "$to/node-$number/agent.partial" "$to/node-$number/agent.toml"
     fi
@@ -69,6 +73,8 @@ fi
 synapsedb init --data "$data" "${hosts[@]}" >/dev/null
 unset POSTGRES_PASSWORD
 for number in $(seq $#); do hand_out "$number"; done
+# For Prometheus.
+cp "$data/ca/ca.crt" /ca/
 
 say 'waiting for the nodes'
 synapsedb up --data "$data" --timeout "${SYNAPSEDB_INIT_TIMEOUT:-300}" >/dev/null ||

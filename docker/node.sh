@@ -1,9 +1,10 @@
 #!/bin/bash
 # Runs a node whose agent and server share this container; first it joins the cluster by a token.
 set -euo pipefail
+# shellcheck source=docker/tls.sh
+. tls.sh
 
 token=/run/synapsedb/token
-if [ "${SYNAPSEDB_MODE:-}" = development ]; then export SYNAPSEDB_NODE__DEVELOPMENT=true; fi
 until compgen -G "$SYNAPSEDB_DATA/node-*/pgdata/PG_VERSION" >/dev/null; do
     if [ ! -e "$token" ]; then
         echo '==> waiting for the token' >&2

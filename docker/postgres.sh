@@ -1,8 +1,12 @@
 #!/bin/bash
-# Runs the PostgreSQL server of a container: made at the first start, with the password that cluster-init made for the agent.
+# Initializes and supervises the PostgreSQL server of a container. The node's manager stops and starts the server through
+# the directory that they share (server.sh).
 set -euo pipefail
+# shellcheck source=docker/tls.sh
+. tls.sh
 
-password=/run/synapsedb/agent.password
+control=/run/synapsedb
+password=$control/agent.password
 making=$PGDATA/.making
 
 say() { printf '==> %s\n' "$*" >&2; }
@@ -61,12 +65,56 @@ version=$(cat "$PGDATA/PG_VERSION")
 [ "$version" = 17 ] || die "the volume holds data of PostgreSQL $version, and this image has 17; nothing was changed.
 Use an image with PostgreSQL $version, or dump the data and load it into a new cluster (docs/backup.md#logical-dumps)"
 mkdir -p "$PGDATA/log"
-# In a process that is no child of the server's.
-(follow_log &)
+follow_log &
 
-# Replication rests on these: on the command line no file can change them.
-exec postgres "$@" \
-    -c listen_addresses='*' -c wal_level=logical -c track_commit_timestamp=on \
-    -c password_encryption=scram-sha-256 -c logging_collector=on -c log_destination=stderr \
-    -c log_directory=log -c log_filename='postgresql-%a.log' -c log_truncate_on_rotation=on \
+# Replication requires these settings, and no file can override the command line.
+options=(
+    -c listen_addresses='*' -c wal_level=logical -c track_commit_timestamp=on
+    -c password_encryption=scram-sha-256 -c logging_collector=on -c log_destination=stderr
+    -c log_directory=log -c log_filename='postgresql-%a.log' -c log_truncate_on_rotation=on
     -c log_rotation_age=1d -c log_rotation_size=0
+)
+if tls_is_required; then
+    hba=/var/run/postgresql/pg_hba.conf
+    await_file "$server_certificate"
+    maintain_server_tls "$hba" &
+    await_file "$hba"
+    options+=(-c ssl=on -c "ssl_cert_file=$server_certificate" -c "ssl_key_file=$server_certificate" -c "hba_file=$hba")
+fi
+
+# Runs the server until it exits or must stop. If it does not start, the settings of its last start are restored.
+run_server() {
+    local server has_started='' status=0 settings=$PGDATA/postgresql.auto.conf
+    # This container runs no other server, but one of its processes might have the PID in a stale file.
+    rm -f "$PGDATA/postmaster.pid" /var/run/postgresql/.s.PGSQL.*.lock
+    cp "$settings" "$settings.tried"
+    postgres "$@" "${options[@]}" &
+    server=$!
+    while kill -0 "$server" 2>/dev/null; do
+        if [ -n "$is_exiting" ] || [ -e "$control/stop" ]; then
+            kill -INT "$server" 2>/dev/null || true
+            has_started=yes
+        elif [ -z "$has_started" ] && grep -qs '^ready' "$PGDATA/postmaster.pid"; then
+            mv "$settings.tried" "$settings.started"
+            has_started=yes
+        fi
+        sleep 0.3
+    done
+    wait "$server" || status=$?
+    if [ -z "$has_started" ] && [ -e "$settings.started" ] && ! cmp -s "$settings.started" "$settings"; then
+        say 'the server did not start: reverting postgresql.auto.conf to its last successful start'
+        cp "$settings.started" "$settings"
+    elif [ "$status" -ne 0 ]; then
+        exit "$status"
+    fi
+}
+
+is_exiting=''
+trap 'is_exiting=yes' INT TERM
+while [ -z "$is_exiting" ]; do
+    {
+        flock 9
+        [ -e "$control/stop" ] || run_server "$@"
+    } 9<"$control"
+    sleep 0.3
+done

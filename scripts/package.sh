@@ -43,23 +43,7 @@ Description: one database made of stock PostgreSQL servers
  Every node takes reads and writes, rows reach all nodes in causal order, and one address for reads and one for
  writes survive the loss of a node. Nothing is started before a cluster was made or joined.
 CONTROL
-cat >"$root/DEBIAN/postinst" <<'POSTINST'
-#!/bin/sh
-set -e
-if [ "$1" = configure ]; then
-    # The agents run as the user of PostgreSQL's packages; root's commands act as this owner, too.
-    if [ ! -d /var/lib/synapsedb ]; then
-        install -d -o postgres -g postgres -m 0711 /var/lib/synapsedb
-    fi
-    if [ -d /run/systemd/system ]; then
-        systemctl daemon-reload
-        # It begins at the next boot, or when somebody starts it, once there is a cluster.
-        systemctl enable synapsedb.service >/dev/null 2>&1 || true
-        # An update: this node stops and starts, the others serve its clients meanwhile.
-        systemctl try-restart synapsedb.service || true
-    fi
-fi
-POSTINST
+cp packaging/postinst.sh "$root/DEBIAN/postinst"
 cat >"$root/DEBIAN/prerm" <<'PRERM'
 #!/bin/sh
 set -e

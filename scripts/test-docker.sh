@@ -3,6 +3,7 @@
 #   scripts/test-docker.sh [PROGRAM]     the program to put into the images, which must run on Debian 13
 #   scripts/test-docker.sh --possible    whether that can be done here, and if not, why
 #   scripts/test-docker.sh --prepare     makes what the images have beside the program
+#   scripts/test-docker.sh --update-from COMMIT OLD_PROGRAM PROGRAM     only the rolling update from an earlier release
 # Needs Docker, docker-compose, debootstrap, root and the ports of the guide. The images are made from Debian's packages, nothing is
 # pulled; so Grafana is replaced by a script that reads its password file, and its dashboards are checked by running their
 # queries on Prometheus.
@@ -36,7 +37,7 @@ fourth=(-f docker-compose.yml -f docker-compose.node4.yml)
 base=synapsedb-test-base
 export BASE_IMAGE=$base BUILD_IMAGE=$base GRAFANA_IMAGE=synapsedb-test-grafana BINARY=bin/synapsedb
 export COMPOSE_IGNORE_ORPHANS=yes
-unset POSTGRES_PASSWORD POSTGRES_PASSWORD_FILE GRAFANA_PASSWORD_FILE SYNAPSEDB_MODE
+unset POSTGRES_PASSWORD POSTGRES_PASSWORD_FILE GRAFANA_PASSWORD_FILE SYNAPSEDB_MODE SYNAPSEDB_TLS
 
 make_base() {
     docker image inspect "$base" >/dev/null 2>&1 && return
@@ -55,6 +56,7 @@ make_grafana() {
 FROM $base
 RUN printf '#!/bin/sh\\ncat "\$GF_SECURITY_ADMIN_PASSWORD__FILE"\\nexec sleep infinity\\n' >/run.sh && chmod +x /run.sh
 USER 472
+ENTRYPOINT ["/run.sh"]
 DOCKERFILE
 }
 
@@ -118,6 +120,28 @@ in_production() {
     [ "$status" = 202 ]
 }
 
+requires_tls() (
+    export SYNAPSEDB_TLS=required PGPASSWORD=synapsedb
+    ca=$(mktemp)
+    trap 'rm "$ca"' EXIT
+    up && docker exec synapsedb-manager1 cat /var/lib/synapsedb/node-1/tls/ca.crt >"$ca" || return 1
+    for port in 5001 5002 5432 5433 5434; do
+        login="host=localhost port=$port user=synapsedb"
+        psql "$login sslmode=verify-full sslrootcert=$ca" -c 'table users' >/dev/null || return 1
+        ! psql "$login sslmode=disable" -c '' 2>/dev/null || return 1
+    done
+    types="select distinct type from pg_hba_file_rules where type <> 'local'"
+    [ "$(docker exec synapsedb-manager1 synapsedb psql --admin -Atc "$types")" = hostssl ] &&
+        [ "$(curl -s -o /dev/null -w '%{http_code}' http://localhost:8080/status)" = 403 ] &&
+        curl -fsS -o /dev/null --cacert "$ca" https://localhost:8080/status &&
+        await docker exec synapsedb-manager1 ready.sh &&
+        await docker exec synapsedb-manager1 synapsedb status >/dev/null &&
+        await scrapes_all_agents
+)
+scrapes_all_agents() {
+    curl -s http://localhost:9090/api/v1/query --data-urlencode 'query=sum(up{job="synapsedb"})' | grep '"3"' >/dev/null
+}
+
 monitoring() {
     # Any other selection than that of test.sh changes the features of the dependencies, and builds them again.
     cargo build --quiet --locked --profile test --workspace --test it --bin synapsedb-dev &&
@@ -146,6 +170,22 @@ prepare() {
     docker-compose build postgres1 haproxy prometheus
 }
 
+# Starts the cluster of an earlier commit. As in a user's checkout, the new files then replace the old ones.
+update_from() {
+    checkout=$(mktemp -d)/synapsedb
+    trap '(cd "$checkout" && down); rm -r "${checkout%/*}"' EXIT
+    mkdir -p "$checkout/docker/bin"
+    git archive "$1" | tar -x -C "$checkout"
+    strip -o "$checkout/docker/bin/synapsedb" "$2"
+    (cd "$checkout" && prepare && docker-compose build grafana cluster-init cluster-manager{1,2,3} && up) >/dev/null ||
+        die "the cluster of $1 did not start"
+    git ls-files -z | tar -c --null -T - | tar -x -C "$checkout"
+    strip -o "$checkout/docker/bin/synapsedb" "$3"
+    cd "$checkout"
+    docker-compose build >/dev/null
+    python3 -B tests/integration/test_release_update.py compose
+}
+
 why=$(hindrance)
 case ${1:-} in
 --possible)
@@ -159,6 +199,10 @@ case ${1:-} in
     ;;
 esac
 [ -z "$why" ] || die "$why"
+if [ "${1:-}" = --update-from ]; then
+    update_from "${@:2}"
+    exit
+fi
 trap down EXIT
 mkdir -p docker/bin
 program=${1:-bin/synapsedb}
@@ -205,6 +249,8 @@ check 'production asks for password and token' in_production
 check 'a wrong password is told as such, also one that is named too late' a_wrong_password
 down
 unset SYNAPSEDB_MODE POSTGRES_PASSWORD
+check 'SYNAPSEDB_TLS=required rejects unencrypted connections' requires_tls
+down
 check 'a cluster starts whose volume was half made' a_half_made_volume
 check 'the commands of the deployment guide' python3 tests/integration/test_deployment_guide.py
 check 'rules and dashboards have data' monitoring
@@ -213,6 +259,7 @@ has_role() { [ "$(as_admin 2 "select count(*) from pg_roles where rolname = 'sho
 administers() { as_admin 1 'create role shop login' && await has_role; }
 check 'the administrator creates a role, which replicates' administers
 psql "postgresql://synapsedb:synapsedb@localhost:5002/synapsedb" -qc 'create table kept as select generate_series(1, 1000) n'
+check 'additional databases, large objects and password changes' python3 -B tests/integration/test_applications.py
 kill_both() {
     # Docker may forget a command whose container ends under it.
     timeout 10 docker exec synapsedb-postgres2 bash -c 'kill -9 "$(head -n 1 "$PGDATA/postmaster.pid")"'
@@ -224,6 +271,7 @@ check 'killed processes come back with their rows' survives 1000 kill_both
 check 'a paused server goes on with its rows' survives 1000 pause
 check 'down and up keep all rows' survives 1000 down_and_up
 check 'a banking workload continues while one container stays down' python3 -B tests/integration/test_degraded.py compose
+check 'operations survive kills and a node that is down' python3 -B tests/integration/test_operations.py compose
 fourth_joins() {
     docker-compose "${fourth[@]}" up -d node4 >/dev/null 2>&1
     await has_joined

@@ -58,6 +58,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has quarantined changes: the nodes differ until they are retried"
           manual: docs/monitoring.md#changesinquarantine
+      - alert: DatabaseNeedsAttention
+        expr: "synapsedb_databases_lagging + synapsedb_databases_warnings > 0"
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} reports lag or a warning for an additional database"
+          manual: docs/monitoring.md#databaseneedsattention
       - alert: BackupFailed
         expr: "increase(synapsedb_backup_failed_total[1h]) > 0"
         for: 0s
@@ -65,6 +72,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} could not complete a backup"
           manual: docs/monitoring.md#backupfailed
+      - alert: WalArchiveFailing
+        expr: "synapsedb_backup_archive_failing > 0"
+        for: 0s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} reports that WAL is not being archived: recent commits cannot be restored"
+          manual: docs/monitoring.md#walarchivefailing
       - alert: BackupOld
         expr: "time() - max(synapsedb_backup_last_timestamp_seconds > 0) > 172800"
         for: 10m

@@ -61,7 +61,7 @@ class Bank:
     def __init__(self, url: str) -> None:
         self.url = url
         self.acknowledged: list[list[int]] = [[] for _ in range(CLIENTS)]
-        self.last_error = "none"
+        self.errors: list[str] = []
         self._ids = itertools.count(time.time_ns() // 1000)
         self._stopped = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(log,), daemon=True) for log in self.acknowledged]
@@ -78,6 +78,18 @@ class Bank:
     def commits(self) -> list[int]:
         """The number of acknowledged transfers of each client."""
         return [len(log) for log in self.acknowledged]
+
+    @property
+    def last_error(self) -> str:
+        return self.errors[-1] if self.errors else "none"
+
+    def check_complete(self, urls: tuple[str, ...]) -> None:
+        """Asserts that the servers have consistent balances and every acknowledged transfer."""
+        assert all(self.commits()), self.last_error
+        acknowledged = {str(entry) for log in self.acknowledged for entry in log}
+        for url in urls:
+            check_balances(url)
+            assert acknowledged <= set(query(url, "select id from bank_ledger")), url
 
     def transfer(self, session: Session) -> int:
         """Commits one transfer and returns its ledger id."""
@@ -98,5 +110,5 @@ class Bank:
                     while not self._stopped.wait(0.1):
                         log.append(self.transfer(session))
             except SqlError as error:
-                self.last_error = str(error)
+                self.errors.append(str(error))
                 self._stopped.wait(0.5)

@@ -21,6 +21,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 URL = "postgresql://synapsedb:synapsedb@localhost"
+LATEST_ID = "$(curl -s http://localhost:8083/backup/list | grep -oE '[0-9]{8}T[0-9]{6}Z-[0-9]+' | head -n 1)"
 
 
 @dataclass(frozen=True)
@@ -110,12 +111,18 @@ EVERYWHERE = [
         ),
     ),
     Command("curl -X POST http://localhost:8083/backup/create", r'"id":"\d{8}T\d{6}Z-\d"'),
-    Command("curl http://localhost:8083/backup/list", '"backups":'),
-    Command("curl -X POST http://localhost:8083/backup/restore/BACKUP_ID", "backup BACKUP_ID does not exist"),
+    Command("curl http://localhost:8083/backup/list", r'"backups":\[\{'),
+    Command(f'psql "{URL}:5002/synapsedb" -c "DELETE FROM orders"', "DELETE [1-9]"),
+    Command("curl -X POST http://localhost:8083/backup/restore/BACKUP_ID", '"job":', shorter=("BACKUP_ID", LATEST_ID)),
+    Command(
+        """until curl -s http://localhost:8080/jobs | grep -E '"kind":"restore"[^}]*"finished_at":"'; do sleep 1; done""",
+        '"kind":"restore"[^}]*"state":"succeeded"',
+    ),
+    Command(f'psql "{URL}:5002/synapsedb" -c "TABLE orders"', "Test Product"),
     Command("netstat -tulpn | grep :5432", r":5432\s"),
     Command(
         "python tests/integration/test_full_system.py",
-        r"(?s)replication +PASS.*transactions +PASS.*deadlocks +PASS.*performance +PASS.* passed, 0 failed",
+        "12 passed, 0 failed, 0 skipped",
     ),
 ]
 

@@ -3,13 +3,14 @@
 
     python tests/integration/test_full_system.py [NAME ...]
 
-Without options it talks to the ports of ./start.sh and of docker-compose.yml. A part that is not built yet is skipped
-and counted as such, never passed. The failover check kills the server of the primary, which the cluster survives.
+Without options it talks to the ports of ./start.sh and of docker-compose.yml. The failover check kills the server of
+the primary, and the updates check restarts all nodes, one at a time.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import shutil
@@ -23,7 +24,7 @@ import urllib.request
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -456,8 +457,31 @@ def backups(cluster: Cluster) -> str:
     return f"backup {begun['id']} of node {begun['node']} is complete: {size} KiB"
 
 
-def updates(_: Cluster) -> str:
-    raise Skipped("not built yet")
+def updates(cluster: Cluster) -> str:
+    made = table(cluster, "updates", "id int primary key")
+    with Session(cluster.write) as session:
+        before = session.value("select now()")
+    request = urllib.request.Request(f"http://{cluster.host}:{cluster.http[0]}/operations/update", method="POST")
+    with urllib.request.urlopen(request, timeout=30) as response:
+        route = f"/jobs/{json.load(response)['job']}"
+    acknowledged, job, deadline = [], {"finished_at": None}, time.monotonic() + 600
+    for number in itertools.count():
+        if job["finished_at"]:
+            break
+        assert time.monotonic() < deadline, f"the update has not finished: {job}"
+        # An agent without a supervisor, as in a container, closes its connections when it restarts.
+        with suppress(SqlError), Session(cluster.write) as session:
+            session.run(f"insert into {made} values ({number})")
+            acknowledged.append(number)
+        with suppress(OSError):
+            job.update(json.loads(cluster.ask(0, route)[1]))
+        time.sleep(0.2)
+    assert job["state"] == "succeeded", f"the update failed: {job}"
+    assert len(acknowledged) > number / 2, f"only {len(acknowledged)} of {number} writes succeeded"
+    cluster.show(f"select pg_postmaster_start_time() > '{before}'", "t")
+    cluster.show(f"select count(*) from {made} where id = any(array{acknowledged})", str(len(acknowledged)))
+    drop(cluster, made)
+    return f"all nodes restarted while {len(acknowledged)} of {number} writes committed, and none was lost"
 
 
 def health(cluster: Cluster) -> str:

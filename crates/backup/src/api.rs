@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, Query, State};
+use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
@@ -14,11 +14,11 @@ use utoipa::{IntoParams, OpenApi};
 
 use super::body::{
     ArchiveBody, CancelledBody, CensusBody, CreatedBody, ListBody, PointBody, PointsBody,
-    RestoringBody, StatusBody,
+    StatusBody,
 };
 use super::context::BackupContext;
 use super::record;
-use super::{create, points, restore_command, restore_test};
+use super::{create, peer_calls, points, restore_test};
 
 /// The query of `POST /backup/create`.
 #[derive(Clone, Debug, Deserialize, IntoParams)]
@@ -45,8 +45,7 @@ struct PointQuery {
     begin_census,
     drilled,
     points,
-    point,
-    restore
+    point
 ))]
 struct Document;
 
@@ -64,7 +63,6 @@ pub(super) fn routes(context: Arc<BackupContext>) -> Router {
         .route("/backup/census", get(census).post(begin_census))
         .route("/backup/drilled", post(drilled))
         .route("/backup/points", get(points).post(point))
-        .route("/backup/restore/{id}", post(restore))
         .with_state(context)
 }
 
@@ -72,10 +70,11 @@ fn failed(error: &anyhow::Error) -> Response {
     ErrorBody::new("backup_failed", format!("{error:#}")).with(StatusCode::SERVICE_UNAVAILABLE)
 }
 
-/// The backup that is being made on this node, the last one, and the archive.
+/// The backup in progress, the newest backup and the WAL archive of the cluster.
 #[utoipa::path(get, path = "/backup/status", tag = "backup",
     responses((status = 200, body = StatusBody)))]
 async fn status(State(context): State<Arc<BackupContext>>) -> Json<StatusBody> {
+    peer_calls::refresh(&context).await;
     Json(context.status())
 }
 
@@ -112,7 +111,7 @@ async fn create(
             }
         },
     };
-    match create::start_on_any(&context, node).await {
+    match create::start_on_any(&context, node, create::Trigger::Request).await {
         Ok((id, node)) => {
             (StatusCode::ACCEPTED, Json(CreatedBody { id, node: node.get() })).into_response()
         }
@@ -120,11 +119,16 @@ async fn create(
     }
 }
 
-/// Gives up the backup that is being made on this node.
-#[utoipa::path(post, path = "/backup/cancel", tag = "backup",
-    responses((status = 200, body = CancelledBody)))]
-async fn cancel(State(context): State<Arc<BackupContext>>) -> Json<CancelledBody> {
-    Json(CancelledBody { id: context.cancel() })
+/// Cancels the backup in progress.
+#[utoipa::path(post, path = "/backup/cancel", tag = "backup", responses(
+    (status = 200, body = CancelledBody),
+    (status = 503, description = "The source node does not respond", body = ErrorBody)
+))]
+async fn cancel(State(context): State<Arc<BackupContext>>) -> Response {
+    match peer_calls::cancel(&context).await {
+        Ok(id) => Json(CancelledBody { id }).into_response(),
+        Err(error) => failed(&error),
+    }
 }
 
 /// Archives what there is of this node's WAL without waiting for more, if it is archived at all.
@@ -132,7 +136,7 @@ async fn cancel(State(context): State<Arc<BackupContext>>) -> Json<CancelledBody
     responses((status = 200, body = ArchiveBody)))]
 async fn archive(State(context): State<Arc<BackupContext>>) -> Json<ArchiveBody> {
     context.archive_now().await;
-    Json(context.status().archive)
+    Json(context.report().archive)
 }
 
 /// The last census of this node's rows.
@@ -189,36 +193,6 @@ async fn point(
 ) -> Response {
     match create::point(&context, &query.name).await {
         Ok(point) => (StatusCode::CREATED, Json(PointBody::from(&point))).into_response(),
-        Err(error) => failed(&error),
-    }
-}
-
-/// Restores the whole cluster to the end of a backup. All nodes stop for it, this one too, and what was written since
-/// is lost. For a moment between backups, and for a look at what would be done, there is `synapsedb restore`.
-#[utoipa::path(post, path = "/backup/restore/{id}", tag = "backup",
-    params(("id" = String, Path, description = "The backup, from /backup/list")),
-    responses(
-        (status = 202, description = "The restore has started", body = RestoringBody),
-        (status = 404, description = "The backup does not exist", body = ErrorBody),
-        (status = 409, description = "The agents are externally managed", body = ErrorBody),
-        (status = 503, description = "The backup store does not respond", body = ErrorBody)
-    ))]
-async fn restore(State(context): State<Arc<BackupContext>>, Path(id): Path<String>) -> Response {
-    let found = async { record::find(&context.store()?, &id).await };
-    match found.await {
-        Ok(Some(backup)) => match restore_command::begin(&context.node_dir, &backup.id) {
-            Ok(log) => {
-                let log = log.display().to_string();
-                (StatusCode::ACCEPTED, Json(RestoringBody { id, log })).into_response()
-            }
-            Err(error) => {
-                ErrorBody::new("not_here", format!("{error:#}")).with(StatusCode::CONFLICT)
-            }
-        },
-        Ok(None) => {
-            let text = format!("backup {id} does not exist; GET /backup/list lists the backups");
-            ErrorBody::new("not_found", text).with(StatusCode::NOT_FOUND)
-        }
         Err(error) => failed(&error),
     }
 }

@@ -11,22 +11,19 @@ use synapsedb_pg::base_backup::{self, Wal};
 use synapsedb_pg::{Config as PgConfig, client, replication};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::context::BackupContext;
+use super::context::{BackupContext, written};
 use super::store::Store;
-use super::{orphan_periods, spool_archive, wal};
+use super::{orphan_periods, slot, spool_archive, wal};
 
-/// The slot that keeps the WAL until it is archived.
-const SLOT: &str = "synapsedb_archive";
 /// A piece of the archive has at most so much.
 const PIECE_BYTES: usize = 16 << 20;
 /// How often the server hears from here; it hangs up after `wal_sender_timeout`.
 const ALIVE_EVERY: Duration = Duration::from_secs(10);
 /// The pause after a failure, of the server or of the store.
 const PAUSE: Duration = Duration::from_secs(2);
-/// How long the store may take for a piece.
-const PUT_WITHIN: Duration = Duration::from_secs(120);
+/// Replaces `wal_delay_ms` for the first object after a failure.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Runs until `stop`.
 pub(super) async fn run(context: Arc<BackupContext>, stop: Shutdown) -> Result<()> {
     let mut wanted = context.wanted.subscribe();
     while !stop.is_cancelled() {
@@ -35,105 +32,84 @@ pub(super) async fn run(context: Arc<BackupContext>, stop: Shutdown) -> Result<(
         let local = context.postgres.local().named("synapsedb archive");
         let done = tokio::select! {
             () = stop.cancelled() => break,
-            changed = wanted.changed() => {
-                changed.context("the agent is stopping")?;
-                context.archived.send_replace(None);
-                continue;
-            }
+            changed = wanted.changed() => changed.context("the agent is stopping"),
             done = async {
                 match is_wanted {
-                    Some(true) => archive(&context, &local).await,
-                    Some(false) => rest(&local).await,
-                    None => hold(&context, &local).await,
+                    Some(true) => archive(&context, &local).await?,
+                    Some(false) => slot::remove(&client::connect(&local).await?).await?,
+                    // The slot is retained until the store has been listed.
+                    None => {}
                 }
+                std::future::pending().await
             } => done,
         };
         context.archived.send_replace(None);
         if let Err(error) = done {
-            tracing::warn!("could not archive WAL, retrying: {error:#}");
-            if let Err(error) = limit(&context, &local).await {
-                tracing::debug!("could not determine the amount of unarchived WAL: {error:#}");
-            }
-        }
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = tokio::time::sleep(PAUSE) => {}
+            record_error(&context, format!("{error:#}"));
+            stop.run_until_cancelled(tokio::time::sleep(PAUSE)).await;
         }
     }
     Ok(())
 }
 
-/// Nothing of this server's is to be archived: it keeps nothing for it.
-async fn rest(local: &PgConfig) -> Result<()> {
-    if kept(local).await?.is_some() {
-        replication::drop_slot(local, SLOT).await?;
+fn record_error(context: &BackupContext, error: String) {
+    let mut status = context.status.lock();
+    let since = status.archive_error.take().map(|(since, _)| since);
+    if since.is_none() {
+        tracing::warn!("could not archive WAL, retrying: {error}");
     }
-    std::future::pending().await
+    status.archive_error = Some((since.unwrap_or_else(std::time::Instant::now), error));
 }
 
-/// It is not known yet whether it is to be archived: what the server keeps for that stays, as far as its disk allows.
-async fn hold(context: &BackupContext, local: &PgConfig) -> Result<()> {
-    loop {
-        limit(context, local).await?;
-        tokio::time::sleep(ALIVE_EVERY).await;
-    }
-}
-
-/// From where on the server keeps its WAL for the archive, and how much that is; `None` without a slot.
-async fn kept(local: &PgConfig) -> Result<Option<(Lsn, u64)>> {
-    let client = client::connect(local).await?;
-    let row = client.query_opt(include_str!("retained_wal.sql"), &[&SLOT]).await?;
-    let Some(row) = row else { return Ok(None) };
-    let bytes = row.get::<_, Option<i64>>(1).unwrap_or(0);
-    let from: Option<String> = row.get(0);
-    Ok(Some((from.unwrap_or_default().parse().unwrap_or(Lsn::ZERO), bytes.unsigned_abs())))
-}
-
-/// An archive that takes nothing must not fill the server's disk.
-async fn limit(context: &BackupContext, local: &PgConfig) -> Result<()> {
-    let Some((from, bytes)) = kept(local).await? else { return Ok(()) };
-    let max = context.config.wal_kept_max_mb << 20;
-    // Less than that the server keeps anyway.
-    let needs_room = context.replication.is_short_of_space() && bytes > 2 * PIECE_BYTES as u64;
-    if bytes > max || needs_room {
-        replication::drop_slot(local, SLOT).await?;
-        let why = match needs_room {
-            true => "the disk is nearly full".to_owned(),
-            false => format!("backup.wal_kept_max_mb allows {}", context.config.wal_kept_max_mb),
-        };
-        context.set_gap(format!(
-            "the WAL since {from} was not archived: {} MiB were waiting for the backup store, and {why}. Later commits \
-             cannot be restored until another backup is taken (synapsedb backup now)",
-            bytes >> 20,
-        ));
-    }
-    Ok(())
-}
-
-/// Archives until something fails.
-async fn archive(context: &BackupContext, local: &PgConfig) -> Result<()> {
-    let store = context.store()?;
-    base_backup::keep_wal(local, SLOT).await?;
-    let timeline = replication::identify(local).await?.timeline;
-    let (kept, _) =
-        kept(local).await?.context("the replication slot for WAL archiving does not exist")?;
-    let (node, incarnation) = (context.identity.node, context.identity.incarnation);
-    let last = wal::pieces(&store, node, incarnation).await?.iter().map(|piece| piece.end).max();
-    // A server hands out what it keeps; before that is a gap, which a restore finds by the names.
+/// Creates the slot if necessary, and returns the position at which archiving continues.
+async fn start_position(context: &BackupContext, store: &Store, local: &PgConfig) -> Result<Lsn> {
+    let (node, incarnation) = context.source();
+    let last = wal::pieces(store, node, incarnation).await?.iter().map(|piece| piece.end).max();
+    base_backup::keep_wal(local, slot::NAME).await?;
+    let slot = slot::read(&client::connect(local).await?).await?;
+    let slot = slot.context("the replication slot for WAL archiving does not exist")?;
+    let is_source =
+        context.status.lock().stored.as_ref().is_some_and(|own| own.source == context.source());
+    let is_copying =
+        context.status.lock().running.as_ref().is_some_and(|running| running.body.bytes > 0);
+    let Some(retained) = slot.restart else {
+        slot::remove(&client::connect(local).await?).await?;
+        anyhow::bail!("the server has removed unarchived WAL because of max_slot_wal_keep_size");
+    };
+    // WAL before the next backup is useless unless it continues an intact archive.
+    let may_be_source = last.is_some() && !context.status.lock().is_listed;
+    let is_continued = is_copying || may_be_source || (is_source && !context.has_gap());
     let from =
-        last.filter(|last| *last >= kept).unwrap_or(wal::segment_of(kept, segment(local).await?));
-    if let Some(last) = last.filter(|last| *last < from) {
+        wal::segment_of(if is_continued { retained } else { slot.flushed }, segment(local).await?);
+    if let Some(last) = last.filter(|last| *last < from && is_source && !context.has_gap()) {
         context.set_gap(format!(
             "the WAL from {last} to {from} was not archived: point-in-time recovery is not possible from there until \
              the next backup"
         ));
     }
-    let mut received = spool_archive::Archive::new(&store, (node, incarnation)).await?;
+    Ok(from.max(last.unwrap_or_default()))
+}
+
+/// Archives until something fails.
+async fn archive(context: &BackupContext, local: &PgConfig) -> Result<()> {
+    let store = context.store()?;
+    let from = start_position(context, &store, local).await?;
+    let timeline = replication::identify(local).await?.timeline;
+    let source = context.source();
+    let mut received =
+        spool_archive::Archive::new(&store, source, context.databases.hold_for_archive()).await?;
     let mut periods = BTreeSet::new();
-    let mut stream = Wal::start(local, SLOT, from, timeline).await?;
-    let life = wal::life(node, incarnation);
+    let mut stream = Wal::start(local, Some(slot::NAME), from, timeline).await?;
+    stream.confirm(from).await?;
+    let life = wal::life(source.0, source.1);
     let mut piece = WalBuffer { store, life, timeline, start: from, bytes: Vec::new() };
-    tracing::info!(%from, store = piece.store.name(), "archiving the WAL of this server");
+    let mut is_retry = context.status.lock().archive_error.is_some();
+    if is_retry {
+        // Only a successful write clears the error, so an idle server must produce WAL.
+        written(local).await?;
+    } else {
+        tracing::info!(%from, store = piece.store.name(), "archiving the WAL of this server");
+    }
     context.archived.send_replace(Some(from));
     let delay = Duration::from_millis(context.config.wal_delay_ms);
     let (mut due, mut alive) = (Instant::now() + delay, Instant::now() + ALIVE_EVERY);
@@ -143,7 +119,7 @@ async fn archive(context: &BackupContext, local: &PgConfig) -> Result<()> {
                 let (start, bytes) = next?;
                 anyhow::ensure!(start == piece.end(), "the WAL stream continues at {start}, expected {}", piece.end());
                 if piece.bytes.is_empty() {
-                    due = Instant::now() + delay;
+                    due = Instant::now() + if is_retry { RETRY_DELAY } else { delay };
                 }
                 piece.bytes.extend_from_slice(&bytes);
                 piece.bytes.len() >= PIECE_BYTES
@@ -153,20 +129,44 @@ async fn archive(context: &BackupContext, local: &PgConfig) -> Result<()> {
             () = sleep_until(alive) => false,
         };
         if is_due && !piece.bytes.is_empty() {
-            context.metrics.wal_bytes.inc_by(piece.bytes.len() as u64);
+            let start = piece.start;
             let put = async {
-                let life = (node, incarnation);
-                orphan_periods::put_new(&piece.store, life, &context.replication, &mut periods)
+                piece.store.set_keys(context.reload_keys().await?);
+                orphan_periods::put_new(&piece.store, source, &context.replication, &mut periods)
                     .await?;
                 piece.put().await?;
-                received.put_new(&context.replication).await
+                for replication in context.databases.active() {
+                    orphan_periods::put_new(&piece.store, source, &replication, &mut periods)
+                        .await?;
+                }
+                received.put_new(&piece.store, &context.replication).await
             };
-            timeout(PUT_WITHIN, put).await.context("timed out writing to the backup store")??;
+            keep_alive(&mut stream, start, put).await?;
+            context.metrics.wal_bytes.inc_by(piece.start.bytes_since(start));
             context.archived.send_replace(Some(piece.start));
+            if std::mem::take(&mut is_retry) {
+                context.status.lock().archive_error = None;
+                tracing::info!("WAL archiving has resumed");
+            }
         }
         if is_due || Instant::now() >= alive {
             stream.confirm(piece.start).await?;
             alive = Instant::now() + ALIVE_EVERY;
+        }
+    }
+}
+
+/// Keeps the stream open during an upload, which can take longer than `wal_sender_timeout`.
+async fn keep_alive(
+    stream: &mut Wal,
+    archived: Lsn,
+    upload: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let mut upload = std::pin::pin!(upload);
+    loop {
+        match timeout(ALIVE_EVERY, &mut upload).await {
+            Ok(result) => return result,
+            Err(_) => stream.confirm(archived).await?,
         }
     }
 }

@@ -1,26 +1,26 @@
 //! The JSON bodies of `/backup/*`.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::points::Point;
 use super::record::{Record, seconds};
 use super::table_checksums::{ComparisonSummary, TableChecksums};
 
-/// What the backups are doing on this node.
+/// The state of the backups of the cluster.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct StatusBody {
     /// Where they are kept.
     pub store: String,
-    /// The one that is being made here; null if none is.
+    /// The backup in progress, preferably the one on this node; null if there is none.
     pub running: Option<RunningBody>,
     /// The newest one of the cluster, as far as this node knows; null if there is none.
     pub last: Option<BackupBody>,
-    /// Why the last one that was begun here is not complete; null if it is.
+    /// The last failed backup; null if a later backup has succeeded.
     pub failure: Option<FailureBody>,
     /// The last backup that was restored to try it; null if none was.
     pub drill: Option<DrillBody>,
-    /// The archive of this node's WAL.
+    /// The WAL archive.
     pub archive: ArchiveBody,
 }
 
@@ -38,7 +38,7 @@ pub struct DrillBody {
 }
 
 /// The last census of this node's rows.
-#[derive(Clone, Debug, Default, Serialize, serde::Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum CensusBody {
     /// This agent has begun none.
@@ -61,14 +61,16 @@ pub enum CensusBody {
 }
 
 /// A backup that is being made.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RunningBody {
     /// Its name.
     #[schema(example = "20250517T080000Z-2")]
     pub id: String,
+    /// The node that is being copied.
+    pub node: u16,
     /// What is being done.
     #[schema(example = "copying the server")]
-    pub phase: &'static str,
+    pub phase: String,
     /// How much has been copied.
     pub bytes: u64,
     /// How much there is.
@@ -78,7 +80,7 @@ pub struct RunningBody {
 }
 
 /// A backup that was not made.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FailureBody {
     /// Its name.
     pub id: String,
@@ -89,7 +91,7 @@ pub struct FailureBody {
 }
 
 /// The archive of a node's WAL.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ArchiveBody {
     /// Whether this node's is needed: the newest backup is of this node.
     pub wanted: bool,
@@ -97,6 +99,12 @@ pub struct ArchiveBody {
     pub archived_lsn: Option<String>,
     /// What is missing; null if nothing is.
     pub gap: Option<String>,
+    /// The archiving node; null before the first backup.
+    pub node: Option<u16>,
+    /// The age of the oldest WAL that has not been archived.
+    pub delay_seconds: u64,
+    /// Why WAL is not being archived in time; null if it is.
+    pub problem: Option<String>,
 }
 
 /// `GET /backup/list`
@@ -107,7 +115,7 @@ pub struct ListBody {
 }
 
 /// A complete backup.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct BackupBody {
     /// Its name.
     #[schema(example = "20250517T080000Z-2")]
@@ -133,7 +141,7 @@ impl From<&Record> for BackupBody {
     fn from(record: &Record) -> Self {
         Self {
             id: record.id.clone(),
-            node: record.node.get(),
+            node: record.copy.node.get(),
             point_at: seconds(record.point_at),
             begun_at: record.begun(),
             bytes: record.restored_bytes(),
@@ -158,15 +166,6 @@ pub struct CreatedBody {
 pub struct CancelledBody {
     /// The backup that is given up; null if none was being made here.
     pub id: Option<String>,
-}
-
-/// `POST /backup/restore/{id}`
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct RestoringBody {
-    /// The backup.
-    pub id: String,
-    /// The file that tells how far the restore is, while no agent answers.
-    pub log: String,
 }
 
 /// `GET /backup/points`

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::timestamps::TimeOfDay;
+
 /// Where backups are kept, and how they are made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -17,12 +19,22 @@ pub struct Config {
     /// The file with the key id in its first line and the secret key in its second; without it, the environment has
     /// them.
     pub s3_key_file: Option<PathBuf>,
-    /// The file with the key by which backups are encrypted, 64 hexadecimal digits; without it, they are not.
+    /// Whether credentials may be requested from the instance metadata service.
+    pub s3_instance_role: bool,
+    /// The file with the encryption keys. Without it, backups are not encrypted.
     pub key_file: Option<PathBuf>,
+    /// Whether unencrypted objects are read although a key is set.
+    pub allow_unencrypted: bool,
     /// Hours from one backup to the next; 0 for none by itself.
     pub every_hours: u64,
+    /// The time of day of scheduled backups, such as `02:00` or `02:00 Europe/Berlin`; empty for any time.
+    pub start_time: String,
+    /// Hours between scheduled restore tests; 0 disables them.
+    pub restore_test_every_hours: u64,
     /// How many backups are kept when another one is made by itself.
     pub keep: u64,
+    /// The recovery window in days. Unless 0, it replaces `keep`.
+    pub keep_days: u64,
     /// With 7, six backups after each whole one hold only what has changed since the one before. From PostgreSQL 17 on;
     /// 1 for whole ones only.
     pub whole_every: u64,
@@ -40,6 +52,25 @@ impl Config {
         let (store, key_file) = (store.to_owned(), key_file.map(Path::to_owned));
         Self { store, key_file, ..Self::default() }
     }
+
+    /// The invalid keys, each with the reason.
+    pub fn problems(&self) -> Vec<(&'static str, String)> {
+        let mut problems = Vec::new();
+        if self.start_time.trim().is_empty() {
+            return problems;
+        }
+        if let Err(error) = TimeOfDay::parse(&self.start_time) {
+            problems.push(("backup.start_time", format!("is invalid: {error:#}")));
+        }
+        let hours = self.every_hours;
+        if hours == 0 || !(hours.is_multiple_of(24) || 24_u64.is_multiple_of(hours)) {
+            let text = format!(
+                "requires backup.every_hours to be a divisor or multiple of 24, but it is {hours}"
+            );
+            problems.push(("backup.start_time", text));
+        }
+        problems
+    }
 }
 
 impl Default for Config {
@@ -49,9 +80,14 @@ impl Default for Config {
             s3_endpoint: String::new(),
             s3_region: "us-east-1".to_owned(),
             s3_key_file: None,
+            s3_instance_role: false,
             key_file: None,
+            allow_unencrypted: false,
             every_hours: 0,
+            start_time: String::new(),
+            restore_test_every_hours: 0,
             keep: 7,
+            keep_days: 0,
             whole_every: 1,
             rate_mb: 0,
             wal_delay_ms: 10_000,

@@ -1,7 +1,6 @@
 //! The state that the backup tasks and routes share: the backup store, the backup in progress, status and metrics.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,17 +12,21 @@ use prometheus_client::registry::Registry;
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::tasks::Shutdown;
-use synapsedb_cluster::{peers, postgres, raft};
+use synapsedb_cluster::{gossip, peers, postgres, raft};
+use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_replication as replication;
 use time::OffsetDateTime;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use super::body::{ArchiveBody, CensusBody, DrillBody, FailureBody, RunningBody, StatusBody};
+use super::body::{ArchiveBody, CensusBody, FailureBody, RunningBody, StatusBody};
 use super::config::Config;
+use super::configuration::NodeSettings;
+use super::encryption::Keys;
 use super::record::{Record, seconds};
 use super::restore_test::RestoreTest;
+use super::status::{BackupStatus, NodeReport, RunningBackup};
 use super::store::Store;
 use super::table_checksums::TableChecksums;
 
@@ -37,7 +40,7 @@ const ARCHIVED_AT_ONCE: Duration = Duration::from_secs(5);
 
 /// Takes everything that has been committed to the disk, by a commit that a restore to an earlier moment looks for;
 /// answers where the WAL ends then.
-async fn written(local: &synapsedb_pg::Config) -> Result<Lsn> {
+pub(super) async fn written(local: &synapsedb_pg::Config) -> Result<Lsn> {
     let client = synapsedb_pg::client::connect(local).await?;
     client.query_one(synapsedb_cluster::postgres::FLUSH_WAL, &[]).await?;
     Ok(synapsedb_pg::replication::identify(local).await?.lsn)
@@ -46,12 +49,13 @@ async fn written(local: &synapsedb_pg::Config) -> Result<Lsn> {
 /// The configuration, handles and state that the backup tasks and routes share.
 pub(super) struct BackupContext {
     pub(super) config: Config,
+    pub(super) settings: Arc<dyn NodeSettings>,
     pub(super) identity: Identity,
-    pub(super) node_dir: PathBuf,
     pub(super) peers: peers::Handle,
     pub(super) raft: raft::Handle,
     pub(super) postgres: postgres::Handle,
     pub(super) replication: replication::Handle,
+    pub(super) databases: replication::databases::Handle,
     /// Whether this node's WAL is to be archived; `None` until the store was asked: what is kept for it stays.
     pub(super) wanted: watch::Sender<Option<bool>>,
     /// Up to where it is; `None` while it is not.
@@ -59,37 +63,24 @@ pub(super) struct BackupContext {
     /// Asks for the WAL to be archived without waiting for more.
     pub(super) archive_requested: Notify,
     pub(super) census: watch::Sender<CensusBody>,
-    status: Mutex<BackupStatus>,
+    pub(super) status: Mutex<BackupStatus>,
+    /// Notified when the store has been listed.
+    pub(super) listed: Notify,
+    /// Requests a listing before the next one is due.
+    pub(super) list_requested: Notify,
+    /// The keys that were read last.
+    keys: Mutex<Option<Arc<Keys>>>,
+    reloading: tokio::sync::Mutex<()>,
+    gossip: gossip::Handle,
     pub(super) metrics: Metrics,
-}
-
-/// The state that the status and the warnings report.
-#[derive(Default)]
-struct BackupStatus {
-    /// The moment by which the last backup is called.
-    named_at: Option<OffsetDateTime>,
-    running: Option<RunningBackup>,
-    last: Option<Record>,
-    failure: Option<FailureBody>,
-    gap: Option<String>,
-    drill: Option<RestoreTest>,
-}
-
-/// A backup in progress.
-#[derive(Clone)]
-pub(super) struct RunningBackup {
-    pub(super) id: String,
-    phase: &'static str,
-    bytes: u64,
-    of_bytes: u64,
-    pub(super) begun_at: OffsetDateTime,
-    pub(super) cancel: Shutdown,
 }
 
 #[derive(Default)]
 pub(super) struct Metrics {
     pub(super) made: Counter,
     pub(super) failed: Counter,
+    archive_failing: Gauge,
+    archive_delay: Gauge,
     last_at: Gauge,
     last_bytes: Gauge,
     tried_at: Gauge,
@@ -110,6 +101,16 @@ impl Metrics {
             registry.register(format!("synapsedb_backup_{name}"), help, counter.clone());
         }
         let gauges = [
+            (
+                "archive_failing",
+                "1 if WAL archiving is failing, late or interrupted",
+                &metrics.archive_failing,
+            ),
+            (
+                "archive_delay_seconds",
+                "Age of the oldest unarchived WAL of this node",
+                &metrics.archive_delay,
+            ),
             (
                 "last_timestamp_seconds",
                 "Time of the newest backup known to this node",
@@ -134,33 +135,106 @@ impl Metrics {
 impl BackupContext {
     pub(super) fn new(
         config: Config,
-        node_dir: &Path,
         cluster: &ClusterHandles,
         postgres: &postgres::Handle,
         replication: &replication::Handle,
+        databases: &replication::databases::Handle,
+        settings: Arc<dyn NodeSettings>,
         registry: &mut Registry,
     ) -> Self {
         let (identity, peers, raft) = (cluster.identity.clone(), &cluster.peers, &cluster.raft);
         Self {
             config,
+            settings,
             identity,
-            node_dir: node_dir.to_owned(),
             peers: peers.clone(),
             raft: raft.clone(),
             postgres: postgres.clone(),
             replication: replication.clone(),
+            databases: databases.clone(),
             wanted: watch::Sender::new(None),
             archived: watch::Sender::new(None),
             archive_requested: Notify::new(),
             census: watch::Sender::default(),
             status: Mutex::default(),
+            listed: Notify::new(),
+            list_requested: Notify::new(),
+            keys: Mutex::default(),
+            reloading: tokio::sync::Mutex::default(),
+            gossip: cluster.gossip.clone(),
             metrics: Metrics::register(registry),
         }
     }
 
     /// The backups of this cluster.
     pub(super) fn store(&self) -> Result<Store> {
-        Ok(Store::open(&self.config)?.below(&self.identity.cluster_id.to_string()))
+        let keys = match &mut *self.keys.lock() {
+            Some(keys) => keys.clone(),
+            unread => unread.insert(Arc::new(Keys::load(&self.config)?)).clone(),
+        };
+        Ok(Store::with_keys(&self.config, keys)?.below(&self.identity.cluster_id.to_string()))
+    }
+
+    /// Reads the configured keys, so that a change needs no restart. If they are unreadable, the previous key remains
+    /// in use; without one this fails, because nothing may be written unencrypted.
+    pub(super) async fn reload_keys(&self) -> Result<Arc<Keys>> {
+        let _reloading = self.reloading.lock().await;
+        let settings = self.settings.clone();
+        let read = tokio::task::spawn_blocking(move || {
+            settings.current().map(|config| Keys::load(&config))
+        })
+        .await?;
+        let previous = self.keys.lock().clone();
+        let keys = match (read, &previous) {
+            (Ok(Ok(keys)), _) => Arc::new(keys),
+            (Ok(Err(error)), Some(previous)) if previous.is_empty() => return Err(error),
+            (Ok(Err(error)) | Err(error), None) => return Err(error),
+            (Ok(Err(error)) | Err(error), Some(previous)) => {
+                self.status.lock().key_warning = Some(format!(
+                    "WAL archiving keeps its previous encryption settings: {error:#}"
+                ));
+                return Ok(previous.clone());
+            }
+        };
+        *self.keys.lock() = Some(keys.clone());
+        self.status.lock().key_warning = None;
+        if let Some(previous) = previous.filter(|previous| *previous != keys) {
+            tracing::info!("the backup encryption keys have changed");
+            if !keys.can_read(&previous) && *self.wanted.borrow() == Some(true) {
+                self.set_gap("the encryption key has changed; a new backup is required".to_owned());
+            }
+            self.list_requested.notify_one();
+        }
+        Ok(keys)
+    }
+
+    /// This node and its incarnation.
+    pub(super) fn source(&self) -> (NodeId, Incarnation) {
+        (self.identity.node, self.identity.incarnation)
+    }
+
+    /// Whether this incarnation of a node is an active member and available.
+    pub(super) fn can_archive(&self, (node, incarnation): (NodeId, Incarnation)) -> bool {
+        self.is_available(node)
+            && self
+                .raft
+                .state()
+                .active(node)
+                .is_some_and(|member| member.incarnation == incarnation)
+    }
+
+    /// Whether the agent of a node is running, according to gossip.
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
+        let running = [gossip::MemberState::Alive, gossip::MemberState::Suspect];
+        self.gossip.view().members.get(&node).is_some_and(|member| running.contains(&member.state))
+    }
+
+    /// Whether the agent and the server of a node respond, according to gossip.
+    pub(super) fn is_available(&self, node: NodeId) -> bool {
+        self.gossip.view().members.get(&node).is_some_and(|member| {
+            member.state == gossip::MemberState::Alive
+                && member.facts.as_ref().is_some_and(gossip::Facts::server_is_up)
+        })
     }
 
     /// Whether all nodes have the same store as far as can be told: a bucket, or a directory of the only machine.
@@ -192,13 +266,15 @@ impl BackupContext {
         Ok(())
     }
 
-    /// Waits until what was committed by now is archived, if the WAL is archived at all.
-    pub(super) async fn archive_now(&self) {
-        if self.archived.borrow().is_some()
-            && let Ok(written) = written(&self.postgres.local().named("synapsedb archive")).await
-        {
-            let _ = timeout(ARCHIVED_AT_ONCE, self.archive_through(written)).await;
+    /// Briefly waits until all commits so far are archived. Returns false if the archiver is running but lags.
+    pub(super) async fn archive_now(&self) -> bool {
+        if self.archived.borrow().is_none() {
+            return true;
         }
+        let local = self.postgres.local().named("synapsedb archive");
+        timeout(ARCHIVED_AT_ONCE, async { self.archive_through(written(&local).await?).await })
+            .await
+            .is_ok()
     }
 
     /// Begins a census of this node's rows, unless one is under way.
@@ -224,61 +300,62 @@ impl BackupContext {
     }
 
     /// Begins to make a backup, unless one is being made here.
-    pub(super) fn begin(&self, begun_at: OffsetDateTime) -> Result<RunningBackup> {
+    pub(super) fn begin(
+        &self,
+        begun_at: OffsetDateTime,
+        is_joinable: bool,
+    ) -> Result<RunningBackup> {
         let mut status = self.status.lock();
         if let Some(running) = &status.running {
-            bail!("backup {} is already in progress on this node", running.id);
+            bail!("backup {} is already in progress on this node", running.body.id);
         }
         // Two in one second would have one name.
         let named_at = status.named_at.map_or(begun_at, |last| begun_at.max(last + SECOND));
         status.named_at = Some(named_at);
         let id = seconds(named_at).replace(['-', ':'], "");
-        let running = RunningBackup {
+        let body = RunningBody {
             id: format!("{id}-{}", self.identity.node),
-            phase: "starting",
+            node: self.identity.node.get(),
+            phase: "starting".to_owned(),
             bytes: 0,
             of_bytes: 0,
-            begun_at,
-            cancel: Shutdown::new(),
+            begun_at: seconds(begun_at),
         };
+        let running = RunningBackup { body, begun_at, cancel: Shutdown::new(), is_joinable };
         status.running = Some(running.clone());
         Ok(running)
     }
 
-    /// Says whether the newest backup is of this node, whose WAL is archived then. While one is being made here, it is
-    /// anyway: both are decided under one lock. Answers whether one is.
-    pub(super) fn update_archiving(&self, is_own: bool) -> bool {
-        let status = self.status.lock();
-        if status.running.is_none() {
-            let is_own = Some(is_own);
-            self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, is_own) != is_own);
-        }
-        status.running.is_some()
+    /// Starts or stops archiving. The caller holds the status lock or has a backup in progress.
+    pub(super) fn set_wanted(&self, is_wanted: bool) {
+        self.wanted.send_if_modified(|wanted| wanted.replace(is_wanted) != Some(is_wanted));
     }
 
     /// What is being done for the backup.
     pub(super) fn set_phase(&self, phase: &'static str) {
         if let Some(running) = &mut self.status.lock().running {
-            running.phase = phase;
+            running.body.phase = phase.to_owned();
         }
     }
 
     /// How much of it has been copied, and how much there is.
     pub(super) fn set_progress(&self, bytes: u64, of_bytes: u64) {
         if let Some(running) = &mut self.status.lock().running {
-            (running.bytes, running.of_bytes) = (bytes, of_bytes.max(bytes));
+            (running.body.bytes, running.body.of_bytes) = (bytes, of_bytes.max(bytes));
         }
     }
 
     pub(super) fn end(&self, ended: &Result<Record>) {
         let mut status = self.status.lock();
-        let id = status.running.take().map(|running| running.id).unwrap_or_default();
+        let id = status.running.take().map(|running| running.body.id).unwrap_or_default();
         match ended {
             Ok(record) => {
                 self.metrics.made.inc();
                 (status.failure, status.gap) = (None, None);
+                (status.is_listed, status.stored) = (true, Some(record.into()));
+                status.archiver_lost_at = None;
                 drop(status);
-                self.set_newest(Some(record.clone()));
+                self.update_metrics();
             }
             Err(error) => {
                 self.metrics.failed.inc();
@@ -293,16 +370,18 @@ impl BackupContext {
         let status = self.status.lock();
         let running = status.running.as_ref()?;
         running.cancel.cancel();
-        Some(running.id.clone())
+        Some(running.body.id.clone())
     }
 
-    /// The newest backup of the cluster is this.
-    pub(super) fn set_newest(&self, newest: Option<Record>) {
-        if let Some(record) = &newest {
-            self.metrics.last_at.set(record.point_at.unix_timestamp());
-            self.metrics.last_bytes.set(i64::try_from(record.stored_bytes).unwrap_or(i64::MAX));
+    pub(super) fn update_metrics(&self) {
+        let status = self.status.lock();
+        if let Some(newest) = status.newest() {
+            self.metrics.last_at.set(newest.point_at.unix_timestamp());
+            self.metrics.last_bytes.set(newest.body.stored_bytes.cast_signed());
         }
-        self.status.lock().last = newest;
+        let problem = status.archiver_loss().or(status.archive_problem(&self.config));
+        self.metrics.archive_failing.set(i64::from(problem.is_some() || status.gap.is_some()));
+        self.metrics.archive_delay.set(status.archive_delay.as_secs().cast_signed());
     }
 
     /// What came of the last backup that was restored to try it.
@@ -319,6 +398,7 @@ impl BackupContext {
 
     /// What of the WAL is missing in the archive, until another backup is made.
     pub(super) fn set_gap(&self, text: String) {
+        tracing::warn!("{text}");
         self.status.lock().gap = Some(text);
     }
 
@@ -327,44 +407,32 @@ impl BackupContext {
         self.status.lock().gap.is_some()
     }
 
-    pub(super) fn status(self: &Arc<Self>) -> StatusBody {
+    /// The state of this node.
+    pub(super) fn report(&self) -> NodeReport {
         let status = self.status.lock();
-        let running = status.running.as_ref().map(|running| RunningBody {
-            id: running.id.clone(),
-            phase: running.phase,
-            bytes: running.bytes,
-            of_bytes: running.of_bytes,
-            begun_at: seconds(running.begun_at),
-        });
-        StatusBody {
-            store: self.config.store.clone(),
-            running,
-            last: status.last.as_ref().map(Into::into),
-            failure: status.failure.clone(),
-            drill: status.drill.as_ref().map(|drill| DrillBody {
-                id: drill.id.clone(),
-                at: seconds(drill.at),
-                failure: drill.failure.clone(),
-                compared: drill.compared.clone(),
-            }),
+        let wanted = self.wanted.borrow().unwrap_or(false);
+        NodeReport {
+            stored: status.stored.clone(),
+            running: status.running.as_ref().map(|running| running.body.clone()),
+            failure: status.current_failure().cloned(),
             archive: ArchiveBody {
-                wanted: self.wanted.borrow().unwrap_or(false),
+                wanted,
                 archived_lsn: self.archived.borrow().map(|lsn| lsn.to_string()),
                 gap: status.gap.clone(),
+                node: wanted.then_some(self.identity.node.get()),
+                delay_seconds: status.archive_delay.as_secs(),
+                problem: status.archive_problem(&self.config),
             },
         }
     }
 
+    /// The state of the cluster, as of the last reports of the other nodes.
+    pub(super) fn status(&self) -> StatusBody {
+        let own = self.report();
+        self.status.lock().body(&self.config, self.identity.node, &own)
+    }
+
     pub(super) fn warnings(&self) -> Vec<String> {
-        let status = self.status.lock();
-        let failed = status
-            .failure
-            .as_ref()
-            .map(|failure| format!("backup {} failed: {}", failure.id, failure.reason));
-        let useless = status.drill.as_ref().and_then(|drill| {
-            let failure = drill.failure.as_ref()?;
-            Some(format!("the restore test of backup {} failed: {failure}", drill.id))
-        });
-        failed.into_iter().chain(status.gap.clone()).chain(useless).collect()
+        self.status.lock().warnings(&self.config)
     }
 }

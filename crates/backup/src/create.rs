@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::Config as PgConfig;
@@ -12,12 +12,14 @@ use synapsedb_pg::base_backup::{BackupChunk, BaseBackup, Options};
 use time::OffsetDateTime;
 use tokio::time::timeout;
 
-use super::context::{ARCHIVED_WITHIN, BackupContext, RunningBackup};
+use super::context::{ARCHIVED_WITHIN, BackupContext};
+use super::expire::Retention;
 use super::parts::{self, WriterInput};
 use super::points::Point;
-use super::record::{self, BASE, Content, Part, Record};
+use super::record::{self, BASE, Content, NodeCopy, Part, Record};
+use super::status::RunningBackup;
 use super::store::Store;
-use super::{archive, create_point, expire, incremental, points};
+use super::{archive, configuration, create_point, expire, incremental, peer_calls, points, wal};
 
 /// Begins a backup on the node that is asked.
 const TAKE: &str = "backup.take";
@@ -28,14 +30,26 @@ const POINT_WITHIN: Duration = Duration::from_secs(60);
 /// How long a node may take to say whether it begins one.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 
+/// The body of [`TAKE`] for [`Trigger::Automatic`].
+const AUTOMATIC: &[u8] = b"automatic";
+
+/// What started a backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Trigger {
+    Request,
+    /// The scheduler. If a schedule is configured, old backups are expired afterwards.
+    Automatic,
+}
+
 /// Lets the other nodes ask this one for a backup.
 pub(super) fn serve(context: &Arc<BackupContext>) {
     let serving = Arc::downgrade(context);
-    context.peers.serve(TAKE, move |_, _| {
+    context.peers.serve(TAKE, move |_, request| {
+        let trigger = if request == AUTOMATIC { Trigger::Automatic } else { Trigger::Request };
         let context = serving.upgrade();
         Box::pin(async move {
             let context = context.ok_or("the agent is stopping")?;
-            let id = begin(&context).map_err(|error| format!("{error:#}"))?;
+            let id = begin(&context, trigger).map_err(|error| format!("{error:#}"))?;
             Ok(Bytes::from(id))
         })
     });
@@ -54,8 +68,12 @@ pub(super) fn serve(context: &Arc<BackupContext>) {
 /// Makes a restore point on the node that archives its WAL.
 pub(super) async fn point(context: &Arc<BackupContext>, name: &str) -> Result<Point> {
     points::check(name)?;
-    let newest = record::all(&context.store()?).await?.into_iter().next();
-    let node = newest.map(|newest| newest.node).context(
+    let stored = record::all(&context.store()?)
+        .await?
+        .first()
+        .map(|newest| (newest.point_at, newest.copy.node));
+    let reported = context.status.lock().newest().map(|newest| (newest.point_at, newest.source.0));
+    let node = stored.max(reported).map(|(_, node)| node).context(
         "cannot create a restore point: WAL archiving starts with the first backup. Run `synapsedb backup now`",
     )?;
     if node == context.identity.node {
@@ -71,21 +89,21 @@ pub(super) async fn point(context: &Arc<BackupContext>, name: &str) -> Result<Po
 pub(super) async fn start_on_any(
     context: &Arc<BackupContext>,
     node: Option<NodeId>,
+    trigger: Trigger,
 ) -> Result<(String, NodeId)> {
-    let state = context.raft.state();
-    let mut nodes: Vec<NodeId> = match node {
-        Some(node) => vec![node],
-        // A directory of another machine is not seen here.
-        None if !context.sees_all_stores() => vec![context.identity.node],
-        None => state.active_nodes().collect(),
-    };
-    nodes.sort_by_key(|node| state.primary == Some(*node));
+    let nodes = node.map_or_else(|| candidates(context), |node| vec![node]);
+    // The caller expects to find the backup in its own store.
+    let needs_shared_store = node.is_none() && trigger == Trigger::Request;
+    let request = Bytes::from_static(if trigger == Trigger::Automatic { AUTOMATIC } else { b"" });
     let mut refusal = anyhow!("the cluster has no active node");
     for node in nodes {
+        if needs_shared_store && !peer_calls::shares_store(context, node).await {
+            continue;
+        }
         let begun = match node == context.identity.node {
-            true => begin(context),
+            true => begin(context, trigger),
             false => {
-                let asked = context.peers.call_within(node, TAKE, Bytes::new(), ANSWERED_WITHIN);
+                let asked = context.peers.call_within(node, TAKE, request.clone(), ANSWERED_WITHIN);
                 let read = |id: Bytes| String::from_utf8_lossy(&id).into_owned();
                 asked.await.map(read).map_err(|error| anyhow!("node {node}: {error}"))
             }
@@ -98,16 +116,36 @@ pub(super) async fn start_on_any(
     Err(refusal)
 }
 
+/// The active nodes in order of preference: available, not the primary, and already archiving.
+pub(super) fn candidates(context: &BackupContext) -> Vec<NodeId> {
+    let state = context.raft.state();
+    let archiver = context.status.lock().newest().map(|newest| newest.source.0);
+    let mut nodes: Vec<NodeId> = state.active_nodes().collect();
+    nodes.sort_by_cached_key(|node| {
+        (!context.is_available(*node), state.primary == Some(*node), archiver != Some(*node))
+    });
+    nodes
+}
+
 /// Begins a backup of this node; it goes on by itself.
-fn begin(context: &Arc<BackupContext>) -> Result<String> {
+fn begin(context: &Arc<BackupContext>, trigger: Trigger) -> Result<String> {
     if let Some(reason) = context.postgres.health().borrow().not_ready() {
         bail!("{reason}");
     }
+    // Such a node would count as a lost archiver, so each of its backups would cause the next.
+    if trigger == Trigger::Automatic && !context.can_archive(context.source()) {
+        bail!("node {} is not ready", context.identity.node);
+    }
     context.store()?;
-    let running = context.begin(OffsetDateTime::now_utc())?;
-    let (id, context) = (running.id.clone(), context.clone());
+    if let Some(running) =
+        context.status.lock().running.as_ref().filter(|running| running.is_joinable)
+    {
+        return Ok(running.body.id.clone());
+    }
+    let running = context.begin(OffsetDateTime::now_utc(), trigger == Trigger::Automatic)?;
+    let (id, context) = (running.body.id.clone(), context.clone());
     tokio::spawn(async move {
-        tracing::info!(id = running.id, "taking a backup of this node");
+        tracing::info!(id = running.body.id, "taking a backup of this node");
         let made = tokio::select! {
             made = take(&context, &running) => made,
             () = running.cancel.cancelled() => Err(anyhow!("the backup was cancelled")),
@@ -117,32 +155,44 @@ fn begin(context: &Arc<BackupContext>) -> Result<String> {
                 tracing::info!(id = record.id, bytes = record.bytes, "the backup is complete");
             }
             Err(error) => {
-                tracing::warn!(id = running.id, "could not take the backup: {error:#}");
+                tracing::warn!(id = running.body.id, "could not take the backup: {error:#}");
                 if let Ok(store) = context.store()
-                    && let Err(error) = expire::clear(&store, &running.id).await
+                    && let Err(error) =
+                        expire::clear_unfinished(&store, std::iter::once(&running.body.id)).await
                 {
                     tracing::warn!(
-                        id = running.id,
+                        id = running.body.id,
                         "could not remove the incomplete backup: {error:#}"
                     );
                 }
             }
         }
         context.end(&made);
+        if made.is_ok() && trigger == Trigger::Automatic && context.config.every_hours > 0 {
+            let expired =
+                async { expire::expire(&context.store()?, Retention::of(&context.config)).await };
+            if let Err(error) = expired.await {
+                tracing::warn!("could not expire old backups: {error:#}");
+            }
+        }
     });
     Ok(id)
 }
 
 async fn take(context: &Arc<BackupContext>, running: &RunningBackup) -> Result<Record> {
-    let id = &running.id;
+    let id = &running.body.id;
+    let settings = context.settings.preflight().await?;
+    context.reload_keys().await?;
     let store = context.store()?;
     if record::find(&store, id).await?.is_some() {
         bail!("backup {id} already exists; try again in a second");
     }
+    // The first write also detects an unwritable store before anything waits for it.
+    configuration::write(&store, id, &settings).await?;
     let local = context.postgres.local().named("synapsedb backup");
     // From before the copy begins: its restore needs all of the WAL since.
     context.set_phase("waiting for the archive of the WAL");
-    context.wanted.send_replace(Some(true));
+    context.set_wanted(true);
     let mut archived = context.archived.subscribe();
     let begins = async { archived.wait_for(Option::is_some).await.map(drop) };
     timeout(ARCHIVED_WITHIN, begins)
@@ -157,6 +207,9 @@ async fn take(context: &Arc<BackupContext>, running: &RunningBackup) -> Result<R
     let (start_lsn, timeline) = (copy.start_lsn(), copy.timeline());
     let parts = copy_into(context, &mut copy, store.below(BASE).below(id)).await?;
 
+    if let Some(running) = &mut context.status.lock().running {
+        running.is_joinable = false;
+    }
     context.set_phase("making the restore point");
     let (point_at, point_lsn) = create_point::write_label(context, &record::label(id)).await?;
     context.set_phase("archiving the WAL");
@@ -166,27 +219,30 @@ async fn take(context: &Arc<BackupContext>, running: &RunningBackup) -> Result<R
     let state = context.raft.state();
     let mut incarnations: BTreeMap<_, _> =
         state.members.iter().map(|(node, member)| (*node, member.incarnation)).collect();
-    incarnations.insert(context.identity.node, context.identity.incarnation);
+    let (node, incarnation) = (context.identity.node, context.identity.incarnation);
+    incarnations.insert(node, incarnation);
     let record = Record {
         format: record::format(before.as_ref()),
         id: id.clone(),
         cluster_id: context.identity.cluster_id,
-        node: context.identity.node,
-        incarnation: context.identity.incarnation,
         incarnations,
         postgres_version: context.postgres.health().borrow().version,
         begun_at: running.begun_at,
         point_at,
-        timeline,
-        start_lsn,
-        point_lsn,
-        segment_bytes,
         whole_bytes: before.is_some().then_some(copy.bytes()),
         based_on: before.map(|before| before.id),
         bytes: parts.iter().map(|part| part.bytes).sum(),
         stored_bytes: parts.iter().map(|part| part.stored_bytes).sum(),
-        parts,
+        has_configuration: true,
+        copy: NodeCopy { node, incarnation, timeline, start_lsn, point_lsn, segment_bytes, parts },
+        other_copies: Vec::new(),
     };
+    // WAL may have been discarded during the copy.
+    wal::of_copy(&store, &record.copy).await?;
+    ensure!(
+        context.reload_keys().await?.can_read(store.key()),
+        "the encryption key was changed during the backup"
+    );
     record::write(&store, &record).await?;
     Ok(record)
 }
@@ -239,10 +295,11 @@ async fn copy_into(
                 context.set_progress(bytes, of_bytes);
                 WriterInput::Bytes(data)
             }
-            BackupChunk::End(_) => break,
+            BackupChunk::End(_) => WriterInput::End,
         };
-        if feed.send(input).await.is_err() {
-            // The writer has failed and says why.
+        let is_last = matches!(input, WriterInput::End);
+        // A writer that has failed returns its error below.
+        if feed.send(input).await.is_err() || is_last {
             break;
         }
     }

@@ -58,6 +58,7 @@ pub(super) async fn write_label(
     target.remove(me);
     let applied = context.replication.wait_for_position(me, target, APPLIED_WITHIN).await;
     applied.map_err(|lacking| anyhow!("this node has not caught up with its peers: {lacking}"))?;
+    context.databases.catch_up(None, APPLIED_WITHIN).await?;
     let client = client::connect(&context.postgres.local().named("synapsedb backup")).await?;
     let row = client.query_one(include_str!("restore_point.sql"), &[&label]).await?;
     let end: String = row.get(1);

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use synapsedb_core::lsn::Lsn;
 
+use super::config::Config;
 use super::record::{self, BASE, Record};
 use super::spool_archive::{self, RECEIVED};
 use super::store::Store;
 use super::wal::{self, WAL};
-use super::{points, retention_lock};
+use super::{points, retention_lock, upload};
 
 /// A backup that another node is making has no record yet, and needs its WAL: it is made within this time.
 const UNFINISHED_SECONDS: i64 = 24 * 3600;
@@ -23,16 +24,43 @@ pub struct ExpirySummary {
     pub(crate) wal_pieces: usize,
 }
 
-/// Removes all but the newest `keep` backups and those that they need, and then what of the WAL lies before all that
-/// are left. The newest one always stays, and so does one that is being read.
+/// Which backups are retained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    /// This many of the newest backups.
+    Count(u64),
+    /// The backups that are needed to recover to any time within this many days.
+    Days(u64),
+}
+
+impl Retention {
+    /// The configured retention.
+    pub fn of(config: &Config) -> Self {
+        if config.keep_days > 0 { Self::Days(config.keep_days) } else { Self::Count(config.keep) }
+    }
+
+    /// The number of newest backups to retain, which is at least one.
+    pub fn count(self, backups: &[Record]) -> usize {
+        let now = time::OffsetDateTime::now_utc();
+        let age_days =
+            |backup: &Record| u64::try_from((now - backup.point_at).whole_days()).unwrap_or(0);
+        match self {
+            Self::Count(count) => usize::try_from(count).unwrap_or(usize::MAX).max(1),
+            // Recovery to the start of the window needs the last backup before it.
+            Self::Days(days) => backups.iter().filter(|backup| age_days(backup) < days).count() + 1,
+        }
+    }
+}
+
+/// Removes the backups that are neither retained, nor needed by a retained backup, nor being read. Then removes the WAL
+/// that precedes all remaining backups.
 ///
 /// # Errors
-/// The store does not do it. What is left of a backup that was removed goes the next time.
-pub async fn expire(store: &Store, keep: usize) -> Result<ExpirySummary> {
+/// The store fails. The remains of a partly removed backup are removed later.
+pub async fn expire(store: &Store, retention: Retention) -> Result<ExpirySummary> {
     let all = record::all(store).await?;
-    let newest = &all[..keep.max(1).min(all.len())];
-    // What has changed since a backup is of no use without it.
-    let mut needed: BTreeSet<String> = newest.iter().map(|backup| backup.id.clone()).collect();
+    let mut needed: BTreeSet<String> =
+        all.iter().take(retention.count(&all)).map(|backup| backup.id.clone()).collect();
     needed.extend(retention_lock::locked_backups(store).await?);
     // The one before is older, and so comes behind.
     for backup in &all {
@@ -60,11 +88,16 @@ pub async fn expire(store: &Store, keep: usize) -> Result<ExpirySummary> {
 }
 
 /// Removes everything of a backup that is not complete.
-pub(crate) async fn clear(store: &Store, id: &str) -> Result<()> {
-    for (name, _) in store.list(&format!("{BASE}/{id}")).await? {
-        store.delete(&name).await?;
-    }
-    Ok(())
+async fn clear(store: &Store, id: &str) -> Result<()> {
+    // The ID may come from a record in the store, and an empty one would name all backups.
+    anyhow::ensure!(
+        !id.trim_matches('/').is_empty(),
+        "a backup record in {} has no ID",
+        store.name()
+    );
+    let folder = format!("{BASE}/{id}");
+    upload::abort_all(store, &folder).await?;
+    store.delete_all(&folder).await
 }
 
 /// Removes what is left of those of these backups that are not complete. None of them may be under way.
@@ -85,9 +118,9 @@ pub(super) async fn clear_unfinished(
 async fn expire_wal(store: &Store, kept: &[Record]) -> Result<usize> {
     // The first position that is still needed of each life.
     let mut needed: BTreeMap<String, Lsn> = BTreeMap::new();
-    for backup in kept {
-        let start = wal::segment_of(backup.start_lsn, backup.segment_bytes);
-        let first = needed.entry(wal::life(backup.node, backup.incarnation)).or_insert(start);
+    for copy in kept.iter().flat_map(Record::copies) {
+        let start = wal::segment_of(copy.start_lsn, copy.segment_bytes);
+        let first = needed.entry(wal::life(copy.node, copy.incarnation)).or_insert(start);
         *first = (*first).min(start);
     }
     let mut removed = 0;
@@ -112,10 +145,9 @@ async fn expire_spool_archive(store: &Store, kept: &[Record]) -> Result<()> {
     for (name, meta) in store.list(RECEIVED).await? {
         let written = meta.last_modified.timestamp();
         let of_here = kept.iter().filter(|backup| {
-            name.starts_with(&format!(
-                "{}/",
-                spool_archive::folder((backup.node, backup.incarnation))
-            ))
+            backup
+                .copies()
+                .any(|copy| name.starts_with(&format!("{}/", spool_archive::folder(copy.source()))))
         });
         let is_needed = match of_here.map(|backup| backup.begun_at.unix_timestamp()).min() {
             Some(begun) => written >= begun,

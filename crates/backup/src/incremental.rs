@@ -28,13 +28,14 @@ pub(super) async fn base(
     client.batch_execute("select pg_reload_conf()").await?;
     let life = (context.identity.node, context.identity.incarnation);
     let all = record::all(store).await?;
-    let Some(last) = all.into_iter().find(|last| (last.node, last.incarnation) == life) else {
+    let Some(last) = all.into_iter().find(|last| last.copy.source() == life) else {
         return Ok(None);
     };
     if record::needed_by(store, &last).await?.len() as u64 + 1 >= context.config.whole_every {
         return Ok(None);
     }
-    let manifest = last.parts.iter().find(|part| part.content == Content::Manifest);
+    check_keys(store, &last).await?;
+    let manifest = last.copy.parts.iter().find(|part| part.content == Content::Manifest);
     let manifest = manifest.context("the previous backup has no manifest")?;
     let folder = store.below(BASE).below(&last.id);
     let manifest = parts::read(&folder, manifest, |from| {
@@ -44,4 +45,14 @@ pub(super) async fn base(
     });
     let manifest = manifest.await?;
     Ok(Some((last, manifest)))
+}
+
+/// Fails unless the store's keys decrypt a backup and all backups that it depends on.
+pub(super) async fn check_keys(store: &Store, backup: &Record) -> Result<()> {
+    for Record { id, copy, .. } in record::needed_by(store, backup).await?.iter().chain([backup]) {
+        if let Some(manifest) = copy.parts.iter().find(|part| part.content == Content::Manifest) {
+            parts::read(&store.below(BASE).below(id), manifest, |_| Ok(())).await?;
+        }
+    }
+    Ok(())
 }

@@ -7,14 +7,17 @@
 //! restore point, at which the copied node has applied everything that any node had committed when the restore point
 //! was requested. Clients do not wait for a restore point.
 //!
-//! **Layers:** `config` · `encryption` · `restore_command` · `table_checksums` · `tar_scanner` ← `store` ← `record` ·
-//! `restore_test` · `retention_lock` ← `points` ← `body` · `parts` ← `wal` ← `spool_archive` ← `context` ·
-//! `orphan_periods` ← `archive` · `create_point` · `expire` · `incremental` · `verify` ← `create` ← `api` · `scheduler`
+//! **Layers:** `timestamps` ← `config` ← `encryption` · `s3` · `table_checksums` · `tar_scanner` ←
+//! `store` ← `record` · `restore_test` · `retention_lock` · `upload` ← `points` ← `body` · `parts` ← `wal` ←
+//! `configuration` · `spool_archive` · `status` ← `context` · `orphan_periods` ← `create_point` · `expire` ·
+//! `incremental` · `peer_calls` · `ranges` · `slot` · `verify` ← `archive` · `catalog` ← `create` ← `api` · `scheduler`
 
 pub(crate) mod api;
 mod archive;
 pub mod body;
+mod catalog;
 mod config;
+pub mod configuration;
 mod context;
 mod create;
 mod create_point;
@@ -23,60 +26,79 @@ pub mod expire;
 mod incremental;
 pub mod orphan_periods;
 pub mod parts;
+mod peer_calls;
 pub mod points;
+pub mod ranges;
 pub mod record;
-mod restore_command;
 pub mod restore_test;
 pub mod retention_lock;
+mod s3;
 mod scheduler;
+mod slot;
 pub mod spool_archive;
+mod status;
 pub mod store;
 pub mod table_checksums;
 mod tar_scanner;
+pub mod timestamps;
+mod upload;
 pub mod verify;
 pub mod wal;
 
-use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::Result;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
+use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_replication as replication;
 
 pub use config::Config;
+pub use configuration::NodeSettings;
+pub use encryption::age_identities;
 
 use context::BackupContext;
 
 /// Where backups lie in the directory of a cluster, unless the configuration says else.
 pub const FOLDER: &str = "backups";
 
-/// Makes the component. `node_dir` is the directory of this node, which lies in that of its cluster.
+/// Makes the component.
 pub fn new(
     config: Config,
-    node_dir: &Path,
     cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     replication: &replication::Handle,
+    databases: &replication::databases::Handle,
+    settings: Arc<dyn NodeSettings>,
 ) -> Component<()> {
     let mut metrics = Registry::default();
     let context = Arc::new(BackupContext::new(
         config,
-        node_dir,
         cluster,
         postgres,
         replication,
+        databases,
+        settings,
         &mut metrics,
     ));
     create::serve(&context);
+    peer_calls::serve(&context);
+    let (listing, limiting) = (context.clone(), context.clone());
     let (archiving, scheduled) = (context.clone(), context.clone());
     let (reporting, warned) = (context.clone(), context.clone());
     Component::new(())
         .with_task("archive", |stop| archive::run(archiving, stop))
-        .with_task("backup", |stop| scheduler::run(scheduled, stop))
+        .with_task("backup", |stop| until(stop, scheduler::run(scheduled)))
+        .with_task("backup catalog", |stop| until(stop, catalog::run(listing)))
+        .with_task("archive slot", |stop| until(stop, slot::run(limiting)))
         .with_metrics(metrics)
         .with_routes(Port::Backup, api::routes(context), api::document())
         .with_status("backup", move || reporting.status())
         .with_warnings("backup", move || warned.warnings())
+}
+
+async fn until(stop: Shutdown, task: impl Future<Output = Result<()>>) -> Result<()> {
+    stop.run_until_cancelled(task).await.unwrap_or(Ok(()))
 }

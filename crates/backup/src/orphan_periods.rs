@@ -44,15 +44,12 @@ pub(super) async fn put_new(
 /// # Errors
 /// It did, or the store does not respond.
 pub async fn check(store: &Store, life: NodeIncarnation, target: &Target) -> Result<()> {
-    let listed = store.list(&folder(life)).await?;
-    let periods: Vec<_> = listed.iter().filter_map(|(name, _)| parse(name)).collect();
     let follows = |(lsn, time): WalPoint| match target {
         Target::Position(at) => *at > lsn,
         Target::Time(at) => *at >= time,
     };
-    for OrphanPeriod { start, .. } in &periods {
-        let end = periods.iter().filter(|other| other.start == *start).find_map(|other| other.end);
-        if follows(*start) && !end.is_some_and(follows) {
+    for OrphanPeriod { start, end } in list(store, life).await? {
+        if follows(start) && !end.is_some_and(follows) {
             let after = end.map(|(_, time)| format!(" or after {}", sql_time(time)));
             bail!(
                 "at the recovery target, node {}, the source of this backup, contained transactions that the cluster \
@@ -64,6 +61,15 @@ pub async fn check(store: &Store, life: NodeIncarnation, target: &Target) -> Res
         }
     }
     Ok(())
+}
+
+/// The recorded periods. A period is stored once when it starts, and again with its end.
+pub(super) async fn list(store: &Store, life: NodeIncarnation) -> Result<Vec<OrphanPeriod>> {
+    let listed = store.list(&folder(life)).await?;
+    let mut periods: Vec<_> = listed.iter().filter_map(|(name, _)| parse(name)).collect();
+    periods.sort_by_key(|period| (period.start, period.end.is_none()));
+    periods.dedup_by_key(|period| period.start);
+    Ok(periods)
 }
 
 fn folder((node, incarnation): NodeIncarnation) -> String {

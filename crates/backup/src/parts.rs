@@ -6,15 +6,14 @@ use std::path::{Component, Path};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, Bytes};
-use object_store::buffered::BufWriter;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio_util::io::SyncIoBridge;
 
-use super::encryption::{DecryptingReader, EncryptingWriter};
+use super::encryption::{EncryptingWriter, decrypt};
 use super::record::{Content, Part};
 use super::store::Store;
 use super::tar_scanner::TarScanner;
+use super::upload::Upload;
 
 /// A part is closed at the first file that ends behind this.
 const PART_BYTES: u64 = 16 << 20;
@@ -31,6 +30,8 @@ pub(super) enum WriterInput {
     Begin(Content),
     /// Bytes of what has begun.
     Bytes(Bytes),
+    /// The copy is complete. Without this, the open part is discarded.
+    End,
 }
 
 /// Writes parts into the folder of a backup, as long as it is fed.
@@ -42,8 +43,9 @@ pub(super) fn write(store: Store) -> (mpsc::Sender<WriterInput>, JoinHandle<Resu
 fn write_all(store: &Store, mut input: mpsc::Receiver<WriterInput>) -> Result<Vec<Part>> {
     let (mut parts, mut open) = (Vec::new(), None);
     let (mut content, mut scanner) = (Content::Data, TarScanner::default());
-    while let Some(next) = input.blocking_recv() {
-        let mut bytes = match next {
+    loop {
+        let mut bytes = match input.blocking_recv().context("the backup was interrupted")? {
+            WriterInput::End => break,
             WriterInput::Bytes(bytes) => bytes,
             WriterInput::Begin(next) => {
                 parts.extend(open.take().map(PartWriter::finish).transpose()?);
@@ -72,7 +74,7 @@ fn write_all(store: &Store, mut input: mpsc::Receiver<WriterInput>) -> Result<Ve
 /// A part that is being written.
 struct PartWriter {
     part: Part,
-    encoder: zstd::Encoder<'static, EncryptingWriter<ChecksumStream<SyncIoBridge<BufWriter>>>>,
+    encoder: zstd::Encoder<'static, EncryptingWriter<ChecksumStream<Upload>>>,
 }
 
 impl PartWriter {
@@ -81,7 +83,7 @@ impl PartWriter {
             Content::Manifest => "backup_manifest.zst".to_owned(),
             Content::Data | Content::Tablespace(_) => format!("part-{number:05}.tar.zst"),
         };
-        let object = ChecksumStream::new(SyncIoBridge::new(store.writer(&name)));
+        let object = ChecksumStream::new(Upload::new(store, &name));
         let object =
             EncryptingWriter::new(object, store.key()).context("could not start encryption")?;
         let encoder = zstd::Encoder::new(object, LEVEL).context("could not start compression")?;
@@ -98,8 +100,8 @@ impl PartWriter {
 
     fn finish(self) -> Result<Part> {
         let Self { mut part, encoder } = self;
-        let written = encoder.finish().and_then(EncryptingWriter::finish).and_then(|mut object| {
-            object.inner.shutdown()?;
+        let written = encoder.finish().and_then(EncryptingWriter::finish).and_then(|object| {
+            object.inner.finish()?;
             Ok((object.bytes, object.crc32c))
         });
         let failed = || format!("could not write {} of the backup", part.name);
@@ -160,7 +162,7 @@ pub async fn read<T: Send + 'static>(
     let reading = tokio::task::spawn_blocking(move || {
         let damaged = || format!("{} of the backup is damaged", part.name);
         let mut object = ChecksumStream::new(object);
-        let opened = DecryptingReader::new(&mut object, &key);
+        let opened = decrypt(&mut object, &key);
         let opened =
             opened.with_context(|| format!("could not read {} of the backup", part.name))?;
         let mut decoder = zstd::Decoder::new(opened).context("could not start decompression")?;

@@ -20,7 +20,7 @@ pub const BASE: &str = "base";
 /// The name of the record in the folder of its backup.
 const NAME: &str = "backup.json";
 
-/// A backup.
+/// A backup: a set of node copies that share one restore point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The form of this record.
@@ -29,10 +29,12 @@ pub struct Record {
     pub id: String,
     /// The cluster.
     pub cluster_id: uuid::Uuid,
-    /// The node whose server was copied.
-    pub node: NodeId,
-    /// The life of that node.
-    pub incarnation: Incarnation,
+    /// The first node copy. Its fields are at the top level of the JSON object.
+    #[serde(flatten)]
+    pub copy: NodeCopy,
+    /// The other node copies. There are none as long as every node stores all rows.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_copies: Vec<NodeCopy>,
     /// The lives of all nodes there ever were: what is restored begins others.
     pub incarnations: BTreeMap<NodeId, Incarnation>,
     /// The version of the server, such as 150018.
@@ -43,16 +45,6 @@ pub struct Record {
     /// Everything committed until then, on any node, is in it.
     #[serde(with = "time::serde::rfc3339")]
     pub point_at: OffsetDateTime,
-    /// The timeline of the WAL.
-    pub timeline: u32,
-    /// From where on its restore needs the WAL.
-    #[serde(with = "text")]
-    pub start_lsn: Lsn,
-    /// The restore point, up to where its restore needs it.
-    #[serde(with = "text")]
-    pub point_lsn: Lsn,
-    /// The size of a segment of the WAL.
-    pub segment_bytes: u64,
     /// The backup before it, if it holds only what has changed since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub based_on: Option<String>,
@@ -63,6 +55,28 @@ pub struct Record {
     pub bytes: u64,
     /// How large it is in the store.
     pub stored_bytes: u64,
+    /// Whether the cluster configuration is stored with the backup.
+    #[serde(default)]
+    pub has_configuration: bool,
+}
+
+/// The physical copy of one node's server, and its range in that node's WAL archive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeCopy {
+    /// The node whose server was copied.
+    pub node: NodeId,
+    /// The incarnation of that node.
+    pub incarnation: Incarnation,
+    /// The timeline of the WAL.
+    pub timeline: u32,
+    /// From where on its restore needs the WAL.
+    #[serde(with = "text")]
+    pub start_lsn: Lsn,
+    /// The restore point, up to where its restore needs it.
+    #[serde(with = "text")]
+    pub point_lsn: Lsn,
+    /// The size of a segment of the WAL.
+    pub segment_bytes: u64,
     /// Its parts.
     pub parts: Vec<Part>,
 }
@@ -94,7 +108,19 @@ pub enum Content {
     Manifest,
 }
 
+impl NodeCopy {
+    /// The node and incarnation whose WAL archive continues this copy.
+    pub fn source(&self) -> (NodeId, Incarnation) {
+        (self.node, self.incarnation)
+    }
+}
+
 impl Record {
+    /// All node copies.
+    pub fn copies(&self) -> impl Iterator<Item = &NodeCopy> {
+        std::iter::once(&self.copy).chain(&self.other_copies)
+    }
+
     /// The name of its restore point in the WAL.
     pub fn label(&self) -> String {
         label(&self.id)
@@ -173,6 +199,24 @@ pub async fn find(store: &Store, id: &str) -> Result<Option<Record>> {
         );
     }
     Ok(Some(serde_json::from_value(value).with_context(place)?))
+}
+
+/// The backup of this name, or the newest.
+pub async fn pick(store: &Store, id: Option<&str>) -> Result<Record> {
+    let found = match id {
+        Some(id) => find(store, id.trim()).await?,
+        None => all(store).await?.into_iter().next(),
+    };
+    found.with_context(|| match id {
+        Some(id) => format!(
+            "there is no complete backup {id} in {}; `synapsedb backup ls` lists the available backups",
+            store.name()
+        ),
+        None => format!(
+            "there is no complete backup in {}; `synapsedb backup now` takes one",
+            store.name()
+        ),
+    })
 }
 
 /// All complete backups, the newest first.

@@ -30,7 +30,7 @@ pub async fn write(store: &Store, drill: &RestoreTest) -> Result<()> {
 }
 
 /// What came of the last one.
-pub(crate) async fn last(store: &Store) -> Result<Option<RestoreTest>> {
+pub async fn last(store: &Store) -> Result<Option<RestoreTest>> {
     Ok(match store.get(NAME).await? {
         Some(bytes) => serde_json::from_slice(&bytes).ok(),
         None => None,

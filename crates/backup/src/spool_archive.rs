@@ -12,8 +12,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::time::Timestamp;
+use synapsedb_replication::databases::ArchiveHold;
 use synapsedb_replication::spool::{Frame, Piece, Reader, Spool, SpoolError};
 use synapsedb_replication::{self as replication, Verdict};
 
@@ -27,8 +30,14 @@ const OBJECT_BYTES: u64 = 8 << 20;
 /// So many objects are written before the WAL has its turn again.
 const OBJECTS_AT_ONCE: usize = 8;
 
+/// The commit times of one node can deviate from its commit order by this much.
+pub const INVERSION_US: i64 = 1_000_000;
+
 /// A node and one of its incarnations.
 pub type NodeIncarnation = (NodeId, Incarnation);
+
+/// The transactions of one incarnation in one database.
+pub type StreamId = (DatabaseId, NodeIncarnation);
 
 /// The folder of what a life has received.
 pub(crate) fn folder((node, incarnation): NodeIncarnation) -> String {
@@ -47,15 +56,16 @@ pub struct Object {
 }
 
 impl Object {
-    fn parse(name: &str) -> Option<(NodeIncarnation, Self)> {
+    fn parse(name: &str) -> Option<(StreamId, Self)> {
         let mut folders = name.rsplit('/');
         let mut numbers = folders.next()?.strip_suffix(".zst")?.split('-');
         let mut next = || u64::from_str_radix(numbers.next()?, 16).ok();
         let (first, complete, last, written_ms) =
             (Lsn(next()?), Lsn(next()?), Lsn(next()?), next()?);
-        let (node, life) = folders.next()?.split_once('-')?;
+        let (origin, database) = DatabaseId::split(folders.next()?);
+        let (node, life) = origin.split_once('-')?;
         let life = (node.parse().ok()?, Incarnation(life.parse().ok()?));
-        Some((life, Self { first, written_ms, complete, last, name: name.to_owned() }))
+        Some(((database, life), Self { first, written_ms, complete, last, name: name.to_owned() }))
     }
 
     /// What it holds.
@@ -77,15 +87,12 @@ impl Object {
     }
 }
 
-/// What a life has received, by the lives of the others, in order.
+/// What an incarnation has received of each stream, in order.
 ///
 /// # Errors
 /// The store does not answer.
-pub async fn list(
-    store: &Store,
-    life: NodeIncarnation,
-) -> Result<BTreeMap<NodeIncarnation, Vec<Object>>> {
-    let mut found: BTreeMap<NodeIncarnation, Vec<Object>> = BTreeMap::new();
+pub async fn list(store: &Store, life: NodeIncarnation) -> Result<BTreeMap<StreamId, Vec<Object>>> {
+    let mut found: BTreeMap<StreamId, Vec<Object>> = BTreeMap::new();
     for (name, _) in store.list(&folder(life)).await? {
         if let Some((origin, object)) = Object::parse(&name) {
             found.entry(origin).or_default().push(object);
@@ -95,13 +102,39 @@ pub async fn list(
     Ok(found)
 }
 
+/// Reads the objects that were written after `since`, as far as a recovery to `until` needs them.
+///
+/// # Errors
+/// An object is damaged or cannot be decrypted.
+pub async fn check(
+    store: &Store,
+    source: NodeIncarnation,
+    since: Timestamp,
+    until: Option<Timestamp>,
+) -> Result<()> {
+    let since_ms = u64::try_from(since.unix_us() / 1000).unwrap_or(0);
+    for (_, mut objects) in list(store, source).await? {
+        objects.retain(|object| object.written_ms >= since_ms);
+        for object in objects {
+            let last = object.frames(store).await?.iter().rev().find_map(Frame::header);
+            if last
+                .zip(until)
+                .is_some_and(|(last, until)| last.commit_time.us_since(until) > INVERSION_US)
+            {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Archives what this node receives.
 pub(super) struct Archive {
-    store: Store,
     folder: String,
     /// The last transaction of each life that was archived before.
-    known: BTreeMap<NodeIncarnation, Lsn>,
-    cursors: BTreeMap<NodeIncarnation, SpoolCursor>,
+    known: BTreeMap<StreamId, Lsn>,
+    cursors: BTreeMap<StreamId, SpoolCursor>,
+    databases: ArchiveHold,
 }
 
 impl Archive {
@@ -109,15 +142,19 @@ impl Archive {
     ///
     /// # Errors
     /// The store does not answer.
-    pub(super) async fn new(store: &Store, life: NodeIncarnation) -> Result<Self> {
+    pub(super) async fn new(
+        store: &Store,
+        life: NodeIncarnation,
+        databases: ArchiveHold,
+    ) -> Result<Self> {
         let complete = |objects: &Vec<Object>| objects.iter().map(|object| object.complete).max();
         let known = list(store, life).await?;
         let known = known.iter().filter_map(|(life, objects)| Some((*life, complete(objects)?)));
         Ok(Self {
-            store: store.clone(),
             folder: folder(life),
             known: known.collect(),
             cursors: BTreeMap::new(),
+            databases,
         })
     }
 
@@ -125,32 +162,50 @@ impl Archive {
     ///
     /// # Errors
     /// The store does not take it, or a spool cannot be read.
-    pub(super) async fn put_new(&mut self, replication: &replication::Handle) -> Result<()> {
-        let received = replication.received();
-        self.cursors.retain(|life, _| received.contains_key(life));
-        for (life, spool) in received {
-            if !self.cursors.contains_key(&life) {
-                // What was applied before is in the WAL, or in the backup with which it begins.
-                let applied = replication.applied().durable().get(life.0);
-                let after = self.known.get(&life).copied().unwrap_or(applied);
-                self.cursors.insert(life, SpoolCursor::after(&spool, after)?);
+    pub(super) async fn put_new(
+        &mut self,
+        store: &Store,
+        main: &replication::Handle,
+    ) -> Result<()> {
+        let mut cursors = std::mem::take(&mut self.cursors);
+        for replication in [main.clone()].into_iter().chain(self.databases.active()) {
+            let database = replication.database_id();
+            for (life, spool) in replication.received() {
+                let (stream, tail) = ((database, life), *spool.tail_watch().borrow());
+                let mut cursor =
+                    match cursors.remove(&stream).filter(|cursor| cursor.spool.is_same(&spool)) {
+                        Some(cursor) => cursor,
+                        None => SpoolCursor::after(&spool, self.start_of(stream, &replication))?,
+                    };
+                let folder = database.qualify(&format!("{}/{}-{}", self.folder, life.0, life.1));
+                match cursor.put_new(store, &folder, &replication).await {
+                    Ok(is_complete) => {
+                        self.known.insert(stream, cursor.complete);
+                        self.cursors.insert(stream, cursor);
+                        if is_complete {
+                            self.databases.advance(database, life.0, tail);
+                        }
+                    }
+                    // All nodes have applied what is gone.
+                    Err(error) if matches!(error.downcast_ref(), Some(SpoolError::Gone { .. })) => {
+                        self.known.remove(&stream);
+                    }
+                    Err(error) => return Err(error),
+                }
             }
-            let Some(cursor) = self.cursors.get_mut(&life) else { continue };
-            let folder = format!("{}/{}-{}", self.folder, life.0, life.1);
-            match cursor.put_new(&self.store, &folder, replication).await {
-                Ok(()) => self.known.insert(life, cursor.complete),
-                // All nodes have applied what is gone.
-                Err(error) if matches!(error.downcast_ref(), Some(SpoolError::Gone { .. })) => {
-                    self.cursors.remove(&life);
-                    self.known.remove(&life)
-                }
-                Err(error) => {
-                    self.cursors.remove(&life);
-                    return Err(error);
-                }
-            };
         }
         Ok(())
+    }
+
+    /// The transaction after which the archiving of a stream starts.
+    fn start_of(&self, stream: StreamId, replication: &replication::Handle) -> Lsn {
+        match (self.known.get(&stream), stream) {
+            (Some(known), _) => *known,
+            // What was applied before is in the WAL, or in the backup with which it begins.
+            (None, (DatabaseId::MAIN, (origin, _))) => replication.applied().durable().get(origin),
+            // The database may have been resumed since the previous write.
+            (None, _) => Lsn::ZERO,
+        }
     }
 }
 
@@ -201,12 +256,13 @@ impl SpoolCursor {
         }
     }
 
+    /// Returns whether it has reached the end of the spool.
     async fn put_new(
         &mut self,
         store: &Store,
         folder: &str,
         replication: &replication::Handle,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         for _ in 0..OBJECTS_AT_ONCE {
             let (mut first, mut pieces, mut bytes) = (None, Vec::new(), 0);
             while bytes < OBJECT_BYTES
@@ -225,13 +281,13 @@ impl SpoolCursor {
                 first.get_or_insert(self.last);
                 pieces.push(piece);
             }
-            let Some(first) = first else { break };
+            let Some(first) = first else { return Ok(self.undecided.is_none()) };
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
             let (complete, last) = (self.complete.0, self.last.0);
             let name = format!("{folder}/{:016X}-{complete:016X}-{last:016X}-{now:X}.zst", first.0);
             store.put(&name, wal::packed(store, |out| write_pieces(pieces, out)).await?).await?;
         }
-        Ok(())
+        Ok(false)
     }
 }
 
@@ -262,7 +318,7 @@ mod tests {
                 "received/2-1/3-4/{first:016X}-{complete:016X}-{last:016X}-{written:X}.zst"
             );
             let (life, object) = Object::parse(&name).unwrap();
-            assert_eq!(life, (NodeId::new(3).unwrap(), Incarnation(4)));
+            assert_eq!(life, (DatabaseId::MAIN, (NodeId::new(3).unwrap(), Incarnation(4))));
             object
         };
         let mut objects = [object(9, 9, 12, 0x100), object(9, 7, 9, 0xff), object(1, 7, 9, 0xfe)];

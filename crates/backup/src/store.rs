@@ -3,33 +3,38 @@
 use std::io::Read;
 use std::path::Path as FilePath;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::buffered::BufWriter;
+use object_store::aws::AmazonS3;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt as _};
+use object_store::{
+    GetResultPayload, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt as _,
+};
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::config::Config;
-use super::encryption::Key;
+use super::encryption::Keys;
+use super::s3;
 
-/// How much of an object waits in memory until it is sent.
-const PIECE_BYTES: usize = 8 << 20;
-/// How many pieces of an object are on their way at once.
-const PIECES: usize = 2;
+/// The timeout for writing an object is this, plus the transfer time at the slowest supported rate.
+const PUT_TIMEOUT: Duration = Duration::from_secs(60);
+const SLOWEST_BYTES_PER_SECOND: u64 = 16 << 10;
 
 /// The backups of one cluster, or what is above those of all.
 #[derive(Clone, Debug)]
 pub struct Store {
     objects: Arc<dyn ObjectStore>,
+    /// The same objects, through a client with timeouts that suit uploads.
+    uploads: Arc<dyn ObjectStore>,
+    bucket: Option<AmazonS3>,
     root: Path,
     /// What the configuration calls it.
     name: String,
-    key: Key,
+    key: Arc<Keys>,
 }
 
 impl Store {
@@ -38,28 +43,39 @@ impl Store {
     /// # Errors
     /// The name is of no kind that is known, the directory cannot be made, or there is no key for the bucket.
     pub fn open(config: &Config) -> Result<Self> {
+        Self::with_keys(config, Arc::new(Keys::load(config)?))
+    }
+
+    /// As [`Store::open`], with keys that have already been read.
+    pub(super) fn with_keys(config: &Config, key: Arc<Keys>) -> Result<Self> {
         let name = config.store.trim();
-        let objects: (Arc<dyn ObjectStore>, Path) = match name.split_once("://") {
-            Some(("s3", rest)) => {
-                let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-                let prefix = Path::parse(prefix.trim_matches('/'))
-                    .with_context(|| format!("invalid bucket path in backup.store {name}"))?;
-                (Arc::new(bucket_of(config, bucket)?), prefix)
-            }
-            Some(("file", path)) => (directory(FilePath::new(path))?, Path::default()),
-            Some((kind, _)) => {
-                bail!(
-                    "unsupported scheme {kind} in backup.store {name}; specify a directory or s3://BUCKET/PREFIX"
-                )
-            }
-            None => (directory(FilePath::new(name))?, Path::default()),
+        let local = |path| {
+            directory(FilePath::new(path)).map(|files| (files.clone(), files, Path::default()))
         };
-        let key = config.key_file.as_deref().map(Key::read).transpose()?.unwrap_or_default();
-        Ok(Self { objects: objects.0, root: objects.1, name: name.to_owned(), key })
+        let mut client = None;
+        let (objects, uploads, root): (Arc<dyn ObjectStore>, Arc<dyn ObjectStore>, Path) =
+            match name.split_once("://") {
+                Some(("s3", rest)) => {
+                    let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+                    let prefix = Path::parse(prefix.trim_matches('/'))
+                        .with_context(|| format!("invalid bucket path in backup.store {name}"))?;
+                    let (general, uploads) = s3::clients(config, bucket)?;
+                    client = Some(uploads.clone());
+                    (Arc::new(general), Arc::new(uploads), prefix)
+                }
+                Some(("file", path)) => local(path)?,
+                Some((kind, _)) => {
+                    bail!(
+                        "unsupported scheme {kind} in backup.store {name}; specify a directory or s3://BUCKET/PREFIX"
+                    )
+                }
+                None => local(name)?,
+            };
+        Ok(Self { objects, uploads, bucket: client, root, name: name.to_owned(), key })
     }
 
     /// Whether it is a directory that nobody has made yet: then nothing is in it.
-    pub(super) fn is_absent(config: &Config) -> bool {
+    pub fn is_absent(config: &Config) -> bool {
         let name = config.store.trim();
         let path = name.strip_prefix("file://").unwrap_or(name);
         !path.contains("://") && !FilePath::new(path).exists()
@@ -71,8 +87,12 @@ impl Store {
     }
 
     /// By what its rows are encrypted.
-    pub(super) fn key(&self) -> &Key {
+    pub(super) fn key(&self) -> &Arc<Keys> {
         &self.key
+    }
+
+    pub(super) fn set_keys(&mut self, keys: Arc<Keys>) {
+        self.key = keys;
     }
 
     /// What is below a name.
@@ -80,8 +100,8 @@ impl Store {
         Self { root: self.root.clone().join(name), ..self.clone() }
     }
 
-    fn path(&self, name: &str) -> Path {
-        name.split('/').fold(self.root.clone(), |path, part| path.join(part))
+    pub(super) fn path(&self, name: &str) -> Path {
+        name.split_terminator('/').fold(self.root.clone(), |path, part| path.join(part))
     }
 
     /// Writes an object as a whole.
@@ -89,15 +109,24 @@ impl Store {
     /// # Errors
     /// The store does not take it.
     pub async fn put(&self, name: &str, bytes: impl Into<Bytes>) -> Result<()> {
-        let put = self.objects.put(&self.path(name), bytes.into().into()).await;
+        let bytes: Bytes = bytes.into();
+        let limit =
+            PUT_TIMEOUT + Duration::from_secs(bytes.len() as u64 / SLOWEST_BYTES_PER_SECOND);
+        let put =
+            tokio::time::timeout(limit, self.uploads.put(&self.path(name), bytes.into())).await;
+        let put = put.ok().with_context(|| format!("timed out writing {name} to {}", self.name))?;
         put.with_context(|| format!("could not write {name} to {}", self.name))?;
         Ok(())
     }
 
-    /// Writes an object bit by bit; it is there when the writer is shut down.
-    pub fn writer(&self, name: &str) -> BufWriter {
-        BufWriter::with_capacity(self.objects.clone(), self.path(name), PIECE_BYTES)
-            .with_max_concurrency(PIECES)
+    /// Starts a multipart upload that has no ID.
+    pub(super) async fn put_multipart(&self, name: &str) -> Result<Box<dyn MultipartUpload>> {
+        Ok(self.uploads.put_multipart(&self.path(name)).await?)
+    }
+
+    /// The client for multipart uploads, unless the store is a directory.
+    pub(super) fn bucket(&self) -> Option<&AmazonS3> {
+        self.bucket.as_ref()
     }
 
     /// Reads an object as a whole; `None` when there is none.
@@ -187,6 +216,21 @@ impl Store {
             _ => Ok(()),
         }
     }
+
+    /// Removes all objects below a name.
+    pub(super) async fn delete_all(&self, below: &str) -> Result<()> {
+        for (name, _) in self.list(below).await? {
+            self.delete(&name).await?;
+        }
+        let directory = self.name.strip_prefix("file://").unwrap_or(&self.name);
+        if !directory.contains("://") {
+            // The temporary files of interrupted uploads are not listed.
+            let path = FilePath::new(directory).join(self.path(below).as_ref());
+            tokio::task::spawn_blocking(move || synapsedb_cluster::os::files::remove(&path))
+                .await??;
+        }
+        Ok(())
+    }
 }
 
 fn directory(path: &FilePath) -> Result<Arc<dyn ObjectStore>> {
@@ -199,37 +243,4 @@ fn directory(path: &FilePath) -> Result<Arc<dyn ObjectStore>> {
         .with_context(|| format!("could not open backup directory {}", path.display()))?;
     // What a backup names must be there after the machine has lost its power.
     Ok(Arc::new(store.with_automatic_cleanup(true).with_fsync(true)))
-}
-
-fn bucket_of(config: &Config, bucket: &str) -> Result<object_store::aws::AmazonS3> {
-    // Only the first call installs it; whatever is there already serves as well.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut builder =
-        AmazonS3Builder::from_env().with_bucket_name(bucket).with_region(config.s3_region.as_str());
-    if !config.s3_endpoint.is_empty() {
-        builder = builder
-            .with_endpoint(config.s3_endpoint.as_str())
-            .with_allow_http(config.s3_endpoint.starts_with("http://"));
-    }
-    if let Some(file) = &config.s3_key_file {
-        let text = std::fs::read_to_string(file)
-            .with_context(|| format!("could not read backup.s3_key_file {}", file.display()))?;
-        let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let (Some(id), Some(secret)) = (lines.next(), lines.next()) else {
-            bail!(
-                "{} must contain the access key ID on the first line and the secret key on the second",
-                file.display()
-            );
-        };
-        builder = builder.with_access_key_id(id).with_secret_access_key(secret);
-    }
-    let is_given = |key| builder.get_config_value(&key).is_some();
-    ensure!(
-        is_given(AmazonS3ConfigKey::AccessKeyId)
-            || is_given(AmazonS3ConfigKey::WebIdentityTokenFile)
-            || is_given(AmazonS3ConfigKey::ContainerCredentialsRelativeUri),
-        "no credentials for bucket {bucket}: set backup.s3_key_file, or AWS_ACCESS_KEY_ID and \
-         AWS_SECRET_ACCESS_KEY in the environment of the agents"
-    );
-    builder.build().with_context(|| format!("could not open bucket {bucket}"))
 }

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde::Deserialize;
 
 use super::parts;
-use super::record::{self, BASE, Content, Record};
+use super::record::{self, BASE, Content, NodeCopy, Record};
 use super::store::Store;
-use super::wal;
+use super::timestamps::to_postgres;
+use super::{configuration, spool_archive, wal};
 
 /// The server's list of the files that it sent.
 #[derive(Deserialize)]
@@ -40,52 +41,90 @@ pub struct VerificationSummary {
     pub files: usize,
     /// How large they are.
     pub bytes: u64,
-    /// How much WAL there is from its beginning without a gap.
+    /// The amount of WAL.
     pub wal_bytes: u64,
 }
 
-/// Reads everything of a backup and of those that it needs. `progress` hears which part comes, and of how many.
+/// Reads a backup, the backups that it depends on, and everything that was archived from its start to the next backup.
+/// `progress` receives the kind of object, the number read and the total.
 ///
 /// # Errors
-/// What is missing, cut or changed.
+/// An object is missing, truncated or modified, or cannot be decrypted.
 pub async fn verify(
     store: &Store,
     record: &Record,
-    mut progress: impl FnMut(usize, usize),
+    mut progress: impl FnMut(&str, usize, usize),
 ) -> Result<VerificationSummary> {
-    let mut all = record::needed_by(store, record).await?;
-    all.push(record.clone());
-    let parts = all.iter().map(|record| record.parts.len()).sum();
-    let (mut files, mut bytes, mut done) = (0, 0, 0);
-    for record in &all {
-        let read = read_files(store, record, |number| progress(done + number, parts)).await?;
-        (files, bytes, done) = (files + read.0, bytes + read.1, done + record.parts.len());
+    let (files, bytes) =
+        base_backup(store, record, |done, all| progress("parts", done, all)).await?;
+    let next = record::all(store).await?.into_iter().rfind(|next| next.point_at > record.point_at);
+    let until = next.map(|next| to_postgres(next.point_at));
+    let mut wal_bytes = 0;
+    for copy in record.copies() {
+        let wal = wal::of_copy(store, copy).await?;
+        let (mut done, mut end) = (0, copy.start_lsn);
+        wal::scan(store, copy, &wal.pieces, |summary| {
+            (end, done) = (wal.pieces[done].end, done + 1);
+            progress("WAL files", done, wal.pieces.len());
+            end < copy.point_lsn || until.is_none() || summary.last_commit <= until
+        })
+        .await?;
+        if let (Some(resumes_at), None) = (wal.resumes_at, until) {
+            bail!(
+                "the WAL from {end} to {resumes_at} is missing, so later commits cannot be recovered; run `synapsedb \
+                 backup now`"
+            );
+        }
+        spool_archive::check(store, copy.source(), to_postgres(record.begun_at), until).await?;
+        wal_bytes += end.bytes_since(copy.start_lsn);
     }
-    let (pieces, through) = wal::of_backup(store, record).await?;
-    let wal_bytes = pieces.first().map_or(0, |first| through.bytes_since(first.start));
     Ok(VerificationSummary { files, bytes, wal_bytes })
 }
 
-/// Reads the parts of one backup; answers how many files they have, and their size.
-async fn read_files(
+/// Reads a backup and the backups that it depends on, without their WAL. Returns the number and size of the files.
+///
+/// # Errors
+/// As [`verify`].
+pub async fn base_backup(
     store: &Store,
     record: &Record,
+    mut progress: impl FnMut(usize, usize),
+) -> Result<(usize, u64)> {
+    let mut chain = record::needed_by(store, record).await?;
+    chain.push(record.clone());
+    let parts = chain.iter().flat_map(Record::copies).map(|copy| copy.parts.len()).sum();
+    let (mut files, mut bytes, mut done) = (0, 0, 0);
+    for record in &chain {
+        let folder = store.below(BASE).below(&record.id);
+        for copy in record.copies() {
+            let read = read_files(&folder, copy, |number| progress(done + number, parts)).await?;
+            (files, bytes, done) = (files + read.0, bytes + read.1, done + copy.parts.len());
+        }
+    }
+    configuration::read(store, record).await?;
+    Ok((files, bytes))
+}
+
+/// Reads the parts of one node copy. Returns the number and size of the files.
+async fn read_files(
+    folder: &Store,
+    copy: &NodeCopy,
     mut progress: impl FnMut(usize),
 ) -> Result<(usize, u64)> {
-    let folder = store.below(BASE).below(&record.id);
-    let manifest = record.parts.iter().find(|part| part.content == Content::Manifest);
+    let manifest = copy.parts.iter().find(|part| part.content == Content::Manifest);
     let manifest = manifest.context("the backup has no manifest")?;
-    let manifest: Manifest = parts::read(&folder, manifest, |from| {
+    let manifest: Manifest = parts::read(folder, manifest, |from| {
         serde_json::from_reader(io::BufReader::new(from)).context("the backup manifest is damaged")
     })
     .await?;
-    let named = manifest.files.into_iter();
-    let listed: BTreeMap<String, FileChecksum> = named
+    let listed: BTreeMap<String, FileChecksum> = manifest
+        .files
+        .into_iter()
         .filter_map(|file| Some((file.path?, (file.size, file.checksum.to_lowercase()))))
         .collect();
     let listed = Arc::new(listed);
     let (mut files, mut bytes) = (0, 0);
-    for (number, part) in record.parts.iter().enumerate() {
+    for (number, part) in copy.parts.iter().enumerate() {
         progress(number + 1);
         let below = match part.content {
             Content::Data => String::new(),
@@ -93,7 +132,7 @@ async fn read_files(
             Content::Manifest => continue,
         };
         let listed = listed.clone();
-        let read = parts::read(&folder, part, move |from| compare(from, &below, &listed)).await?;
+        let read = parts::read(folder, part, move |from| compare(from, &below, &listed)).await?;
         (files, bytes) = (files + read.0, bytes + read.1);
     }
     ensure!(

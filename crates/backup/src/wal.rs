@@ -5,15 +5,17 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
+use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use synapsedb_cluster::postgres::copy::segment_name;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use time::OffsetDateTime;
+use synapsedb_core::time::Timestamp;
+use synapsedb_replication::wal_scanner::{WalScanner, WalSummary};
 
-use super::encryption::{DecryptingReader, EncryptingWriter};
-use super::record::Record;
+use super::encryption::{EncryptingWriter, decrypt};
+use super::record::NodeCopy;
 use super::store::Store;
 
 /// The folder of the WAL of a cluster.
@@ -31,8 +33,6 @@ pub struct Piece {
     pub start: Lsn,
     /// The WAL position at which it ends.
     pub end: Lsn,
-    /// When it was archived.
-    pub archived_at: OffsetDateTime,
     /// Its size in the backup store.
     pub stored_bytes: u64,
 }
@@ -75,6 +75,7 @@ pub(super) async fn packed(
     let key = store.key().clone();
     let packed = tokio::task::spawn_blocking(move || {
         let mut encoder = zstd::Encoder::new(EncryptingWriter::new(Vec::new(), &key)?, LEVEL)?;
+        encoder.include_checksum(true)?;
         write(&mut encoder)?;
         encoder.finish()?.finish()
     });
@@ -86,9 +87,8 @@ pub(super) async fn unpacked(store: &Store, name: &str) -> Result<Vec<u8>> {
     let object = store.get(name).await?;
     let object = object.with_context(|| format!("{name} no longer exists"))?;
     let key = store.key().clone();
-    let unpacked = tokio::task::spawn_blocking(move || {
-        zstd::decode_all(DecryptingReader::new(&object[..], &key)?)
-    });
+    let unpacked =
+        tokio::task::spawn_blocking(move || zstd::decode_all(decrypt(&object[..], &key)?));
     let bytes = unpacked.await.context("decompression was interrupted")?;
     bytes.with_context(|| format!("could not read {name}"))
 }
@@ -101,10 +101,7 @@ pub(crate) async fn pieces(
 ) -> Result<Vec<Piece>> {
     let piece = |(name, meta): (String, object_store::ObjectMeta)| {
         let (start, end) = range(&name)?;
-        let at = OffsetDateTime::from_unix_timestamp_nanos(
-            i128::from(meta.last_modified.timestamp_micros()) * 1000,
-        );
-        Some(Piece { name, start, end, archived_at: at.ok()?, stored_bytes: meta.size })
+        Some(Piece { name, start, end, stored_bytes: meta.size })
     };
     let listed = store.list(&life(node, incarnation)).await?;
     let mut pieces: Vec<_> = listed.into_iter().filter_map(piece).collect();
@@ -128,21 +125,73 @@ fn without_gap(pieces: &[Piece], from: Lsn) -> (Vec<Piece>, Lsn) {
     (held, through)
 }
 
-/// The WAL since the beginning of a backup, without a gap, and up to where that is.
+/// The contiguous WAL from the start of a node copy.
+pub struct ContiguousWal {
+    /// The objects, in order.
+    pub pieces: Vec<Piece>,
+    /// The position at which they end.
+    pub end: Lsn,
+    /// The position at which the archive resumes, if a gap follows.
+    pub resumes_at: Option<Lsn>,
+}
+
+impl ContiguousWal {
+    /// Selects from all the archived WAL of the source node. Fails if the copy cannot be restored.
+    pub(crate) fn select(all: &[Piece], copy: &NodeCopy) -> Result<Self> {
+        let (pieces, end) = without_gap(all, segment_of(copy.start_lsn, copy.segment_bytes));
+        ensure!(
+            end >= copy.point_lsn,
+            "the archived WAL of node {} ends at {end}, but the backup requires WAL up to {}",
+            copy.node,
+            copy.point_lsn
+        );
+        let resumes_at = all.iter().map(|piece| piece.start).find(|start| *start > end);
+        Ok(Self { pieces, end, resumes_at })
+    }
+}
+
+/// Lists the contiguous WAL from the start of a node copy.
 ///
 /// # Errors
-/// It does not reach the end of the backup, which cannot be restored then.
-pub async fn of_backup(store: &Store, record: &Record) -> Result<(Vec<Piece>, Lsn)> {
-    let start = segment_of(record.start_lsn, record.segment_bytes);
-    let all = pieces(store, record.node, record.incarnation).await?;
-    let (pieces, through) = without_gap(&all, start);
-    ensure!(
-        through >= record.point_lsn,
-        "the archived WAL of backup {} ends at {through}, but a restore requires WAL up to {}",
-        record.id,
-        record.point_lsn
-    );
-    Ok((pieces, through))
+/// The WAL does not reach the end of the backup.
+pub async fn of_copy(store: &Store, copy: &NodeCopy) -> Result<ContiguousWal> {
+    ContiguousWal::select(&pieces(store, copy.node, copy.incarnation).await?, copy)
+}
+
+/// Reads and validates the WAL of a copy. After each object, `proceed` decides whether to continue.
+///
+/// # Errors
+/// An object is missing or damaged, or cannot be decrypted.
+pub async fn scan(
+    store: &Store,
+    copy: &NodeCopy,
+    pieces: &[Piece],
+    proceed: impl FnMut(&WalSummary) -> bool,
+) -> Result<WalSummary> {
+    let scanner = WalScanner::at_backup(copy.start_lsn, copy.segment_bytes);
+    read(store, pieces, scanner, |_, _| Ok(()), proceed).await
+}
+
+/// The time of the last commit in contiguous WAL. Reads only as much of its end as necessary.
+///
+/// # Errors
+/// As [`scan`].
+pub async fn last_commit(
+    store: &Store,
+    copy: &NodeCopy,
+    pieces: &[Piece],
+) -> Result<Option<Timestamp>> {
+    let mut count = 1;
+    while count < pieces.len() {
+        let tail = &pieces[pieces.len() - count..];
+        let scanner = WalScanner::after(tail[0].start, copy.segment_bytes);
+        let summary = read(store, tail, scanner, |_, _| Ok(()), |_| true).await?;
+        if summary.last_commit.is_some() {
+            return Ok(summary.last_commit);
+        }
+        count *= 2;
+    }
+    Ok(scan(store, copy, pieces, |_| true).await?.last_commit)
 }
 
 /// The beginning of the segment with a position: a server reads its WAL from there.
@@ -150,33 +199,61 @@ pub(crate) fn segment_of(lsn: Lsn, segment_bytes: u64) -> Lsn {
     Lsn(lsn.0 - lsn.0 % segment_bytes)
 }
 
-/// Lays pieces out as the files of a server's `pg_wal`.
+/// Writes the WAL of a copy as the segments of `pg_wal`. Tablespaces that it creates become in-place tablespaces.
 ///
 /// # Errors
-/// One is not there, is damaged, or cannot be written.
+/// As [`scan`], or a segment cannot be written.
 pub async fn lay_out(
     store: &Store,
+    copy: &NodeCopy,
     pieces: &[Piece],
-    timeline: u32,
-    segment_bytes: u64,
     pg_wal: &Path,
 ) -> Result<()> {
-    let fetched = pieces.iter().cloned().map(|piece| async move {
-        let bytes = unpacked(store, &piece.name).await?;
-        if piece.start.0 + bytes.len() as u64 != piece.end.0 {
-            bail!("{} is damaged: unexpected length of {} bytes", piece.name, bytes.len());
-        }
-        anyhow::Ok((piece.start, bytes))
-    });
-    let mut fetched = futures_util::stream::iter(fetched).buffered(FETCHED);
-    while let Some((start, bytes)) = fetched.try_next().await? {
-        let pg_wal = pg_wal.to_owned();
-        let written = tokio::task::spawn_blocking(move || {
-            write_at(&pg_wal, timeline, segment_bytes, start, &bytes)
+    let (pg_wal, timeline, segment_bytes) = (pg_wal.to_owned(), copy.timeline, copy.segment_bytes);
+    let write =
+        move |start: Lsn, bytes: &[u8]| write_at(&pg_wal, timeline, segment_bytes, start, bytes);
+    let scanner = WalScanner::at_backup(copy.start_lsn, segment_bytes);
+    let summary = read(store, pieces, scanner, write.clone(), |_| true).await?;
+    summary.tablespace_patches.into_iter().try_for_each(|(lsn, byte)| write(lsn, &[byte]))
+}
+
+/// Passes each object to the scanner and then to `consume`, on a blocking thread.
+async fn read(
+    store: &Store,
+    pieces: &[Piece],
+    mut scanner: WalScanner,
+    consume: impl Fn(Lsn, &[u8]) -> Result<()> + Clone + Send + 'static,
+    mut proceed: impl FnMut(&WalSummary) -> bool,
+) -> Result<WalSummary> {
+    let mut fetched = fetch(store, pieces);
+    while let Some((piece, bytes)) = fetched.try_next().await? {
+        let consume = consume.clone();
+        let scanned = tokio::task::spawn_blocking(move || {
+            scanner
+                .feed(piece.start, &bytes)
+                .with_context(|| format!("{} is damaged", piece.name))?;
+            consume(piece.start, &bytes).map(|()| scanner)
         });
-        written.await.context("writing WAL was interrupted")??;
+        scanner = scanned.await.context("reading WAL was interrupted")??;
+        if !proceed(&scanner.summary) {
+            break;
+        }
     }
-    Ok(())
+    Ok(scanner.summary)
+}
+
+fn fetch<'a>(store: &'a Store, pieces: &'a [Piece]) -> BoxStream<'a, Result<(Piece, Vec<u8>)>> {
+    let fetched = pieces.iter().cloned().map(move |piece| async move {
+        let bytes = unpacked(store, &piece.name).await?;
+        ensure!(
+            piece.start.0 + bytes.len() as u64 == piece.end.0,
+            "{} is damaged: unexpected length of {} bytes",
+            piece.name,
+            bytes.len()
+        );
+        Ok((piece, bytes))
+    });
+    futures_util::stream::iter(fetched).buffered(FETCHED).boxed()
 }
 
 fn write_at(
@@ -211,13 +288,7 @@ mod tests {
     fn piece(start: u64, end: u64) -> Piece {
         let name = name(1, Lsn(start), Lsn(end));
         assert_eq!(range(&format!("wal/1-1/{name}")), Some((Lsn(start), Lsn(end))));
-        Piece {
-            name,
-            start: Lsn(start),
-            end: Lsn(end),
-            archived_at: OffsetDateTime::UNIX_EPOCH,
-            stored_bytes: 1,
-        }
+        Piece { name, start: Lsn(start), end: Lsn(end), stored_bytes: 1 }
     }
 
     #[test]

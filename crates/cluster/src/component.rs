@@ -1,9 +1,11 @@
 //! The agent's view of a component: a handle, background tasks, and what the component exposes through the HTTP API.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use serde::Serialize;
 use utoipa::openapi::OpenApi;
@@ -51,6 +53,12 @@ impl<H> Component<H> {
         self
     }
 
+    /// Serves the requests that name a database.
+    pub fn with_database_routes(mut self, routes: DatabaseRoutes) -> Self {
+        self.surface.database_routes = Some(routes);
+        self
+    }
+
     /// Adds a named status to `GET /status`.
     pub fn with_status<S: Serialize>(
         mut self,
@@ -81,7 +89,7 @@ impl<H> Component<H> {
         name: &'static str,
         warnings: impl Fn() -> Vec<String> + Send + Sync + 'static,
     ) -> Self {
-        self.surface.warnings.push((name, Box::new(warnings)));
+        self.surface.warnings.push((name, Arc::new(warnings)));
         self
     }
 
@@ -123,6 +131,11 @@ impl Components {
         handle
     }
 
+    /// The warnings of the components that have been added, by name.
+    pub fn warning_sources(&self) -> Vec<(&'static str, WarningSource)> {
+        self.surface.warnings.clone()
+    }
+
     /// Returns what the components added since the last call expose.
     pub fn take_api_surface(&mut self) -> ApiSurface {
         std::mem::take(&mut self.surface)
@@ -143,7 +156,11 @@ pub type StatusSource = Box<dyn Fn() -> serde_json::Value + Send + Sync>;
 pub type ReadinessCheck = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Returns the problems that do not affect readiness.
-pub type WarningSource = Box<dyn Fn() -> Vec<String> + Send + Sync>;
+pub type WarningSource = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
+
+/// Returns the routes that replace those of the main database in the named database.
+pub type DatabaseRoutes =
+    Arc<dyn Fn(String) -> BoxFuture<'static, Result<axum::Router>> + Send + Sync>;
 
 /// Everything that the components expose through the HTTP API.
 #[derive(Default)]
@@ -158,12 +175,15 @@ pub struct ApiSurface {
     pub warnings: Vec<(&'static str, WarningSource)>,
     /// What `/status` shows.
     pub status: Vec<(&'static str, StatusSource)>,
+    /// The routes of additional databases.
+    pub database_routes: Option<DatabaseRoutes>,
 }
 
 impl ApiSurface {
     /// Adds what another component shows.
     pub fn extend(&mut self, other: Self) {
-        let Self { routes, metrics, readiness_checks, warnings, status } = other;
+        let Self { routes, metrics, readiness_checks, warnings, status, database_routes } = other;
+        self.database_routes = database_routes.or(self.database_routes.take());
         self.routes.extend(routes);
         self.metrics.extend(metrics);
         self.readiness_checks.extend(readiness_checks);

@@ -1,5 +1,7 @@
 //! The handles of this crate's components, as the components of other crates receive them.
 
+use synapsedb_core::database::DatabaseId;
+
 use crate::identity::Identity;
 use crate::{gossip, peers, raft, tls};
 
@@ -16,4 +18,17 @@ pub struct ClusterHandles {
     pub gossip: gossip::Handle,
     /// The cluster state.
     pub raft: raft::Handle,
+}
+
+impl ClusterHandles {
+    /// The handles for the components of an additional database.
+    #[must_use]
+    pub fn of_database(&self, id: DatabaseId) -> Self {
+        Self {
+            peers: self.peers.of_database(id),
+            gossip: self.gossip.of_database(),
+            raft: self.raft.of_database(id),
+            ..self.clone()
+        }
+    }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::maintenance::Maintenance;
@@ -13,9 +14,12 @@ pub trait MaintenanceService: Send + Sync {
     fn repeat(&self, origin: NodeId, commands: Vec<MaintenanceCommand>);
 }
 
-/// ANALYZE, VACUUM, CLUSTER or REINDEX in the replicated database, with the context that determines its meaning.
+/// ANALYZE, VACUUM, CLUSTER or REINDEX in a replicated database, with the context that determines its meaning.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MaintenanceCommand {
+    /// The database.
+    #[serde(default, skip_serializing_if = "DatabaseId::is_main")]
+    pub database: DatabaseId,
     /// The command tag.
     pub tag: String,
     /// The statement.
@@ -62,7 +66,11 @@ impl MaintenanceContext {
     }
 
     /// The commands with which the other nodes repeat a statement.
-    pub fn commands(&self, statement: Maintenance) -> Vec<MaintenanceCommand> {
+    pub fn commands(
+        &self,
+        database: DatabaseId,
+        statement: Maintenance,
+    ) -> Vec<MaintenanceCommand> {
         let Maintenance { tag, mut commands, settings: overrides } = statement;
         let mut settings = self.settings.clone();
         settings.extend(overrides.search_path.map(|path| ("search_path".to_owned(), path)));
@@ -75,6 +83,7 @@ impl MaintenanceContext {
                 return None;
             };
             Some(MaintenanceCommand {
+                database,
                 tag: tag.to_owned(),
                 sql,
                 is_concurrent: command.is_concurrent,

@@ -83,6 +83,15 @@ pub enum FallbackWriter {
 }
 
 impl History {
+    /// All transactions of `origin` whose rows can carry this commit timestamp; `None` if none is retained.
+    pub fn span_at(&self, origin: NodeId, stamp: Timestamp) -> Option<Span> {
+        let commits = self.commits_of(origin)?;
+        let positions = || commits.between(stamp, stamp).map(|(_, commit)| commit.lsn);
+        let after = Lsn(positions().min()?.0.saturating_sub(1));
+        let after = self.stamped(origin, stamp).map_or(after, |group| group.span.after.min(after));
+        Some(Span { after, through: positions().max()? })
+    }
+
     /// The transactions of `origin` among which is the writer of a row with this stamp. Nothing when it is that of the
     /// stamp, or when none of this time is remembered: everybody has seen it.
     pub fn stamped(&self, origin: NodeId, stamp: Timestamp) -> Option<WriterCandidates> {

@@ -5,15 +5,17 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A node of the cluster: one agent and the PostgreSQL server beside it. Small (1 to [`NodeId::MAX`]), stable, never
+/// A node of the cluster: one agent and the PostgreSQL server beside it. An ID (1 to [`NodeId::MAX`]) is never
 /// reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct NodeId(u16);
 
 impl NodeId {
-    /// The largest node number: gossip heartbeats and version vectors are sized for it.
-    pub const MAX: u16 = 16;
+    /// The largest node ID.
+    pub const MAX: u16 = 9999;
+    /// The number of [slots](Self::slot), and therefore the maximum number of members.
+    pub const SLOTS: u16 = 16;
 
     /// A node id, or `None` outside `1..=`[`NodeId::MAX`].
     pub fn new(number: u16) -> Option<Self> {
@@ -25,9 +27,10 @@ impl NodeId {
         self.0
     }
 
-    /// The node's place among all: node 1 has offset 0.
-    pub fn offset(self) -> u16 {
-        self.0 - 1
+    /// The slot, from 1 to [`NodeId::SLOTS`], which selects the node's share of each sequence and its ports in a
+    /// single-host cluster. No two members have the same slot. The slot of a removed node is reused.
+    pub fn slot(self) -> u16 {
+        (self.0 - 1) % Self::SLOTS + 1
     }
 }
 

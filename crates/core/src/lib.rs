@@ -9,18 +9,22 @@
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
+//! | | | [`doctor`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
-//! | **apply** | `(Command) -> Outcome` | [`job`], [`state`] |
+//! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`] |
 //!
 //! The other modules define shared types ([`ids`], [`lsn`], [`time`], [`version`], [`change`]) and track recent writes
 //! ([`history`], [`rewrite`]).
 
 pub mod backoff;
 pub mod change;
+pub mod configuration;
 pub mod conflict;
+pub mod database;
 pub mod ddl_lock;
 pub mod deadlock;
 pub mod delivery;
+pub mod doctor;
 pub mod drift;
 pub mod durability;
 pub mod failover;

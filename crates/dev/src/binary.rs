@@ -46,6 +46,11 @@ impl Binary {
         Ok(Self { path, quick: false })
     }
 
+    /// Another binary, whose clusters are created in the same way.
+    pub(crate) fn with_path(&self, path: PathBuf) -> Self {
+        Self { path, ..self.clone() }
+    }
+
     /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path

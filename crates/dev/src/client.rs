@@ -79,6 +79,12 @@ impl Session {
 }
 
 impl Server {
+    /// The same server and role, with another database.
+    #[must_use]
+    pub fn in_database(&self, database: &str) -> Self {
+        Self { database: database.to_owned(), keeps_sessions: false, ..self.clone() }
+    }
+
     /// The place on `port` with the development role, database and password.
     pub fn new(name: impl Into<String>, port: u16) -> Self {
         let word = || "synapsedb".to_owned();

@@ -140,11 +140,12 @@ impl Cluster {
     /// # Panics
     /// When the command fails, with its own words.
     pub fn join_with(&mut self, source: Option<u16>, configure: impl FnOnce(&Node)) -> u16 {
-        let number = self.last + 1;
         let from = source.map(|source| source.to_string());
         let mut arguments = vec!["node", "join", "--timeout", "120"];
         arguments.extend(from.iter().flat_map(|from| ["--source", from.as_str()]));
         self.command(&arguments);
+        let exists = |number: &u16| self.data.join(format!("node-{number}")).is_dir();
+        let number = (self.last + 1..u16::MAX).find(exists).expect("the join created a directory");
         let node = Node::new(&self.binary, &self.data, &self.ports, number, number, &self.reaper);
         configure(&node);
         node.start();

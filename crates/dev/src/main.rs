@@ -126,6 +126,10 @@ enum Measured {
     Schema(bench::schema::Options),
     /// The replication lag during `CREATE INDEX CONCURRENTLY` on a large table.
     Index(bench::index::Options),
+    /// The CPU time of idle clusters and their failover time, beside another binary.
+    Idle(bench::idle::Options),
+    /// The cost of idle databases for a busy one.
+    Databases(bench::databases::Options),
     /// Transactions on distributed tables, beside the same on the primary.
     Sharding(bench::sharding::Options),
     /// Backups and their restore, beside `pg_basebackup`
@@ -229,6 +233,8 @@ fn bench(subject: Measured) -> Result<()> {
         Measured::Transactions(options) => async_run(bench::transactions::run(binary, options)),
         Measured::Router(options) => async_run(bench::router::run(binary, options)),
         Measured::Sharding(options) => async_run(bench::sharding::run(binary, options)),
+        Measured::Idle(options) => async_run(bench::idle::run(binary, options)),
+        Measured::Databases(options) => async_run(bench::databases::run(binary, options)),
         Measured::Index(options) => async_run(bench::index::run(binary, options)),
         Measured::Schema(options) => async_run(bench::schema::run(binary, options)),
         Measured::Backup(options) => async_run(bench::backup::run(binary, options)),

@@ -77,17 +77,19 @@ impl Node {
         nodes: u16,
         reaper: &Arc<Reaper>,
     ) -> Self {
+        let slot = synapsedb_core::ids::NodeId::new(number).expect("a valid node ID").slot();
+        let slots = nodes.min(synapsedb_core::ids::NodeId::SLOTS);
         Self {
             number,
             folder: data.join(format!("node-{number}")),
             binary: binary.clone(),
             server: Server {
                 keeps_sessions: true,
-                ..Server::new(format!("node {number}"), ports.postgres(number))
+                ..Server::new(format!("node {number}"), ports.postgres(slot))
             },
-            http_base: ports.http(number),
-            peers: ports.peers(number),
-            others: (1..=nodes).filter(|other| *other != number).map(|i| ports.peers(i)).collect(),
+            http_base: ports.http(slot),
+            peers: ports.peers(slot),
+            others: (1..=slots).filter(|other| *other != slot).map(|i| ports.peers(i)).collect(),
             reaper: reaper.clone(),
             agent: Mutex::new(None),
             group: group(ports.get(), number, reaper),

@@ -36,6 +36,9 @@ pub struct Postgres {
 /// # Errors
 /// When none is installed where the distributions put it.
 pub fn programs(version: Option<u16>) -> Result<PathBuf> {
+    if let (None, Some(directory)) = (version, std::env::var_os("SYNAPSEDB_TEST_BIN_DIR")) {
+        return Ok(directory.into());
+    }
     let wanted = version.map_or(VERSIONS.to_vec(), |version| vec![version]);
     let folders =
         wanted.iter().map(|number| PathBuf::from(format!("/usr/lib/postgresql/{number}/bin")));

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
 use std::process::Stdio;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
@@ -36,8 +36,24 @@ const LATE: Duration = Duration::from_millis(30);
 /// A running store; gone when dropped.
 pub struct S3 {
     address: SocketAddr,
-    failing: Arc<AtomicU32>,
+    faults: Arc<Faults>,
     serving: JoinHandle<()>,
+}
+
+/// What happens to an upload.
+#[derive(Clone, Copy)]
+pub enum UploadFault {
+    /// It takes this long.
+    Slow(Duration),
+    /// It is refused permanently.
+    Forbidden,
+}
+
+#[derive(Default)]
+struct Faults {
+    /// The number of requests that are still to fail.
+    requests: AtomicU32,
+    uploads: Mutex<Option<(&'static str, UploadFault)>>,
 }
 
 impl Drop for S3 {
@@ -61,14 +77,14 @@ impl S3 {
         builder.set_access(SmallPages);
         let service = builder.build();
         let listener = TcpListener::bind("127.0.0.1:0").await.context("listen")?;
-        let (address, failing) = (listener.local_addr()?, Arc::new(AtomicU32::new(0)));
-        let counted = failing.clone();
+        let (address, faults) = (listener.local_addr()?, Arc::new(Faults::default()));
+        let counted = faults.clone();
         let serving = tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                let (service, failing) = (service.clone(), counted.clone());
+                let (service, faults) = (service.clone(), counted.clone());
                 tokio::spawn(async move {
                     let answer = hyper::service::service_fn(move |request| {
-                        answer(service.clone(), failing.clone(), request)
+                        answer(service.clone(), faults.clone(), request)
                     });
                     // A client that has gone is no error.
                     let _ = Builder::new(TokioExecutor::new())
@@ -77,7 +93,7 @@ impl S3 {
                 });
             }
         });
-        Ok(Self { address, failing, serving })
+        Ok(Self { address, faults, serving })
     }
 
     /// What clients take for its address.
@@ -85,27 +101,47 @@ impl S3 {
         format!("http://{}", self.address)
     }
 
+    /// Sets the fault of the uploads whose URL contains a string, or removes the fault.
+    pub fn set_upload_fault(&self, fault: Option<(&'static str, UploadFault)>) {
+        *self.faults.uploads.lock().expect("no holder panics") = fault;
+    }
+
     /// Answers so many requests with an error that passes, as a busy store does.
     pub fn fail(&self, requests: u32) {
-        self.failing.store(requests, Ordering::SeqCst);
+        self.faults.requests.store(requests, Ordering::SeqCst);
     }
 }
 
 async fn answer(
     service: S3Service,
-    failing: Arc<AtomicU32>,
+    faults: Arc<Faults>,
     request: Request<Incoming>,
 ) -> Result<Response<s3s::Body>, Infallible> {
-    let fails =
-        failing.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+    let fails = faults
+        .requests
+        .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
     tokio::time::sleep(LATE).await;
+    let (is_upload, url) = (request.method() == "PUT", request.uri().to_string());
+    let fault = || {
+        let fault = *faults.uploads.lock().expect("no holder panics");
+        fault.filter(|(part, _)| is_upload && url.contains(part)).map(|(_, fault)| fault)
+    };
+    let started = std::time::Instant::now();
     let is_conditional =
         ["if-match", "if-none-match"].iter().any(|name| request.headers().contains_key(*name));
     let status = match fails {
         Ok(_) => StatusCode::SERVICE_UNAVAILABLE,
+        Err(_) if matches!(fault(), Some(UploadFault::Forbidden)) => StatusCode::FORBIDDEN,
         Err(_) if is_conditional && request.method() == "PUT" => StatusCode::NOT_IMPLEMENTED,
         Err(_) => match service.call(request.map(s3s::Body::from)).await {
-            Ok(answer) => return Ok(answer),
+            Ok(answer) => {
+                // The body has been read: a client drops a connection that accepts no data at all.
+                while matches!(fault(), Some(UploadFault::Slow(duration)) if started.elapsed() < duration)
+                {
+                    tokio::time::sleep(LATE).await;
+                }
+                return Ok(answer);
+            }
             Err(_) => StatusCode::INTERNAL_SERVER_ERROR,
         },
     };
@@ -124,6 +160,40 @@ impl S3Access for SmallPages {
         request.input.max_keys = Some(1);
         Box::pin(async { Ok(()) })
     }
+}
+
+/// Serves [`KEY`] on loopback as an instance metadata service would, until the runtime ends. Returns its URL and the
+/// number of requests.
+///
+/// # Errors
+/// No port is available.
+pub async fn mock_instance_metadata() -> Result<(String, Arc<AtomicU32>)> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let (url, requests) =
+        (format!("http://{}", listener.local_addr()?), Arc::new(AtomicU32::new(0)));
+    let counter = requests.clone();
+    let respond = hyper::service::service_fn(move |request: Request<Incoming>| {
+        counter.fetch_add(1, Ordering::SeqCst);
+        let credentials = serde_json::json!({
+            "AccessKeyId": KEY.0, "SecretAccessKey": KEY.1, "Token": "session", "Expiration": "2100-01-01T00:00:00Z"
+        });
+        // The same word serves as the session token and as the name of the role.
+        let body = if request.uri().path().ends_with("/mock") {
+            credentials.to_string()
+        } else {
+            "mock".to_owned()
+        };
+        std::future::ready(Ok::<_, Infallible>(Response::new(body)))
+    });
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = listener.accept().await {
+            let builder = Builder::new(TokioExecutor::new());
+            tokio::spawn(
+                builder.serve_connection(TokioIo::new(socket), respond.clone()).into_owned(),
+            );
+        }
+    });
+    Ok((url, requests))
 }
 
 /// A running `moto_server`; gone when dropped.

@@ -13,6 +13,8 @@ pub struct Dependencies<'a> {
     pub cluster: &'a ClusterHandles,
     /// Replication on this node.
     pub replication: &'a replication::Handle,
+    /// The additional databases.
+    pub databases: &'a replication::databases::Handle,
     /// Failover on this node.
     pub failover: &'a failover::Handle,
     /// The router of this node.

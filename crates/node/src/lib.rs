@@ -2,8 +2,7 @@
 //!
 //! [`node`] creates the components of the other crates and connects them, in dependency order.
 //!
-//! **Layers:** `node` ← `voter` ← `cli`
+//! **Layers:** `node` ← `cli`
 
 pub mod cli;
 pub mod node;
-mod voter;

@@ -6,19 +6,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use synapsedb_backup as backup;
-use synapsedb_cluster::component::Components;
+use synapsedb_cluster::component::{Component, Components};
 use synapsedb_cluster::handles::ClusterHandles;
-use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::data_runtime::DataRuntime;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::watchdog;
-use synapsedb_cluster::{duplicate_agent, gossip, http, members, peers, postgres, raft, tls};
-use synapsedb_core::durability::Class;
+use synapsedb_cluster::{http, postgres};
 use synapsedb_core::state::Addresses;
 use synapsedb_deadlock as deadlock;
-use synapsedb_ha::{Dependencies, abandoned, failover, lease, switchover};
+use synapsedb_ha::{Dependencies, abandoned, failover, lease, schedulers, slot_node, switchover};
 use synapsedb_ops::config::AgentConfig;
-use synapsedb_ops::remote_seed;
+use synapsedb_ops::membership::{Participation, join_cluster};
+use synapsedb_ops::{activity, cluster_config, doctor, large_objects, operations, remote_seed};
 use synapsedb_replication as replication;
 use synapsedb_router as router;
 use synapsedb_schema::{drift, lock as ddl_lock, maintenance, migration};
@@ -31,18 +30,15 @@ use synapsedb_sharding as sharding;
 /// What kept a component from starting, or the error of the first one that failed. The data is untouched by either:
 /// the next start is the recovery.
 pub async fn run(
-    mut config: AgentConfig,
+    config: AgentConfig,
     file: &Path,
     stop: Shutdown,
 ) -> Result<Option<router::Clients>> {
-    if config.router.without_majority == router::WithoutMajority::Write {
-        // Commits that wait for a quorum would defeat that setting.
-        config.replication.durability.endpoint_class = Class::Local;
-    }
     let grace = Duration::from_millis(config.node.stop_timeout_ms);
     let (dir, end) = (config.node.data_dir.clone(), Shutdown::new());
     let _end = end.clone().drop_guard();
     let mut agent = Components::new(end.clone());
+    agent.add(synapsedb_ops::log_rotation::new(&config));
     let data = DataRuntime::start()?;
     let HandoverComponents { postgres, router } = start(config, file, &mut agent, &data).await?;
     let ending = async {
@@ -52,6 +48,9 @@ pub async fn run(
         if watchdog::is_exchanged(&dir) {
             clients = Some(router.hand_over().await);
             postgres.leave_running();
+        } else if operations::is_restart_requested(&dir) {
+            // No agent takes over the clients, but their transactions can finish.
+            drop(router.hand_over().await);
         }
         end.cancel();
         Ok(clients)
@@ -71,69 +70,112 @@ async fn start(
     agent: &mut Components,
     data: &DataRuntime,
 ) -> Result<HandoverComponents> {
-    let identity = config.identity()?;
-    let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
+    let (identity, loaded) = (config.identity()?, config.clone());
     let (development, read_again) = (config.node.development, config.read_again(file.to_owned()));
     let dir = &config.node.data_dir;
     // The local server depends on nothing and takes longest to start.
-    let postgres = agent.add(postgres::new(config.postgres.clone())?);
+    let postgres = &agent.add(postgres::new(config.postgres.clone())?);
     let cluster = &join_cluster(&config, &identity, Participation::Full, agent).await?;
 
-    let spools = config.replication.spool_dir.clone();
+    // A joining node starts as a copy of another node.
+    data.within(|| remote_seed::offer(cluster, postgres.local(), &config));
     let admin = postgres.with_admin(dir, &config.tls.gossip_key);
     let create = || replication::new(config.replication, cluster, admin);
-    let replication = data.within(|| create().map(|replication| agent.add(replication)))?;
-    // A joining node starts as a copy of another node.
-    let state = cluster.raft.watch();
-    data.within(|| remote_seed::offer(&cluster.peers, state, postgres.local(), spools));
-
+    let replication = &data.within(|| create().map(|replication| agent.add(replication)))?;
+    let databases = &data.within(|| agent.add(replication::databases::new(cluster, replication)));
     let jobs = data.within(|| agent.add(synapsedb_jobs::new(cluster)));
-
-    // Registers this node as a member, and replaces a failed primary.
-    let addresses = Addresses { peers: own.peers, postgres: own.postgres, http: own.http };
-    let failover =
-        failover::new(config.failover.clone(), addresses, dir, cluster, &postgres, &replication);
-    let failover = agent.add(failover);
-
+    let failover = &agent.add(failover_component(&loaded, cluster, postgres, replication)?);
     let service = || Arc::new(replication.clone());
-    let world = router::Environment::new(
+    let mut world = router::Environment::new(
         &config.router,
         cluster,
-        &postgres,
+        postgres,
         service(),
         replication.transactions(),
         read_again,
         development,
     );
     let maintenance =
-        data.within(|| agent.add(maintenance::new(cluster, &postgres, service(), &jobs)));
-    let sharding = data.within(|| agent.add(sharding::new(cluster, &postgres, &replication)));
-    let shards = Some(Arc::new(sharding.clone()) as _);
-    let world = router::Environment { maintenance: Some(maintenance.clone()), shards, ..world };
-    let router = agent.add(router::new(config.router, world)?);
+        data.within(|| agent.add(maintenance::new(cluster, postgres, service(), databases, &jobs)));
+    let sharding = data.within(|| agent.add(sharding::new(cluster, postgres, replication)));
+    world.maintenance = Some(maintenance.clone());
+    world.shards = Some(Arc::new(sharding.clone()));
+    world.databases = Some(Arc::new(databases.clone()));
+    let router = &agent.add(router::new(config.router, world)?);
+    let settings = agent.add(cluster_config::new(loaded, file, cluster, postgres, router)?);
 
-    let dependencies =
-        Dependencies { cluster, replication: &replication, failover: &failover, router: &router };
-    agent.add(lease::new(config.failover.clone(), dependencies));
+    let dependencies = Dependencies { cluster, replication, databases, failover, router };
+    agent.add(lease::new(config.failover.clone(), dir, dependencies));
     let pause = agent.add(switchover::new(dependencies));
     agent.add(sharding::balancer(&sharding, pause, &jobs));
     agent.add(abandoned::new(config.failover, dependencies));
+    agent.add(schedulers::new(dependencies, postgres));
+    agent.add(slot_node::new(dependencies));
 
-    data.within(|| {
-        agent.add(backup::new(config.backup, dir, cluster, &postgres, &replication));
-        let transactions = replication.transactions();
-        agent.add(synapsedb_transactions::new(cluster, &postgres, transactions, service()));
-        agent.add(drift::new(cluster, &postgres, &replication));
-        agent.add(migration::new(dir, cluster, &postgres, service(), maintenance, &jobs));
+    let migrations = data.within(|| {
+        let check = settings.for_backups();
+        agent.add(backup::new(config.backup, cluster, postgres, replication, databases, check));
+        agent.add(activity::new(cluster, postgres, replication, router));
+        agent.add(large_objects::new(postgres));
+        agent.add(operations::new(dir, cluster, postgres, &jobs));
+        migration::Dispatcher::register(dir, maintenance, databases, &jobs)
     });
-    let ddl_lock = agent.add(ddl_lock::new(config.schema, cluster, &postgres, &replication));
-    agent.add(deadlock::new(deadlock_dependencies(cluster, &replication, &router, ddl_lock)));
+    let add_components = database_components(config.schema, migrations, router.clone(), data);
+    add_components(agent, cluster, postgres, replication);
+    databases.set_components(add_components);
+    agent.add(doctor::new(&settings, agent.warning_sources()));
 
     // Serves the routes, metrics and status of every component added before.
-    let surface = agent.take_api_surface();
-    agent.add(http::new(config.http, identity.clone(), development, surface)?);
+    let (surface, tls) = (agent.take_api_surface(), Some(cluster.tls.clone()));
+    agent.add(http::new(config.http, identity.clone(), development, tls, surface)?);
+    settings.agent_started();
     router.take_over(identity.uuid);
-    Ok(HandoverComponents { postgres, router })
+    Ok(HandoverComponents { postgres: postgres.clone(), router: router.clone() })
+}
+
+/// The components that run for the main database and for each active additional database, after its replication.
+fn database_components(
+    config: ddl_lock::Config,
+    migrations: Arc<migration::Dispatcher>,
+    router: router::Handle,
+    data: &DataRuntime,
+) -> replication::databases::ComponentFactory {
+    let (control, data) =
+        (tokio::runtime::Handle::current(), data.within(tokio::runtime::Handle::current));
+    Box::new(move |components, cluster, postgres, replication| {
+        let _data = data.enter();
+        let (service, transactions) = (Arc::new(replication.clone()), replication.transactions());
+        components.add(synapsedb_transactions::new(
+            cluster,
+            postgres,
+            transactions,
+            service.clone(),
+        ));
+        components.add(drift::new(cluster, postgres, replication));
+        components.add(migration::new(&migrations, cluster, postgres, service));
+        let _control = control.enter();
+        let ddl_lock =
+            components.add(ddl_lock::new(config.clone(), cluster, postgres, replication));
+        components.add(deadlock::new(deadlock_dependencies(
+            cluster,
+            replication,
+            &router,
+            ddl_lock,
+        )));
+    })
+}
+
+/// Registers this node as a member, and replaces a failed primary.
+fn failover_component(
+    config: &AgentConfig,
+    cluster: &ClusterHandles,
+    postgres: &postgres::Handle,
+    replication: &replication::Handle,
+) -> Result<Component<failover::Handle>> {
+    let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
+    let addresses = Addresses { peers: own.peers, postgres: own.postgres, http: own.http };
+    let dir = &config.node.data_dir;
+    Ok(failover::new(config.failover.clone(), addresses, dir, cluster, postgres, replication))
 }
 
 fn deadlock_dependencies(
@@ -153,47 +195,4 @@ fn deadlock_dependencies(
             None => router.withdraw_deadlock(node, pid),
         }),
     }
-}
-
-/// How a node takes part in the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Participation {
-    /// It votes and sends heartbeats.
-    Full,
-    /// It votes but sends no heartbeats, because it serves no clients.
-    VoteOnly,
-}
-
-/// Starts the components that connect this node to the other members.
-pub(crate) async fn join_cluster(
-    config: &AgentConfig,
-    identity: &Identity,
-    participation: Participation,
-    agent: &mut Components,
-) -> Result<ClusterHandles> {
-    let addresses = config.peer_addresses();
-    let own = || (identity.clone(), addresses.clone());
-
-    let tls = tls::load(&config.tls, identity)?;
-    let authority = config.node.data_dir.with_file_name("ca");
-    agent.add(tls::renewal(&tls, config.tls.clone(), identity.clone(), authority));
-
-    let (me, all) = own();
-    let peers = agent.add(peers::new(config.peers.clone(), me, all, &tls)?);
-    agent.add(duplicate_agent::new(&peers, identity.node).await?);
-
-    // Gossip provides evidence; only Raft decides.
-    let (me, all) = own();
-    let gossip = gossip::new(config.gossip.clone(), me, all, &tls)?;
-    let gossip = match participation {
-        Participation::Full => agent.add(gossip),
-        Participation::VoteOnly => gossip.handle,
-    };
-    let (me, all) = own();
-    let raft = agent.add(raft::new(config.raft.clone(), me, all, peers.clone()).await?);
-
-    // Follows changes of the members' addresses.
-    agent.add(members::new(identity.node, addresses, &peers, &gossip, &raft));
-
-    Ok(ClusterHandles { identity: identity.clone(), tls, peers, gossip, raft })
 }

@@ -1,12 +1,28 @@
 //! Operations on whole nodes and clusters: configuration, cluster directories, supervision of agents, seeding, restore
 //! and major version upgrade.
 //!
-//! **Layers:** `layout` ← `config` · `supervisor` ← `remote_seed` · `restore` · `upgrade` ← `seed`
+//! **Layers:** `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `workspace` ←
+//! `supervisor` ← `cluster_config` ← `doctor` · `remote_seed` · `restore` · `upgrade` · `voter` ← `seed` ←
+//! `seed_source` ← `operations` · `activity` · `large_objects` ← `join` · `part`
 
+pub mod activity;
+pub mod client;
+pub mod cluster_config;
 pub mod config;
+pub mod doctor;
+pub mod join;
+pub mod large_objects;
 pub mod layout;
+pub mod log_rotation;
+pub mod membership;
+pub mod operations;
+pub mod part;
 pub mod remote_seed;
 pub mod restore;
 pub mod seed;
+pub mod seed_source;
+pub mod server_control;
 pub mod supervisor;
 pub mod upgrade;
+mod voter;
+pub mod workspace;

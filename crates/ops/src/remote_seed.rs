@@ -11,34 +11,84 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
 use synapsedb_cluster::component::Components;
+use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::os::files;
 use synapsedb_cluster::peers::{self, PeerStream};
 use synapsedb_cluster::runtime::tasks::Shutdown;
-use synapsedb_cluster::tls;
-use synapsedb_core::ids::NodeId;
-use synapsedb_core::state::{ClusterState, MemberStatus};
+use synapsedb_cluster::{postgres, tls};
+use synapsedb_core::guard::CommitFingerprint;
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::{ClusterState, Level, MemberStatus};
+use synapsedb_core::time::Timestamp;
 use synapsedb_pg::Host;
+use synapsedb_replication::seed;
+use synapsedb_replication::spool::SpoolId;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_util::io::SyncIoBridge;
 
-use crate::config::AgentConfig;
+use crate::config::{AgentConfig, Inheritance};
 
 /// The service that leads to the server.
 const SERVER: &str = "seed.server";
 /// The service that sends the spools, as a tar archive.
 const SPOOLS: &str = "seed.spools";
 
-/// Lets nodes that join copy this one: its server, and the spools in `spools`.
-pub fn offer(
-    peers: &peers::Handle,
-    state: watch::Receiver<Arc<ClusterState>>,
-    server: synapsedb_pg::Config,
-    spools: PathBuf,
-) {
+/// The service that sends the [`SourceDetails`] to a node that is reseeded.
+const DETAILS: &str = "seed.details";
+
+/// What a copy needs from its source in addition to the server and the spools.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SourceDetails {
+    /// The password of the agent's role.
+    pub(crate) password: String,
+    last_commit: Option<(Lsn, Option<(Timestamp, u32)>)>,
+}
+
+impl SourceDetails {
+    /// Reads them from the source's files. `earlier` is the incarnation that the copy replaces.
+    pub(crate) fn read(
+        source: &AgentConfig,
+        earlier: Option<(NodeId, Incarnation)>,
+    ) -> Result<Self> {
+        let last = earlier.and_then(|(origin, incarnation)| {
+            let (spools, id) = (
+                &source.replication.spool_dir,
+                SpoolId { cluster: source.cluster.id, origin, incarnation },
+            );
+            let scratch = spools.with_extension(format!("last-{origin}"));
+            files::remove(&scratch).ok()?;
+            seed::last_received(spools, &scratch, id, source.replication.spool)
+        });
+        let password = postgres::target(&source.postgres)?.password.unwrap_or_default();
+        Ok(Self { password, last_commit: last.map(|last| (last.commit_lsn, last.content)) })
+    }
+
+    /// The last transaction that the source has received from the earlier incarnation.
+    pub(crate) fn last_commit(&self) -> Option<CommitFingerprint> {
+        self.last_commit.map(|(commit_lsn, content)| CommitFingerprint { commit_lsn, content })
+    }
+}
+
+/// Lets joining nodes copy this node's server and spools.
+pub fn offer(cluster: &ClusterHandles, server: synapsedb_pg::Config, config: &AgentConfig) {
+    let (peers, state) = (&cluster.peers, cluster.raft.watch());
+    let (joining, config, spools) =
+        (state.clone(), config.clone(), config.replication.spool_dir.clone());
+    peers.serve_stream(DETAILS, move |mut stream| {
+        let (may, config) = (may_copy(&joining, &stream), config.clone());
+        Box::pin(async move {
+            if may && let Err(error) = send_details(&mut stream, config).await {
+                tracing::warn!(peer = %stream.peer, "could not respond to a node that is reseeded: {error:#}");
+            }
+        })
+    });
     let joining = state.clone();
     peers.serve_stream(SERVER, move |mut stream| {
         let (may, server) = (may_copy(&joining, &stream), server.clone());
@@ -74,11 +124,21 @@ fn may_copy(state: &watch::Receiver<Arc<ClusterState>>, stream: &PeerStream) -> 
     joins
 }
 
+async fn send_details(stream: &mut PeerStream, config: AgentConfig) -> Result<()> {
+    let earlier = Some((stream.peer, stream.receive_json().await?));
+    let details =
+        tokio::task::spawn_blocking(move || SourceDetails::read(&config, earlier)).await??;
+    stream.send_json(&details).await
+}
+
 async fn forward_to_server(
     stream: &mut PeerStream,
     server: &synapsedb_pg::Config,
 ) -> io::Result<()> {
     match &server.host {
+        Host::Tcp(_) if server.tls.mode >= synapsedb_pg::tls::SslMode::Require => {
+            synapsedb_pg::relay::forward(&mut stream.io, server).await
+        }
         Host::Tcp(name) => {
             let mut server = TcpStream::connect((name.as_str(), server.port)).await?;
             relay(&mut stream.io, &mut server).await
@@ -101,21 +161,31 @@ async fn relay(
 /// is not whole at its end is cut by whoever opens it.
 fn pack(spools: &Path, to: impl io::Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(to);
-    for life in sorted(spools)? {
-        let name = PathBuf::from(life.file_name().unwrap_or_default());
-        // First the note of what is durable: what follows reaches at least so far.
-        let (segments, note): (Vec<_>, Vec<_>) =
-            sorted(&life)?.into_iter().partition(|path| path.extension().is_some());
-        for path in note.into_iter().chain(segments) {
-            let file = File::open(&path)?;
-            let mut header = tar::Header::new_gnu();
-            header.set_metadata(&file.metadata()?);
-            let length = header.size()?;
-            let path = name.join(path.file_name().unwrap_or_default());
-            archive.append_data(&mut header, path, file.take(length))?;
-        }
-    }
+    pack_directory(&mut archive, spools, Path::new(""))?;
     archive.into_inner()?.flush()
+}
+
+fn pack_directory(
+    archive: &mut tar::Builder<impl io::Write>,
+    dir: &Path,
+    name: &Path,
+) -> io::Result<()> {
+    // First the note of what is durable: what follows reaches at least so far.
+    let (segments, others): (Vec<_>, Vec<_>) =
+        sorted(dir)?.into_iter().partition(|path| path.extension().is_some());
+    for path in others.into_iter().chain(segments) {
+        let name = name.join(path.file_name().unwrap_or_default());
+        if path.is_dir() {
+            pack_directory(archive, &path, &name)?;
+            continue;
+        }
+        let file = File::open(&path)?;
+        let mut header = tar::Header::new_gnu();
+        header.set_metadata(&file.metadata()?);
+        let length = header.size()?;
+        archive.append_data(&mut header, name, file.take(length))?;
+    }
+    Ok(())
 }
 
 /// What is in a directory, by name.
@@ -148,7 +218,10 @@ impl Source {
             let tls = tls::load(&config.tls, identity)?;
             let mut components = Components::new(stop.clone());
             let addresses = config.peer_addresses();
-            let peers = peers::new(config.peers.clone(), identity.clone(), addresses, &tls)?;
+            // No peer connects to this process, and a stand-in voter may have the node's port.
+            let unreachable =
+                peers::Config { listen: "127.0.0.1:0".to_owned(), ..config.peers.clone() };
+            let peers = peers::new(unreachable, identity.clone(), addresses, &tls)?;
             let peers = components.add(peers);
             tokio::spawn(components.run(Duration::ZERO));
             let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await?;
@@ -162,6 +235,29 @@ impl Source {
     /// The port of this machine that leads to the server.
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Fetches the node's configuration, unless its agent is too old to provide it. Not to be called by a task.
+    ///
+    /// # Errors
+    /// The node cannot be reached, or does not know this node as a member yet.
+    pub fn inheritance(&self) -> Result<Option<Inheritance>> {
+        let call =
+            self.peers.call_json(self.node, Inheritance::SERVICE, &(), Duration::from_secs(10));
+        match self.runtime.block_on(call) {
+            Err(_) if self.peers.level_of(self.node).is_some_and(|level| level < Level::TERMS) => {
+                Ok(None)
+            }
+            fetched => fetched.map(Some),
+        }
+    }
+
+    pub(crate) fn details(&self, earlier: Incarnation) -> Result<SourceDetails> {
+        self.runtime.block_on(async {
+            let mut stream = self.peers.open(self.node, DETAILS).await?;
+            stream.send_json(&earlier).await?;
+            stream.receive_json().await
+        })
     }
 
     /// Puts the node's spools into `to`, which must not exist. Not to be called by a task.

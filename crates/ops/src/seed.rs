@@ -13,14 +13,15 @@ use synapsedb_cluster::os::files::remove;
 use synapsedb_cluster::postgres;
 use synapsedb_cluster::postgres::copy::{self, PrivateServer, SourceServer};
 use synapsedb_core::guard::CommitFingerprint;
-use synapsedb_core::ids::NodeId;
+use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
 use synapsedb_pg::replication as walsender;
 use synapsedb_replication::seed::{self, SourceNode};
-use synapsedb_replication::spool::SpoolId;
 
 use crate::config::AgentConfig;
 use crate::restore;
+use crate::workspace::Workspace;
 
 /// What is copied, and for whom.
 pub struct Plan<'a> {
@@ -34,10 +35,12 @@ pub struct Plan<'a> {
     pub copied: SourceNode,
     /// Answers where the spools of the copied node lie, as they are at that moment.
     pub spools: &'a (dyn Fn() -> Result<PathBuf> + Sync),
-    /// The file with the password of the agent's role there, which the copy has too.
-    pub password_file: PathBuf,
-    /// The earlier incarnations of the new node.
-    pub earlier: EarlierIncarnations,
+    /// Where the copy is prepared.
+    pub workspace: &'a Workspace,
+    /// The end of the WAL of the node's earlier incarnations.
+    pub used_wal: Lsn,
+    /// The last transaction of the previous incarnation, if the source retains it.
+    pub last_commit: Option<CommitFingerprint>,
     /// The nodes that were removed from the cluster.
     pub departed: BTreeSet<NodeId>,
     /// Waits until the copied node has everything in its spools that its server committed before this.
@@ -53,28 +56,12 @@ pub enum CopySource<'a> {
 }
 
 /// What the other nodes have received from the node's earlier incarnations.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct EarlierIncarnations {
-    /// The WAL of the copy must go on after this: what is before is used.
+    /// The WAL of the copy must continue after this position.
     pub(crate) through: Lsn,
-    /// The last transaction, as far as it is kept.
-    pub(crate) last: Option<CommitFingerprint>,
-}
-
-impl EarlierIncarnations {
-    /// What `source` has of the life of a node.
-    ///
-    /// # Errors
-    /// The identity of the node cannot be read.
-    pub fn of(through: Lsn, source: &AgentConfig, node: &AgentConfig) -> Result<Self> {
-        let identity = node.identity()?;
-        let (origin, incarnation) = (identity.node, identity.incarnation);
-        let life = SpoolId { cluster: identity.cluster_id, origin, incarnation };
-        let scratch = node.replication.spool_dir.with_extension("last");
-        remove(&scratch)?;
-        let (spools, limits) = (&source.replication.spool_dir, source.replication.spool);
-        Ok(Self { through, last: seed::last_received(spools, &scratch, life, limits) })
-    }
+    /// The incarnation that the node's data belongs to.
+    pub(crate) last: Incarnation,
 }
 
 /// Makes the data of a node. Where the node has some already, it and its spools are removed when the copy is complete.
@@ -83,42 +70,30 @@ impl EarlierIncarnations {
 /// # Errors
 /// What failed; the node's own data is untouched until the copy is complete, and the copied node is never changed.
 pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<Vec<String>> {
-    let password_file = plan.password_file.clone();
-    let config = postgres::Config { password_file, ..copy::partial(&plan.config.postgres) };
-    copy::clear(&config);
-    let server = match &plan.from {
-        CopySource::Server(original) => {
-            on_progress(&format!("Copying the server of node {}", plan.copied.node));
-            let (backup, original) = (config.clone(), original.clone());
-            tokio::task::spawn_blocking(move || copy::base_backup(&backup, &original))
-                .await
-                .context("the copy was interrupted")??;
-            on_progress("Replaying the WAL of the copy");
-            PrivateServer::start(config.clone()).await?
-        }
-        CopySource::Store(backup) => {
-            restore::replay(backup, &config, |done, all| {
-                on_progress(&match done == all {
-                    true => "Replaying the WAL of the backup".to_owned(),
-                    false => format!("Fetching the backup: {} %", done * 100 / all.max(1)),
-                });
-            })
-            .await?
-        }
-    };
+    let given = given(plan, &mut on_progress).await;
+    plan.config.server_control().stop()?;
+    // The pg_basebackup of a killed attempt may still be running, so each attempt has its own directory.
+    let mut config = copy::partial(&plan.workspace.create(plan.config)?);
+    if let Some(setting) = config.settings.get_mut("data_directory") {
+        *setting = config.data_dir.display().to_string();
+    }
+    let server = start_copy(plan, &config, &mut on_progress).await?;
     let adopted = async {
         let replayed = seed::replayed(server.target()).await?;
-        let holds = seed::adopt(server.target(), plan.identity, plan.copied).await?;
+        let mut holds = Vec::new();
+        for database in seed::ServerDatabase::all(server.target()).await? {
+            holds.push(seed::adopt(&database, plan.identity, plan.copied).await?);
+        }
         let end = seed::wal_end(server.target()).await?;
         let timeline = walsender::identify(server.target()).await?.timeline;
         anyhow::Ok((replayed, holds, end, timeline))
     };
     let adopted = adopted.await;
     server.stop().await;
-    let (replayed, mut holds, end, timeline) =
+    let (replayed, holds, end, timeline) =
         adopted.context("could not assign the copy to this node")?;
-    if end <= plan.earlier.through {
-        copy::begin_wal_after(&config, plan.earlier.through, timeline)?;
+    if end <= plan.used_wal {
+        copy::begin_wal_after(&config, plan.used_wal, timeline)?;
     }
     on_progress("Copying the spools");
     let replication = &plan.config.replication;
@@ -126,38 +101,55 @@ pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<V
     (plan.await_spooled)(replayed)?;
     // Nothing of the node's own belongs to the life that begins.
     remove(&replication.spool_dir)?;
-    copy_spools(plan).await?;
-    let (dir, limits) = (&replication.spool_dir, replication.spool);
-    let (identity, departed) = (plan.identity, &plan.departed);
-    let through =
-        seed::hold_copied(dir, identity, plan.copied, limits, replayed, departed, &mut holds)?;
-    let given = given(plan, &mut on_progress).await;
+    let spools = tokio::task::block_in_place(plan.spools)?;
     on_progress("Creating the replication slot and the spool");
     let server = PrivateServer::start(config.clone()).await?;
     let begun = async {
-        seed::begin_origin(server.target(), plan.copied, through).await?;
-        let short = seed::reseat_sequences(server.target(), given.as_deref()).await?;
-        seed::begin_wal(server.target(), plan.identity, dir, limits, &holds).await?;
+        let mut short = Vec::new();
+        for (database, holds) in seed::ServerDatabase::all(server.target()).await?.iter().zip(holds)
+        {
+            let given = given.as_deref().filter(|_| database.id.is_main());
+            short.extend(begin_replication(plan, database, &spools, replayed, holds, given).await?);
+        }
         anyhow::Ok(short)
     };
     let begun = begun.await;
     server.stop().await;
     let short = begun.context("could not initialize replication on the copy")?;
-    install(plan, &config.data_dir)?;
+    plan.config.server_control().replace_data(&config.data_dir)?;
     Ok(short)
 }
 
-/// The copy becomes the data of the node, with the password that it has.
-fn install(plan: &Plan<'_>, complete: &Path) -> Result<()> {
-    let (from, to) = (&plan.password_file, &plan.config.postgres.password_file);
-    let password =
-        std::fs::read(from).with_context(|| format!("could not read {}", from.display()))?;
-    synapsedb_cluster::os::files::write_atomic(to, &password, 0o600)?;
-    let data_dir = &plan.config.postgres.data_dir;
-    remove(data_dir)?;
-    std::fs::rename(complete, data_dir).with_context(|| {
-        format!("could not rename {} to {}", complete.display(), data_dir.display())
-    })
+/// Copies the source's server or backup, and starts a private server on the copy.
+async fn start_copy(
+    plan: &Plan<'_>,
+    config: &postgres::Config,
+    on_progress: &mut impl FnMut(&str),
+) -> Result<PrivateServer> {
+    let server = match &plan.from {
+        CopySource::Server(original) => {
+            on_progress(&format!("Copying the server of node {}", plan.copied.node));
+            let (backup, original) = (config.clone(), original.clone());
+            tokio::task::spawn_blocking(move || copy::base_backup(&backup, &original))
+                .await
+                .context("the copy was interrupted")??;
+            if plan.config.postgres.mode == postgres::Mode::Attached {
+                // The server keeps its own file, and the source's would override the private server's addresses.
+                std::fs::write(config.data_dir.join("postgresql.auto.conf"), "")?;
+            }
+            on_progress("Replaying the WAL of the copy");
+            let server = PrivateServer::start_trusting(config.clone()).await?;
+            restore::set_agent_password(&server).await?;
+            server
+        }
+        CopySource::Store(backup) => {
+            restore::replay(backup, config, |done, all| {
+                on_progress(&restore::fetch_progress(done, all));
+            })
+            .await?
+        }
+    };
+    Ok(server)
 }
 
 /// What the ending life of the node gave from its sequences; nothing where its server cannot say so any more.
@@ -165,13 +157,17 @@ async fn given(
     plan: &Plan<'_>,
     on_progress: &mut impl FnMut(&str),
 ) -> Option<Vec<seed::SequenceValue>> {
-    let (last, postgres) = (plan.earlier.last?, &plan.config.postgres);
-    if !postgres.data_dir.join("PG_VERSION").exists() {
+    let (last, postgres) = (plan.last_commit?, &plan.config.postgres);
+    let is_attached = postgres.mode == postgres::Mode::Attached;
+    if !is_attached && !postgres.data_dir.join("PG_VERSION").exists() {
         return None;
     }
     on_progress("Reading sequence values from the old server");
     let private = postgres::Config { listen: String::new(), ..postgres.clone() };
     let asked = async {
+        if is_attached {
+            return seed::given(&postgres::target(postgres)?, last).await;
+        }
         let server = PrivateServer::start(private).await?;
         let given = seed::given(server.target(), last).await;
         server.stop().await;
@@ -186,14 +182,36 @@ async fn given(
     }
 }
 
-async fn copy_spools(plan: &Plan<'_>) -> Result<()> {
-    let from = tokio::task::block_in_place(plan.spools)?;
-    let identity = plan.identity.clone();
-    let replication = &plan.config.replication;
-    let (to, limits) = (replication.spool_dir.clone(), replication.spool);
-    let copied =
-        tokio::task::spawn_blocking(move || seed::copy_spools(&from, &to, &identity, limits)).await;
-    copied
-        .context("the copy was interrupted")?
-        .with_context(|| format!("could not copy the spools of node {}", plan.copied.node))
+/// Gives one database of the copy its spools, origin, sequence ranges and slot. Returns the sequences that might repeat
+/// values.
+async fn begin_replication(
+    plan: &Plan<'_>,
+    database: &seed::ServerDatabase,
+    spools: &Path,
+    replayed: Lsn,
+    mut holds: VersionVector,
+    given: Option<&[seed::SequenceValue]>,
+) -> Result<Vec<String>> {
+    let (replication, identity) = (&plan.config.replication, plan.identity);
+    let (from, dir, limits) =
+        (database.spool_dir(spools), database.spool_dir(&replication.spool_dir), replication.spool);
+    if !database.id.is_main() && !from.exists() {
+        // It has been dropped during the copy.
+        return Ok(Vec::new());
+    }
+    tokio::task::block_in_place(|| seed::copy_spools(&from, &dir, identity, limits))
+        .with_context(|| format!("could not copy the spools of node {}", plan.copied.node))?;
+    let through = seed::hold_copied(
+        &dir,
+        identity,
+        plan.copied,
+        limits,
+        replayed,
+        &plan.departed,
+        &mut holds,
+    )?;
+    seed::begin_origin(database, plan.copied, through).await?;
+    let short = seed::reseat_sequences(&database.config, given).await?;
+    seed::begin_wal(database, identity, &replication.spool_dir, limits, &holds).await?;
+    Ok(short)
 }

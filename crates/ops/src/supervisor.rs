@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process_group};
 use synapsedb_cluster::os::pid_file::{self, PidFile};
 use synapsedb_cluster::os::process::Process;
 use synapsedb_cluster::runtime::tasks::Shutdown;
@@ -19,10 +19,14 @@ use synapsedb_cluster::runtime::watchdog::{AgentEvent, Watchdog};
 use synapsedb_core::ids::NodeId;
 use tokio::process::Child;
 
+use crate::config::AgentConfig;
 use crate::layout::{Cluster, Node};
+use crate::workspace::Workspace;
 
 /// In a node's directory: the program that runs instead of the installed one, after an update has gone back.
 pub const FALLBACK: &str = "synapsedb.fallback";
+/// In a node's directory: locked by the process that runs the node's task.
+pub const WORKER_PID_FILE: &str = "task.pid";
 /// How long an agent may take to stop, its server included, before it is killed.
 pub const AGENT_STOP: Duration = Duration::from_secs(60);
 /// How long a server may take to stop that a killed agent left.
@@ -46,6 +50,22 @@ pub fn running(cluster: &Cluster) -> Option<Process> {
 /// The agent of a node, if one runs.
 pub fn running_agent(cluster: &Cluster, node: &Node) -> Option<Process> {
     pid_file::holder(&cluster.node_dir(node.id).join("agent.pid"))
+}
+
+/// Interrupts a node's task, which its agent resumes, and stops the task's private servers.
+pub fn stop_worker(node_dir: &Path) {
+    if let Some(worker) = pid_file::holder(&node_dir.join(WORKER_PID_FILE)) {
+        // The group includes programs such as pg_basebackup.
+        if let Some(group) = i32::try_from(worker.pid()).ok().and_then(Pid::from_raw) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+        worker.wait_gone(SERVER_STOP);
+    }
+    if let Ok(config) = AgentConfig::of_node(node_dir)
+        && let Err(error) = Workspace::of(&config).stop_servers()
+    {
+        tracing::warn!("{error:#}");
+    }
 }
 
 /// Runs the agents until `stop` is cancelled, then stops them and their servers. `program` is the agent's binary.
@@ -135,7 +155,7 @@ impl Agent {
                 Err(error) => format!("lost: {error}"),
             },
             None => {
-                // `synapsedb node reseed` holds an agent's place for a while, and lives on when it has let it go.
+                // A task's worker holds the agent's lock for a while, and keeps running after it has released it.
                 while pid_file::holder(&self.pid_file).is_some() {
                     let _ = tokio::time::timeout(HELD_POLL, self.process.gone()).await;
                 }
@@ -176,6 +196,7 @@ impl AgentMonitor {
                     continue;
                 }
             }
+            crate::log_rotation::rotate_once(self.dir.clone());
             tokio::select! {
                 () = stop.cancelled() => break,
                 () = tokio::time::sleep(wait) => {}
@@ -183,8 +204,9 @@ impl AgentMonitor {
             wait = (wait * 2).min(RETRY_MAX);
         }
         // Also of an agent that was killed while it was waited for.
-        let pgdata = self.dir.join("pgdata");
+        let (dir, pgdata) = (self.dir.clone(), self.dir.join("pgdata"));
         let stopped = tokio::task::spawn_blocking(move || {
+            stop_worker(&dir);
             synapsedb_cluster::postgres::stop_leftover(&pgdata, SERVER_STOP)
         });
         if let Ok(Err(error)) = stopped.await {

@@ -201,16 +201,19 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Starts at `from`, which the slot must still keep.
+    /// Starts at `from`, which the server must still have.
     ///
     /// Errors with 58P01 when the WAL was removed.
-    pub async fn start(config: &Config, slot: &str, from: Lsn, timeline: u32) -> Result<Self> {
+    pub async fn start(
+        config: &Config,
+        slot: Option<&str>,
+        from: Lsn,
+        timeline: u32,
+    ) -> Result<Self> {
         let connection = Connection::connect(config, true).await?;
         let (mut reader, mut writer) = connection.split();
-        let sql = format!(
-            "START_REPLICATION SLOT {} PHYSICAL {from} TIMELINE {timeline}",
-            quote::ident(slot)
-        );
+        let slot = slot.map(|slot| format!("SLOT {} ", quote::ident(slot))).unwrap_or_default();
+        let sql = format!("START_REPLICATION {slot}PHYSICAL {from} TIMELINE {timeline}");
         frontend::query(writer.buffer(), &sql)?;
         writer.flush().await?;
         loop {

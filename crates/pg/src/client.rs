@@ -40,8 +40,7 @@ pub type Listener = Box<dyn Fn(tokio_postgres::Notification) + Send>;
 
 /// Like [`connect`], for a session that runs LISTEN.
 pub async fn connect_listening(config: &Config, listener: Listener) -> Result<Client> {
-    transport::in_time(config, async {
-        let socket = transport::open(config).await?;
+    let (inner, connection) = transport::log_in(config, |socket| async move {
         let mut login = tokio_postgres::Config::new();
         login.user(&config.user).dbname(&config.database);
         login.application_name(&config.application_name).options(config.options_text());
@@ -50,14 +49,13 @@ pub async fn connect_listening(config: &Config, listener: Listener) -> Result<Cl
         }
         // TLS, if any, is already below the socket.
         login.ssl_mode(tokio_postgres::config::SslMode::Disable);
-        let connected = login.connect_raw(socket, NoTls).await;
-        let (inner, connection) = connected.map_err(|error| refused(config, error))?;
-        check_version(config, connection.parameter("server_version"))?;
-        let (is_open, open) = watch::channel(());
-        tokio::spawn(drive(connection, config.address(), listener, is_open));
-        Ok(Client { inner, config: config.clone(), prepared: Mutex::default(), open })
+        login.connect_raw(socket, NoTls).await.map_err(|error| refused(config, error))
     })
-    .await
+    .await?;
+    check_version(config, connection.parameter("server_version"))?;
+    let (is_open, open) = watch::channel(());
+    tokio::spawn(drive(connection, config.address(), listener, is_open));
+    Ok(Client { inner, config: config.clone(), prepared: Mutex::default(), open })
 }
 
 /// Moves the session's bytes until it ends.

@@ -2,10 +2,10 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::scram::KeyCache;
+use crate::tls::{self, SslMode, Tls};
 
 /// The default of [`Config::connect_timeout_ms`].
 const CONNECT_TIMEOUT_MS: u64 = 10_000;
@@ -38,8 +38,8 @@ pub struct Config {
     pub connect_timeout_ms: u64,
     /// Server settings of the session, as start-up parameters (name, value).
     pub options: Vec<(String, String)>,
-    /// TLS for TCP connections: when set, a server without TLS is refused. Unix sockets never use it.
-    pub tls: Option<Arc<rustls::ClientConfig>>,
+    /// TLS for TCP connections.
+    pub tls: Tls,
     /// What was made of the password for the last login by [`crate::conn`].
     pub keys: KeyCache,
 }
@@ -56,7 +56,7 @@ impl Default for Config {
             application_name: "synapsedb".to_owned(),
             connect_timeout_ms: CONNECT_TIMEOUT_MS,
             options: Vec::new(),
-            tls: None,
+            tls: Tls::default(),
             keys: KeyCache::default(),
         }
     }
@@ -64,13 +64,14 @@ impl Default for Config {
 
 impl Config {
     /// Reads `postgresql://user:password@host:port/database?application_name=…&connect_timeout=…&options=-c…`, or
-    /// libpq's `key=value` form, for one host.
+    /// libpq's `key=value` form, for one host. `sslmode` and `sslrootcert` set [`Config::tls`].
     ///
     /// Errors ([`ErrorKind::Config`]) when the text is no connection string, names no or several hosts, no user, or
-    /// demands TLS (which is set by [`Config::tls`]). They never repeat the text, which may hold a password.
+    /// has an unsupported parameter. They never repeat the text, which may hold a password.
     pub fn from_url(url: &str) -> Result<Self> {
         let refused =
             |why: &str| Error::new(ErrorKind::Config, format!("invalid connection URL: {why}"));
+        let (url, tls) = tls::extract(url)?;
         let parsed: tokio_postgres::Config = url.parse().map_err(|error| {
             let text = "could not parse the connection URL; the expected form is \
                  postgresql://user:password@host:port/database";
@@ -82,9 +83,10 @@ impl Config {
             [] => return Err(refused("no host is specified")),
             _ => return Err(refused("multiple hosts are not supported")),
         };
-        if parsed.get_ssl_mode() == tokio_postgres::config::SslMode::Require {
+        let binds = parsed.get_channel_binding() == tokio_postgres::config::ChannelBinding::Require;
+        if binds && tls.mode >= SslMode::Require {
             return Err(refused(
-                "sslmode=require requires certificates, which are configured separately",
+                "channel_binding=require is not supported; use sslmode=verify-full",
             ));
         }
         let user = parsed.get_user().ok_or_else(|| refused("no user is specified"))?.to_owned();
@@ -107,6 +109,7 @@ impl Config {
             options: read_options(parsed.get_options().unwrap_or_default())
                 .ok_or_else(|| refused("options must have the form -c name=value"))?,
             user,
+            tls,
             ..defaults
         })
     }
@@ -142,6 +145,12 @@ impl Config {
         Self { application_name: application_name.into(), ..self.clone() }
     }
 
+    /// The same server and role, with another database.
+    #[must_use]
+    pub fn in_database(&self, database: &str) -> Self {
+        Self { database: database.to_owned(), ..self.clone() }
+    }
+
     /// The options in the `-c name=value` form of the start-up parameter `options`.
     pub(crate) fn options_text(&self) -> String {
         let mut text = String::new();
@@ -170,7 +179,7 @@ impl fmt::Debug for Config {
             .field("application_name", &self.application_name)
             .field("connect_timeout_ms", &self.connect_timeout_ms)
             .field("options", &self.options)
-            .field("tls", &self.tls.is_some())
+            .field("tls", &self.tls)
             .finish()
     }
 }
@@ -224,7 +233,9 @@ mod tests {
             "postgresql://me@a,b/app",
             "postgresql://host/app",
             "http://x",
-            "postgresql://me@host/app?sslmode=require",
+            "postgresql://me@host/app?sslmode=required",
+            "postgresql://me@host/app?sslrootcert=ca.crt",
+            "postgresql://me@host/app?sslcert=/me.crt",
         ] {
             let error = Config::from_url(url).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Config, "{url}: {error}");

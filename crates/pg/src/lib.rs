@@ -15,10 +15,12 @@ pub mod error;
 pub mod pgoutput;
 pub mod quote;
 pub mod readiness;
+pub mod relay;
 pub mod replication;
 pub mod scram;
 pub mod sql;
 pub mod text_conversion;
+pub mod tls;
 mod transport;
 pub mod wire;
 

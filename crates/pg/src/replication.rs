@@ -213,7 +213,7 @@ impl Stream {
         );
         let copied = connection.query(&copy).await;
         only_row(&format!("could not copy replication slot \"{source}\""), copied)?;
-        let options = "proto_version '3', two_phase 'on'";
+        let options = "proto_version '3', two_phase 'on', messages 'true'";
         Self::start_on(connection, &slot, Lsn::ZERO, publication, options).await
     }
 

@@ -4,6 +4,7 @@ mod unix;
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::config::{Config, Host};
 use crate::error::{Error, ErrorKind, Result};
+use crate::tls::SslMode;
 
 /// An open connection to a server, before or after its start-up.
 pub(crate) enum Socket {
@@ -59,8 +61,37 @@ pub(crate) async fn in_time<T>(
     }
 }
 
-/// Opens the socket, and TLS on it if the config asks for it.
+/// Opens a socket and runs `start` on it, within the time limit. As in libpq, `sslmode=prefer` tries again without TLS
+/// if `pg_hba.conf` rejects the encrypted connection.
+pub(crate) async fn log_in<T, F: Future<Output = Result<T>>>(
+    config: &Config,
+    start: impl Fn(Socket) -> F,
+) -> Result<T> {
+    let is_rejection = |error: &Error| error.sqlstate() == Some("28000");
+    let attempts = async {
+        let socket = open(config).await?;
+        let may_retry = config.tls.mode == SslMode::Prefer && matches!(socket, Socket::Tls(_));
+        let rejection = match start(socket).await {
+            Err(error) if may_retry && is_rejection(&error) => error,
+            result => return result,
+        };
+        let socket = open_with(config, SslMode::Disable).await?;
+        start(socket).await.map_err(|error| if is_rejection(&error) { rejection } else { error })
+    };
+    // The state of a handshake is large, and would be part of every future that can connect.
+    in_time(config, Box::pin(attempts)).await
+}
+
+/// Opens the socket, with TLS as `sslmode` specifies.
 pub(crate) async fn open(config: &Config) -> Result<Socket> {
+    match open_with(config, config.tls.mode).await {
+        Err(error) if error.kind() == ErrorKind::Tls && config.tls.mode == SslMode::Prefer => {}
+        result => return result,
+    }
+    open_with(config, SslMode::Disable).await
+}
+
+async fn open_with(config: &Config, mode: SslMode) -> Result<Socket> {
     let unreachable = |error: io::Error| {
         let text = format!(
             "could not connect to PostgreSQL at {} (role \"{}\", database \"{}\")",
@@ -79,49 +110,44 @@ pub(crate) async fn open(config: &Config) -> Result<Socket> {
             let stream = TcpStream::connect((host.as_str(), config.port)).await;
             let stream = stream.map_err(unreachable)?;
             stream.set_nodelay(true).map_err(unreachable)?;
-            match &config.tls {
-                None => Ok(Socket::Tcp(stream)),
-                Some(tls) => {
-                    let stream = start_tls(config, host, TlsConnector::from(tls.clone()), stream);
-                    Ok(Socket::Tls(Box::new(stream.await?)))
-                }
+            if mode == SslMode::Disable {
+                return Ok(Socket::Tcp(stream));
             }
+            negotiate_tls(config, host, stream).await
         }
     }
 }
 
-/// Asks the server for TLS and does the handshake.
-async fn start_tls(
-    config: &Config,
-    host: &str,
-    connector: TlsConnector,
-    mut stream: TcpStream,
-) -> Result<TlsStream<TcpStream>> {
-    let failed = |why: &str, error: Option<io::Error>| {
-        let text =
-            format!("could not establish TLS with PostgreSQL at {}: {why}", config.address());
-        match error {
-            Some(error) => Error::with_source(ErrorKind::Tls, text, Box::new(error)),
-            None => Error::new(ErrorKind::Tls, text),
-        }
+/// Requests TLS, and performs the handshake if the server agrees.
+async fn negotiate_tls(config: &Config, host: &str, mut stream: TcpStream) -> Result<Socket> {
+    let doing = format!("could not establish TLS with PostgreSQL at {}", config.address());
+    let failed = |why: &str| Error::new(ErrorKind::Tls, format!("{doing}: {why}"));
+    // A connection that breaks, for example because the server is restarting, is a transient error.
+    let broken = |error: io::Error| match error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<rustls::Error>())
+    {
+        Some(rustls::Error::InvalidCertificate(why)) => failed(&format!(
+            "could not verify the server certificate with sslrootcert {}: {why}",
+            config.tls.root_file.clone().unwrap_or_default().display()
+        )),
+        Some(why) => failed(&format!("the handshake failed: {why}")),
+        None => Error::io(&doing, error),
     };
-    let name = ServerName::try_from(host.to_owned())
-        .map_err(|_| failed("the host is not a valid TLS server name", None))?;
     let mut request = BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
-    stream
-        .write_all(&request)
-        .await
-        .map_err(|error| failed("could not send the TLS request", Some(error)))?;
+    stream.write_all(&request).await.map_err(broken)?;
     // Exactly one byte is read before the handshake: nothing an attacker slipped in front of it is ever used.
-    let answer = stream.read_u8().await.map_err(|error| failed("no response", Some(error)))?;
-    if answer != b'S' {
-        return Err(failed("TLS is disabled on the server (setting ssl)", None));
+    match stream.read_u8().await.map_err(broken)? {
+        b'S' => {}
+        b'N' if config.tls.mode == SslMode::Prefer => return Ok(Socket::Tcp(stream)),
+        b'N' => return Err(failed("TLS is required, but the server has ssl = off")),
+        _ => return Err(failed("invalid response to the TLS request")),
     }
-    connector
-        .connect(name, stream)
-        .await
-        .map_err(|error| failed("the handshake failed", Some(error)))
+    let name = ServerName::try_from(host.to_owned())
+        .map_err(|_| failed("the host is not a valid TLS server name"))?;
+    let connector = TlsConnector::from(Arc::new(config.tls.client_config()?));
+    Ok(Socket::Tls(Box::new(connector.connect(name, stream).await.map_err(broken)?)))
 }
 
 impl Socket {

@@ -52,6 +52,8 @@ pub struct Config {
     pub clock_skew_max_ms: u64,
     /// How often the probe row is written: the resolution of the lag in seconds.
     pub probe_interval_ms: u64,
+    /// How long an additional database must be unused before its replication is suspended.
+    pub database_idle_ms: u64,
     /// Rows inserted by other nodes that are remembered until the own WAL is decoded past them; beyond it, a local
     /// delete looks at the table instead.
     pub arrivals_max: usize,
@@ -166,10 +168,11 @@ impl Default for Config {
             conflict_rows_max: 100_000,
             conflict_keep_days: 30,
             probe_interval_ms: 2000,
+            database_idle_ms: 60_000,
             stream_timeout_ms: 5000,
             retry_min_ms: 50,
             retry_max_ms: 2000,
-            sequence_stride: NodeId::MAX,
+            sequence_stride: NodeId::SLOTS,
             outcomes_max: 131_072,
             outcomes_keep_ms: 120_000,
             verify: VerifyConfig::default(),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
@@ -17,10 +18,10 @@ use tokio::task::JoinSet;
 
 use super::apply::{self, Source};
 use super::lifecycle::{bootstrap, guard, removal};
-use super::monitoring::{Handle, Subsystems, lag, position, probe};
+use super::monitoring::{Handle, Subsystems, lag, position, probe, write_detector};
 use super::orphans::{api::count_unresolved, resolve, revert, snapshot};
 use super::recent::{self, RecentWrites, outcome, rebuild, rewrites};
-use super::repair::{foreign_keys, globals, quarantine, recheck, sequences, verify};
+use super::repair::{foreign_keys, globals, quarantine, recheck, verify};
 use super::spool::SpoolError;
 use super::stream::{self, fetch};
 use super::this_node::activity::{ActivityTracker, UnreplicatedObjects};
@@ -48,6 +49,12 @@ const LARGE_OBJECTS_COUNTED_MAX: u64 = 1000;
 
 /// How often the log of conflicts is cut to its limits.
 const CONFLICTS_TRIMMED_EVERY: Duration = Duration::from_secs(10);
+
+/// The same in an idle database, where entries only expire.
+const IDLE_CONFLICTS_TRIMMED_EVERY: Duration = Duration::from_secs(600);
+
+/// After so many intervals, progress is read although no transaction has arrived.
+const IDLE_PROGRESS_INTERVALS: u32 = 8;
 
 /// Runs replication.
 pub struct Task {
@@ -77,7 +84,7 @@ impl Task {
                         return Err(anyhow!("a replication task exited unexpectedly"));
                     }
                 }
-                () = removal::removed(&node), if !stop.is_cancelled() => {
+                () = removal::removed(&node), if !stop.is_cancelled() && node.database().is_main() => {
                     halt.cancel();
                     let ended = async { while loops.join_next().await.is_some() {} };
                     let _ = tokio::time::timeout(HALT_WITHIN, ended).await;
@@ -103,6 +110,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     guard::serve(recent);
     outcome::serve(recent);
     parts.two_phase.serve();
+    parts.sequences.serve();
     snapshot::serve(recent, &Handle::new(parts.clone()));
     let mut loops = JoinSet::new();
     loops.spawn(verify::run(comparisons.clone(), stop.clone()));
@@ -117,6 +125,9 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     loops.spawn(parts.two_phase.clone().run(stop.clone()));
     loops.spawn(recheck::run(recent.clone(), stop.clone()));
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Probe));
+    if recent.node.database().is_main() {
+        loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::WriteDetector));
+    }
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Progress));
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Sequences));
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Unanswered));
@@ -362,6 +373,7 @@ async fn read_progress(node: &ThisNode) -> Result<(VersionVector, VersionVector,
 #[derive(Clone, Copy)]
 enum SessionTask {
     Probe,
+    WriteDetector,
     Progress,
     Sequences,
     Unanswered,
@@ -371,7 +383,7 @@ enum SessionTask {
 }
 
 async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> Result<()> {
-    let (recent, handle) = (parts.recent.clone(), Handle::new(parts));
+    let (recent, handle) = (parts.recent.clone(), Handle::new(parts.clone()));
     let mut backoff = timing::backoff(&recent.node.config);
     while wait_for(&recent, &stop, ActivityTracker::is_prepared).await {
         let ended = tokio::select! {
@@ -379,8 +391,9 @@ async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> 
             ended = async {
                 match part {
                     SessionTask::Probe => probe::run(&recent.node).await,
+                    SessionTask::WriteDetector => write_detector::run(&recent.node).await,
                     SessionTask::Progress => progress(&recent).await,
-                    SessionTask::Sequences => sequences::run(&recent.node).await,
+                    SessionTask::Sequences => parts.sequences.run().await,
                     SessionTask::Unanswered => quarantine::auto_retry::run(&recent).await,
                     SessionTask::Globals => globals::run(&recent.node).await,
                     SessionTask::ResolveOrphans => resolve::run(&recent, &handle).await,
@@ -418,14 +431,19 @@ async fn progress(recent: &RecentWrites) -> Result<()> {
     let client = recent.node.sql("progress").await?;
     let mut trimmed = Instant::now();
     let mut looked: Option<Instant> = None;
+    let [mut writes, mut catalog_writes, mut conflict_writes] =
+        [(); 3].map(|()| recent.node.writes.watch());
     loop {
-        if looked.is_none_or(|at| at.elapsed() >= LOCAL_LOOKED_AT_EVERY) {
+        if looked.is_none_or(|at| at.elapsed() >= LOCAL_LOOKED_AT_EVERY)
+            && catalog_writes.take_due()
+        {
             looked = Some(Instant::now());
             look_at_local(recent, &client).await?;
             recent.marking.check(&client).await?;
             count_unresolved(&recent.node, &client).await?;
         }
-        if trimmed.elapsed() >= CONFLICTS_TRIMMED_EVERY {
+        conflict_writes.repeat_if(trimmed.elapsed() >= IDLE_CONFLICTS_TRIMMED_EVERY);
+        if trimmed.elapsed() >= CONFLICTS_TRIMMED_EVERY && conflict_writes.take_due() {
             trimmed = Instant::now();
             let days = i32::try_from(recent.node.config.conflict_keep_days).unwrap_or(i32::MAX);
             let rows = i64::try_from(recent.node.config.conflict_rows_max).unwrap_or(i64::MAX);
@@ -433,20 +451,18 @@ async fn progress(recent: &RecentWrites) -> Result<()> {
         }
         // Asked for at once, and answered in this order. What was put into quarantine is applied: it is seen here
         // before what it met is forgotten.
-        let ((_, durable, wal_lsn), held, rewrites) = tokio::try_join!(
+        let positions = (recent.node.applied.visible(), recent.spools.tails());
+        let ((visible, durable, wal_lsn), held, rewrites) = tokio::try_join!(
             progress_of(&recent.node, &client),
             quarantine::holds(recent, &client),
             rewrites::open(&client),
         )?;
-        recent.node.applied.set_durable(durable.clone());
-        // What is written to a server whose WAL nobody can read any more reaches nobody.
-        let ready = recent.node.activity.is_prepared() && !recent.node.activity.has_lost_slot();
-        let ready = ready && recent.terms.own_orphans().is_none();
-        let received = recent.spools.tails();
-        recent
-            .node
-            .gossip
-            .publish(Facts { received, ..lag::facts(recent, ready, durable, wal_lsn) });
+        writes.repeat_if(
+            held || !rewrites.is_empty()
+                || visible.iter().any(|(origin, lsn)| durable.get(origin) < lsn),
+        );
+        recent.node.applied.set_durable(durable);
+        publish_facts(recent, wal_lsn);
         let seen = recent::seen_by_undecoded(recent, wal_lsn);
         let stable = recent::forget(recent, held, &seen, wal_lsn).await;
         if recent.terms.retains_spools() {
@@ -456,8 +472,31 @@ async fn progress(recent: &RecentWrites) -> Result<()> {
             forget_lives(recent, &client, &stable).await?;
         }
         rewrites::settle(recent, &client, &rewrites, &stable).await?;
-        tick::rest(PROGRESS_INTERVAL).await;
+        for _ in 0..IDLE_PROGRESS_INTERVALS {
+            tick::rest(PROGRESS_INTERVAL).await;
+            if writes.take_due()
+                || !recent.node.writes.is_idle()
+                || client.is_closed()
+                || positions != (recent.node.applied.visible(), recent.spools.tails())
+            {
+                break;
+            }
+            publish_facts(recent, wal_lsn);
+        }
     }
+}
+
+fn publish_facts(recent: &RecentWrites, wal_lsn: Lsn) {
+    let node = &recent.node;
+    // What is written to a server whose WAL nobody can read any more reaches nobody.
+    let ready = node.activity.is_prepared() && !node.activity.has_lost_slot();
+    let ready = ready
+        && recent.terms.own_orphans().is_none()
+        && !(recent.node.database().is_main()
+            && recent.node.scope.server.is_unfit.load(Ordering::Relaxed));
+    let received = recent.spools.tails();
+    node.gossip
+        .publish(Facts { received, ..lag::facts(recent, ready, node.applied.durable(), wal_lsn) });
 }
 
 /// Deletes the spools and the origins of lives that have ended, when everybody has seen all of them.
@@ -489,7 +528,7 @@ async fn look_at_local(recent: &RecentWrites, client: &client::Client) -> Result
         tracing::warn!(
             large_objects = found.large_objects,
             "there are large objects on this node: they are not replicated, so the other nodes receive only the \
-             OIDs that rows refer to. Use a column of type bytea instead"
+             OIDs that rows refer to. Run `synapsedb large-objects enable`"
         );
     }
     recent.node.metrics.not_replicated(&found);

@@ -29,6 +29,7 @@ use anyhow::{Context as _, Result};
 use prometheus_client::registry::Registry;
 use rustls::RootCertStore;
 use synapsedb_cluster::component::{Component, Port};
+use synapsedb_cluster::database_service::DatabaseService;
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::maintenance_service::MaintenanceService;
 use synapsedb_cluster::replication_service::ReplicationService;
@@ -49,6 +50,7 @@ use monitoring::exposition::Collector;
 use route::cluster::Cluster;
 use route::write_pause::WritePause;
 use servers::dial::Dialer;
+use servers::trusted_login::TrustedLogins;
 use servers::workers::Workers;
 use task::{Task, WorkerResources};
 use wire::handover::Handover;
@@ -76,6 +78,7 @@ pub use config::{
     WithoutMajority,
 };
 pub use monitoring::Handle;
+pub use monitoring::clients::ClientSession;
 use monitoring::stats;
 pub use route::cluster::LocalServer;
 pub use route::permit::Permit;
@@ -92,6 +95,10 @@ pub struct Environment {
     pub view: watch::Receiver<Arc<gossip::View>>,
     /// The server beside this agent, if its clients may be let in by it.
     pub local: Option<LocalServer>,
+    /// Reports the DDL of that server, and admits roles whose password has changed.
+    pub postgres: Option<postgres::Handle>,
+    /// Records the node of the clients' replication slots.
+    pub raft: Option<synapsedb_cluster::raft::Handle>,
     /// The way to the other agents.
     pub peers: Option<peers::Handle>,
     /// Says how far the members are, and what became of transactions.
@@ -100,10 +107,14 @@ pub struct Environment {
     pub transactions: Option<Arc<dyn TransactionService>>,
     /// Repeats maintenance commands on the other nodes.
     pub maintenance: Option<Arc<dyn MaintenanceService>>,
+    /// The additional databases.
+    pub databases: Option<Arc<dyn DatabaseService>>,
     /// Describes the distributed tables, and lets their owners catch up with each other.
     pub shards: Option<Arc<dyn ShardService>>,
     /// Answers clients that ask for TLS; without it they are told that there is none.
     pub tls: Option<tls::clients::Files>,
+    /// Whether unencrypted connections are rejected.
+    pub tls_required: bool,
     /// The authorities that servers' certificates are checked against, unless the configuration names others.
     pub authorities: Arc<RootCertStore>,
     /// Reads the agent's file again.
@@ -113,6 +124,15 @@ pub struct Environment {
 }
 
 impl Environment {
+    fn dialer(&self, config: &Config) -> Result<Arc<Dialer>> {
+        let mut dialer = Dialer::new(config, Arc::clone(&self.authorities))?;
+        let agents = self.postgres.clone().zip(self.peers.clone());
+        dialer.trusted_logins =
+            agents.map(|(server, peers)| TrustedLogins::new(self.own, server, peers));
+        let server = self.local.as_ref().map(|local| &local.control);
+        Ok(dialer.with_requirements(self.own, server, self.peers.as_ref(), self.tls_required))
+    }
+
     /// Collects the dependencies from the other components.
     pub fn new(
         config: &Config,
@@ -129,12 +149,16 @@ impl Environment {
             state: raft.watch(),
             view: gossip.watch(),
             local: Some(LocalServer::new(postgres)),
+            postgres: Some(postgres.clone()),
             peers: Some(peers.clone()),
             replication: Some(replication),
             transactions: Some(transactions),
             maintenance: None,
+            databases: None,
             shards: None,
+            raft: Some(raft.clone()),
             tls: Some(tls.client_files(config.client_authority(), config.client_revocations())),
+            tls_required: tls.is_required(),
             authorities: tls.authorities(),
             read_again,
             development,
@@ -152,28 +176,22 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
     let count = task::workers(&config);
     let mut listeners = Vec::with_capacity(count);
     let first = listen::all(config.read_listen, config.write_listen, config.split_listen)?;
-    let read_listen = first
-        .read
-        .local_addr()
-        .context("router: could not get the address of the read endpoint")?;
-    let write_listen = first
-        .write
-        .local_addr()
-        .context("router: could not get the address of the write endpoint")?;
-    let split_listen = first.split.as_ref().map(std::net::TcpListener::local_addr).transpose();
-    let split_listen =
-        split_listen.context("router: could not get the address of the split endpoint")?;
+    let address = |listener: &std::net::TcpListener| {
+        listener.local_addr().context("router: could not get the address of an endpoint")
+    };
+    let (read_listen, write_listen) = (address(&first.read)?, address(&first.write)?);
+    let split_listen = first.split.as_ref().map(address).transpose()?;
     listeners.push(first);
     for _ in 1..count {
         listeners.push(listen::all(read_listen, write_listen, split_listen)?);
     }
-    let Environment { own, state, view, local, peers, replication, tls, .. } = environment;
-    let Environment { transactions, authorities, read_again, development, .. } = environment;
+    let dialer = environment.dialer(&config)?;
+    let Environment { own, state, view, local, peers, replication, tls, tls_required, .. } =
+        environment;
+    let Environment { transactions, read_again, development, .. } = environment;
     let tls = tls.map(|files| Certificates::load(files, &mut registry)).transpose()?;
-    let dialer = Arc::new(Dialer::new(&config, authorities)?);
     let reloader = Reloader::new(ActiveConfig::new(config), read_again);
-    let draining = CancellationToken::new();
-    let (write_pause, permit) = (WritePause::default(), Permit::default());
+    let permit = Permit::default();
     if peers.is_none() {
         // Nobody could grant a lease.
         permit.give_unlimited();
@@ -187,10 +205,15 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
         replication,
         transactions,
         maintenance: environment.maintenance,
+        databases: environment.databases,
         shards: environment.shards,
-        draining,
-        write_pause,
+        raft: environment.raft,
+        draining: CancellationToken::new(),
+        write_pause: WritePause::default(),
+        shard_pause: WritePause::default(),
         permit,
+        postgres: environment.postgres,
+        schema: Arc::default(),
         handover: Handover::default(),
     };
     let (workers, commands) = Workers::new(count);
@@ -200,7 +223,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
         Arc::new(cluster),
         Arc::new(Metrics::register(&mut registry)),
         Arc::clone(&workers),
-        Arc::new(Admission::new(tls, development)),
+        Arc::new(Admission::new(tls, tls_required, development)),
     ));
     registry.register_collector(Box::new(Collector::new(&overview)));
     serve_peers(&overview, &workers);
@@ -221,6 +244,8 @@ fn serve_peers(overview: &Arc<Overview>, workers: &Arc<Workers>) {
         login::cancel::serve(workers, peers);
         login::roles::serve(&overview.cluster);
         route::default_scopes::serve(&overview.cluster);
+        route::schema_version::serve(&overview.cluster);
+        route::snapshots::serve(&overview.cluster);
         stats::serve(overview, peers);
         session::drop_database::serve(workers, peers);
     }

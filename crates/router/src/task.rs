@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use crate::metrics::RefusalReason;
 use crate::monitoring::Overview;
 use crate::monitoring::console::Console;
 use crate::monitoring::snapshot::Snapshot;
-use crate::route::Routes;
+use crate::route::{Routes, schema_version};
 use crate::servers::Servers;
 use crate::servers::account::Account;
 use crate::servers::dial::Dialer;
@@ -75,8 +75,6 @@ pub struct Task(WorkerResources);
 struct SharedState {
     overview: Arc<Overview>,
     dialer: Arc<Dialer>,
-    /// How often statements passed that may have changed which functions and views there are.
-    definitions: Arc<AtomicU64>,
     /// Connections of clients, those included that have not said who they are.
     running: Arc<AtomicUsize>,
 }
@@ -92,12 +90,8 @@ impl Task {
     /// A thread cannot be made, or a worker cannot begin. What goes wrong with one session ends that session.
     pub async fn run(self, stop: Shutdown) -> anyhow::Result<()> {
         let WorkerResources { overview, dialer, listeners, commands } = self.0;
-        let shared = SharedState {
-            overview: Arc::clone(&overview),
-            dialer,
-            definitions: Arc::default(),
-            running: Arc::default(),
-        };
+        let shared =
+            SharedState { overview: Arc::clone(&overview), dialer, running: Arc::default() };
         let mut ends = Vec::with_capacity(commands.len());
         for (index, (listeners, commands)) in listeners.into_iter().zip(commands).enumerate() {
             ends.push(start(shared.clone(), index as u16, listeners, commands)?);
@@ -123,9 +117,10 @@ impl Task {
                 overview.workers.sweep();
             }
         };
+        let ddl = schema_version::follow_server(&overview.cluster);
         // The workers say when it ends.
         tokio::select! {
-            _ = async { tokio::join!(drain, certificates, sweeping) } => Ok(()),
+            _ = async { tokio::join!(drain, certificates, sweeping, ddl) } => Ok(()),
             ended = all => ended.map(drop),
         }
     }
@@ -235,7 +230,7 @@ impl Thread {
         let dialer = Arc::clone(&shared.dialer);
         let servers = Rc::new(Servers::new(config.clone(), events, metrics, workers, dialer));
         let routes = Rc::new(Routes::new(servers, Arc::clone(cluster)));
-        let worker = Worker::new(index, config, routes, Arc::clone(&shared.definitions));
+        let worker = Worker::new(index, config, routes);
         let acceptor = Rc::new(Acceptor::new(Rc::new(worker), Arc::clone(admission)));
         Self { shared, index, acceptor, sweeps: Cell::new(0) }
     }
@@ -286,6 +281,11 @@ impl Thread {
             true => Socket::Unix(Unix::new(events, client.into())?),
             false => Socket::Tcp(Tcp::new(events, client.into())?),
         };
+        if let Err(refusal) = self.acceptor.admission.check_encryption(&io) {
+            let farewell = self.worker().farewell();
+            events.spawn(async move { io.part(&refusal.last, farewell).await });
+            return Ok(());
+        }
         let admitted = login::move_in(&self.acceptor, io, serde_json::from_value(packed)?);
         let (session, slot) = admitted.context("router.user_clients_max has been reached")?;
         let running = ConnectionGuard::new(&self.shared.running);
@@ -357,9 +357,9 @@ impl Thread {
             routes.reroute();
             let patience = self.worker().config().node_wait(Endpoint::Write);
             for entry in self.worker().sessions.borrow().values() {
-                entry.primary_is(Some(&agreed));
+                entry.interrupt_if_misrouted(Some(&agreed));
                 match entry.stalled.get() {
-                    Some(since) if since.elapsed() > patience => entry.primary_is(None),
+                    Some(since) if since.elapsed() > patience => entry.interrupt_if_misrouted(None),
                     Some(_) => entry.wake(),
                     None => {}
                 }
@@ -480,6 +480,10 @@ fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
         };
         return sessions.values().filter(|entry| counts(entry, *node)).count() as u64;
     }
+    if matches!(order, AdminCommand::ShardUsers) {
+        let (state, sessions) = (worker.routes.cluster.state.borrow(), worker.sessions.borrow());
+        return sessions.values().filter(|entry| entry.blocks_move(&state)).count() as u64;
+    }
     if let AdminCommand::Lasting(long) = order {
         let lasts = |entry: &&Rc<SessionEntry>| {
             entry.can_move()
@@ -505,6 +509,7 @@ fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
             | AdminCommand::Writing(_)
             | AdminCommand::Working(_)
             | AdminCommand::Lasting(_)
+            | AdminCommand::ShardUsers
             | AdminCommand::Reload => false,
         };
         if kill {

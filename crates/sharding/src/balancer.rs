@@ -29,7 +29,10 @@ pub(crate) enum Request {
     Move(ShardSet, NodeId),
     Rebalance,
     /// Rebalance if the suitable nodes have changed.
-    Maintain,
+    Maintain {
+        /// Lengthens the wait for open transactions after failed attempts.
+        factor: u32,
+    },
 }
 
 /// What it has done.
@@ -74,7 +77,10 @@ impl Balancer {
             let is_due = state.primary == Some(self.agent.node)
                 && self.agent.is_sharded()
                 && self.agent.replication.is_taken_over(state.epoch);
-            if is_due && let Err(error) = self.execute(Request::Maintain).await {
+            if is_due
+                && let Err(error) =
+                    self.execute(Request::Maintain { factor: pause.as_secs() as u32 }).await
+            {
                 tracing::info!("could not rebalance the shards yet: {error:#}");
                 pause = BACKOFF_MAX.min(2 * pause);
             } else {
@@ -105,8 +111,14 @@ impl Balancer {
                         .map(part)
                         .find(|part| part.from != to && !part.shards.is_empty())
                 }
-                Request::Maintain if nodes == state.shards.balanced_for && !has_unsuitable => None,
-                Request::Maintain | Request::Rebalance => balance::next_transfer(&state, &nodes),
+                Request::Maintain { .. }
+                    if nodes == state.shards.balanced_for && !has_unsuitable =>
+                {
+                    None
+                }
+                Request::Maintain { .. } | Request::Rebalance => {
+                    balance::next_transfer(&state, &nodes)
+                }
             };
             let Some(transfer) = transfer else {
                 if nodes != state.shards.balanced_for && !state.shards.is_unused() {
@@ -114,8 +126,10 @@ impl Balancer {
                 }
                 return Ok(summary);
             };
-            let (result, pause) = self.pause.while_paused(self.transfer(&state, transfer)).await;
-            result.with_context(|| format!("stopped after moving {} shards", summary.moved))?;
+            let factor = if let Request::Maintain { factor } = request { factor } else { u32::MAX };
+            let result = self.pause.while_paused(factor, self.transfer(&state, transfer)).await;
+            let pause =
+                result.with_context(|| format!("stopped after moving {} shards", summary.moved))?;
             let Transfer { shards, from, to } = transfer;
             tracing::info!(shards = shards.len(), %from, %to, pause_ms = pause.as_millis(), "moved shards");
             agent.metrics.moved.inc_by(shards.len() as u64);

@@ -20,12 +20,18 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Follows the cluster state, and restores the gates after a restart of the server. It never returns.
 pub(crate) async fn run(agent: &Agent) {
-    let mut states = agent.cluster.raft.watch();
+    let (mut states, mut writes) = (agent.cluster.raft.watch(), agent.replication.watch_writes());
     loop {
         let state = states.borrow_and_update().clone();
         let round = async {
             match reconcile(agent, &state).await {
-                Ok(()) => tick::rest(ATTEMPT).await,
+                Ok(()) => {
+                    tick::rest(ATTEMPT).await;
+                    if state.shards.is_unused() {
+                        // A restart of the server counts as a write.
+                        writes.due().await;
+                    }
+                }
                 Err(error) => {
                     tracing::debug!("could not update the ownership of shards: {error:#}");
                     sleep(ATTEMPT / 5).await;
@@ -41,8 +47,13 @@ async fn reconcile(agent: &Agent, state: &ClusterState) -> Result<()> {
         (agent.replication.shared_sql().await?, |node: NodeId| i32::from(node.get()));
     let owners: Vec<_> =
         ShardSet::ALL.iter().map(|shard| state.owner_of(shard).map(number)).collect();
-    let replicas: Vec<_> = state.active_nodes().map(number).collect();
-    let rows = client.query_again(include_str!("sql/read_gate.sql"), &[&owners, &replicas]).await?;
+    let (replicas, stored): (Vec<_>, Vec<_>) = state
+        .active_nodes()
+        .map(|node| (number(node), state.shards_stored_on(node).0.cast_signed()))
+        .unzip();
+    let rows = client
+        .query_again(include_str!("sql/read_gate.sql"), &[&owners, &replicas, &stored])
+        .await?;
     let row = rows.first().context("the server returned no gate")?;
     let current = (ShardSet(row.get::<_, i64>(0).cast_unsigned()), row.get::<_, bool>(1));
     let write = async |(shards, is_primary): (ShardSet, bool)| {
@@ -65,6 +76,12 @@ async fn reconcile(agent: &Agent, state: &ClusterState) -> Result<()> {
     let kept = (current.0.within(wanted.0), current.1 && wanted.1);
     agent.metrics.owned.set(owned.len() as i64);
     if kept != current {
+        // With the gate closed, the next write of an open transaction would need votes, which it may be unable to get.
+        if let Some(transfer) = outgoing
+            && timeout(RELEASE_TIMEOUT, await_writers(agent, transfer)).await.is_err()
+        {
+            return agent.propose(state, Change::Cancel).await;
+        }
         write(kept).await?;
     }
     if *agent.gate_version.borrow() != state.shards.version {
@@ -90,6 +107,17 @@ async fn reconcile(agent: &Agent, state: &ClusterState) -> Result<()> {
 
 /// Waits for the writers that found the gate open, and until the next owner has their rows. Returns the position.
 async fn release(agent: &Agent, transfer: Transfer) -> Result<Lsn> {
+    await_writers(agent, transfer).await?;
+    let position = agent.replication.position_of(agent.node, ATTEMPT).await?;
+    let mut target = position.applied;
+    target.remove(transfer.to);
+    target.advance(agent.node, position.published);
+    agent.replication.wait_for_position(transfer.to, target, ATTEMPT).await?;
+    Ok(position.published)
+}
+
+/// Waits for the open transactions that have written to the shards.
+async fn await_writers(agent: &Agent, transfer: Transfer) -> Result<()> {
     let client = agent.replication.shared_sql().await?;
     let rows = client
         .query_again(include_str!("sql/shard_writers.sql"), &[&transfer.shards.0.cast_signed()])
@@ -100,10 +128,5 @@ async fn release(agent: &Agent, transfer: Transfer) -> Result<Lsn> {
     {
         sleep(POLL).await;
     }
-    let position = agent.replication.position_of(agent.node, ATTEMPT).await?;
-    let mut target = position.applied;
-    target.remove(transfer.to);
-    target.advance(agent.node, position.published);
-    agent.replication.wait_for_position(transfer.to, target, ATTEMPT).await?;
-    Ok(position.published)
+    Ok(())
 }

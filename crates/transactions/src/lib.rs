@@ -32,7 +32,7 @@ pub fn new(
     transactions: Arc<dyn TransactionService>,
     replication: Arc<dyn ReplicationService>,
 ) -> Component<()> {
-    let server = Server::new(postgres.local(), cluster.identity.node);
+    let server = Server::new(postgres.local(), cluster.identity.node, cluster.raft.database());
     let member = Arc::new(Member { cluster: cluster.clone(), server, transactions, replication });
     member::serve(&member);
     let mut metrics = Registry::default();

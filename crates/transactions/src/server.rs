@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::postgres::{FLUSH_WAL, settings};
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::two_phase::Gid;
 use synapsedb_pg::client::{self, Client};
@@ -17,6 +18,7 @@ const SETTINGS: [(&str, &str); 2] = [("synchronous_commit", "local"), ("statemen
 pub(crate) struct Server {
     config: Config,
     node: NodeId,
+    database: DatabaseId,
     session: Mutex<Option<Arc<Client>>>,
 }
 
@@ -39,11 +41,16 @@ impl Prepared {
 }
 
 impl Server {
-    pub(crate) fn new(config: Config, node: NodeId) -> Self {
-        Self { config: config.named("synapsedb transactions"), node, session: Mutex::default() }
+    pub(crate) fn new(config: Config, node: NodeId, database: DatabaseId) -> Self {
+        Self {
+            config: config.named("synapsedb transactions"),
+            node,
+            database,
+            session: Mutex::default(),
+        }
     }
 
-    /// The prepared transactions of all databases, oldest first.
+    /// The prepared transactions of this database, oldest first. The main database lists users' own of all databases.
     pub(crate) async fn prepared(&self) -> Result<Vec<Prepared>> {
         let rows = self.session().await?.query_again(include_str!("sql/prepared.sql"), &[]).await?;
         let prepared = rows.iter().map(|row| Prepared {
@@ -59,7 +66,16 @@ impl Server {
                 )
                 .is_some(),
         });
-        Ok(prepared.collect())
+        let is_foreign = |one: &Prepared| {
+            one.database != self.config.database
+                && (!self.database.is_main()
+                    || one.gid.parse().is_ok_and(|gid| !DatabaseId::of_gid(&gid).is_main()))
+        };
+        Ok(prepared.filter(|one| !is_foreign(one)).collect())
+    }
+
+    pub(crate) fn database_name(&self) -> &str {
+        &self.config.database
     }
 
     /// For each transaction, whether this node has durably committed it.

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use synapsedb_cluster::gossip::{Facts, MemberView, View};
 use synapsedb_cluster::runtime::tick;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::{self, Command, Gid, Pruning, Status, Sweep};
@@ -63,11 +64,17 @@ impl Pruner<'_> {
     async fn prune_batch(&mut self) -> Result<()> {
         let raft = &self.member.cluster.raft;
         let (decisions, horizon) = (raft.decisions(), member::now().plus_us(-RETENTION_US));
+        // The main database also prunes the decisions of dropped databases, which no member needs.
+        let state = raft.state();
+        let is_dropped = |gid: &Gid| state.databases.dropped.contains(&DatabaseId::of_gid(gid));
         let gids: Vec<Gid> = {
             let log = decisions.borrow();
             let old =
                 log.decided_after(self.cursor.as_ref()).take_while(|gid| gid.time() < horizon);
-            old.take(BATCH).cloned().collect()
+            old.filter(|gid| DatabaseId::of_gid(gid) == raft.database() || is_dropped(gid))
+                .take(BATCH)
+                .cloned()
+                .collect()
         };
         self.cursor = gids.get(BATCH - 1).cloned();
         if gids.is_empty() {
@@ -77,7 +84,8 @@ impl Pruner<'_> {
         let (sweep, progress) = self.survey(&gids, horizon, &view).await?;
         let mut unmeasured = Vec::new();
         for (index, gid) in gids.into_iter().enumerate() {
-            let has_committed = |node| progress.get(&node).is_some_and(|p| p.committed[index]);
+            let has_committed =
+                |node| is_dropped(&gid) || progress.get(&node).is_some_and(|p| p.committed[index]);
             let pruning = sweep.decide(&gid, decisions.borrow().status(&gid), has_committed);
             let command: Command = match (pruning, self.stream_ends.get(&gid)) {
                 (Pruning::Now(command), _) => command,

@@ -158,7 +158,7 @@ impl Heartbeat {
 }
 
 fn put_vector(out: &mut Vec<u8>, vector: &VersionVector) {
-    // At most NodeId::MAX entries, so a byte counts them.
+    // The cluster state admits at most 255 origins.
     out.put_u8(u8::try_from(vector.len()).unwrap_or(u8::MAX));
     for (origin, lsn) in vector.iter() {
         out.put_u16(origin.get());

@@ -247,7 +247,11 @@ impl Shared {
 #[derive(Clone)]
 pub struct Handle {
     shared: Arc<Shared>,
+    /// The facts of an additional database, which replace those in the heartbeats.
+    database: Option<Arc<Mutex<DatabaseFacts>>>,
 }
+
+type DatabaseFacts = BTreeMap<NodeId, (Incarnation, Facts)>;
 
 /// Binds the socket; nothing is sent before the task runs.
 ///
@@ -301,15 +305,30 @@ fn prepare(
     });
     let (cipher, mut metrics) = (tls.gossip_cipher(), Registry::default());
     let task = Task::new(config, identity, socket, cipher, Arc::clone(&shared), &mut metrics);
-    Ok((Handle { shared }, task, metrics))
+    Ok((Handle { shared, database: None }, task, metrics))
 }
 
 /// The kernel's buffer for datagrams that wait to be read.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
 impl Handle {
+    /// A handle whose [`Handle::view`] has the facts of one additional database. Heartbeats do not carry them.
+    pub(crate) fn of_database(&self) -> Self {
+        Self { shared: self.shared.clone(), database: Some(Arc::default()) }
+    }
+
+    /// Records what an incarnation of a member has reported about this handle's additional database.
+    pub fn learn(&self, node: NodeId, incarnation: Incarnation, facts: Facts) {
+        if let Some(database) = &self.database {
+            database.lock().insert(node, (incarnation, facts));
+        }
+    }
+
     /// Sets what this node says of itself from the next heartbeat on; a change of `postgres_ready` is sent at once.
     pub fn publish(&self, facts: Facts) {
+        if self.database.is_some() {
+            return self.learn(self.shared.me, Incarnation(0), facts);
+        }
         if self.shared.with_roster(|roster| roster.publish(facts)) {
             self.shared.news.notify_one();
         }
@@ -345,6 +364,21 @@ impl Handle {
 
     /// The view at this instant.
     pub fn view(&self) -> Arc<View> {
-        Arc::new(self.shared.with_roster(|roster| roster.view(Instant::now())))
+        let mut view = self.shared.with_roster(|roster| roster.view(Instant::now()));
+        if let Some(database) = &self.database {
+            let database = database.lock();
+            for (node, member) in &mut view.members {
+                let known = database.get(node).filter(|(incarnation, _)| {
+                    *node == self.shared.me || *incarnation == member.incarnation
+                });
+                member.facts = match (member.facts.take(), known) {
+                    (Some(main), Some((_, facts))) => {
+                        Some(Facts { fault: main.fault, ..facts.clone() })
+                    }
+                    (main, _) => main.filter(|main| !main.server_is_up()).map(|_| Facts::default()),
+                };
+            }
+        }
+        Arc::new(view)
     }
 }

@@ -18,7 +18,7 @@ use super::filter::DatagramFilter;
 use super::instance::AgentInstance;
 use super::message::{Heartbeat, Message};
 use super::swim::Swim;
-use super::{Config, Shared};
+use super::{Config, MemberState, Shared};
 use crate::identity::Identity;
 use crate::runtime::tasks::Shutdown;
 use crate::runtime::tick;
@@ -126,8 +126,9 @@ impl Task {
             }
             // What has arrived comes before what is due: after a pause of this process, answers that wait in the
             // socket must not count as missing.
-            self.receive(&socket);
+            let has_news = self.receive(&socket);
             let now = Instant::now();
+            let has_news = has_news || self.swim.next_timer().is_some_and(|due| due <= now);
             self.run_timers(now);
             let beat = now >= next_heartbeat;
             if beat {
@@ -135,7 +136,9 @@ impl Task {
                 next_heartbeat = tick::after(now, heartbeat);
             }
             self.send_swim(&socket);
-            self.publish(now, beat);
+            if beat || has_news {
+                self.publish(now, beat);
+            }
             let wake = self.swim.next_timer().map_or(next_heartbeat, |due| due.min(next_heartbeat));
             tokio::select! {
                 () = stop.cancelled() => break,
@@ -148,21 +151,28 @@ impl Task {
         Ok(())
     }
 
-    fn receive(&mut self, socket: &UdpSocket) {
+    /// Returns whether the state of a member may have changed.
+    fn receive(&mut self, socket: &UdpSocket) -> bool {
+        let mut has_news = false;
         let mut bytes = std::mem::take(&mut self.datagram);
         for _ in 0..READ_BATCH {
             match socket.try_recv_from(&mut bytes) {
-                Ok((length, _)) => self.take(&bytes[..length]),
+                Ok((length, _)) => has_news |= self.take(&bytes[..length]),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => break,
                 // Such as an ICMP answer to something sent earlier: the next datagram may be fine.
                 Err(error) => tracing::debug!("gossip: could not receive a datagram: {error}"),
             }
         }
         self.datagram = bytes;
+        has_news
     }
 
-    fn take(&mut self, datagram: &[u8]) {
-        let Some((_, message)) = self.filter.take(datagram, unix_us()) else { return };
+    /// Returns false for a heartbeat of a live member, which changes no state.
+    fn take(&mut self, datagram: &[u8]) -> bool {
+        let Some((sender, message)) = self.filter.take(datagram, unix_us()) else { return false };
+        let state = self.shared.views.borrow().members.get(&sender).map(|member| member.state);
+        let is_routine =
+            matches!(message, Message::Heartbeat(_)) && state == Some(MemberState::Alive);
         let now = Instant::now();
         match message {
             Message::Swim(bytes) => self.swim.message(&bytes, now),
@@ -172,6 +182,7 @@ impl Task {
             }
             Message::Heartbeat(heartbeat) => self.heard(heartbeat, now),
         }
+        !is_routine
     }
 
     fn heard(&mut self, heartbeat: Heartbeat, now: Instant) {
@@ -208,9 +219,10 @@ impl Task {
     }
 
     fn send_to_all(&self, socket: &UdpSocket, message: &Message) {
+        let Some(datagram) = self.filter.seal(message, unix_us()) else { return };
         for (&node, &address) in &*self.addresses.lock() {
             if node != self.shared.me {
-                self.send(socket, address, message);
+                send(socket, address, &datagram);
             }
         }
     }
@@ -218,18 +230,11 @@ impl Task {
     fn send_swim(&mut self, socket: &UdpSocket) {
         while let Some((node, bytes)) = self.swim.next_to_send() {
             let address = self.addresses.lock().get(&node).copied();
-            if let Some(address) = address {
-                self.send(socket, address, &Message::Swim(bytes));
+            if let Some(address) = address
+                && let Some(datagram) = self.filter.seal(&Message::Swim(bytes), unix_us())
+            {
+                send(socket, address, &datagram);
             }
-        }
-    }
-
-    fn send(&self, socket: &UdpSocket, address: SocketAddr, message: &Message) {
-        // A datagram may always be lost; one that the system does not take is.
-        if let Some(datagram) = self.filter.seal(message, unix_us())
-            && let Err(error) = socket.try_send_to(&datagram, address)
-        {
-            tracing::trace!("gossip: could not send a datagram to {address}: {error}");
         }
     }
 
@@ -257,6 +262,13 @@ impl Task {
             self.send_swim(socket);
             tokio::time::sleep(GOODBYE_PAUSE).await;
         }
+    }
+}
+
+fn send(socket: &UdpSocket, address: SocketAddr, datagram: &[u8]) {
+    // A datagram may always be lost; one that the system does not take is.
+    if let Err(error) = socket.try_send_to(datagram, address) {
+        tracing::trace!("gossip: could not send a datagram to {address}: {error}");
     }
 }
 

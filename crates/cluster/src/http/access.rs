@@ -6,6 +6,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
@@ -39,13 +40,14 @@ impl<S: Sync> FromRequestParts<S> for Privileged {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        let caller = parts.extensions.get::<ConnectInfo<Caller>>().map(|info| info.0.0.ip());
+        let caller = parts.extensions.get::<ConnectInfo<Caller>>().map(|info| info.0.address.ip());
         let access = parts.extensions.get::<Arc<AccessPolicy>>();
         Ok(Self(access.is_some_and(|access| access.authorize(caller, &parts.headers).is_ok())))
     }
 }
 
-/// What stays open when reads are closed: load balancers and supervisors have no token, and learn nothing of the data.
+/// The health checks, which need neither a token nor TLS: load balancers have neither, and the responses contain no
+/// user data.
 const ALWAYS_OPEN: [&str; 8] = [
     "/health",
     "/ready",
@@ -65,6 +67,8 @@ pub(super) struct AccessPolicy {
     pub(super) reads: ReadAccess,
     /// Whoever reaches the ports may do everything.
     pub(super) development: bool,
+    /// Whether plain HTTP is limited to the health checks.
+    pub(super) tls_required: bool,
 }
 
 /// Why the token of a request is not accepted.
@@ -79,12 +83,15 @@ enum TokenError {
 }
 
 /// Where a connection comes from.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Caller(SocketAddr);
+#[derive(Clone, Debug)]
+pub(super) struct Caller {
+    address: SocketAddr,
+    encrypted: Arc<AtomicBool>,
+}
 
 impl Connected<IncomingStream<'_, LimitedListener>> for Caller {
     fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
-        Self(*stream.remote_addr())
+        Self { address: *stream.remote_addr(), encrypted: Arc::clone(&stream.io().encrypted) }
     }
 }
 
@@ -99,11 +106,19 @@ async fn check(
     next: Next,
 ) -> Response {
     request.extensions_mut().insert(access.clone());
-    let caller = request.extensions().get::<ConnectInfo<Caller>>().map(|info| info.0.0.ip());
+    let caller = request.extensions().get::<ConnectInfo<Caller>>().map(|info| info.0.address.ip());
     let changes = !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
+    let is_health_check = !changes && ALWAYS_OPEN.contains(&request.uri().path());
+    let connection = request.extensions().get::<ConnectInfo<Caller>>();
+    let is_encrypted = connection.is_some_and(|info| info.0.encrypted.load(Ordering::Acquire));
+    if access.tls_required && !is_encrypted && !is_health_check {
+        let message = "this agent requires TLS (tls.required). Nothing was changed. Use https:// with the same port, \
+                       and trust the cluster CA (tls/ca.crt in the node directory)";
+        return ErrorBody::new("tls_required", message.to_owned()).with(StatusCode::FORBIDDEN);
+    }
     let open = match (changes, access.reads) {
         (false, ReadAccess::Open) => true,
-        (false, ReadAccess::Token) => ALWAYS_OPEN.contains(&request.uri().path()),
+        (false, ReadAccess::Token) => is_health_check,
         (true, _) => false,
     };
     if open {
@@ -206,6 +221,7 @@ mod tests {
             token_file: token_file.clone(),
             reads: ReadAccess::Open,
             development: false,
+            tls_required: false,
         };
         let shows = |value: &str| headers(&[(header::AUTHORIZATION, value)]);
         let unreadable = TokenError::UnreadableFile(token_file.clone());

@@ -14,8 +14,15 @@ use super::Config;
 use super::api::ErrorBody;
 
 /// The routes that wait for transactions or read much data, and the time that they get in addition.
-const SLOW_PATHS: [&str; 4] =
-    ["/switchover", "/maintenance", "/schema/diff", "/replication/orphans/export"];
+const SLOW_PATHS: [&str; 7] = [
+    "/databases/adopt",
+    "/switchover",
+    "/maintenance",
+    "/schema/diff",
+    "/replication/orphans/export",
+    "/config",
+    "/doctor",
+];
 const SLOW_EXTRA: Duration = Duration::from_secs(45);
 /// The routes that receive SQL files. They get the additional time, and a body limit that fits into a call to a peer.
 const UPLOAD_PATHS: [&str; 2] = ["/schema/jobs", "/schema/plan"];
@@ -60,7 +67,9 @@ async fn enforce(State(limits): State<Limits>, mut request: Request, next: Next)
     }
     // This limits a body of unknown length.
     DefaultBodyLimit::max(body_bytes_max).apply(&mut request);
-    let is_slow = is_upload || SLOW_PATHS.contains(&path.as_str());
+    // The replication of the database may have to resume first.
+    let selects_database = request.uri().query().is_some_and(|query| query.contains("database="));
+    let is_slow = is_upload || selects_database || SLOW_PATHS.contains(&path.as_str());
     let extra = if is_slow { SLOW_EXTRA } else { Duration::ZERO };
     let timeout = limits.request_timeout + extra;
     let run = AssertUnwindSafe(next.run(request)).catch_unwind();

@@ -4,17 +4,20 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::Port;
+use super::encryption::Transport;
+use crate::tls;
 
 /// Connections that the kernel holds for us until they are accepted.
 const BACKLOG: i32 = 128;
@@ -52,14 +55,20 @@ fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
 /// A listener that accepts only while fewer than `connections_max` connections are open.
 pub(super) struct LimitedListener {
     listener: TcpListener,
+    tls: Option<tls::Handle>,
     places: Arc<Semaphore>,
     idle: Duration,
 }
 
 impl LimitedListener {
-    pub(super) fn new(listener: TcpListener, connections_max: usize, idle: Duration) -> Self {
+    pub(super) fn new(
+        listener: TcpListener,
+        tls: Option<tls::Handle>,
+        connections_max: usize,
+        idle: Duration,
+    ) -> Self {
         let places = connections_max.clamp(1, Semaphore::MAX_PERMITS);
-        Self { listener, places: Arc::new(Semaphore::new(places)), idle }
+        Self { listener, tls, places: Arc::new(Semaphore::new(places)), idle }
     }
 }
 
@@ -80,7 +89,13 @@ impl axum::serve::Listener for LimitedListener {
                 Ok((stream, from)) => {
                     let idle = self.idle;
                     let deadline = Box::pin(sleep_until(Instant::now() + idle));
-                    return (IdleTimeoutStream { stream, deadline, idle, _place: place }, from);
+                    let encrypted = Arc::default();
+                    let acceptor = self.tls.as_ref().map(tls::Handle::http_acceptor);
+                    let stream = Transport::new(stream, acceptor, Arc::clone(&encrypted));
+                    return (
+                        IdleTimeoutStream { stream, encrypted, deadline, idle, _place: place },
+                        from,
+                    );
                 }
                 Err(error) => {
                     tracing::warn!("http: could not accept a connection: {error}");
@@ -99,7 +114,9 @@ impl axum::serve::Listener for LimitedListener {
 ///
 /// Only responses reset the timeout, so a client that sends its headers slowly holds a slot no longer than an idle one.
 pub(super) struct IdleTimeoutStream {
-    stream: TcpStream,
+    stream: Transport,
+    /// Whether the client uses TLS; valid once a request has been read.
+    pub(super) encrypted: Arc<AtomicBool>,
     deadline: Pin<Box<Sleep>>,
     idle: Duration,
     _place: OwnedSemaphorePermit,
@@ -129,7 +146,7 @@ impl AsyncRead for IdleTimeoutStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let polled = Pin::new(&mut this.stream).poll_read(cx, buf);
+        let polled = this.stream.poll(cx, |stream, cx| stream.poll_read(cx, buf));
         this.check(cx, polled)
     }
 }
@@ -141,7 +158,7 @@ impl AsyncWrite for IdleTimeoutStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let polled = Pin::new(&mut this.stream).poll_write(cx, bytes);
+        let polled = this.stream.poll(cx, |stream, cx| stream.poll_write(cx, bytes));
         if matches!(polled, Poll::Ready(Ok(written)) if written > 0) {
             this.deadline.as_mut().reset(Instant::now() + this.idle);
         }
@@ -149,10 +166,16 @@ impl AsyncWrite for IdleTimeoutStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+        let this = self.get_mut();
+        let Transport::Open(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
+        let polled = stream.as_mut().poll_flush(cx);
+        this.check(cx, polled)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+        let this = self.get_mut();
+        let Transport::Open(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
+        let polled = stream.as_mut().poll_shutdown(cx);
+        this.check(cx, polled)
     }
 }

@@ -15,9 +15,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::component::{ApiSurface, Component, Port, ReadinessCheck, StatusSource, WarningSource};
 use crate::identity::Identity;
+use crate::tls;
 
 mod access;
 pub mod api;
+mod database;
+mod encryption;
 mod limits;
 mod listen;
 mod openapi;
@@ -123,7 +126,7 @@ struct ApiState {
 }
 
 /// Binds the five ports and shows there what the components show, and the process itself. In `development` whoever
-/// reaches the ports may do everything.
+/// reaches the ports may do everything. With `tls`, the ports also serve HTTPS.
 ///
 /// # Errors
 /// A port cannot be bound, mostly because another program has it; names the port's component, its address and what
@@ -132,6 +135,7 @@ pub fn new(
     config: Config,
     identity: Identity,
     development: bool,
+    tls: Option<tls::Handle>,
     surface: ApiSurface,
 ) -> Result<Component<Handle>> {
     let mut listeners = Vec::new();
@@ -144,7 +148,8 @@ pub fn new(
         addresses.insert(port, address);
         listeners.push((port, listener));
     }
-    let ApiSurface { routes, mut metrics, readiness_checks, warnings, status } = surface;
+    let ApiSurface { routes, mut metrics, readiness_checks, warnings, status, database_routes } =
+        surface;
     metrics.insert(0, crate::metrics::registry());
     let mut documents = Vec::new();
     let mut by_port: BTreeMap<Port, axum::Router> = BTreeMap::new();
@@ -153,6 +158,7 @@ pub fn new(
         let others = by_port.remove(&port).unwrap_or_default();
         by_port.insert(port, others.merge(routes));
     }
+    let tls_required = tls.as_ref().is_some_and(tls::Handle::is_required);
     let state = Arc::new(ApiState {
         identity,
         started: SystemTime::now(),
@@ -160,19 +166,24 @@ pub fn new(
         readiness_checks,
         warnings,
         status,
-        openapi: openapi::document(documents, &addresses)
+        openapi: openapi::document(documents, tls::http_scheme(tls_required), &addresses)
             .to_json()
             .context("http: could not serialize the OpenAPI document")?,
         addresses: addresses.clone(),
     });
-    let access =
-        AccessPolicy { token_file: config.token_file.clone(), reads: config.reads, development };
+    let access = AccessPolicy {
+        token_file: config.token_file.clone(),
+        reads: config.reads,
+        development,
+        tls_required,
+    };
     let serve = |(port, listener)| {
         let own = by_port.remove(&port).unwrap_or_default();
-        let routes = api::common_routes(port, &state).merge(own);
+        let routes =
+            database::around(api::common_routes(port, &state).merge(own), database_routes.clone());
         (listener, limits::around(access::around(routes, access.clone()), &config))
     };
     let servers = listeners.into_iter().map(serve).collect();
-    let task = Task::new(config, servers);
+    let task = Task::new(config, tls, servers);
     Ok(Component::new(Handle { addresses }).with_task("http", |stop| task.run(stop)))
 }

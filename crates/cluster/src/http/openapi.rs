@@ -23,6 +23,7 @@ struct Document;
 /// The document of the common routes and of those that the components serve, each with its port.
 pub(super) fn document(
     documents: Vec<(Port, OpenApi)>,
+    scheme: &str,
     addresses: &BTreeMap<Port, SocketAddr>,
 ) -> OpenApi {
     let mut whole = Document::openapi();
@@ -31,7 +32,8 @@ pub(super) fn document(
         document.servers = None;
         for item in document.paths.paths.values_mut() {
             let address = addresses.get(&port);
-            item.servers = address.map(|address| vec![Server::new(format!("http://{address}"))]);
+            item.servers =
+                address.map(|address| vec![Server::new(format!("{scheme}://{address}"))]);
         }
         whole.merge(document);
     }

@@ -10,16 +10,22 @@ use super::Config;
 use super::access::Caller;
 use super::listen::LimitedListener;
 use crate::runtime::tasks::Shutdown;
+use crate::tls;
 
 /// The bound API.
 pub struct Task {
     config: Config,
+    tls: Option<tls::Handle>,
     servers: Vec<(TcpListener, axum::Router)>,
 }
 
 impl Task {
-    pub(super) fn new(config: Config, servers: Vec<(TcpListener, axum::Router)>) -> Self {
-        Self { config, servers }
+    pub(super) fn new(
+        config: Config,
+        tls: Option<tls::Handle>,
+        servers: Vec<(TcpListener, axum::Router)>,
+    ) -> Self {
+        Self { config, tls, servers }
     }
 
     /// Serves until `stop`; requests that run then have `drain_ms` to end.
@@ -30,7 +36,8 @@ impl Task {
         let idle = Duration::from_millis(self.config.idle_timeout_ms.max(1));
         let mut serving = JoinSet::new();
         for (listener, router) in self.servers {
-            let listener = LimitedListener::new(listener, self.config.connections_max, idle);
+            let listener =
+                LimitedListener::new(listener, self.tls.clone(), self.config.connections_max, idle);
             let service = router.into_make_service_with_connect_info::<Caller>();
             let server = axum::serve(listener, service)
                 .with_graceful_shutdown(stop.clone().cancelled_owned());

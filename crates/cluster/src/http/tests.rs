@@ -55,7 +55,7 @@ fn start(config: Config) -> RunningApi {
             .with_status("router", || serde_json::json!({"clients": 3})),
     );
     let surface = components.take_api_surface();
-    let handle = components.add(new(config, identity, false, surface).unwrap());
+    let handle = components.add(new(config, identity, false, None, surface).unwrap());
     let task = tokio::spawn(components.run(std::time::Duration::from_secs(60)));
     RunningApi { handle, stop, task, ready }
 }
@@ -251,7 +251,7 @@ fn the_document_names_each_path_and_where_it_is() {
         (Port::Raft, crate::raft::api::document()),
         (Port::Gossip, crate::gossip::api::document()),
     ];
-    let document = openapi::document(documents, &addresses.collect());
+    let document = openapi::document(documents, "http", &addresses.collect());
     let json: Value = serde_json::from_str(&document.to_json().unwrap()).unwrap();
     assert!(json["openapi"].as_str().unwrap().starts_with("3.1"));
     for path in [

@@ -1,6 +1,7 @@
 //! Operating system facilities: files, processes and sockets.
 
 pub mod files;
+pub mod log_file;
 pub mod pid_file;
 pub mod process;
 pub mod tcp;

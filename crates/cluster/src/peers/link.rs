@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
@@ -71,6 +72,7 @@ impl Link {
         self: &Arc<Self>,
         shared: &Arc<Shared>,
         service: &'static str,
+        database: DatabaseId,
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
@@ -80,7 +82,7 @@ impl Link {
         }
         let attempt = async {
             let connection = self.connection(shared).await?;
-            connection.call(self.node, service, body).await
+            connection.call(self.node, service, database, body).await
         };
         match tokio::time::timeout(timeout, attempt).await {
             Ok(answer) => answer,
@@ -240,6 +242,7 @@ impl Connection {
         self: &Arc<Self>,
         node: NodeId,
         service: &'static str,
+        database: DatabaseId,
         body: Bytes,
     ) -> Result<Bytes, CallError> {
         let disconnected = || CallError::Disconnected { node, service };
@@ -255,7 +258,7 @@ impl Connection {
             pending.insert(number, sender);
         }
         let _guard = PendingCallGuard { connection: self, number };
-        let service_name = Bytes::from_static(service.as_bytes());
+        let service_name = Bytes::from(database.qualify(service));
         let request = Frame::Request { number, service: service_name, body };
         self.requests.send(request).await.map_err(|_| disconnected())?;
         match answer.await {

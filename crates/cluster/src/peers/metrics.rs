@@ -57,6 +57,12 @@ impl Metrics {
         }
     }
 
+    /// Counts a refusal that occurs in normal operation.
+    pub(super) fn refuse_quietly(&self, reason: Refusal, detail: &str) {
+        self.refused.get_or_create(&[("reason", reason.label())]).inc();
+        tracing::debug!("refused a connection: {detail}");
+    }
+
     pub(super) fn called(&self, service: &'static str, error: Option<&CallError>) {
         let outcome = match error {
             None => "ok",

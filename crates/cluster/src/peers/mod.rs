@@ -18,6 +18,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::Level;
 use tokio_util::sync::CancellationToken;
@@ -201,8 +202,8 @@ struct Shared {
     identity: Identity,
     tls: tls::Handle,
     links: RwLock<BTreeMap<NodeId, Arc<link::Link>>>,
-    calls: RwLock<BTreeMap<&'static str, CallHandler>>,
-    streams: RwLock<BTreeMap<&'static str, StreamHandler>>,
+    calls: RwLock<BTreeMap<String, CallHandler>>,
+    streams: RwLock<BTreeMap<String, StreamHandler>>,
     metrics: metrics::Metrics,
     levels: Mutex<Levels>,
     local_address: SocketAddr,
@@ -235,6 +236,9 @@ impl Shared {
 #[derive(Clone)]
 pub struct Handle {
     shared: Arc<Shared>,
+    database: DatabaseId,
+    /// Ends the streams that this handle serves.
+    withdrawn: CancellationToken,
 }
 
 /// Binds the listener and prepares a link to every other member of `addresses`; nothing is dialled before it is
@@ -281,12 +285,33 @@ pub fn new(
         closed: CancellationToken::new(),
     });
     let task = Task::new(listener, Arc::clone(&shared));
-    Ok(Component::new(Handle { shared })
-        .with_task("peers", |stop| task.run(stop))
-        .with_metrics(registry))
+    Ok(Component::new(Handle {
+        shared,
+        database: DatabaseId::MAIN,
+        withdrawn: CancellationToken::new(),
+    })
+    .with_task("peers", |stop| task.run(stop))
+    .with_metrics(registry))
 }
 
 impl Handle {
+    /// A handle that serves and calls the services of an additional database.
+    pub(crate) fn of_database(&self, database: DatabaseId) -> Self {
+        Self { shared: self.shared.clone(), database, withdrawn: CancellationToken::new() }
+    }
+
+    /// Whether [`Handle::withdraw`] has been called.
+    pub fn is_withdrawn(&self) -> bool {
+        self.withdrawn.is_cancelled()
+    }
+
+    /// Removes the services of this handle's database, and ends their streams.
+    pub fn withdraw(&self) {
+        self.shared.calls.write().retain(|name, _| DatabaseId::split(name).1 != self.database);
+        self.shared.streams.write().retain(|name, _| DatabaseId::split(name).1 != self.database);
+        self.withdrawn.cancel();
+    }
+
     /// As [`Handle::serve`], with question and answer in JSON; the handler gets `owner`.
     pub fn serve_json<T, Q, A, F>(
         &self,
@@ -345,7 +370,10 @@ impl Handle {
         handler: impl Fn(NodeId, Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync + 'static,
     ) {
         let mut calls = self.shared.calls.write();
-        calls.insert(service, (Arc::new(handler), tokio::runtime::Handle::current()));
+        calls.insert(
+            self.database.qualify(service),
+            (Arc::new(handler), tokio::runtime::Handle::current()),
+        );
     }
 
     /// Gives the streams that peers open for `service` to `handler`; when the agent stops, its future is dropped.
@@ -354,8 +382,16 @@ impl Handle {
         service: &'static str,
         handler: impl Fn(PeerStream) -> BoxFuture<()> + Send + Sync + 'static,
     ) {
+        let withdrawn = self.withdrawn.clone();
+        let handler = move |stream| -> BoxFuture<()> {
+            let served = withdrawn.clone().run_until_cancelled_owned(handler(stream));
+            Box::pin(async { served.await.unwrap_or(()) })
+        };
         let mut streams = self.shared.streams.write();
-        streams.insert(service, (Arc::new(handler), tokio::runtime::Handle::current()));
+        streams.insert(
+            self.database.qualify(service),
+            (Arc::new(handler), tokio::runtime::Handle::current()),
+        );
     }
 
     /// Calls `service` of `node` and waits for its answer, at most `peers.call_timeout_ms`.
@@ -384,7 +420,7 @@ impl Handle {
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
         let answer = match self.link(node) {
-            Ok(link) => link.call(&self.shared, service, body, timeout).await,
+            Ok(link) => link.call(&self.shared, service, self.database, body, timeout).await,
             Err(error) => Err(error),
         };
         self.shared.metrics.called(service, answer.as_ref().err());
@@ -397,10 +433,12 @@ impl Handle {
     /// [`CallError::UnknownPeer`] and [`CallError::Unreachable`].
     pub async fn open(&self, node: NodeId, service: &'static str) -> Result<PeerStream, CallError> {
         let link = self.link(node)?;
-        dial::dial(&self.shared, node, link.address(), service).await.map_err(|error| {
-            let reason = format!("{error:#}");
-            CallError::Unreachable { node, address: link.address().to_owned(), reason }
-        })
+        dial::dial(&self.shared, node, link.address(), &self.database.qualify(service))
+            .await
+            .map_err(|error| {
+                let reason = format!("{error:#}");
+                CallError::Unreachable { node, address: link.address().to_owned(), reason }
+            })
     }
 
     /// The members are these from now on, this node apart: links to others end, an address that has changed is dialled

@@ -94,6 +94,10 @@ async fn receive(
         drop(handshake);
         let (peer, requested, stream) = match greeted {
             Ok(Ok(greeted)) => greeted,
+            // The nodes resume and suspend an additional database at different times.
+            Ok(Err((Refusal::UnknownService, detail))) => {
+                return shared.metrics.refuse_quietly(Refusal::UnknownService, &detail);
+            }
             Ok(Err((reason, detail))) => {
                 return shared.metrics.refuse(reason, &from.to_string(), &detail);
             }

@@ -9,6 +9,9 @@ use super::probe::{Probe, ServerInfo, probe};
 
 /// `server_version_num` of the oldest server that is supported.
 const VERSION_MIN: i32 = 150_000;
+/// The replication origins of a node in addition to one per peer: for global transactions, rechecks, repairs and the
+/// revert of orphans.
+const INTERNAL_ORIGINS: u32 = 4;
 
 /// Reads `postgresql://user[:password]@host[:port]/database`.
 ///
@@ -100,6 +103,17 @@ async fn settings(
         !few(senders, senders_min),
         least(senders_min),
     );
+    // Before PostgreSQL 18, max_replication_slots also limits the replication origins.
+    let origins_min = config.members.saturating_sub(1) + INTERNAL_ORIGINS;
+    if let Some(origins) = row.get::<_, Option<i32>>(5).filter(|origins| few(*origins, origins_min))
+    {
+        // The recommendation leaves room for nodes that join or are reseeded.
+        problems.push(format!(
+            "max_active_replication_origins is {origins}, but must be at least {origins_min}: ALTER SYSTEM SET \
+             max_active_replication_origins = '{}'; then restart the server",
+            slots_min.max(2 * origins_min)
+        ));
+    }
     if superuser != Some(true) {
         problems.push(format!(
             "role {user} is not a superuser, but the agent requires one: ALTER ROLE \"{user}\" SUPERUSER",
@@ -115,6 +129,9 @@ fn explain(config: &Config, target: &synapsedb_pg::Config, error: &Error) -> Str
     let user = &target.user;
     match (error.kind(), error.sqlstate()) {
         (ErrorKind::TooOld, _) => format!("{error}: upgrade the server"),
+        (ErrorKind::Tls, _) => {
+            format!("{error}; correct the server's TLS settings or postgres.url")
+        }
         (_, Some("28P01")) if target.password.is_some() => {
             let wrong = if config.password_file.as_os_str().is_empty() {
                 "postgres.url".to_owned()

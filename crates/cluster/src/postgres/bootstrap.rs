@@ -14,8 +14,13 @@ pub(super) async fn ensure(config: &Config, target: &synapsedb_pg::Config) -> Re
     let client = connect(&maintenance(target)).await?;
     if !exists(&client, "SELECT 1 FROM pg_roles WHERE rolname = $1", &config.role).await? {
         let verifier = verifier(config)?;
-        let create = "SELECT format('CREATE ROLE %I LOGIN PASSWORD %L', $1::text, $2::text)";
+        let create =
+            "SELECT format('CREATE ROLE %I LOGIN CREATEDB PASSWORD %L', $1::text, $2::text)";
         run(&client, create, &config.role, &verifier).await?;
+        if config.role == "synapsedb" {
+            // "$user" would begin to name the internal schema in a session that is older than a database's adoption.
+            client.batch_execute("ALTER ROLE synapsedb SET search_path = public").await?;
+        }
         tracing::info!(role = config.role, "created the role");
     }
     if !exists(&client, "SELECT 1 FROM pg_database WHERE datname = $1", &config.database).await? {

@@ -19,7 +19,7 @@ needs (name, needed, recommended) as (
     select case when pg_catalog.current_setting('server_version_num')::int >= 180000
             then 'max_active_replication_origins' else 'max_replication_slots' end,
         pg_catalog.count(*) + 1, null
-    from pg_catalog.pg_replication_origin where roname <> 'synapsedb_global')
+    from pg_catalog.pg_replication_origin where roname not like 'synapsedb\_global%')
 select name, pg_catalog.current_setting(name)::bigint, pg_catalog.max(needed),
     greatest(pg_catalog.max(needed), pg_catalog.max(coalesce(recommended, 2 * needed)))
 from needs group by name order by name

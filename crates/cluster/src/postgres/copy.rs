@@ -1,7 +1,7 @@
 //! Takes a physical copy of another server, and runs a private server on it that only this process can reach.
 
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -56,6 +56,7 @@ pub fn clear(config: &Config) {
 }
 
 /// Copies a running server with `pg_basebackup` into `config.data_dir`, which is made. Blocks for as long as it takes.
+/// Tablespaces become in-place tablespaces, because their locations may be in use on this host.
 ///
 /// # Errors
 /// There are no programs of that version, the server refuses, or the disk does.
@@ -69,16 +70,49 @@ pub fn base_backup(config: &Config, source: &SourceServer) -> Result<()> {
     if let Some(user) = &user {
         user.own(dir)?;
     }
-    let output = data_dir::command(&binaries.program("pg_basebackup"), user.as_ref())
-        .env("PGPASSWORD", &source.password)
-        .arg("--pgdata")
-        .arg(dir)
-        .args(["--host=127.0.0.1", "--wal-method=stream", "--checkpoint=fast", "--no-password"])
-        .arg(format!("--port={}", source.port))
-        .arg(format!("--username={}", source.role))
-        .output()
-        .context("could not run pg_basebackup")?;
-    succeeded("pg_basebackup", &output)
+    let client = |program: &str| {
+        let mut command = data_dir::command(&binaries.program(program), user.as_ref());
+        command
+            .env("PGPASSWORD", &source.password)
+            .env("PGDATABASE", &config.database)
+            .args(["--host=127.0.0.1", "--no-password"])
+            .arg(format!("--port={}", source.port))
+            .arg(format!("--username={}", source.role));
+        command
+    };
+    let tablespaces = list_tablespaces(client("psql"))?;
+    let staging = |oid: &str| dir.join(format!("tablespace-{oid}"));
+    let mut command = client("pg_basebackup");
+    command.arg("--pgdata").arg(dir).args(["--wal-method=stream", "--checkpoint=fast"]);
+    for (oid, location) in &tablespaces {
+        let paths = [location.clone(), staging(oid).display().to_string()];
+        command
+            .arg("--tablespace-mapping")
+            .arg(paths.map(|path| path.replace('=', "\\=")).join("="));
+    }
+    succeeded("pg_basebackup", &command.output().context("could not run pg_basebackup")?)?;
+    // WAL replay would create a new tablespace in the location that the source server uses.
+    ensure!(
+        list_tablespaces(client("psql"))? == tablespaces,
+        "a tablespace was created or dropped during the copy; run the command again"
+    );
+    for (oid, _) in &tablespaces {
+        let link = dir.join("pg_tblspc").join(oid);
+        std::fs::remove_file(&link)
+            .and_then(|()| std::fs::rename(staging(oid), &link))
+            .with_context(|| format!("could not move a tablespace to {}", link.display()))?;
+    }
+    Ok(())
+}
+
+/// The OID and location of each tablespace outside the data directory.
+fn list_tablespaces(mut psql: Command) -> Result<Vec<(String, String)>> {
+    psql.args(["-XAt", "--record-separator-zero", "--command", include_str!("tablespaces.sql")]);
+    let output = psql.output().context("could not run psql")?;
+    succeeded("listing the tablespaces of the source server", &output)?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let rows = text.split('\0').filter_map(|row| row.split_once(' '));
+    Ok(rows.map(|(oid, location)| (oid.to_owned(), location.to_owned())).collect())
 }
 
 pub(super) fn succeeded(program: &str, output: &Output) -> Result<()> {
@@ -175,7 +209,14 @@ impl PrivateServer {
         if needed > data_dir::prepared_transactions(&config) {
             config.settings.insert("max_prepared_transactions".to_owned(), needed.to_string());
         }
+        // Without this, recovery from a base backup panics at a directory in pg_tblspc.
+        config.settings.insert("allow_in_place_tablespaces".to_owned(), "on".to_owned());
         let target = target(&config)?;
+        // An attached source can have its configuration outside the data directory.
+        let main = config.data_dir.join("postgresql.conf");
+        if !main.exists() {
+            std::fs::write(&main, "")?;
+        }
         let binaries = data_dir::prepare(&config, user.as_ref(), None)?;
         if trusting {
             data_dir::trust_socket(&config, user.as_ref())?;

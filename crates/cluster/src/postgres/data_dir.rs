@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, bail};
 
 use super::capacity::PREPARED_PER_CONNECTION;
-use super::{Binaries, Config, OsUser};
+use super::{Binaries, Config, OsUser, encryption};
 use crate::os::files::write_atomic;
 
 /// The file with the agent's settings, included at the end of `postgresql.conf`.
@@ -16,7 +16,7 @@ const CONF_FILE: &str = "synapsedb.conf";
 /// The file with the agent's access rules.
 const HBA_FILE: &str = "synapsedb_hba.conf";
 /// The limit of replication slots, and of replication origins.
-const SLOTS: u64 = 96;
+const SLOTS: u64 = 512;
 /// The largest `max_prepared_transactions` that PostgreSQL accepts.
 const PREPARED_MAX: u32 = 262_143;
 /// The prefix of the names of unfinished copies, which are siblings of the data directory.
@@ -41,6 +41,7 @@ pub(super) fn prepare(
         make(config, user, password, &binaries)?;
     }
     make_socket_dir(&config.socket_dir, user)?;
+    encryption::install_certificate(config, user)?;
     Ok(binaries)
 }
 
@@ -59,7 +60,8 @@ pub fn major_of(dir: &Path) -> Result<u32> {
 pub(super) fn command(program: &Path, user: Option<&OsUser>) -> Command {
     let mut command = Command::new(program);
     command.current_dir("/").env_clear().stdin(Stdio::null());
-    for name in ["PATH", "TZ", "TMPDIR"] {
+    // With the last two, backends give up the OOM protection that a service manager grants the postmaster.
+    for name in ["PATH", "TZ", "TMPDIR", "PG_OOM_ADJUST_FILE", "PG_OOM_ADJUST_VALUE"] {
         if let Some(value) = std::env::var_os(name) {
             command.env(name, value);
         }
@@ -143,7 +145,12 @@ fn initdb(
 }
 
 /// Writes the settings and the access rules, and has `postgresql.conf` include them.
-fn write_settings(config: &Config, user: Option<&OsUser>, dir: &Path, major: u32) -> Result<()> {
+pub(super) fn write_settings(
+    config: &Config,
+    user: Option<&OsUser>,
+    dir: &Path,
+    major: u32,
+) -> Result<()> {
     for (name, text) in [(CONF_FILE, conf(config, major)), (HBA_FILE, hba(config))] {
         let file = dir.join(name);
         write_atomic(&file, text.as_bytes(), 0o600)?;
@@ -206,11 +213,18 @@ fn conf(config: &Config, major: u32) -> String {
         ("log_destination", "stderr".to_owned()),
         ("logging_collector", "off".to_owned()),
     ];
-    let mut text = "# Written by the SynapseDB agent at every start: set postgres.settings in agent.toml instead.\n"
-        .to_owned();
+    let mut text =
+        "# Written by the SynapseDB agent at every start: use `synapsedb config set` instead.\n"
+            .to_owned();
     let given = config.settings.iter().map(|(name, value)| (name.as_str(), value.clone()));
-    for (name, value) in defaults.into_iter().chain(origins).chain(given).chain(fixed) {
-        let value = value.replace('\\', "\\\\").replace('\'', "''");
+    for (name, value) in defaults
+        .into_iter()
+        .chain(origins)
+        .chain(encryption::settings(config))
+        .chain(given)
+        .chain(fixed)
+    {
+        let value = value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n");
         let _ = writeln!(text, "{name} = '{value}'");
     }
     text
@@ -221,6 +235,7 @@ fn hba(config: &Config) -> String {
     let mut text =
         "# Written by the SynapseDB agent at every start: set postgres.hba in agent.toml.\n"
             .to_owned();
+    text.push_str(encryption::hba_rule(config));
     let agent = format!("\"{}\"", config.agent_role);
     let mut rule = |line: String| {
         text.push_str(&line);
@@ -239,6 +254,13 @@ fn hba(config: &Config) -> String {
     rule("local all all scram-sha-256".to_owned());
     rule("host all all all scram-sha-256".to_owned());
     text
+}
+
+/// Writes only the access rules.
+pub(super) fn write_hba(config: &Config, user: Option<&OsUser>) -> Result<()> {
+    let file = config.data_dir.join(HBA_FILE);
+    write_atomic(&file, hba(config).as_bytes(), 0o600)?;
+    user.map_or(Ok(()), |user| user.own(&file))
 }
 
 /// Lets whoever may enter the directory of the unix socket in without a password, until the settings are written again.

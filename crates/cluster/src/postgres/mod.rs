@@ -12,14 +12,18 @@ mod bootstrap;
 pub mod capacity;
 pub mod copy;
 mod data_dir;
+mod encryption;
 mod lock_file;
 mod os_user;
+pub mod parameters;
 mod password;
 pub mod prepared;
 mod probe;
+pub mod schema_changes;
 mod server;
 pub mod settings;
 mod task;
+mod trusted_login;
 pub mod upgrade;
 
 use std::path::{Path, PathBuf};
@@ -32,6 +36,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 use synapsedb_pg::Host;
+use synapsedb_pg::tls::SslMode;
 use tokio::sync::watch;
 
 pub use attached::{check_once, target as attached_target};
@@ -45,6 +50,7 @@ pub use task::Task;
 
 use crate::component::Component;
 use crate::runtime::tasks::Shutdown;
+use crate::tls;
 
 /// A query that makes the server flush its WAL.
 pub const FLUSH_WAL: &str = include_str!("flush_wal.sql");
@@ -83,6 +89,8 @@ pub struct Config {
     pub database: String,
     /// Where `initdb` and `postgres` are; looked for when not set (managed).
     pub bin_dir: Option<PathBuf>,
+    /// A Unix-domain socket on which the server requests no password (attached).
+    pub trusted_socket: Option<PathBuf>,
     /// The server's data directory (managed).
     pub data_dir: PathBuf,
     /// Where the server makes its unix socket (managed).
@@ -102,6 +110,7 @@ pub struct Config {
     /// The server's `shared_buffers`, in MiB (managed).
     pub shared_buffers_mb: u64,
     /// Further settings, by name (managed); those on which replication rests cannot be changed.
+    #[serde(deserialize_with = "parameters::deserialize")]
     pub settings: std::collections::BTreeMap<String, String>,
     /// Further lines of `pg_hba.conf`, before those of the agent's (managed).
     pub hba: Vec<String>,
@@ -125,6 +134,12 @@ pub struct Config {
     pub retry_min_ms: u64,
     /// The longest wait before another start, in milliseconds.
     pub retry_max_ms: u64,
+    /// A copy of the section `[tls]`.
+    #[serde(skip)]
+    pub tls: tls::Config,
+    /// The number of `[[member]]` tables.
+    #[serde(skip)]
+    pub members: u32,
 }
 
 impl Default for Config {
@@ -138,6 +153,7 @@ impl Default for Config {
             role_verifier_file: None,
             database: "synapsedb".to_owned(),
             bin_dir: None,
+            trusted_socket: None,
             data_dir: PathBuf::new(),
             socket_dir: PathBuf::new(),
             listen: "127.0.0.1".to_owned(),
@@ -159,6 +175,8 @@ impl Default for Config {
             stop_timeout_ms: 20_000,
             retry_min_ms: 100,
             retry_max_ms: 10_000,
+            tls: tls::Config::default(),
+            members: 1,
         }
     }
 }
@@ -258,10 +276,17 @@ pub struct Handle {
     health: watch::Receiver<Health>,
     local: Arc<synapsedb_pg::Config>,
     outlives: Arc<AtomicBool>,
+    startup: Arc<parameters::Startup>,
     admin_verifier: Option<Arc<str>>,
+    schema_changes: schema_changes::SchemaChanges,
 }
 
 impl Handle {
+    /// The DDL that commits on the server.
+    pub fn schema_changes(&self) -> &schema_changes::SchemaChanges {
+        &self.schema_changes
+    }
+
     /// The handle with the administrator's verifier; the password file is generated if it is missing. A node whose
     /// password file is unusable runs without creating the role.
     pub fn with_admin(&self, node_dir: &Path, cluster_key_file: &Path) -> Self {
@@ -269,6 +294,22 @@ impl Handle {
             tracing::warn!("this node does not create role {}: {error:#}", admin::ROLE);
         });
         Self { admin_verifier: verifier.ok().map(Arc::from), ..self.clone() }
+    }
+
+    /// The handle for the components of an additional database.
+    #[must_use]
+    pub fn of_database(&self, name: &str) -> Self {
+        Self { local: Arc::new(self.local.in_database(name)), admin_verifier: None, ..self.clone() }
+    }
+
+    /// The programs of the server's major version. Blocks.
+    ///
+    /// # Errors
+    /// They are not installed on this host.
+    pub fn binaries(&self) -> Result<Binaries> {
+        let (dir, version) =
+            (self.startup.config.lock().bin_dir.clone(), self.health.borrow().version);
+        Binaries::find(dir.as_deref(), Some(version / 10_000))
     }
 
     /// The SCRAM verifier of the administrator's password.
@@ -343,15 +384,24 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
         health,
         local: Arc::clone(&local),
         outlives: Arc::default(),
+        startup: Arc::new(parameters::Startup::new(config.clone())),
         admin_verifier: None,
+        schema_changes: schema_changes::SchemaChanges::default(),
     };
-    let task = Task::new(config.clone(), local, sender, metrics, handle.outlives.clone());
+    let task = Task::new(config.clone(), local, sender, metrics, &handle);
     let (told, needed) = (handle.clone(), handle.health());
     let (monitored, (warn, warnings)) = (handle.clone(), watch::channel(Vec::new()));
-    Ok(Component::new(handle)
+    let (warn_tls, tls_warnings) = watch::channel(Vec::new());
+    Ok(Component::new(handle.clone())
+        .with_task("postgres TLS", {
+            let config = config.clone();
+            |stop| encryption::monitor(config, handle, warn_tls, stop)
+        })
         .with_task("postgres", |stop| task.run(stop))
         .with_task("postgres capacity", |stop| capacity::monitor(config, monitored, warn, stop))
-        .with_warnings("postgres", move || warnings.borrow().clone())
+        .with_warnings("postgres", move || {
+            [warnings.borrow().clone(), tls_warnings.borrow().clone()].concat()
+        })
         .with_metrics(registry)
         .with_status("postgres", move || told.status())
         .with_readiness_check("postgres", move || needed.borrow().not_ready()))
@@ -380,6 +430,10 @@ fn login(config: &Config) -> Result<synapsedb_pg::Config> {
             let mut target =
                 attached::target(url).map_err(|why| anyhow::anyhow!("postgres.url {why}"))?;
             target.connect_timeout_ms = config.probe_timeout_ms;
+            target.tls.root_file.get_or_insert_with(|| config.tls.ca.clone());
+            if config.tls.required {
+                target.tls.mode = target.tls.mode.max(SslMode::Require);
+            }
             if let Some(password) = password()? {
                 target.password = Some(password);
             }

@@ -51,7 +51,14 @@ pub async fn roll_back_global(server: &Config) -> Result<()> {
     roll_back(server, PreparedTransaction::is_global).await
 }
 
-async fn roll_back(server: &Config, filter: fn(&PreparedTransaction) -> bool) -> Result<()> {
+/// Rolls back the prepared transactions that `filter` selects.
+///
+/// # Errors
+/// The server rejects a connection or a statement.
+pub async fn roll_back(
+    server: &Config,
+    filter: impl Fn(&PreparedTransaction) -> bool,
+) -> Result<()> {
     let mut server = server.named("synapsedb rollback");
     let mut client = client::connect(&server).await?;
     let mut transactions = list(&client).await?;

@@ -75,6 +75,8 @@ impl Server {
                 && lock.uses_tcp != config.listen.is_empty()
             {
                 tracing::info!(pid = server.process.pid(), "adopted the running server");
+                // The previous agent may have been killed while the access rules admitted a role without its password.
+                server.process.signal(Signal::HUP);
                 return Ok(server);
             }
             tracing::info!(
@@ -217,6 +219,8 @@ const CONSEQUENCES: [&str; 3] =
 fn last_words(log_file: &Path, from: u64) -> Option<String> {
     let mut file = std::fs::File::open(log_file).ok()?;
     let length = file.metadata().ok()?.len();
+    // The log may have been rotated since then.
+    let from = if from > length { 0 } else { from };
     file.seek(SeekFrom::Start(from.max(length.saturating_sub(LOG_TAIL_BYTES)))).ok()?;
     let mut bytes = Vec::new();
     file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes).ok()?;

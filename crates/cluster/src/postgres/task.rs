@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use tokio::sync::watch;
 
+use super::parameters::Startup;
 use super::probe::{Probe, Prober, ServerInfo, probe};
 use super::server::Server;
-use super::{Config, Health, Metrics, Mode, OsUser, State, attached, bootstrap, data_dir};
+use super::{Config, Handle, Health, Metrics, Mode, OsUser, State, attached, bootstrap, data_dir};
 use crate::runtime::tasks::Shutdown;
 use crate::runtime::tick;
 
@@ -17,6 +18,11 @@ use crate::runtime::tick;
 const STARTING_POLL: Duration = Duration::from_millis(100);
 /// A server that was ready for this long has not failed to start.
 const STABLE: Duration = Duration::from_secs(30);
+/// The number of consecutive failed starts that are reported as one start failure.
+const FAILED_STARTS: u32 = 3;
+/// Parts of the startup errors that another process causes, whatever the parameters are.
+const CONFLICTS: [&str; 4] =
+    ["still in use", "old server processes", "lock file", "TCP/IP sockets"];
 
 /// Runs the component.
 pub struct Task {
@@ -26,6 +32,7 @@ pub struct Task {
     metrics: Metrics,
     /// The server outlives this agent.
     outlives: Arc<AtomicBool>,
+    startup: Arc<Startup>,
 }
 
 /// How one run of the server ended.
@@ -46,9 +53,10 @@ impl Task {
         target: Arc<synapsedb_pg::Config>,
         health: watch::Sender<Health>,
         metrics: Metrics,
-        outlives: Arc<AtomicBool>,
+        handle: &Handle,
     ) -> Self {
-        Self { config, target, health, metrics, outlives }
+        let (outlives, startup) = (handle.outlives.clone(), handle.startup.clone());
+        Self { config, target, health, metrics, outlives, startup }
     }
 
     /// Keeps the server running (managed) or watches it (attached) until `stop` is cancelled; then a managed server
@@ -65,12 +73,21 @@ impl Task {
     }
 
     async fn manage(&self, stop: &Shutdown) {
-        let mut failures: u32 = 0;
+        let (mut failures, mut failed_starts) = (0_u32, 0);
         while !stop.is_cancelled() {
+            let parameters = self.startup.config.lock().settings.clone();
             match self.run_server(stop).await {
                 ServerExit::Requested => return,
                 ServerExit::Failed { reason, ready } => {
                     tracing::error!("the server is down: {reason}");
+                    let is_relevant = !CONFLICTS.iter().any(|text| reason.contains(text))
+                        && parameters == self.startup.config.lock().settings;
+                    failed_starts =
+                        if ready.is_zero() && is_relevant { failed_starts + 1 } else { 0 };
+                    if failed_starts == FAILED_STARTS {
+                        failed_starts = 0;
+                        self.startup.failures.send_replace(reason.clone());
+                    }
                     self.down(reason);
                     failures = if ready > STABLE { 0 } else { failures.saturating_add(1) };
                 }
@@ -148,10 +165,11 @@ impl Task {
 
     async fn start(&self) -> Result<Server> {
         let user = OsUser::for_server(&self.config.os_user)?;
-        let (config, owner, password) =
-            (self.config.clone(), user.clone(), self.target.password.clone());
+        let (startup, owner, password) =
+            (self.startup.clone(), user.clone(), self.target.password.clone());
         // initdb takes seconds.
-        let prepare = move || data_dir::prepare(&config, owner.as_ref(), password.as_deref());
+        let prepare =
+            move || data_dir::prepare(&startup.config.lock(), owner.as_ref(), password.as_deref());
         let binaries = tokio::task::spawn_blocking(prepare)
             .await
             .map_err(|error| anyhow!("server initialization was interrupted: {error}"))??;

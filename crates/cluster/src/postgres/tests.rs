@@ -114,7 +114,7 @@ async fn a_managed_server_is_made_killed_adopted_and_stopped() {
     assert_eq!(text(&local, "SHOW wal_level").await, "logical");
     assert_eq!(text(&local, "SHOW track_commit_timestamp").await, "on");
     assert_eq!(text(&local, "SHOW data_checksums").await, "on");
-    let sql = "SELECT rolpassword FROM pg_authid WHERE rolname = 'synapsedb' AND NOT rolsuper AND NOT rolcreatedb";
+    let sql = "SELECT rolpassword FROM pg_authid WHERE rolname = 'synapsedb' AND NOT rolsuper AND rolcreatedb";
     let verifier_file = node.config.role_verifier_file.clone().unwrap();
     assert_eq!(text(&local, sql).await, std::fs::read_to_string(verifier_file).unwrap());
     let tcp = synapsedb_pg::Config {

@@ -198,6 +198,10 @@ impl StatusBody {
     pub(super) fn new(handle: &Handle) -> Self {
         let shared = &handle.shared;
         let (leader, leads, state) = (handle.leader(), handle.is_leader(), handle.state());
+        // Settings can contain secrets, and this route is open to all clients.
+        let mut state = ClusterState::clone(&state);
+        state.configuration.settings.clear();
+        state.configuration.overrides.clear();
         let metrics = shared.raft.metrics().borrow().clone();
         let voters = metrics.membership_config.voter_ids().filter_map(node_id);
         Self {
@@ -219,7 +223,7 @@ impl StatusBody {
             purged_index: metrics.purged.map(|purged| purged.index),
             voters: voters.map(|voter| voter.get()).collect(),
             millis_since_quorum_ack: metrics.millis_since_quorum_ack,
-            state: (*state).clone(),
+            state,
         }
     }
 }

@@ -18,6 +18,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
+use synapsedb_core::database::{self, DatabaseId};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::job::JobTable;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
@@ -27,6 +28,7 @@ use uuid::Uuid;
 
 use crate::component::{Component, Port};
 use crate::identity::Identity;
+use crate::os::files;
 use crate::peers::{self, PeerAddress};
 
 pub mod api;
@@ -35,6 +37,7 @@ mod decision_store;
 mod log;
 mod machine;
 mod network;
+mod projection;
 mod propose;
 mod rollback_check;
 mod store;
@@ -184,6 +187,20 @@ pub async fn restore_quorum(dir: &Path, identity: &Identity, lost: &[NodeId]) ->
     machine::force_single_voter(&store, loaded, identity.node, lost).await
 }
 
+/// Discards the log of a stopped node for a restore. A founder bootstraps the new log even if it is not the first
+/// member, which may be down.
+pub fn reset(dir: &Path, is_founder: bool) -> Result<()> {
+    files::remove(dir)?;
+    files::remove(&dir.with_file_name(store::STARTED))?;
+    if is_founder {
+        files::make_dir(dir, 0o700)?;
+        files::write_atomic(&dir.join(FOUNDER), b"", 0o600)?;
+    }
+    Ok(())
+}
+
+const FOUNDER: &str = "founder";
+
 type RaftNode = openraft::Raft<machine::TypeConfig>;
 
 /// What the handle, the task and the services share.
@@ -214,6 +231,7 @@ struct Shared {
 #[derive(Clone)]
 pub struct Handle {
     shared: Arc<Shared>,
+    projection: Option<Arc<projection::Projection>>,
 }
 
 /// Opens and verifies the log, starts Raft, and serves its calls. The member with the lowest number founds the
@@ -278,12 +296,13 @@ pub async fn new(
     network::serve(&shared);
     propose::serve(&shared);
     decision_queue::serve(&shared);
-    if pristine && members.first() == Some(&me) {
+    // Several nodes may safely bootstrap with the same members.
+    if pristine && (members.first() == Some(&me) || shared.config.dir.join(FOUNDER).exists()) {
         tracing::info!(?members, "bootstrapping the cluster");
         shared.raft.initialize(members).await.context("could not bootstrap the cluster")?;
     }
     let task = Task::new(shared.clone(), Duration::from_millis(told_ms), &mut metrics);
-    Ok(component(Handle { shared }, task, metrics))
+    Ok(component(Handle { shared, projection: None }, task, metrics))
 }
 
 fn component(handle: Handle, task: Task, metrics: Registry) -> Component<Handle> {
@@ -311,6 +330,19 @@ fn leader_check(raft: Handle) -> impl Fn() -> Option<String> {
 }
 
 impl Handle {
+    /// A handle whose state and commands concern the terms and the DDL lock of an additional database.
+    pub(crate) fn of_database(&self, id: DatabaseId) -> Self {
+        Self {
+            shared: self.shared.clone(),
+            projection: Some(projection::Projection::follow(id, self.watch())),
+        }
+    }
+
+    /// The database that this handle concerns.
+    pub fn database(&self) -> DatabaseId {
+        self.projection.as_ref().map_or(DatabaseId::MAIN, |projection| projection.id)
+    }
+
     /// Proposes `command` and waits until it is committed and applied, at most `raft.propose_timeout_ms`; a node that
     /// does not lead hands it to the leader. A proposal counts once, however often it had to be repeated on the way.
     /// When it is answered, [`Handle::state`] of this node includes it, unless this node is far behind.
@@ -318,6 +350,10 @@ impl Handle {
     /// # Errors
     /// [`ProposeError`]: the command may still be committed later.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        let command = match self.database() {
+            DatabaseId::MAIN => command,
+            id => Command::Database(id, database::Change::Command(Box::new(command))),
+        };
         propose::propose(&self.shared, command).await
     }
 
@@ -340,12 +376,18 @@ impl Handle {
 
     /// The replicated state as this node has applied it.
     pub fn state(&self) -> Arc<ClusterState> {
-        self.shared.state.borrow().clone()
+        match &self.projection {
+            Some(projection) => projection.current().borrow().clone(),
+            None => self.shared.state.borrow().clone(),
+        }
     }
 
     /// The replicated state as it changes.
     pub fn watch(&self) -> watch::Receiver<Arc<ClusterState>> {
-        self.shared.state.clone()
+        match &self.projection {
+            Some(projection) => projection.current().subscribe(),
+            None => self.shared.state.clone(),
+        }
     }
 
     /// Whether this node leads and a majority has confirmed that within the lease.

@@ -32,7 +32,7 @@ use crate::identity::Identity;
 /// The name of the file.
 pub(super) const FILE: &str = "raft.redb";
 /// The file beside the directory that remembers that the log exists.
-const STARTED: &str = "raft.started";
+pub(super) const STARTED: &str = "raft.started";
 const LOG: TableDefinition<'static, u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("meta");
 /// How much of the file is kept in memory.

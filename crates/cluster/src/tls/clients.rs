@@ -13,10 +13,10 @@ use rustls::server::{NoServerSessionStorage, WantsServerCert, WebPkiClientVerifi
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ConfigBuilder, ServerConfig};
 use synapsedb_pg::scram::tls_server_end_point;
+use synapsedb_pg::tls::x509_v1::{self, Signatures, Verifier};
 use tokio_rustls::TlsAcceptor;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::x509_v1::{self, Signatures, Verifier};
 use super::{ALPN, authorities, provider, read_certificates, read_file, read_key};
 
 /// The files of what clients are shown, and of whom of them is believed.

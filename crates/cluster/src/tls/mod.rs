@@ -29,17 +29,14 @@ mod refusal;
 mod renewal;
 #[cfg(test)]
 mod tests;
-pub mod x509_v1;
 
 pub use cipher::{Datagram, DatagramError, GossipCipher, NONCE_LEN, OVERHEAD_BYTES};
 pub use refusal::Refusal;
 pub use renewal::renewal;
+pub use synapsedb_pg::tls::ALPN;
 
 /// A certificate that expires sooner than this is complained about when it is loaded.
 const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
-
-/// PostgreSQL's protocol, as both sides of TLS name it to each other (ALPN).
-pub const ALPN: &[u8] = b"postgresql";
 
 /// Where the certificate, the keys and the authority's certificate are.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -53,6 +50,8 @@ pub struct Config {
     pub key: PathBuf,
     /// The key of the gossip datagrams, the same on every node (64 hexadecimal digits).
     pub gossip_key: PathBuf,
+    /// Whether the endpoints, the server and the HTTP API reject unencrypted connections.
+    pub required: bool,
 }
 
 impl Default for Config {
@@ -69,6 +68,7 @@ impl Config {
             certificate: directory.join(authority::NODE_CERTIFICATE),
             key: directory.join(authority::NODE_KEY),
             gossip_key: directory.join(authority::GOSSIP_KEY),
+            required: false,
         }
     }
 }
@@ -82,12 +82,14 @@ pub struct Handle {
     /// The certificate and its key.
     files: (PathBuf, PathBuf),
     cipher: GossipCipher,
+    required: bool,
 }
 
 /// The TLS configuration loaded from the current certificate files.
 struct TlsState {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
+    http_acceptor: TlsAcceptor,
     authorities: Arc<RootCertStore>,
     expires_at: SystemTime,
 }
@@ -107,6 +109,7 @@ pub fn load(config: &Config, identity: &Identity) -> Result<Handle> {
     Ok(Handle {
         cluster_id: identity.cluster_id,
         current: Arc::new(ArcSwap::from_pointee(read(config, identity)?)),
+        required: config.required,
         files: (config.certificate.clone(), config.key.clone()),
         cipher: GossipCipher::new(identity.cluster_id, &read_gossip_key(&config.gossip_key)?),
     })
@@ -135,6 +138,12 @@ fn read(config: &Config, identity: &Identity) -> Result<TlsState> {
     // A resumed session would let a certificate outlive its expiry; connections live long, so nothing is lost.
     mutual.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     mutual.send_tls13_tickets = 0;
+    let mut http = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain.clone(), key.clone_key())
+        .with_context(key_error)?;
+    http.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
     let mut outgoing = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots.clone())
@@ -144,6 +153,7 @@ fn read(config: &Config, identity: &Identity) -> Result<TlsState> {
     Ok(TlsState {
         acceptor: TlsAcceptor::from(Arc::new(mutual)),
         connector: TlsConnector::from(Arc::new(outgoing)),
+        http_acceptor: TlsAcceptor::from(Arc::new(http)),
         authorities: roots,
         expires_at,
     })
@@ -158,6 +168,16 @@ impl Handle {
     /// For connections to other agents: TLS 1.3, both sides show a certificate of this cluster's authority.
     pub fn connector(&self) -> TlsConnector {
         self.current.load().connector.clone()
+    }
+
+    /// For HTTPS: TLS 1.2 or 1.3 with the node certificate, and without client certificates.
+    pub fn http_acceptor(&self) -> TlsAcceptor {
+        self.current.load().http_acceptor.clone()
+    }
+
+    /// The value of `tls.required`.
+    pub fn is_required(&self) -> bool {
+        self.required
     }
 
     /// What SQL clients are shown, and whom of them is believed.
@@ -203,6 +223,11 @@ impl Handle {
     pub fn gossip_cipher(&self) -> GossipCipher {
         self.cipher.clone()
     }
+}
+
+/// The URL scheme to advertise for the HTTP API, given `tls.required`.
+pub fn http_scheme(required: bool) -> &'static str {
+    if required { "https" } else { "http" }
 }
 
 /// The DNS name by which a certificate says which node of which cluster it belongs to.

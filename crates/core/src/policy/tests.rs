@@ -419,7 +419,7 @@ fn what_is_no_policy_is_refused() {
         "origin_wins",
         "origin_wins()",
         "origin_wins(0)",
-        "origin_wins(17)",
+        "origin_wins(10000)",
         "function()",
         "function",
         "merge_columns, delta(a)",

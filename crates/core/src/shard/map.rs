@@ -13,13 +13,16 @@ use crate::ids::{Epoch, NodeId};
 use crate::lsn::Lsn;
 use crate::state::ClusterState;
 
-/// The shards that do not belong to the primary.
+/// The owners and the replicas of the shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardMap {
     /// Grows with every change of the map or the epoch, once the map has been used.
     pub version: u64,
     /// The owners other than the primary. A node stays listed until its term has ended.
     owners: BTreeMap<NodeId, ShardSet>,
+    /// The shards that each active member stores. It is empty while the map is unused, as earlier releases expect.
+    #[serde(default)]
+    replicas: BTreeMap<NodeId, ShardSet>,
     /// The move in progress.
     pub transfer: Option<Transfer>,
     /// The nodes over which the shards were last spread evenly. Manual moves last until these nodes change.
@@ -33,7 +36,7 @@ pub struct Transfer {
     pub shards: ShardSet,
     /// Their owner.
     pub from: NodeId,
-    /// Their next owner.
+    /// Their next owner, which must be one of their replicas.
     pub to: NodeId,
 }
 
@@ -91,6 +94,20 @@ impl ClusterState {
         }
     }
 
+    /// The shards of which a node is a replica. A node that becomes active is a copy of all shards.
+    pub fn shards_stored_on(&self, node: NodeId) -> ShardSet {
+        let initial = self.active(node).map(|_| ShardSet::ALL);
+        self.shards.replicas.get(&node).copied().or(initial).unwrap_or_default()
+    }
+
+    /// Adds the nodes that have become active to the replica sets, and removes those that are no longer active.
+    pub(crate) fn update_replicas(&mut self) {
+        if !self.shards.is_unused() {
+            self.shards.replicas =
+                self.active_nodes().map(|node| (node, self.shards_stored_on(node))).collect();
+        }
+    }
+
     /// Whether the write endpoint may run transactions on a node.
     pub fn is_writer(&self, node: NodeId) -> bool {
         self.primary == Some(node) || self.shards.is_owner(node)
@@ -143,7 +160,7 @@ impl ClusterState {
         self.terms.open_of(from).filter(|term| term.epoch == self.epoch)?;
         if self.shards.transfer.is_some()
             || from == to
-            || !shards.without(self.shards_of(from)).is_empty()
+            || !shards.without(self.shards_of(from).within(self.shards_stored_on(to))).is_empty()
         {
             return None;
         }

@@ -126,7 +126,7 @@ impl Model {
             Some(Rule::PruneAfterAllCommitted) => sweep.members.clear(),
             _ => {}
         }
-        let node = |id: NodeId| &world.nodes[usize::from(id.offset())];
+        let node = |id: NodeId| &world.nodes[usize::from(id.get() - 1)];
         let command = match sweep.decide(&gid, log.status(&gid), |id| has(node(id).committed, t)) {
             Pruning::Keep => return Ok(()),
             Pruning::Now(command) => command,
@@ -193,7 +193,7 @@ impl Model {
         for effect in effects {
             match effect {
                 coordinator::Effect::RequestVote(voter) => {
-                    world.transactions[t].requests |= bit(voter.offset().into());
+                    world.transactions[t].requests |= bit(usize::from(voter.get() - 1));
                 }
                 coordinator::Effect::Propose(command) => {
                     world.unreliable_proposals |= 1 << self.commands.insert(command);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use synapsedb_core::ids::{Epoch, Incarnation};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::shard::{Change, balance};
+use synapsedb_core::shard::{Change, ShardSet, balance};
 use synapsedb_core::state::{Addresses, ClusterState, Command, Outcome};
 use synapsedb_core::term::Placement;
 use synapsedb_core::two_phase::{Condition, voters};
@@ -42,7 +42,12 @@ fn three_owners() -> ClusterState {
         });
     }
     state.apply(&Command::SetPrimary { node: node_id(0), expected: Epoch(0) });
-    state.apply(&Command::BeginTerm { node: node_id(0), epoch: Epoch(1), ends: [].into() });
+    state.apply(&Command::BeginTerm {
+        node: node_id(0),
+        epoch: Epoch(1),
+        ends: [].into(),
+        databases: [].into(),
+    });
     assert_eq!(spread(&mut state, 3), 42);
     state
 }
@@ -67,9 +72,22 @@ fn takeover_ends_only_the_term_of_the_lost_owner() {
     let terms = [1, 2].map(|node| state.terms.open_of(node_id(node)).unwrap().id);
     change(&mut state, Change::Evict(node_id(2)));
     let ends = [1, 2].map(|node| (node_id(node), Lsn(10))).into();
-    state.apply(&Command::BeginTerm { node: node_id(0), epoch: state.epoch, ends });
+    state.apply(&Command::BeginTerm {
+        node: node_id(0),
+        epoch: state.epoch,
+        ends,
+        databases: [].into(),
+    });
     let place = |lsn| terms.map(|term| state.terms.place(term, Lsn(lsn), Lsn::ZERO));
     assert_eq!(place(10), [Placement::Within; 2]);
     assert_eq!(place(11), [Placement::Undecided, Placement::Beyond]);
     assert_eq!(state.shards_of(node_id(0)).len(), 43);
+}
+
+#[test]
+fn replica_sets_follow_the_members() {
+    let mut state = three_owners();
+    state.apply(&Command::RemoveMember { node: node_id(2) });
+    let stored = [0, 1, 2].map(|node| state.shards_stored_on(node_id(node)));
+    assert_eq!(stored, [ShardSet::ALL, ShardSet::ALL, ShardSet::default()]);
 }

@@ -49,13 +49,14 @@ with activity as materialized (
     from requests r
 )
 select a.pid::oid as pid,
-    case when a.usename = current_user then pg_catalog.substring(a.application_name, '^synapsedb apply ([0-9]+)$') end
+    case when a.usename = current_user and a.datname = pg_catalog.current_database()
+        then pg_catalog.substring(a.application_name, '^synapsedb apply ([0-9]+)$') end
         as apply_origin,
     coalesce(a.backend_type = 'client backend' and a.usename <> current_user, false) as is_client,
     coalesce(a.usename::text, '') as role,
     coalesce(pg_catalog.left(a.query, 1024), '') as statement,
     (extract(epoch from a.xact_start) * 1000000)::bigint as transaction_start_us,
-    a.wait_event is not distinct from 'SyncRep' as is_committing,
+    a.wait_event is not distinct from 'SyncRep' and a.datname = pg_catalog.current_database() as is_committing,
     case when a.wait_event = 'PgSleep' then (extract(epoch from a.query_start) * 1000000)::bigint end as sleeping_since_us,
     (extract(epoch from w.waitstart) * 1000000)::bigint as wait_start_us,
     w.lock, w.locktype = 'tuple' as is_row_queue, w.pids::oid[] as pids, w.gids

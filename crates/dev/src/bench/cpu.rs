@@ -77,12 +77,27 @@ const APPLY_WORKER: &str =
 
 /// User and system time of a process with all its threads.
 pub(super) fn spent_s(pid: u32) -> Result<f64> {
+    Ok(stat(pid, 11..13)? / TICKS_PER_SECOND)
+}
+
+/// The same together with its children, including those that have exited.
+pub(super) fn family_spent_s(parent: u32) -> Result<f64> {
+    let pids = std::fs::read_dir("/proc")?
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
+    let children = pids.filter(|pid| stat(*pid, 1..2).is_ok_and(|ppid| ppid as u32 == parent));
+    Ok(stat(parent, 11..15)? / TICKS_PER_SECOND
+        + children.filter_map(|pid| spent_s(pid).ok()).sum::<f64>())
+}
+
+/// The sum of these fields of `/proc/PID/stat`, counted from the one after the name.
+fn stat(pid: u32, range: std::ops::Range<usize>) -> Result<f64> {
     let path = format!("/proc/{pid}/stat");
     let text = std::fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
     // The name, in parentheses, may hold anything.
     let (_, fields) = text.rsplit_once(')').context("a process without a name")?;
-    let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<f64>);
-    Ok(ticks.sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
+    let ticks =
+        fields.split_whitespace().skip(range.start).take(range.len()).map(str::parse::<f64>);
+    Ok(ticks.sum::<Result<f64, _>>()?)
 }
 
 #[cfg(test)]

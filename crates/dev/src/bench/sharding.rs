@@ -1,5 +1,6 @@
 //! Measures the warehouse workload on distributed tables beside undistributed ones, and the pauses of the writes.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -18,6 +19,9 @@ const CASES: [(&str, u64, f64); 3] = [
     ("10 % with two warehouses, 12 clients", 12, 0.1),
 ];
 
+/// How often each of two builds is measured.
+const ROUNDS: u64 = 3;
+
 /// What to measure.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
@@ -27,6 +31,9 @@ pub struct Options {
     /// Limit each node to this percentage of one core, as if it had its own machine. Needs root.
     #[arg(long)]
     pub cpu_percent: Option<u32>,
+    /// Also compare a cluster without distributed tables with a cluster of this other build.
+    #[arg(long, value_name = "BINARY")]
+    pub baseline: Option<PathBuf>,
 }
 
 /// Measures and prints.
@@ -34,6 +41,10 @@ pub struct Options {
 /// # Errors
 /// The cluster cannot be started, or a consistency condition is violated.
 pub async fn run(binary: Binary, options: Options) -> Result<()> {
+    if let Some(path) = &options.baseline {
+        ensure!(path.is_file(), "could not find the baseline binary {}", path.display());
+        compare_builds(&binary.with_path(path.canonicalize()?), &binary, options.seconds).await?;
+    }
     // The limits are dropped after the cluster.
     let mut limits = Vec::new();
     let cluster = binary.cluster(3).await;
@@ -76,20 +87,47 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
     Ok(())
 }
 
+/// Alternates between the builds, so that a change in the machine's load affects both.
+async fn compare_builds(baseline: &Binary, current: &Binary, seconds: u32) -> Result<()> {
+    let (label, count, remote) = CASES[1];
+    let mut samples = [Vec::new(), Vec::new()];
+    for _ in 0..ROUNDS {
+        for (binary, samples) in [baseline, current].into_iter().zip(&mut samples) {
+            let cluster = binary.cluster(3).await;
+            cluster.write_endpoint().try_rows(warehouses::TABLES).await?;
+            samples.push(
+                rate(Clients::start(&cluster.write_endpoint(), 0..count, remote), seconds).await,
+            );
+        }
+    }
+    let [baseline, current] = samples.map(|samples| median(&samples).unwrap_or_default());
+    println!("| transactions per second, no distributed table | baseline | this build | ratio |");
+    println!(
+        "|---|---|---|---|\n| {label} | {baseline:.0} | {current:.0} | {:.2} |\n",
+        current / baseline
+    );
+    Ok(())
+}
+
 async fn rates(cluster: &Cluster, mut seed: u64, seconds: u32) -> Vec<f64> {
     let mut medians = Vec::new();
     for (_, count, remote) in CASES {
-        let (clients, mut samples) =
-            (Clients::start(&cluster.write_endpoint(), seed..seed + count, remote), Vec::new());
-        sleep(Duration::from_secs(2)).await;
-        for _ in 0..seconds {
-            let (before, started) = (clients.commits(), Instant::now());
-            sleep(Duration::from_secs(1)).await;
-            samples.push((clients.commits() - before) as f64 / started.elapsed().as_secs_f64());
-        }
-        clients.stop().await;
-        medians.push(median(&samples).unwrap_or_default());
+        let clients = Clients::start(&cluster.write_endpoint(), seed..seed + count, remote);
+        medians.push(rate(clients, seconds).await);
         seed += count;
     }
     medians
+}
+
+/// The median of the commits per second. Stops the clients.
+async fn rate(clients: Clients, seconds: u32) -> f64 {
+    let mut samples = Vec::new();
+    sleep(Duration::from_secs(2)).await;
+    for _ in 0..seconds {
+        let (before, started) = (clients.commits(), Instant::now());
+        sleep(Duration::from_secs(1)).await;
+        samples.push((clients.commits() - before) as f64 / started.elapsed().as_secs_f64());
+    }
+    clients.stop().await;
+    median(&samples).unwrap_or_default()
 }

@@ -218,7 +218,7 @@ fn update(site: &Site, binary: &Binary) -> Result<()> {
     let done = site.nodes().try_for_each(|machine| {
         once(site, &writers, mixed_fault(usize::from(machine - 1) % 2), false)?;
         site.install(machine, binary.path())?;
-        eprintln!("{}", site.said(machine, &["update", "run"])?);
+        eprintln!("{}", site.said(machine, &["update", "run", "--node", &machine.to_string()])?);
         anyhow::Ok(())
     });
     let history = writers.finish();
@@ -376,8 +376,10 @@ fn cause(site: &Site, writers: &Writers, fault: Fault, hit: u8) -> Result<()> {
         Fault::CutOff => for_a_while(&|lost| site.machines.connect(hit, !lost))?,
         Fault::Deaf => for_a_while(&|lost| site.deafen(hit, lost))?,
         Fault::Switchover => drop(site.said(hit, &["switchover"])?),
-        Fault::Restart => drop(site.said(hit, &["update", "run", "--only-postgres"])?),
-        Fault::Update => drop(site.said(hit, &["update", "run"])?),
+        Fault::Restart => {
+            drop(site.said(hit, &["update", "run", "--node", &hit.to_string(), "--only-postgres"])?)
+        }
+        Fault::Update => drop(site.said(hit, &["update", "run", "--node", &hit.to_string()])?),
     }
     writers.release();
     Ok(())

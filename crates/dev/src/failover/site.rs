@@ -77,7 +77,7 @@ impl Site {
                 &format!("replication.durability.{key}"),
                 class.into(),
             )?;
-            self.said(machine, &["update", "run"])?;
+            self.said(machine, &["update", "run", "--node", &machine.to_string()])?;
         }
         Ok(())
     }

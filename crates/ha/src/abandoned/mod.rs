@@ -21,7 +21,7 @@ use task::Task;
 
 /// Makes the component.
 pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Component<()> {
-    let Dependencies { cluster, replication, failover, router } = dependencies;
+    let Dependencies { cluster, replication, failover, router, .. } = dependencies;
     let ClusterHandles { identity, peers, gossip, raft, .. } = cluster;
     let me = identity.node;
     let task = Arc::new(Task {

@@ -69,6 +69,14 @@ impl Task {
 
     /// Those that were closed, and all of a node that has been out of touch for as long as a primary may.
     fn abandoned(&self) -> Vec<(NodeId, Vec<Session>)> {
+        if self
+            .routers
+            .lock()
+            .values()
+            .all(|router| router.sessions.is_empty() && router.missed_ms == 0)
+        {
+            return Vec::new();
+        }
         let (state, view) = (self.raft.state(), self.gossip.view());
         let of_router = |(node, router): (&NodeId, &mut Router)| {
             // An agent that stops says so first, and lets its transactions end then.

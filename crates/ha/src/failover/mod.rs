@@ -179,6 +179,10 @@ pub fn new(
         .with_task("registration", |stop| learning.run(stop))
         .with_task("failover", |stop| task.run(stop))
         .with_task("faults", |stop| faults.run(stop))
+        .with_readiness_check(
+            "membership",
+            registration::readiness_check(raft.clone(), identity.clone()),
+        )
         .with_warnings("failover", move || faults::warnings(&seen.view(), me))
         .with_metrics(metrics)
         .with_routes(Port::Raft, api::routes(history), api::document())

@@ -51,6 +51,20 @@ pub(super) fn due(
     })
 }
 
+/// The readiness check for membership: routers and operations use a node only once the cluster has activated it.
+pub(super) fn readiness_check(
+    raft: raft::Handle,
+    identity: Identity,
+) -> impl Fn() -> Option<String> {
+    move || {
+        let is_activated = |me: &Member| {
+            me.incarnation == identity.incarnation && me.status != MemberStatus::Joining
+        };
+        let is_ready = raft.state().members.get(&identity.node).is_some_and(is_activated);
+        (!is_ready).then(|| "the cluster has not activated this node yet".to_owned())
+    }
+}
+
 /// Learns the server's version and identity, and when the node may take part.
 pub(super) struct Task {
     health: watch::Receiver<postgres::Health>,
@@ -81,12 +95,13 @@ pub(super) fn of_this_node(
 const BEHIND_POLL: Duration = Duration::from_millis(250);
 
 impl Task {
-    /// Whether this node is joining and lacks rows of the others: it takes part when it has them. Before it follows a
-    /// leader it does not know what it is.
+    /// Whether this node is joining and lacks rows of the others: it takes part when it has them. A node does not
+    /// know its status until it has applied the leader's log.
     fn is_behind(&self) -> bool {
         let joining = |me: &Member| me.status == MemberStatus::Joining;
         let joining = self.raft.state().members.get(&self.me).is_some_and(joining);
-        self.raft.leader().is_none() || (joining && !self.replication.has_caught_up())
+        let is_informed = self.raft.leader().is_some() && self.raft.has_current_state();
+        !is_informed || (joining && !self.replication.has_caught_up())
     }
 
     pub(super) async fn run(mut self, stop: Shutdown) -> Result<()> {

@@ -81,6 +81,7 @@ pub(super) struct Member {
     pub(super) peers: peers::Handle,
     pub(super) raft: raft::Handle,
     pub(super) replication: replication::Handle,
+    pub(super) databases: replication::databases::Handle,
     pub(super) router: router::Handle,
     /// Why this node is the primary and takes no writes yet, once that has lasted.
     pub(super) held_up: watch::Sender<Option<String>>,
@@ -99,6 +100,7 @@ impl Member {
             peers: peers.clone(),
             raft: raft.clone(),
             replication: replication.clone(),
+            databases: dependencies.databases.clone(),
             router: router.clone(),
             held_up: watch::Sender::default(),
             lease_state: Mutex::default(),
@@ -153,8 +155,7 @@ impl Member {
             lease_state.last = Some((epoch, primary));
             // Where no term is open and writes need no majority, no takeover depends on the end of this permit.
             let is_bounded = self.needs_majority() || self.raft.state().terms.has_open();
-            self.replication
-                .set_permit(epoch, if is_bounded { until_ms } else { Permit::NEVER_MS });
+            self.set_permit(epoch, if is_bounded { until_ms } else { Permit::NEVER_MS });
             match (self.has_older_peer(), self.needs_majority()) {
                 (true, _) => self.router.permit().give_unlimited(),
                 // An earlier state may still list an owner whose term has ended.
@@ -200,7 +201,7 @@ impl Member {
         let mut lease_state = self.lease_state();
         if lease_state.last.is_none_or(|(last, _)| last < epoch) {
             self.router.permit().revoke();
-            self.replication.set_permit(epoch, 0);
+            self.set_permit(epoch, 0);
         }
         lease_state.promises.close_before(epoch);
         if let Some((last, _)) = lease_state.last.filter(|(last, _)| *last < epoch) {
@@ -220,6 +221,16 @@ impl Member {
             let _ = self.replication.position_of(self.me, ENDED_WITHIN).await;
         }
         self.replication.spooled().iter().filter(|(origin, _)| of.contains(origin)).collect()
+    }
+
+    /// The replication of the main database and of each active one.
+    pub(super) fn replications(&self) -> Vec<replication::Handle> {
+        [vec![self.replication.clone()], self.databases.active()].concat()
+    }
+
+    fn set_permit(&self, epoch: Epoch, until_ms: u64) {
+        self.replication.set_permit(epoch, until_ms);
+        self.databases.set_permit(epoch, until_ms);
     }
 
     fn lease_state(&self) -> MutexGuard<'_, LeaseState> {

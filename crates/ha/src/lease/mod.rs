@@ -5,12 +5,16 @@
 //! in two epochs concurrently, and a primary accepts no write before it has applied the previous term to its recorded
 //! end.
 //!
-//! **Layers:** `member` ← `term` ← `takeover` ← `task`
+//! **Layers:** `member` ← `databases` ← `term` · `unlogged` ← `takeover` ← `task`
 
+mod databases;
 mod member;
 mod takeover;
 mod task;
 mod term;
+mod unlogged;
+
+use std::path::Path;
 
 use synapsedb_cluster::component::Component;
 
@@ -19,11 +23,16 @@ use crate::failover;
 use member::Member;
 
 /// Makes the component.
-pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Component<()> {
+pub fn new(
+    config: failover::Config,
+    node_dir: &Path,
+    dependencies: Dependencies<'_>,
+) -> Component<()> {
     let Dependencies { cluster, failover, .. } = dependencies;
     let member = Member::serve(config, dependencies);
     let (told, gossip, failover) = (member.clone(), cluster.gossip.clone(), failover.clone());
+    let unlogged = unlogged::UnloggedTables::new(node_dir);
     Component::new(())
-        .with_task("lease", |stop| task::run(member, gossip, failover, stop))
+        .with_task("lease", |stop| task::run(member, gossip, failover, unlogged, stop))
         .with_warnings("lease", move || told.held_up.borrow().iter().cloned().collect())
 }

@@ -14,6 +14,7 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_router::Permit;
 use tokio::time::{sleep, timeout};
 
+use super::databases::DatabaseReports;
 use super::member::{CLOSE, CloseResponse, Member, SPOOLED};
 use super::term;
 
@@ -42,6 +43,7 @@ pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
     let taken_over = async {
         let news = take_over(member, epoch, patience).await?;
         await_global_transactions(member).await;
+        take_over_sequences(member, epoch).await;
         Some(news)
     };
     tokio::select! {
@@ -53,12 +55,25 @@ pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
 /// Waits until the global transactions that Raft has decided to commit are committed here. They may lie beyond the end
 /// of the previous term, and are never orphans, so `failover.catch_up_ms` does not limit the wait.
 async fn await_global_transactions(member: &Member) {
-    let mut caught_up = std::pin::pin!(member.replication.transactions_are_caught_up());
+    let mut caught_up = std::pin::pin!(async {
+        for replication in member.replications() {
+            replication.transactions_are_caught_up().await;
+        }
+    });
     if timeout(ATTEMPT, &mut caught_up).await.is_err() {
         member
             .held_up
             .send_replace(Some(format!("{NO_WRITES_YET}: {GLOBAL_TRANSACTIONS_MISSING}")));
         caught_up.await;
+    }
+}
+
+async fn take_over_sequences(member: &Member, epoch: Epoch) {
+    while let Err(error) = member.replication.take_over_sequences(epoch).await {
+        member.held_up.send_replace(Some(format!(
+            "{NO_WRITES_YET}: could not advance the sequences: {error:#}"
+        )));
+        sleep(5 * PAUSE).await;
     }
 }
 
@@ -169,6 +184,9 @@ async fn catch_up(
     let answers: Result<BTreeMap<NodeId, VersionVector>> =
         join_all(closed.keys().map(ask)).await.into_iter().collect();
     let answers = answers?;
+    let databases =
+        DatabaseReports::collect(member, closed.keys().copied().collect(), &origins, ATTEMPT)
+            .await?;
     let mut target = VersionVector::new();
     answers.values().for_each(|spooled| target.merge(spooled));
     if !term::has_begun(&state, epoch) && may_hold_stranded_transactions(member).await? {
@@ -187,10 +205,11 @@ async fn catch_up(
     if !term::is_wanted(member) {
         term::abandon(member).await?;
     } else if !term::has_begun(&state, epoch) {
-        term::begin(member, epoch, &answers).await?;
+        term::begin(member, epoch, &answers, &databases).await?;
         // A late transaction of this node's earlier term may have been stamped meanwhile.
         check_no_orphans(member).await?;
     }
+    member.databases.wait_for(member.me, &databases.target(member, &origins), ATTEMPT).await?;
     let state = member.raft.state();
     for term in state.terms.ended().filter(|term| member.replication.follows(term)) {
         // Nothing after the end concerns the endpoint, and the former primary may keep taking direct writes.
@@ -213,5 +232,6 @@ async fn may_hold_stranded_transactions(member: &Member) -> Result<bool> {
 }
 
 async fn check_no_orphans(member: &Member) -> Result<()> {
+    member.databases.check_no_orphans(ATTEMPT).await?;
     member.replication.check_no_orphans(ATTEMPT).await.map_err(|error| anyhow!("{error:#}"))
 }

@@ -17,6 +17,7 @@ use synapsedb_router::Permit;
 use tokio::sync::watch;
 
 use super::member::{Member, RENEW, Renewal, RenewalResponse};
+use super::unlogged::UnloggedTables;
 use super::{takeover, term};
 use crate::failover;
 
@@ -36,6 +37,7 @@ pub(super) async fn run(
     member: Arc<Member>,
     gossip: gossip::Handle,
     failover: failover::Handle,
+    mut unlogged: UnloggedTables,
     stop: Shutdown,
 ) -> Result<()> {
     let (mut states, mut taken) = (member.raft.watch(), None);
@@ -44,20 +46,33 @@ pub(super) async fn run(
         member.held_up.send_replace(None);
         let work = async {
             if state.primary != Some(member.me) {
-                return follow(&member, &gossip).await;
+                return follow(&member, &gossip, &mut unlogged).await;
             }
             if taken != Some(state.epoch) {
                 if let Some(news) = takeover::run(&member, state.epoch).await {
                     tracing::info!("{news}");
                     failover.note(news);
                 }
-                member.replication.expect_stragglers(state.epoch);
+                for problem in unlogged.prepare(&member, state.epoch).await {
+                    let text = format!(
+                        "node {} could not empty an unlogged table ({problem}); its rows are stale, so truncate it",
+                        member.me
+                    );
+                    tracing::error!("{text}");
+                    failover.note(text);
+                }
+                for replication in member.replications() {
+                    replication.expect_stragglers(state.epoch);
+                }
                 taken = Some(state.epoch);
                 member.held_up.send_replace(None);
             }
+            let replications = member.replications();
             tokio::join!(
                 hold(&member, &state, &gossip),
-                member.replication.outlast_stragglers(),
+                join_all(
+                    replications.iter().map(synapsedb_replication::Handle::outlast_stragglers)
+                ),
                 term::maintain(&member, state.epoch),
             );
         };
@@ -77,9 +92,14 @@ fn pause(member: &Member) -> Duration {
 }
 
 /// Another node is the primary. It never returns.
-async fn follow(member: &Member, gossip: &gossip::Handle) {
+async fn follow(member: &Member, gossip: &gossip::Handle, unlogged: &mut UnloggedTables) {
     let begun = Instant::now();
     loop {
+        if member.raft.has_current_state()
+            && member.raft.state().primary.is_some_and(|node| node != member.me)
+        {
+            unlogged.invalidate();
+        }
         if member.has_older_peer() {
             member.router.permit().give_unlimited();
         }

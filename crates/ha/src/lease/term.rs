@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use synapsedb_cluster::runtime::tick;
+use synapsedb_core::database::DatabasePositions;
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{ClusterState, Command, Level, Outcome};
@@ -12,6 +13,7 @@ use synapsedb_core::term::may_end_at;
 use synapsedb_core::version::VersionVector;
 use tokio::time::timeout;
 
+use super::databases::DatabaseReports;
 use super::member::Member;
 
 /// How long one step may take before the takeover collects the positions again.
@@ -43,6 +45,7 @@ pub(super) async fn begin(
     member: &Member,
     epoch: Epoch,
     received: &BTreeMap<NodeId, VersionVector>,
+    databases: &DatabaseReports,
 ) -> Result<()> {
     let state = member.raft.state();
     let mut ends = BTreeMap::new();
@@ -67,7 +70,8 @@ pub(super) async fn begin(
         }
         ends.insert(term.node, end);
     }
-    record(member, epoch, ends).await
+    let databases = databases.ends(member, ends.keys().copied().collect())?;
+    record(member, epoch, ends, databases).await
 }
 
 /// Keeps a term open exactly while one is wanted: the cluster can be updated, grow or shrink. It never returns.
@@ -75,7 +79,7 @@ pub(super) async fn maintain(member: &Member, epoch: Epoch) {
     loop {
         let done = match is_wanted(member) {
             true if has_begun(&member.raft.state(), epoch) => Ok(()),
-            true => record(member, epoch, BTreeMap::new()).await,
+            true => record(member, epoch, BTreeMap::new(), BTreeMap::new()).await,
             false => abandon(member).await,
         };
         if let Err(error) = done {
@@ -99,8 +103,13 @@ pub(super) async fn abandon(member: &Member) -> Result<()> {
     Ok(())
 }
 
-async fn record(member: &Member, epoch: Epoch, ends: BTreeMap<NodeId, Lsn>) -> Result<()> {
-    propose(member, Command::BeginTerm { node: member.me, epoch, ends }).await?;
+async fn record(
+    member: &Member,
+    epoch: Epoch,
+    ends: BTreeMap<NodeId, Lsn>,
+    databases: DatabasePositions,
+) -> Result<()> {
+    propose(member, Command::BeginTerm { node: member.me, epoch, ends, databases }).await?;
     // The publisher stamps transactions according to the local state.
     let mut states = member.raft.watch();
     let applied = async { states.wait_for(|state| has_begun(state, epoch)).await.is_ok() };

@@ -72,6 +72,9 @@ struct HoldRequest {
     /// The same for the version of the shard map.
     #[serde(default)]
     shard_version: u64,
+    /// Also holds open transactions before they depend on the shard map, and counts only those that already do.
+    #[serde(default)]
+    moves_shards: bool,
 }
 
 /// The parameters of a switchover.
@@ -109,25 +112,29 @@ enum SwitchoverError {
 #[derive(Clone)]
 struct Switchover {
     me: NodeId,
+    http_scheme: &'static str,
     peers: peers::Handle,
     gossip: gossip::Handle,
     raft: raft::Handle,
     replication: replication::Handle,
+    databases: replication::databases::Handle,
     failover: failover::Handle,
     router: router::Handle,
 }
 
 /// Makes the component.
 pub fn new(dependencies: Dependencies<'_>) -> Component<Handle> {
-    let Dependencies { cluster, replication, failover, router } = dependencies;
+    let Dependencies { cluster, replication, failover, router, databases } = dependencies;
     let ClusterHandles { identity, peers, gossip, raft, .. } = cluster;
     let me = identity.node;
     let switchover = Switchover {
         me,
+        http_scheme: synapsedb_cluster::tls::http_scheme(cluster.tls.is_required()),
         peers: peers.clone(),
         gossip: gossip.clone(),
         raft: raft.clone(),
         replication: replication.clone(),
+        databases: databases.clone(),
         failover: failover.clone(),
         router: router.clone(),
     };
@@ -151,23 +158,29 @@ pub fn new(dependencies: Dependencies<'_>) -> Component<Handle> {
 
 impl Switchover {
     async fn hold_here(&self, hold: &HoldRequest) -> u64 {
+        let mut state = self.raft.watch();
+        let knows = state.wait_for(|state| {
+            state.epoch.0 >= hold.epoch && state.shards.version >= hold.shard_version
+        });
+        // One that does not hear of it lets them go when their time is over.
+        if !matches!(tokio::time::timeout(AGREED_WITHIN, knows).await, Ok(Ok(_))) {
+            return 0;
+        }
         match (hold.looks, hold.for_ms) {
             (true, _) => {}
             (false, 0) => {
-                let mut state = self.raft.watch();
-                let knows = state.wait_for(|state| {
-                    state.epoch.0 >= hold.epoch && state.shards.version >= hold.shard_version
-                });
-                // One that does not hear of it lets them go when their time is over.
-                if !matches!(tokio::time::timeout(AGREED_WITHIN, knows).await, Ok(Ok(_))) {
-                    return 0;
-                }
                 // The workers look where writes go now.
                 let open = self.router.writing_at(hold.primary).await;
                 self.router.let_writes_go(hold.holder);
                 return open;
             }
+            (false, ms) if hold.moves_shards => {
+                self.router.hold_shard_users(hold.holder, Duration::from_millis(ms))
+            }
             (false, ms) => self.router.hold_writes(hold.holder, Duration::from_millis(ms)),
+        }
+        if hold.moves_shards {
+            return self.router.shard_users().await;
         }
         let (state, mut open) = (self.raft.state(), 0);
         for node in state.shards.owners().chain([hold.primary]) {
@@ -289,6 +302,7 @@ impl Switchover {
             looks: false,
             epoch: 0,
             shard_version: 0,
+            moves_shards: false,
         };
         let settled = async {
             let mut open = self.hold(hold).await?;
@@ -313,6 +327,9 @@ impl Switchover {
             let mut target = position.applied;
             target.advance(from, position.published);
             self.replication.wait_for_position(to, target, left()).await?;
+            self.databases
+                .wait_for(to, &self.databases.committed(from, left()).await?, left())
+                .await?;
             self.hold(HoldRequest { for_ms: for_ms(AGREED_WITHIN), ..hold }).await?;
             // If the first time was over anywhere before the second one began, something may have been written.
             match left().is_zero() {

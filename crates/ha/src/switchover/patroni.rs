@@ -195,7 +195,7 @@ async fn cluster(State(component): State<Switchover>) -> Json<ClusterBody> {
             name: format!("node-{node}"),
             role: if state.primary == Some(node) { "leader" } else { "replica" },
             state: if runs { "running" } else { "stopped" },
-            api_url: format!("http://{}/status", member.addresses.http),
+            api_url: format!("{}://{}/status", component.http_scheme, member.addresses.http),
             host: host.trim_matches(['[', ']']).to_owned(),
             port: port.parse().unwrap_or_default(),
             timeline: state.epoch.0,

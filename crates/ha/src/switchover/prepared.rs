@@ -38,7 +38,11 @@ impl Switchover {
     }
 
     pub(super) async fn prepared_here(&self) -> Result<u64> {
-        tokio::time::timeout(TIMEOUT, self.replication.count_prepared_by_users()).await?
+        let mut count = 0;
+        for replication in self.databases.active().into_iter().chain([self.replication.clone()]) {
+            count += tokio::time::timeout(TIMEOUT, replication.count_prepared_by_users()).await??;
+        }
+        Ok(count)
     }
 
     /// The warning for a forced switchover that leaves prepared transactions on `node`.

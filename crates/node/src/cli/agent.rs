@@ -1,15 +1,19 @@
-//! `synapsedb agent` and `synapsedb config check`: run one agent, or check its configuration.
+//! `synapsedb agent`: runs one agent, or checks its configuration and its server.
 
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_cluster::os::process::own_program;
 use synapsedb_cluster::postgres::{self, Binaries, Mode};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::watchdog;
 use synapsedb_ops::config::AgentConfig;
+use synapsedb_ops::operations;
 use synapsedb_router as router;
 
 use super::FAILURE;
@@ -26,6 +30,13 @@ pub(super) struct Arguments {
     /// Check the configuration and the PostgreSQL server, then exit
     #[arg(long)]
     check: bool,
+}
+
+/// When the agent can start.
+enum Startup {
+    Now,
+    AfterTask,
+    Cancelled,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
@@ -46,8 +57,47 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let dir = &config.node.data_dir;
     std::fs::create_dir_all(dir)
         .with_context(|| format!("could not create directory {}", dir.display()))?;
-    let lock = PidFile::acquire(&dir.join("agent.pid"))?;
-    let node = config.identity().map(|identity| identity.uuid);
+    match await_task(dir)? {
+        Startup::Now => {}
+        Startup::Cancelled => return Ok(ExitCode::SUCCESS),
+        // The task may have changed the configuration.
+        Startup::AfterTask => return restart(),
+    }
+    let dir = dir.clone();
+    let (code, identity) = serve(config, &arguments.config)?;
+    // A node that cannot run may be the one that an operation repairs.
+    let has_task = || identity.is_some_and(|me| operations::fetch_task(&dir, &me).unwrap_or(false));
+    if operations::is_restart_requested(&dir) || code != ExitCode::SUCCESS && has_task() {
+        return restart();
+    }
+    Ok(code)
+}
+
+fn await_task(dir: &Path) -> Result<Startup> {
+    if !operations::is_agent_blocked(dir)? {
+        return Ok(Startup::Now);
+    }
+    super::runtime()?.block_on(async {
+        tokio::spawn(watchdog::pulse());
+        tokio::select! {
+            ended = operations::await_task(dir) => ended.map(|()| Startup::AfterTask),
+            signal = super::stop_on_signal(Shutdown::new()) => signal.map(|()| Startup::Cancelled),
+        }
+    })
+}
+
+/// Replaces this process with the installed binary, so that a container or a service manager notices nothing.
+fn restart() -> Result<ExitCode> {
+    let program = own_program()?;
+    let error = std::process::Command::new(&program).args(std::env::args_os().skip(1)).exec();
+    Err(error).with_context(|| format!("could not run {}", program.display()))
+}
+
+/// Runs the agent until it stops. Also returns the node's identity, if that is readable.
+fn serve(config: AgentConfig, file: &Path) -> Result<(ExitCode, Option<Identity>)> {
+    let lock = PidFile::acquire(&config.node.data_dir.join("agent.pid"))?;
+    let identity = config.identity().ok();
+    let node = identity.as_ref().map(|identity| identity.uuid).context("the node has no identity");
     tracing::info!(
         node = config.node.id,
         cluster = %config.cluster.id,
@@ -59,7 +109,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         let stop = Shutdown::new();
         let signals = tokio::spawn(super::stop_on_signal(stop.clone()));
         tokio::spawn(watchdog::pulse());
-        let done = crate::node::run(config, &arguments.config, stop.clone()).await;
+        let done = crate::node::run(config.clone(), file, stop.clone()).await;
+        if let Some(error) = done.as_ref().err().filter(|_| !stop.is_cancelled()) {
+            synapsedb_ops::cluster_config::record_failure(&config, error);
+        }
         stop.cancel();
         signals.await.context("the signal handler panicked")??;
         done
@@ -82,11 +135,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     match done {
         Ok(()) => {
             tracing::info!(pid = std::process::id(), "the agent has stopped");
-            Ok(ExitCode::SUCCESS)
+            Ok((ExitCode::SUCCESS, identity))
         }
         Err(error) => {
             tracing::error!("the agent is terminating: {error:#}");
-            Ok(ExitCode::from(FAILURE))
+            Ok((ExitCode::from(FAILURE), identity))
         }
     }
 }
@@ -108,20 +161,6 @@ async fn hand_over(clients: router::Clients, node: uuid::Uuid, lock: PidFile) ->
     }
 }
 
-/// `synapsedb config check FILE`.
-pub(super) fn check_file(file: &Path) -> Result<ExitCode> {
-    match AgentConfig::load(file) {
-        Ok(_) => {
-            super::print_line("OK");
-            Ok(ExitCode::SUCCESS)
-        }
-        Err(problems) => {
-            super::print_line(format_args!("{problems}"));
-            Ok(ExitCode::from(FAILURE))
-        }
-    }
-}
-
 fn check_server(config: &AgentConfig) -> Result<ExitCode> {
     match config.postgres.mode {
         Mode::Managed => {
@@ -129,6 +168,7 @@ fn check_server(config: &AgentConfig) -> Result<ExitCode> {
             let major =
                 std::fs::read_to_string(version).ok().and_then(|text| text.trim().parse().ok());
             let binaries = Binaries::find(config.postgres.bin_dir.as_deref(), major)?;
+            synapsedb_ops::config::validate_for_restart(config)?;
             super::print_line(format_args!(
                 "OK: PostgreSQL {} in {}",
                 binaries.major,

@@ -1,5 +1,6 @@
 //! `synapsedb backup`: takes, lists, verifies and expires backups.
 
+mod store_arguments;
 mod temporary_server;
 
 use std::path::PathBuf;
@@ -9,16 +10,18 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use serde_json::{Value, json};
 use synapsedb_backup::body::{BackupBody, PointBody};
+use synapsedb_backup::expire::{self, Retention};
 use synapsedb_backup::record::{self, Record};
 use synapsedb_backup::store::Store;
-use synapsedb_backup::{expire, points, verify};
+use synapsedb_backup::{age_identities, points, ranges, verify};
 use synapsedb_ops::config::AgentConfig;
-use synapsedb_ops::layout::Cluster;
+use synapsedb_ops::restore::{self, target};
 
-use super::node::load;
-use super::output::{self, Output, field};
+use super::output::{self, Format, field};
 use super::progress::Progress;
-use super::{DataDir, api, print_line, restore};
+use super::{DataDir, api, print_line};
+
+pub(super) use store_arguments::StoreArguments;
 
 /// How often a backup that is being made is asked for.
 const POLL: Duration = Duration::from_millis(100);
@@ -31,12 +34,12 @@ const OWN_POINTS_SHOWN: usize = 12;
 pub(super) enum Command {
     /// Take a backup of the cluster
     Now(NowArguments),
-    /// List backups, newest first
+    /// List backups, newest first, and the recoverable time ranges
     Ls(ListArguments),
     /// Show a backup and its parts
-    Show(BackupIdArguments),
-    /// Read a backup and verify the checksum of every file
-    Verify(BackupIdArguments),
+    Show(StoredBackupArguments),
+    /// Read a backup and its WAL, and verify the checksum of every file and WAL record
+    Verify(StoredBackupArguments),
     /// Remove old backups, and the WAL that only they need
     Expire(ExpireArguments),
     /// Create a named restore point, for example before a migration
@@ -50,6 +53,46 @@ pub(super) enum Command {
     Dump(DumpArguments),
     /// Extract the data directory of a standalone PostgreSQL server, which replays its WAL at startup
     Extract(ExtractArguments),
+    /// Print the secret keys of a key file as an identity file for the age tool
+    AgeIdentity {
+        /// The backup key file
+        #[arg(value_name = "FILE")]
+        key_file: PathBuf,
+    },
+}
+
+// The store of the local cluster, or another store.
+#[derive(clap::Args)]
+struct Location {
+    #[command(flatten)]
+    data: DataDir,
+    #[command(flatten)]
+    store: StoreArguments,
+}
+
+impl Location {
+    async fn open(&self, recovery_target: &str) -> Result<Store> {
+        self.store
+            .open(recovery_target)
+            .await?
+            .map_or_else(|| AgentConfig::of_host(&self.data.cluster()?)?.backup_store(), Ok)
+    }
+}
+
+#[derive(clap::Args)]
+pub(super) struct StoredBackupArguments {
+    #[command(flatten)]
+    location: Location,
+    /// Backup ID [default: the newest]
+    id: Option<String>,
+}
+
+impl StoredBackupArguments {
+    async fn find(&self) -> Result<(Store, Record)> {
+        let store = self.location.open(self.id.as_deref().unwrap_or_default()).await?;
+        let record = record::pick(&store, self.id.as_deref()).await?;
+        Ok((store, record))
+    }
 }
 
 #[derive(clap::Args)]
@@ -67,10 +110,9 @@ pub(super) struct NowArguments {
 #[derive(clap::Args)]
 pub(super) struct ListArguments {
     #[command(flatten)]
-    data: DataDir,
-    /// Output format
-    #[arg(long, short, value_enum, default_value_t = Output::Table)]
-    output: Output,
+    location: Location,
+    #[command(flatten)]
+    format: Format,
 }
 
 #[derive(clap::Args)]
@@ -107,9 +149,12 @@ pub(super) struct DumpArguments {
 pub(super) struct ExpireArguments {
     #[command(flatten)]
     data: DataDir,
-    /// Number of backups to retain [default: backup.keep]
+    /// Number of backups to retain [default: backup.keep, or backup.keep_days if set]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     keep: Option<u64>,
+    /// Retain the backups needed to recover to any time within this many days
+    #[arg(long, value_name = "DAYS", conflicts_with = "keep", value_parser = clap::value_parser!(u64).range(1..))]
+    keep_days: Option<u64>,
     /// Do not prompt for confirmation
     #[arg(long)]
     yes: bool,
@@ -118,8 +163,8 @@ pub(super) struct ExpireArguments {
 #[derive(clap::Args)]
 pub(super) struct ExtractArguments {
     #[command(flatten)]
-    data: DataDir,
-    /// Backup ID
+    location: Location,
+    /// Backup ID, or another recovery target as for `restore`
     id: String,
     /// Target directory, which must be empty or not exist
     #[arg(value_name = "DIR")]
@@ -131,7 +176,7 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
         Command::Now(arguments) => now(arguments)?,
         Command::Ls(arguments) => list(arguments)?,
         Command::Show(arguments) => {
-            let (_, record) = find(arguments)?;
+            let (_, record) = super::runtime()?.block_on(arguments.find())?;
             print_line(serde_json::to_string_pretty(&record)?);
         }
         Command::Verify(arguments) => check(arguments)?,
@@ -149,47 +194,12 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
                 field(&made, "at")
             ));
         }
+        Command::AgeIdentity { key_file } => print_line(age_identities(key_file)?.join("\n")),
         Command::Points(arguments) => list_points(arguments)?,
         Command::Drill(arguments) => temporary_server::drill(arguments)?,
         Command::Dump(arguments) => temporary_server::dump(arguments)?,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// The backup section of a node of this machine.
-pub(super) fn config(cluster: &Cluster) -> Result<AgentConfig> {
-    let here = cluster.here();
-    let node = here.first().context("no node of the cluster is on this host")?;
-    load(&cluster.node_dir(node.id).join("agent.toml"))
-}
-
-/// The backups of a cluster. The agents need not run.
-pub(super) fn store(cluster: &Cluster) -> Result<Store> {
-    Ok(Store::open(&config(cluster)?.backup)?.below(&cluster.cluster_id.to_string()))
-}
-
-/// The backup of this name, or the newest.
-pub(super) async fn pick(store: &Store, id: Option<&str>) -> Result<Record> {
-    let found = match id {
-        Some(id) => record::find(store, id.trim()).await?,
-        None => record::all(store).await?.into_iter().next(),
-    };
-    found.with_context(|| match id {
-        Some(id) => format!(
-            "there is no complete backup {id} in {}; `synapsedb backup ls` lists the available backups",
-            store.name()
-        ),
-        None => format!(
-            "there is no complete backup in {}; `synapsedb backup now` takes one",
-            store.name()
-        ),
-    })
-}
-
-fn find(which: &BackupIdArguments) -> Result<(Store, Record)> {
-    let store = store(&which.data.cluster()?)?;
-    let record = super::runtime()?.block_on(pick(&store, which.id.as_deref()))?;
-    Ok((store, record))
 }
 
 fn now(arguments: &NowArguments) -> Result<()> {
@@ -224,16 +234,19 @@ fn now(arguments: &NowArguments) -> Result<()> {
         std::thread::sleep(POLL);
     };
     progress.clear();
-    let last = status.get("last").cloned().unwrap_or_default();
-    let failure = status.get("failure").cloned().unwrap_or_default();
-    if field(&last, "id") != id || field(&failure, "id") == id {
-        bail!("backup {id} failed: {}", field(&failure, "reason"));
+    if status["failure"]["id"] == id {
+        bail!("backup {id} failed: {}", field(&status["failure"], "reason"));
     }
+    // The status may already show a later backup of another node.
+    let list = api::get(node, "/backup/list", &[])?;
+    let last = list["backups"].as_array().into_iter().flatten().find(|backup| backup["id"] == id);
+    let last =
+        last.with_context(|| format!("backup {id} failed: see the agent log of node {}", node.id))?;
     let stored = last.get("stored_bytes").and_then(Value::as_u64).unwrap_or(0);
     print_line(format_args!(
         "Backup {id} is complete: {}, with all transactions committed up to {}.",
         size(stored),
-        field(&last, "point_at")
+        field(last, "point_at")
     ));
     Ok(())
 }
@@ -248,11 +261,15 @@ pub(super) fn size(bytes: u64) -> String {
 }
 
 fn list(arguments: &ListArguments) -> Result<()> {
-    let store = store(&arguments.data.cluster()?)?;
-    let all = super::runtime()?.block_on(record::all(&store))?;
-    if arguments.output == Output::Json {
+    let runtime = super::runtime()?;
+    let store = runtime.block_on(arguments.location.open(""))?;
+    let all = runtime.block_on(record::all(&store))?;
+    let coverage = runtime.block_on(ranges::coverage(&store, &all))?;
+    if arguments.format.is_json() {
         let all: Vec<BackupBody> = all.iter().map(Into::into).collect();
-        print_line(serde_json::to_string_pretty(&json!({ "backups": all }))?);
+        let mut body = json!(coverage);
+        body["backups"] = json!(all);
+        print_line(serde_json::to_string_pretty(&body)?);
         return Ok(());
     }
     if all.is_empty() {
@@ -267,20 +284,34 @@ fn list(arguments: &ListArguments) -> Result<()> {
         vec![
             backup.id.clone(),
             record::seconds(backup.point_at),
-            backup.node.to_string(),
+            backup.copy.node.to_string(),
             whole,
             stored,
         ]
     };
     let header = ["ID", "HOLDS ALL UNTIL", "NODE", "SIZE", "STORED"].map(str::to_owned).to_vec();
     print_line(output::table(header, all.iter().map(row).collect()));
+    print_coverage(&coverage);
     Ok(())
 }
 
+fn print_coverage(coverage: &ranges::Coverage) {
+    for (index, range) in coverage.recoverable.iter().enumerate() {
+        match index.checked_sub(1) {
+            None => print_line(""),
+            Some(before) => print_line(format_args!("Gap:         {}", coverage.gaps[before])),
+        }
+        print_line(format_args!("Recoverable: {range}"));
+    }
+    for problem in &coverage.problems {
+        print_line(format_args!("Warning: {problem}"));
+    }
+}
+
 fn list_points(arguments: &ListArguments) -> Result<()> {
-    let store = store(&arguments.data.cluster()?)?;
-    let all = super::runtime()?.block_on(points::all(&store))?;
-    if arguments.output == Output::Json {
+    let all = super::runtime()?
+        .block_on(async { points::all(&arguments.location.open("").await?).await })?;
+    if arguments.format.is_json() {
         let all: Vec<PointBody> = all.iter().map(Into::into).collect();
         print_line(serde_json::to_string_pretty(&json!({ "points": all }))?);
         return Ok(());
@@ -303,14 +334,16 @@ fn list_points(arguments: &ListArguments) -> Result<()> {
     Ok(())
 }
 
-fn check(arguments: &BackupIdArguments) -> Result<()> {
-    let (store, record) = find(arguments)?;
+fn check(arguments: &StoredBackupArguments) -> Result<()> {
+    let runtime = super::runtime()?;
+    let (store, record) = runtime.block_on(arguments.find())?;
     let mut progress = Progress::start(&format!("Reading backup {}", record.id));
-    let verified = super::runtime()?.block_on(verify::verify(&store, &record, |part, parts| {
-        progress.set_message(&format!("Reading part {part} of {parts}"));
+    let verified = runtime.block_on(verify::verify(&store, &record, |objects, done, all| {
+        progress.set_message(&format!("Reading {all} {objects}: {} %", done * 10 / all * 10));
     }));
     progress.clear();
-    let verified = verified.with_context(|| format!("backup {} cannot be restored", record.id))?;
+    let verified =
+        verified.with_context(|| format!("verification of backup {} failed", record.id))?;
     print_line(format_args!(
         "Backup {} is intact: {} files, {}, and {} of WAL.",
         record.id,
@@ -322,15 +355,17 @@ fn check(arguments: &BackupIdArguments) -> Result<()> {
 }
 
 fn remove(arguments: &ExpireArguments) -> Result<()> {
-    let cluster = arguments.data.cluster()?;
-    let (store, runtime) = (store(&cluster)?, super::runtime()?);
-    let keep = usize::try_from(arguments.keep.unwrap_or(config(&cluster)?.backup.keep))?.max(1);
+    let config = AgentConfig::of_host(&arguments.data.cluster()?)?;
+    let (store, runtime) = (config.backup_store()?, super::runtime()?);
+    let given = arguments.keep.map(Retention::Count).or(arguments.keep_days.map(Retention::Days));
+    let retention = given.unwrap_or(Retention::of(&config.backup));
     let all = runtime.block_on(record::all(&store))?;
-    let old: Vec<_> = all.iter().skip(keep).map(|backup| backup.id.as_str()).collect();
+    let old: Vec<_> =
+        all.iter().skip(retention.count(&all)).map(|backup| backup.id.as_str()).collect();
     if !old.is_empty() && !arguments.yes {
         output::confirm(&format!("Remove the backups {}?", old.join(", ")))?;
     }
-    let removed = runtime.block_on(expire::expire(&store, keep))?;
+    let removed = runtime.block_on(expire::expire(&store, retention))?;
     print_line(format_args!(
         "{} backups removed, {} retained.",
         removed.backups.len(),
@@ -340,21 +375,22 @@ fn remove(arguments: &ExpireArguments) -> Result<()> {
 }
 
 fn extract(arguments: &ExtractArguments) -> Result<()> {
-    let store = store(&arguments.data.cluster()?)?;
     let dir = std::path::absolute(&arguments.into)?;
     let mut progress = Progress::start(&format!("Extracting backup {}", arguments.id));
     let done = super::runtime()?.block_on(async {
-        let record = pick(&store, Some(&arguments.id)).await?;
-        restore::extract(store, record, &dir, |part, parts| {
+        let plan =
+            target::select(arguments.location.open(&arguments.id).await?, &arguments.id).await?;
+        restore::extract(&plan, &dir, |part, parts| {
             progress.set_message(&format!("Extracted {part} of {parts} parts"));
         })
         .await
+        .map(|()| plan.target_time())
     });
     progress.clear();
-    done?;
+    let target_time = done?;
     print_line(format_args!(
         "{} is the data directory of a PostgreSQL server. The files are owned by the current user. The server replays \
-         its WAL at startup.",
+         its WAL up to {target_time} at startup.",
         dir.display()
     ));
     Ok(())

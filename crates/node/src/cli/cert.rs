@@ -34,7 +34,7 @@ pub(super) enum Command {
         /// Cluster UUID
         #[arg(long, value_name = "UUID")]
         cluster_id: Uuid,
-        /// Node ID, 1 to 16
+        /// Node ID
         #[arg(long, value_name = "N")]
         node: NodeId,
         /// Host name or address at which clients reach the node; can be repeated

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use synapsedb_cluster::http::api::rfc3339;
 
 use super::entry_id::EntryId;
-use super::output::{self, Output, field};
-use super::{DataDir, api, repl};
+use super::output::{self, Format, field};
+use super::{DatabaseSelection, api, repl};
 
 /// The verbs of `conflicts`.
 #[derive(clap::Subcommand)]
@@ -24,7 +24,7 @@ pub(super) enum Command {
 #[derive(clap::Args)]
 pub(super) struct ListArguments {
     #[command(flatten)]
-    data: DataDir,
+    data: DatabaseSelection,
     /// Show only conflicts that this node resolved
     #[arg(long)]
     node: Option<u16>,
@@ -40,16 +40,15 @@ pub(super) struct ListArguments {
     /// Maximum number of conflicts
     #[arg(long, default_value_t = 50)]
     limit: u32,
-    /// Output format
-    #[arg(long, short, value_enum, default_value_t = Output::Table)]
-    output: Output,
+    #[command(flatten)]
+    format: Format,
 }
 
 /// The arguments of `conflicts show`.
 #[derive(clap::Args)]
 pub(super) struct ShowArguments {
     #[command(flatten)]
-    data: DataDir,
+    data: DatabaseSelection,
     /// Conflict identifier: node and number, such as 2/17
     id: EntryId,
     /// Node ID, if the identifier does not include it
@@ -83,7 +82,7 @@ fn list(arguments: &ListArguments) -> Result<ExitCode> {
     let (mut conflicts, unreachable) = repl::gather(answers, "conflicts")?;
     conflicts.sort_by_key(|conflict| std::cmp::Reverse(field(conflict, "at")));
     conflicts.truncate(arguments.limit as usize);
-    if arguments.output == Output::Json {
+    if arguments.format.is_json() {
         let shown = json!({ "conflicts": conflicts, "unreachable": unreachable });
         super::print_line(serde_json::to_string_pretty(&shown)?);
     } else if conflicts.is_empty() {

@@ -6,12 +6,14 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use rustix::process::Signal;
+use synapsedb_cluster::os::log_file::FILES_KEPT_MAX;
 use synapsedb_core::ids::NodeId;
 use synapsedb_ops::layout::{self, CLUSTER_FILE, Cluster};
+use synapsedb_ops::operations::{self, local_restore};
 use synapsedb_ops::supervisor::{self, AGENT_STOP, SERVER_STOP};
 
 use super::progress::Progress;
-use super::{DataDir, api, restore, sample, update};
+use super::{DataDir, api, sample};
 
 /// The arguments of `down`.
 #[derive(clap::Args)]
@@ -115,6 +117,7 @@ pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
         }
     }
     for node in &cluster.nodes {
+        supervisor::stop_worker(&cluster.node_dir(node.id));
         let pgdata = cluster.node_dir(node.id).join("pgdata");
         stopped |= synapsedb_cluster::postgres::stop_leftover(&pgdata, SERVER_STOP)?.is_some();
     }
@@ -123,7 +126,7 @@ pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
 }
 
 /// Removes what `init` made, and nothing else; `cluster.json` last, so that an interruption can be continued.
-fn destroy(cluster: &Cluster) -> Result<()> {
+pub(super) fn destroy(cluster: &Cluster) -> Result<()> {
     let mut names = vec!["ca".to_owned(), "ca.partial".to_owned()];
     // Also of nodes that have left.
     for number in 1..=NodeId::MAX {
@@ -135,11 +138,12 @@ fn destroy(cluster: &Cluster) -> Result<()> {
             remove(&node.socket_dir)?;
         }
     }
+    names.extend((0..=FILES_KEPT_MAX).map(|number| format!("supervisor.log.{number}")));
     names.extend(
         [
             "supervisor.pid",
-            restore::MARKER,
-            update::LOCK,
+            local_restore::MARKER,
+            operations::LOCK_FILE,
             "supervisor.log",
             "cluster.partial",
             sample::MARKER,

@@ -1,5 +1,6 @@
 //! The endpoints of a cluster, with an example command for each.
 
+use synapsedb_ops::client::http::Trust;
 use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::Cluster;
 
@@ -27,16 +28,21 @@ pub(super) fn list(cluster: &Cluster) -> String {
         let (host, port) = node.server();
         row(&format!("node {}", node.id), psql(host, port));
     }
-    row("cluster state", format!("curl http://{}/status", first.at(first.ports.raft)));
+    let ca = cluster.node_dir(cluster.here().first().unwrap_or(&first).id).join("tls/ca.crt");
+    let (curl, scheme) = match Trust::read(&cluster.data).tls_required {
+        true => (format!("curl --cacert \"{}\"", ca.display()), "https"),
+        false => ("curl".to_owned(), "http"),
+    };
+    row("cluster state", format!("{curl} {scheme}://{}/status", first.at(first.ports.raft)));
     for node in &cluster.nodes {
         let (raft, gossip) = (node.at(node.ports.raft), node.at(node.ports.gossip));
         row(
             &format!("API of node {}", node.id),
-            format!("curl http://{raft}/raft/status http://{gossip}/gossip/members"),
+            format!("{curl} {scheme}://{raft}/raft/status {scheme}://{gossip}/gossip/members"),
         );
     }
     let stats = synapsedb_ops::layout::ports::stats(cluster.port_base);
-    row("router", format!("curl 'http://{}/stats;csv'", first.at(stats)));
+    row("router", format!("{curl} '{scheme}://{}/stats;csv'", first.at(stats)));
     if default_password && !cluster.is_spread() {
         lines.push(
             "  The password is the development default; the cluster listens only on localhost. Set POSTGRES_PASSWORD \

@@ -9,7 +9,7 @@ use synapsedb_cluster::http::api::rfc3339;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::output::{Output, field, table};
+use super::output::{Format, field, table};
 use super::{DataDir, api, conflicts, eprint_line, print_line};
 
 /// The arguments of `history`.
@@ -20,9 +20,8 @@ pub(super) struct Arguments {
     /// Show only events since a timestamp (2025-05-17T08:00:00Z) or within an interval (30m, 1h, 2d)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Output::Table)]
-    output: Output,
+    #[command(flatten)]
+    format: Format,
 }
 
 /// A moment, as the entries have theirs.
@@ -61,7 +60,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     // All are in UTC and of one length.
     entries.retain(|entry| since.as_ref().is_none_or(|since| field(entry, "at") >= *since));
     entries.sort_by_key(|entry| field(entry, "at"));
-    if arguments.output == Output::Json {
+    if arguments.format.is_json() {
         print_line(serde_json::to_string_pretty(&json!({ "entries": entries }))?);
         return Ok(ExitCode::SUCCESS);
     }

@@ -20,7 +20,7 @@ pub(super) struct LayoutArguments {
     pub(super) hosts: Vec<Host>,
     /// Number of nodes in a new cluster, 1 to 16 [default: 3]
     #[arg(long, value_name = "N")]
-    nodes: Option<u16>,
+    pub(super) nodes: Option<u16>,
     /// Number the ports of a new cluster from this base instead of using the default ports
     #[arg(long, value_name = "PORT")]
     port_base: Option<u16>,
@@ -31,6 +31,9 @@ pub(super) struct LayoutArguments {
     #[arg(long, value_name = "DIR")]
     pub(super) bin_dir: Option<PathBuf>,
 }
+
+/// The size of a new cluster.
+pub(super) const DEFAULT_NODES: u16 = 3;
 
 /// The arguments of `init`.
 #[derive(clap::Args)]
@@ -87,7 +90,7 @@ impl LayoutArguments {
                 .nodes
                 .or_else(|| known?.nodes.len().try_into().ok())
                 .or_else(|| hosts.len().try_into().ok().filter(|count| *count > 0))
-                .unwrap_or(3),
+                .unwrap_or(DEFAULT_NODES),
             hosts,
             port_base: self.port_base.or_else(|| known.and_then(|cluster| cluster.port_base)),
             split_port: self.split_port.or_else(|| known.and_then(|cluster| cluster.split_port)),

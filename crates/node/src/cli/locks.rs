@@ -5,29 +5,16 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
-use super::output::{Output, field, table};
-use super::{DataDir, api, eprint_line, print_line};
+use super::output::{DatabaseOptions, field, printable, table};
+use super::{api, eprint_line, print_line};
 
 /// The table shows this many characters of a statement.
 const STATEMENT_CHARS_MAX: usize = 60;
 
-/// The arguments of `locks`.
-#[derive(clap::Args)]
-pub(super) struct Arguments {
-    #[command(flatten)]
-    data: DataDir,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Output::Table)]
-    output: Output,
-    /// Same as --output json
-    #[arg(long, conflicts_with = "output")]
-    json: bool,
-}
-
-pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
+pub(super) fn run(arguments: &DatabaseOptions) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let (node, graph) = api::get_first(&cluster, "/deadlock/graph")?;
-    if arguments.json || arguments.output == Output::Json {
+    if arguments.format.is_json() {
         print_line(serde_json::to_string_pretty(&graph)?);
         return Ok(ExitCode::SUCCESS);
     }
@@ -67,9 +54,4 @@ fn rows(graph: &Value) -> Option<Vec<Vec<String>>> {
         ])
     };
     graph["waits"].as_array()?.iter().map(row).collect()
-}
-
-/// Statements and GIDs come from clients, and can contain terminal control sequences.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }

@@ -5,8 +5,9 @@ use std::io::IsTerminal as _;
 use tracing_subscriber::EnvFilter;
 
 /// The module path of each component that a log filter may name as `synapsedb::<component>`.
-const COMPONENT_PATHS: [(&str, &str); 28] = [
+const COMPONENT_PATHS: [(&str, &str); 30] = [
     ("abandoned", "synapsedb_ha::abandoned"),
+    ("activity", "synapsedb_ops::activity"),
     ("backup", "synapsedb_backup"),
     ("component", "synapsedb_cluster::component"),
     ("config", "synapsedb_ops::config"),
@@ -18,6 +19,7 @@ const COMPONENT_PATHS: [(&str, &str); 28] = [
     ("layout", "synapsedb_ops::layout"),
     ("lease", "synapsedb_ha::lease"),
     ("members", "synapsedb_cluster::members"),
+    ("operations", "synapsedb_ops::operations"),
     ("peers", "synapsedb_cluster::peers"),
     ("postgres", "synapsedb_cluster::postgres"),
     ("raft", "synapsedb_cluster::raft"),

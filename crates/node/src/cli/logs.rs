@@ -1,12 +1,13 @@
 //! `synapsedb logs`: prints the logs of the agents or the PostgreSQL servers.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
-use std::path::{Path, PathBuf};
+use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use synapsedb_cluster::os::log_file::{FILES_KEPT_MAX, Follower, rotated};
 
 use super::DataDir;
 
@@ -20,7 +21,7 @@ const TAIL_BYTES: u64 = 1024 * 1024;
 pub(super) struct Arguments {
     #[command(flatten)]
     data: DataDir,
-    /// Node ID, 1 to 16 [default: all nodes]
+    /// Node ID [default: all nodes]
     node: Option<u16>,
     /// Keep printing new lines as they are written
     #[arg(long, short)]
@@ -40,57 +41,29 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         None => cluster.nodes.iter().collect(),
     };
     let name = if arguments.postgres { "postgres.log" } else { "agent.log" };
-    let mut tails: Vec<Tail> = nodes
-        .iter()
-        .map(|node| Tail {
-            path: cluster.node_dir(node.id).join(name),
-            prefix: if nodes.len() > 1 { format!("node-{} | ", node.id) } else { String::new() },
-            position: 0,
-        })
-        .collect();
-    if !arguments.follow && tails.iter().all(|tail| !tail.path.is_file()) {
+    if !arguments.follow && !nodes.iter().any(|node| cluster.node_dir(node.id).join(name).is_file())
+    {
         bail!("there is no {name} yet: the cluster was never started");
     }
-    for tail in &mut tails {
-        tail.position = tail.path.metadata().map_or(0, |metadata| metadata.len());
-        for line in last_lines(&tail.path, arguments.lines) {
-            print_prefixed(&tail.prefix, &line);
+    let mut followers = Vec::new();
+    for node in &nodes {
+        let path = cluster.node_dir(node.id).join(name);
+        let prefix = if nodes.len() > 1 { format!("node-{} | ", node.id) } else { String::new() };
+        let follower = Follower::new(path.clone());
+        for line in last_lines(&path, arguments.lines) {
+            print_prefixed(&prefix, &line);
         }
+        followers.push((prefix, follower));
     }
     if !arguments.follow {
         return Ok(ExitCode::SUCCESS);
     }
     loop {
         std::thread::sleep(POLL);
-        tails.iter_mut().for_each(Tail::print_new);
-    }
-}
-
-/// A file that grows.
-struct Tail {
-    path: PathBuf,
-    prefix: String,
-    position: u64,
-}
-
-impl Tail {
-    fn print_new(&mut self) {
-        let Ok(mut file) = File::open(&self.path) else { return };
-        let length = file.metadata().map_or(0, |metadata| metadata.len());
-        // Shorter than before: it was emptied or replaced.
-        if length < self.position {
-            self.position = 0;
-        }
-        if length == self.position || file.seek(SeekFrom::Start(self.position)).is_err() {
-            return;
-        }
-        let mut reader = BufReader::new(file);
-        let mut line = Vec::new();
-        // The last line may still be being written: it is left for the next look.
-        while reader.read_until(b'\n', &mut line).is_ok() && line.ends_with(b"\n") {
-            self.position += line.len() as u64;
-            print_prefixed(&self.prefix, String::from_utf8_lossy(&line).trim_end());
-            line.clear();
+        for (prefix, follower) in &mut followers {
+            for line in follower.read().unwrap_or_default().lines() {
+                print_prefixed(prefix, line);
+            }
         }
     }
 }
@@ -102,18 +75,20 @@ fn print_prefixed(prefix: &str, line: &str) {
     }
 }
 
-/// The last lines of a file; none when it cannot be read.
+/// The last lines of a log, including those that have been rotated; none if the log is unreadable.
 pub(super) fn last_lines(path: &Path, count: usize) -> Vec<String> {
-    let read = || -> std::io::Result<Vec<String>> {
-        let mut file = File::open(path)?;
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
-        let mut bytes = Vec::new();
+    let read_end = |path: &Path, limit: u64| -> std::io::Result<Vec<u8>> {
+        let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(limit)))?;
         file.read_to_end(&mut bytes)?;
-        let text = String::from_utf8_lossy(&bytes);
-        let lines: Vec<&str> = text.lines().collect();
-        let from = lines.len().saturating_sub(count);
-        Ok(lines[from..].iter().map(|line| (*line).to_owned()).collect())
+        Ok(bytes)
     };
-    read().unwrap_or_default()
+    let mut bytes = read_end(path, TAIL_BYTES).unwrap_or_default();
+    for number in 1..=FILES_KEPT_MAX {
+        let missing = TAIL_BYTES.saturating_sub(bytes.len() as u64);
+        let Ok(older) = read_end(&rotated(path, number), missing) else { break };
+        bytes.splice(..0, older);
+    }
+    let text = String::from_utf8_lossy(&bytes);
+    text.lines().skip(text.lines().count().saturating_sub(count)).map(str::to_owned).collect()
 }

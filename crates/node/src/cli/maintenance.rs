@@ -4,9 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use serde_json::json;
-use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::Maintenance;
-use synapsedb_ops::layout::Cluster;
+use synapsedb_ops::client::agents::Agents;
 
 use super::progress::Progress;
 use super::{DataDir, api, print_line};
@@ -33,7 +32,7 @@ pub(super) fn run(arguments: &Arguments, maintenance: Option<Maintenance>) -> Re
     let cluster = arguments.data.cluster()?;
     let id = cluster.node(arguments.node)?.id;
     let progress = Progress::start("Updating the cluster state");
-    let left = set(&cluster, id, maintenance);
+    let left = Agents::new(&cluster).set_maintenance(id, maintenance);
     progress.clear();
     match (maintenance, left?) {
         (None, _) => print_line(format_args!("Node {id} is in service.")),
@@ -50,18 +49,4 @@ pub(super) fn run(arguments: &Arguments, maintenance: Option<Maintenance>) -> Re
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Answers how many transactions a drained node still has.
-pub(super) fn set(
-    cluster: &Cluster,
-    node: NodeId,
-    maintenance: Option<Maintenance>,
-) -> Result<u64> {
-    let done = api::post_to_any(
-        cluster,
-        "/maintenance",
-        &json!({ "node": node, "maintenance": maintenance }),
-    )?;
-    Ok(done["transactions"].as_u64().unwrap_or(0))
 }

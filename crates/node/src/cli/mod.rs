@@ -1,17 +1,21 @@
 //! The command line, with one module per command.
 
+mod activity;
 mod agent;
-mod api;
 mod backup;
 mod cert;
+mod config;
 mod conflicts;
+mod database;
+mod doctor;
 mod down;
 mod endpoints;
 mod entry_id;
 mod hints;
 mod history;
-mod http;
 mod init;
+mod job;
+mod large_objects;
 mod locks;
 mod logging;
 mod login;
@@ -45,7 +49,9 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand};
 use synapsedb_cluster::runtime::tasks::Shutdown;
-use synapsedb_ops::layout::{self, Cluster};
+use synapsedb_ops::client::agents::load_cluster;
+use synapsedb_ops::client::{api, health};
+use synapsedb_ops::layout::Cluster;
 
 use logging::log_to_stderr;
 
@@ -58,8 +64,8 @@ const DIFFERENT: u8 = 4;
 
 /// Multi-master replication and high availability for stock PostgreSQL servers.
 ///
-/// Exit status: 0 success, 1 failure, 2 usage error, 3 degraded (status, repl, conflicts, orphans, txn), 4 the nodes
-/// differ (verify, schema diff).
+/// Exit status: 0 success, 1 failure, 2 usage error, 3 degraded (status, repl, conflicts, orphans, txn, doctor), 4 the
+/// nodes differ (verify, schema diff).
 #[derive(Parser)]
 #[command(name = "synapsedb", version, disable_help_subcommand = true)]
 struct Cli {
@@ -76,9 +82,12 @@ enum Command {
     /// Drop the sample tables of a new cluster
     DropSample(sample::Arguments),
     /// Show the health of the cluster
-    Status(status::Arguments),
+    Status(output::Options),
     /// Run psql on an endpoint or a node
     Psql(psql::Arguments),
+    /// List the databases, and replicate an existing one
+    #[command(subcommand)]
+    Database(database::Command),
     /// Show replication lag, and manage quarantined changes
     Repl(repl::Arguments),
     /// Show conflicts and their resolutions
@@ -96,8 +105,13 @@ enum Command {
     /// Plan, apply and monitor migrations, and compare schemas
     #[command(subcommand)]
     Schema(schema::Command),
+    /// List, cancel or terminate the sessions of clients on all nodes
+    Activity(activity::Arguments),
+    /// Enable or disable the replication of large objects
+    #[command(subcommand)]
+    LargeObjects(large_objects::Command),
     /// Show lock waits and deadlocks on all nodes
-    Locks(locks::Arguments),
+    Locks(output::DatabaseOptions),
     /// Compare the rows of all nodes, and optionally repair differences
     Verify(verify::Arguments),
     /// Take, list, verify and expire backups
@@ -118,6 +132,9 @@ enum Command {
     /// Perform a rolling upgrade
     #[command(subcommand)]
     Update(update::Command),
+    /// List, follow and cancel jobs
+    #[command(subcommand)]
+    Job(job::Command),
     /// Print the logs of the agents or the PostgreSQL servers
     Logs(logs::Arguments),
     /// Create the directory of a cluster without starting it
@@ -127,26 +144,22 @@ enum Command {
     /// List, add, drain, reseed and remove nodes
     #[command(subcommand)]
     Node(node::Command),
-    /// Check configuration files
+    /// Show and change the configuration of the cluster
     #[command(subcommand)]
-    Config(ConfigCommand),
+    Config(config::Command),
+    /// Check the cluster against the recommendations for production
+    Doctor(output::Options),
     /// Create certificates
     #[command(subcommand)]
     Cert(cert::Command),
     /// Run the supervisor of a cluster, as `up --detach` does
     #[command(hide = true)]
     Supervise(DataDir),
+    /// Run the task in a node's directory
+    #[command(hide = true)]
+    RunTask { dir: PathBuf },
     /// Print the version
     Version,
-}
-
-#[derive(Subcommand)]
-enum ConfigCommand {
-    /// Print OK, or every error in a configuration file
-    Check {
-        /// Path of the agent's TOML configuration file
-        file: PathBuf,
-    },
 }
 
 /// The location of the cluster directory.
@@ -175,21 +188,33 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// This directory, or the one that was named before the verb.
+    fn cluster(&self) -> Result<Cluster> {
+        load_cluster(&self.path()?)
+    }
+}
+
+/// A database of a cluster.
+#[derive(Args, Clone, Debug)]
+struct DatabaseSelection {
+    #[command(flatten)]
+    data: DataDir,
+    /// Database [default: the main database]
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
+}
+
+impl DatabaseSelection {
+    /// These options, or those that were given before the verb.
     fn or(&self, before: &Self) -> Self {
-        Self { dir: self.dir.clone().or_else(|| before.dir.clone()) }
+        Self {
+            data: DataDir { dir: self.data.dir.clone().or_else(|| before.data.dir.clone()) },
+            database: self.database.clone().or_else(|| before.database.clone()),
+        }
     }
 
     fn cluster(&self) -> Result<Cluster> {
-        let mut cluster = layout::load(&self.path()?)?;
-        // Which nodes have joined since, each on its machine, the others know.
-        if cluster.is_spread()
-            && let Some(state) = node::agents::Agents::new(&cluster).state_now()
-            && cluster.learn(&state)
-        {
-            // Who may not write it only learns it again the next time.
-            let _ = layout::save(&cluster);
-        }
+        let mut cluster = self.data.cluster()?;
+        cluster.nodes.iter_mut().for_each(|node| node.database.clone_from(&self.database));
         Ok(cluster)
     }
 }
@@ -206,12 +231,15 @@ pub fn main() -> ExitCode {
         Command::DropSample(arguments) => sample::run(&arguments),
         Command::Status(arguments) => status::run(&arguments),
         Command::Psql(arguments) => psql::run(&arguments),
+        Command::Database(command) => database::run(&command),
         Command::Repl(arguments) => repl::run(&arguments),
         Command::Conflicts(command) => conflicts::run(&command),
         Command::Orphans(command) => orphans::run(&command),
         Command::Txn(command) => txn::run(&command),
         Command::Shards(command) => shards::run(&command),
         Command::Schema(command) => schema::run(&command),
+        Command::Activity(arguments) => activity::run(&arguments),
+        Command::LargeObjects(command) => large_objects::run(&command),
         Command::Locks(arguments) => locks::run(&arguments),
         Command::Verify(arguments) => verify::run(&arguments),
         Command::Backup(command) => backup::run(&command),
@@ -225,10 +253,16 @@ pub fn main() -> ExitCode {
         Command::Logs(arguments) => logs::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
         Command::Agent(arguments) => agent::run(&arguments),
-        Command::Config(ConfigCommand::Check { file }) => agent::check_file(&file),
+        Command::Config(command) => config::run(&command),
+        Command::Doctor(arguments) => doctor::run(&arguments),
         Command::Node(command) => node::run(&command),
         Command::Cert(command) => cert::run(&command),
         Command::Supervise(data) => up::supervise(&data),
+        Command::Job(command) => job::run(&command),
+        Command::RunTask { dir } => {
+            log_to_stderr("info,openraft=off");
+            synapsedb_ops::operations::worker::run(&dir).map(|()| ExitCode::SUCCESS)
+        }
         Command::Version => {
             print_line(format_args!("synapsedb {}", env!("CARGO_PKG_VERSION")));
             Ok(ExitCode::SUCCESS)

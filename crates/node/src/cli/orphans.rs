@@ -7,8 +7,8 @@ use anyhow::Result;
 use serde_json::{Value, json};
 use synapsedb_ops::layout::{Cluster, Node};
 
-use super::output::{self, Output, field};
-use super::{DEGRADED, DataDir, api};
+use super::output::{self, Format, field};
+use super::{DEGRADED, DatabaseSelection, api};
 
 const PATH: &str = "/replication/orphans";
 
@@ -18,25 +18,21 @@ pub(super) enum Command {
     /// List the replayed and discarded transactions; exit with 3 if an acknowledged one was discarded
     Ls {
         #[command(flatten)]
-        data: DataDir,
-        /// Output format
-        #[arg(long, short, value_enum, default_value_t = Output::Table)]
-        output: Output,
-        /// Same as --output json
-        #[arg(long, conflicts_with = "output")]
-        json: bool,
+        data: DatabaseSelection,
+        #[command(flatten)]
+        format: Format,
     },
     /// Print discarded transactions as SQL
     Export {
         #[command(flatten)]
-        data: DataDir,
+        data: DatabaseSelection,
         /// The transaction, as shown by `orphans ls` [default: all discarded transactions]
         id: Option<String>,
     },
     /// Remove discarded transactions from the list and delete their SQL
     Dismiss {
         #[command(flatten)]
-        data: DataDir,
+        data: DatabaseSelection,
         /// The transaction, as shown by `orphans ls`
         #[arg(required_unless_present = "all")]
         id: Option<String>,
@@ -48,9 +44,9 @@ pub(super) enum Command {
 
 pub(super) fn run(command: &Command) -> Result<ExitCode> {
     match command {
-        Command::Ls { data, output, json } => {
+        Command::Ls { data, format } => {
             let (_, orphans) = fetch(&data.cluster()?)?;
-            return list(&orphans, *json || *output == Output::Json);
+            return list(&orphans, format.is_json());
         }
         Command::Export { data, id } => export(&data.cluster()?, id.as_deref())?,
         Command::Dismiss { data, id, all: _ } => {

@@ -5,6 +5,8 @@ use std::io::{IsTerminal as _, Write as _};
 use anyhow::{Result, bail};
 use serde_json::Value;
 
+use super::{DataDir, DatabaseSelection, print_line};
+
 /// The output format of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Output {
@@ -12,6 +14,54 @@ pub(super) enum Output {
     Table,
     /// JSON
     Json,
+}
+
+/// The options that select the output format.
+#[derive(clap::Args)]
+pub(super) struct Format {
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t = Output::Table)]
+    output: Output,
+    /// Same as --output json
+    #[arg(long, conflicts_with = "output")]
+    json: bool,
+}
+
+/// The options of a command that reports on a cluster.
+#[derive(clap::Args)]
+pub(super) struct Options<D: clap::Args = DataDir> {
+    #[command(flatten)]
+    pub(super) data: D,
+    #[command(flatten)]
+    pub(super) format: Format,
+}
+
+/// The options of a command that reports on one database.
+pub(super) type DatabaseOptions = Options<DatabaseSelection>;
+
+impl Format {
+    pub(super) fn get(&self) -> Output {
+        if self.json { Output::Json } else { self.output }
+    }
+
+    pub(super) fn is_json(&self) -> bool {
+        self.get() == Output::Json
+    }
+}
+
+impl<D: clap::Args> Options<D> {
+    pub(super) fn print<T: serde::Serialize>(
+        &self,
+        body: &T,
+        as_text: impl Fn(&T) -> String,
+    ) -> Result<()> {
+        print_line(if self.format.is_json() {
+            serde_json::to_string_pretty(body)?
+        } else {
+            as_text(body)
+        });
+        Ok(())
+    }
 }
 
 /// Prompts for confirmation. Fails without a terminal, where the caller must specify `--yes`.
@@ -47,4 +97,9 @@ pub(super) fn table(header: Vec<String>, rows: Vec<Vec<String>>) -> String {
         table.add_row(row);
     }
     table.to_string()
+}
+
+/// Statements and GIDs come from clients, and can contain terminal control sequences.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }

@@ -27,6 +27,14 @@ impl Progress {
         progress
     }
 
+    /// Shows progress while `work` runs.
+    pub(super) fn during<T>(text: &str, work: impl FnOnce(&mut Self) -> T) -> T {
+        let mut progress = Self::start(text);
+        let result = work(&mut progress);
+        progress.clear();
+        result
+    }
+
     /// Replaces the message; an unchanged message is not printed again.
     pub(super) fn set_message(&mut self, text: &str) {
         if self.last == text {
@@ -44,5 +52,11 @@ impl Progress {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
+    }
+}
+
+impl synapsedb_ops::client::progress::Progress for Progress {
+    fn report(&mut self, activity: &str) {
+        self.set_message(activity);
     }
 }

@@ -14,6 +14,9 @@ use super::{DataDir, endpoints, login};
 pub(super) struct Arguments {
     #[command(flatten)]
     data: DataDir,
+    /// Database [default: the main database]
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
     /// Connect to the read endpoint
     #[arg(long, conflicts_with = "write")]
     read: bool,
@@ -23,7 +26,7 @@ pub(super) struct Arguments {
     /// Connect as the superuser synapsedb_admin, with the password from the node's secrets/admin.password
     #[arg(long)]
     admin: bool,
-    /// Node ID, 1 to 16 [default: the write endpoint]; other arguments are passed to psql, such as -c 'select 1'
+    /// Node ID [default: the write endpoint]; other arguments are passed to psql, such as -c 'select 1'
     #[arg(
         value_name = "NODE | PSQL ARGUMENTS",
         trailing_var_arg = true,
@@ -57,7 +60,12 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         true => (admin::ROLE, admin_password(&cluster)?),
         false => ("synapsedb", owner_password(&cluster)?),
     };
-    command.arg(endpoints::url(role, host, port)).args(given);
+    let mut url = endpoints::url(role, host, port);
+    if let Some(database) = &arguments.database {
+        url.push_str("?dbname=");
+        url.extend(database.bytes().map(|byte| format!("%{byte:02X}")));
+    }
+    command.arg(url).args(given);
     if let Some(password) = password {
         command.env("PGPASSWORD", password);
     }

@@ -9,13 +9,14 @@ use synapsedb_cluster::raft;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
+use synapsedb_ops::client::agents::Agents;
+use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::{self, Cluster, Node};
+use synapsedb_ops::operations::stop_agent;
 use synapsedb_ops::supervisor;
 
-use super::node::agents::Agents;
-use super::node::{load, stop};
 use super::progress::Progress;
-use super::{DataDir, api, output, print_line, status};
+use super::{DataDir, api, health, output, print_line};
 
 /// How long the nodes that are left may take to apply what they have, and to be ready afterwards.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -62,8 +63,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
             "{error:#}. The remaining transactions are also lost; compare the nodes with `synapsedb verify` afterwards."
         ));
     }
-    let place = stop(&cluster, founder)?;
-    let config = load(&cluster.node_dir(founder.id).join("agent.toml"))?;
+    let place = stop_agent(&cluster, founder)?;
+    let config = AgentConfig::of_node(&cluster.node_dir(founder.id))?;
     super::runtime()?.block_on(raft::restore_quorum(
         &config.raft.dir,
         &config.identity()?,
@@ -74,7 +75,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     drop(place);
     let next = if supervisor::running(&cluster).is_some() {
         agents.wait(&mut progress, "Starting", TIMEOUT, |_| {
-            smaller.nodes.iter().try_for_each(status::ready)
+            smaller.nodes.iter().try_for_each(health::ready)
         })?;
         "The cluster accepts writes again.".to_owned()
     } else {

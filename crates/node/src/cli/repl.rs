@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use synapsedb_ops::layout::Cluster;
 
 use super::entry_id::EntryId;
-use super::output::{self, Output, field};
+use super::output::{self, DatabaseOptions, Output, field};
 use super::progress::Progress;
-use super::{DEGRADED, DataDir, api, quarantine_summary};
+use super::{DEGRADED, DatabaseSelection, api, quarantine_summary};
 
 /// How many changes are asked for to be tried again.
 const RETRY_BATCH_SIZE: u32 = 1000;
@@ -20,18 +20,9 @@ const PROGRESS_INTERVAL: usize = 100;
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    display: DisplayArguments,
+    display: DatabaseOptions,
     #[command(subcommand)]
     command: Option<Command>,
-}
-
-#[derive(clap::Args)]
-struct DisplayArguments {
-    #[command(flatten)]
-    data: DataDir,
-    /// Output format
-    #[arg(long, short, value_enum, default_value_t = Output::Table)]
-    output: Output,
 }
 
 #[derive(clap::Subcommand)]
@@ -39,7 +30,7 @@ enum Command {
     /// List quarantined changes, which could not be applied
     Quarantine {
         #[command(flatten)]
-        display: DisplayArguments,
+        display: DatabaseOptions,
         /// Show only this node
         #[arg(long)]
         node: Option<u16>,
@@ -50,7 +41,7 @@ enum Command {
     /// Retry one quarantined change, or all of them in order
     Retry {
         #[command(flatten)]
-        data: DataDir,
+        data: DatabaseSelection,
         /// Change identifier: node and number, such as 2/17
         #[arg(required_unless_present = "all")]
         id: Option<EntryId>,
@@ -64,7 +55,7 @@ enum Command {
     /// Discard a quarantined change
     Skip {
         #[command(flatten)]
-        data: DataDir,
+        data: DatabaseSelection,
         /// Change identifier: node and number, such as 2/17
         id: EntryId,
         /// Node ID, if the identifier does not include it
@@ -82,7 +73,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         None => matrix(&arguments.display),
         Some(Command::Quarantine { display, node, limit }) => {
             let cluster = display.data.or(before).cluster()?;
-            quarantine(&cluster, display.output, *node, *limit)
+            quarantine(&cluster, display.format.get(), *node, *limit)
         }
         Some(Command::Retry { data, id, all: _, node }) => {
             let cluster = data.or(before).cluster()?;
@@ -166,12 +157,12 @@ fn skip(cluster: &Cluster, id: EntryId, node: Option<u16>, yes: bool) -> Result<
     Ok(())
 }
 
-fn matrix(display: &DisplayArguments) -> Result<ExitCode> {
+fn matrix(display: &DatabaseOptions) -> Result<ExitCode> {
     let cluster = display.data.cluster()?;
     let (_, body) = api::get_first(&cluster, "/replication/status")?;
     let rows = body.get("matrix").and_then(Value::as_array).cloned().unwrap_or_default();
     let problems: Vec<String> = rows.iter().flat_map(problems).collect();
-    match display.output {
+    match display.format.get() {
         Output::Json => {
             let display = json!({ "node": body.get("node"), "matrix": rows, "problems": problems });
             super::print_line(serde_json::to_string_pretty(&display)?);

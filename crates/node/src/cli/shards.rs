@@ -10,7 +10,8 @@ use synapsedb_sharding::api::{
     DistributionJobBody, MovedShardsBody, ShardKeysBody, ShardOwnerBody, ShardsBody,
 };
 
-use super::schema::{Options, job};
+use super::job;
+use super::output::Options;
 use super::{FAILURE, api, output};
 
 /// The commands of `shards`.

@@ -1,41 +1,17 @@
 //! `synapsedb status`: queries the health of every node over HTTP. An unreachable node is reported and is not an error.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
-use anyhow::{Result, bail};
-use reqwest::Method;
+use anyhow::Result;
 use serde::Serialize;
 use serde_json::Value;
 use synapsedb_cluster::component::LAG_WARNING;
+use synapsedb_ops::client::health::{get, lag_warning, reason, warnings};
 use synapsedb_ops::layout::{Cluster, Node};
 use synapsedb_ops::supervisor;
 
-use super::http::{Request, RequestError};
-use super::output::field;
-use super::{DEGRADED, DataDir, FAILURE, hints, status_table};
-
-/// How long a node may take to answer.
-const TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long a change may take, which a majority has to agree to.
-const POST_TIMEOUT: Duration = Duration::from_secs(12);
-
-/// The arguments of `status`.
-#[derive(clap::Args)]
-pub(super) struct Arguments {
-    #[command(flatten)]
-    data: DataDir,
-    /// Output format
-    #[arg(long, short, value_enum, default_value_t = Output::Table)]
-    output: Output,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Output {
-    Table,
-    Json,
-}
+use super::output::{Options, Output};
+use super::{DEGRADED, FAILURE, hints, status_table};
 
 /// How the cluster is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -104,10 +80,10 @@ pub(super) struct NodeReport {
     pub(super) members: Option<Value>,
 }
 
-pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
+pub(super) fn run(arguments: &Options) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let report = collect(&cluster);
-    match arguments.output {
+    match arguments.format.get() {
         Output::Json => super::print_line(serde_json::to_string_pretty(&report)?),
         Output::Table => super::print_line(status_table::render(&report)),
     }
@@ -317,62 +293,4 @@ fn number(value: &Value, keys: &[&str]) -> Option<u64> {
 
 fn text(value: &Value) -> Option<String> {
     Some(value.as_str()?.to_lowercase())
-}
-
-/// Whether the agent of a node answers, whatever it waits for.
-pub(super) fn runs(node: &Node) -> bool {
-    matches!(get(node, node.ports.raft, "/health"), Ok((200, _)))
-}
-
-/// Whether a node is ready for clients, even if it lags.
-pub(super) fn serves(node: &Node) -> bool {
-    matches!(get(node, node.ports.raft, "/ready"), Ok((200, _)))
-}
-
-/// Checks that a node is ready and has caught up with every running member; the error is what it waits for.
-pub(super) fn ready(node: &Node) -> Result<()> {
-    match get(node, node.ports.raft, "/ready") {
-        Ok((200, body)) => lag_warning(&body).map_or(Ok(()), |warning| bail!(warning)),
-        Ok((_, body)) => bail!(reason(&body)),
-        Err(_) => bail!("its agent is not responding yet"),
-    }
-}
-
-/// What a node that is not ready says it waits for: the first check that fails; what follows rests on it.
-fn reason(body: &str) -> String {
-    let json: Value = serde_json::from_str(body).unwrap_or_default();
-    let failed = json.get("checks").and_then(Value::as_array).and_then(|checks| {
-        let check = checks.iter().find(|check| check.get("ready") == Some(&Value::Bool(false)))?;
-        let name = check.get("name")?.as_str()?;
-        Some(format!("{name}: {}", check.get("reason")?.as_str()?))
-    });
-    let told = || json.get("message")?.as_str().map(str::to_owned);
-    failed.or_else(told).unwrap_or_else(|| "it is not ready".to_owned())
-}
-
-/// The first warning about replication lag in a response from `/ready`.
-fn lag_warning(body: &str) -> Option<String> {
-    warnings(body).into_iter().find(|(name, _)| name == LAG_WARNING).map(|(_, text)| text)
-}
-
-/// The name and text of each warning in a response from `/ready`.
-fn warnings(body: &str) -> Vec<(String, String)> {
-    let json: Value = serde_json::from_str(body).unwrap_or_default();
-    let warnings = json.get("warnings").and_then(Value::as_array).into_iter().flatten();
-    warnings.map(|warning| (field(warning, "name"), field(warning, "text"))).collect()
-}
-
-/// Posts JSON to a port of a node, and returns the status code and the body.
-pub(super) fn post(
-    node: &Node,
-    port: u16,
-    path: &str,
-    body: &Value,
-) -> Result<(u16, String), RequestError> {
-    Request::new(Method::POST, node, port, path).json(body).send(POST_TIMEOUT)
-}
-
-/// Gets a route from a port of a node, and returns the status code and the body.
-pub(super) fn get(node: &Node, port: u16, path: &str) -> Result<(u16, String), RequestError> {
-    Request::new(Method::GET, node, port, path).send(TIMEOUT)
 }

@@ -34,7 +34,11 @@ pub(super) fn render(report: &Report) -> String {
     }
     for node in report.nodes.iter().filter(|node| !node.other_databases.is_empty()) {
         let names = node.other_databases.join(", ");
-        lines.push(format!("node {} alone has the databases: {names} (not replicated)", node.id));
+        let hint = "see `synapsedb database adopt`";
+        lines.push(format!(
+            "node {} alone has the databases: {names} (not replicated); {hint}",
+            node.id
+        ));
     }
     lines.extend(report.hints.iter().take(REASONS_MAX).map(|hint| format!("next: {hint}")));
     lines.join("\n")

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use serde_json::json;
 
-use super::output::Output;
+use super::output::{Format, Output};
 use super::{DataDir, api, print_line};
 
 /// The arguments of `switchover`.
@@ -19,23 +19,22 @@ pub(super) struct Arguments {
     /// Roll back open transactions on the old primary instead of waiting for them
     #[arg(long)]
     force: bool,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Output::Table)]
-    output: Output,
+    #[command(flatten)]
+    format: Format,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let body = json!({ "candidate": arguments.to, "force": arguments.force });
     let done = api::post_to_any(&cluster, "/switchover", &body)?;
-    match arguments.output {
+    match arguments.format.get() {
         Output::Json => print_line(serde_json::to_string_pretty(&done)?),
         Output::Table => print_line(format_args!(
             "Node {} is the primary now. Writes were paused for {} ms.",
             done["primary"], done["waited_ms"]
         )),
     }
-    if let (Output::Table, Some(warning)) = (arguments.output, done["warning"].as_str()) {
+    if let (Output::Table, Some(warning)) = (arguments.format.get(), done["warning"].as_str()) {
         print_line(format_args!("Warning: {warning}."));
     }
     Ok(ExitCode::SUCCESS)

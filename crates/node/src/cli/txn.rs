@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 
-use super::output::{self, Output, field};
-use super::{DEGRADED, DataDir, api, print_line};
+use super::output::{self, DatabaseOptions, field};
+use super::{DEGRADED, api};
 
 const PATH: &str = "/transactions";
 
@@ -14,18 +14,18 @@ const PATH: &str = "/transactions";
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// List the prepared and unfinished transactions of all nodes; exit with 3 if a node does not respond
-    Ls(Options),
+    Ls(DatabaseOptions),
     /// Show one transaction and its state on each node
     Show {
         #[command(flatten)]
-        options: Options,
+        options: DatabaseOptions,
         /// The transaction, as shown by `txn ls`
         gid: String,
     },
     /// Abort a global transaction unless it is already decided, or finish a user's prepared transaction
     Resolve {
         #[command(flatten)]
-        options: Options,
+        options: DatabaseOptions,
         /// The transaction, as shown by `txn ls`
         gid: String,
         /// Commit a user's prepared transaction
@@ -40,24 +40,11 @@ pub(super) enum Command {
     },
 }
 
-/// The options of all `txn` commands.
-#[derive(clap::Args)]
-pub(super) struct Options {
-    #[command(flatten)]
-    data: DataDir,
-    /// Output format
-    #[arg(long, short, value_enum, default_value_t = Output::Table)]
-    output: Output,
-    /// Same as --output json
-    #[arg(long, conflicts_with = "output")]
-    json: bool,
-}
-
 pub(super) fn run(command: &Command) -> Result<ExitCode> {
     match command {
         Command::Ls(options) => {
             let (_, body) = api::get_first(&options.data.cluster()?, PATH)?;
-            options.print(&body, print_list)?;
+            options.print(&body, format_list)?;
             let is_complete = items(&body, "missing").is_empty();
             return Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::from(DEGRADED) });
         }
@@ -68,55 +55,50 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
             if items(&body, "global").is_empty() && items(&body, "user").is_empty() {
                 bail!("transaction \"{gid}\" is not prepared on any node that responds");
             }
-            options.print(&body, print_details)?;
+            options.print(&body, format_details)?;
         }
         Command::Resolve { options, gid, commit, rollback, node } => {
             let action = commit.then_some("commit").or(rollback.then_some("rollback"));
             let request = json!({ "gid": gid, "action": action, "node": node });
             let cluster = options.data.cluster()?;
             let body = api::post_to_any(&cluster, &format!("{PATH}/resolve"), &request)?;
-            options.print(&body, print_outcome)?;
+            options.print(&body, format_outcome)?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-impl Options {
-    fn print(&self, body: &Value, as_text: fn(&Value)) -> Result<()> {
-        if self.json || self.output == Output::Json {
-            print_line(serde_json::to_string_pretty(body)?);
-        } else {
-            as_text(body);
-        }
-        Ok(())
-    }
-}
-
-fn print_list(body: &Value) {
+fn format_list(body: &Value) -> String {
+    let mut parts = Vec::new();
     let global = items(body, "global").iter().map(|one| {
         let state = |on: &Value| format!("{}: {}", field(on, "node"), field(on, "state"));
         let nodes: Vec<String> = items(one, "nodes").iter().map(state).collect();
         vec![field(one, "gid"), age(one), field(one, "decision"), nodes.join(", ")]
     });
-    print_table("Global transactions:", &["GID", "AGE", "DECISION", "NODES"], global.collect());
+    parts.extend(format_table(
+        "Global transactions:",
+        &["GID", "AGE", "DECISION", "NODES"],
+        global.collect(),
+    ));
     let user = items(body, "user").iter().map(|one| {
         let [gid, node, owner, database] =
             ["gid", "node", "owner", "database"].map(|name| field(one, name));
         vec![gid, age(one), node, owner, database]
     });
     let header = ["GID", "AGE", "NODE", "OWNER", "DATABASE"];
-    print_table("Users' prepared transactions:", &header, user.collect());
+    parts.extend(format_table("Users' prepared transactions:", &header, user.collect()));
     if items(body, "global").is_empty() && items(body, "user").is_empty() {
-        print_line("There are no prepared transactions.");
+        parts.push("There are no prepared transactions.".to_owned());
     }
     for missing in items(body, "missing") {
         let (node, reason) = (field(missing, "node"), field(missing, "reason"));
-        print_line(format_args!("Node {node} is not included: {reason}"));
+        parts.push(format!("Node {node} is not included: {reason}"));
     }
+    parts.join("\n")
 }
 
-fn print_details(body: &Value) {
-    print_list(body);
+fn format_details(body: &Value) -> String {
+    let mut parts = vec![format_list(body)];
     for one in items(body, "global") {
         let (origin, database) = (field(one, "origin"), field(one, "database"));
         let title = format!("Origin: node {origin}, database {database}");
@@ -127,11 +109,12 @@ fn print_details(body: &Value) {
             row
         };
         let rows = items(one, "nodes").iter().map(row).collect();
-        print_table(&title, &["NODE", "STATE", "DETAIL", "SUBSTITUTE"], rows);
+        parts.extend(format_table(&title, &["NODE", "STATE", "DETAIL", "SUBSTITUTE"], rows));
     }
+    parts.join("\n")
 }
 
-fn print_outcome(body: &Value) {
+fn format_outcome(body: &Value) -> String {
     let outcome = match (body["decision"].as_str(), body["node"].as_u64()) {
         (Some("committed"), Some(node)) => format!("was committed on node {node}"),
         (_, Some(node)) => format!("was rolled back on node {node}"),
@@ -139,14 +122,12 @@ fn print_outcome(body: &Value) {
         (Some("aborted"), None) => "is aborted, and is rolled back on every node".to_owned(),
         (_, None) => "is final, but its outcome is no longer recorded".to_owned(),
     };
-    print_line(format_args!("Transaction \"{}\" {outcome}.", field(body, "gid")));
+    format!("Transaction \"{}\" {outcome}.", field(body, "gid"))
 }
 
-fn print_table(title: &str, header: &[&str], rows: Vec<Vec<String>>) {
-    if !rows.is_empty() {
-        let header = header.iter().map(ToString::to_string).collect();
-        print_line(format_args!("{title}\n{}", output::table(header, rows)));
-    }
+fn format_table(title: &str, header: &[&str], rows: Vec<Vec<String>>) -> Option<String> {
+    let header = header.iter().map(ToString::to_string).collect();
+    (!rows.is_empty()).then(|| format!("{title}\n{}", output::table(header, rows)))
 }
 
 fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {

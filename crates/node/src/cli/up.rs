@@ -10,10 +10,11 @@ use synapsedb_cluster::os::process::{Process, own_program};
 use synapsedb_cluster::postgres::Binaries;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_ops::layout::{self, Cluster, Node, ports};
+use synapsedb_ops::operations::local_restore;
 use synapsedb_ops::supervisor;
 
 use super::progress::Progress;
-use super::{DataDir, FAILURE, endpoints, init, logs, restore, sample, status};
+use super::{DataDir, FAILURE, endpoints, health, init, logs, sample};
 
 /// How often the nodes are asked.
 const POLL: Duration = Duration::from_millis(250);
@@ -53,6 +54,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         sample::leave_out(&cluster)?;
     }
     let timeout = Duration::from_secs(arguments.timeout);
+    for id in cluster.nodes.iter().filter(|node| cluster.is_lost(node)).map(|node| node.id) {
+        super::eprint_line(format_args!(
+            "Node {id} cannot start: {} is missing or incomplete. Mount it, or replace the node with `synapsedb node \
+             part {id}` and `synapsedb node join`.",
+            cluster.node_dir(id).display()
+        ));
+    }
     if cluster.here().is_empty() {
         super::eprint_line(format_args!(
             "All nodes are on other hosts and must be started there; waiting for them."
@@ -71,7 +79,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
             "It is ready.",
         ));
     }
-    restore::refuse_unfinished(&cluster)?;
+    local_restore::refuse_unfinished(&cluster)?;
     refuse_taken_ports(&cluster)?;
     super::eprint_line(format_args!(
         "{} the cluster in {}",
@@ -87,10 +95,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     foreground(&cluster, timeout)
 }
 
-/// Starts a cluster that was stopped for a while, and leaves it running.
-pub(super) fn again(cluster: &Cluster) -> Result<ExitCode> {
-    let process = detach(cluster)?;
-    let ended = wait_with(cluster, AGAIN_WITHIN, &Shutdown::new(), Some(process));
+/// Waits for a restored cluster, and starts it first if `must_start`.
+pub(super) fn again(cluster: &Cluster, must_start: bool) -> Result<ExitCode> {
+    let process = must_start.then(|| detach(cluster)).transpose()?;
+    let ended = wait_with(cluster, AGAIN_WITHIN, &Shutdown::new(), process);
     Ok(report(cluster, ended, "The cluster is running again."))
 }
 
@@ -119,7 +127,7 @@ async fn notify_systemd(cluster: Cluster, stop: Shutdown) {
         return;
     }
     let here: Vec<Node> = cluster.here().into_iter().cloned().collect();
-    let all_run = move || here.iter().all(status::runs);
+    let all_run = move || here.iter().all(health::runs);
     let running = async {
         while !tokio::task::spawn_blocking(all_run.clone()).await.unwrap_or(false) {
             tokio::time::sleep(POLL).await;
@@ -247,7 +255,7 @@ fn wait_with(
         let mut waiting = None;
         for (node, seen) in nodes.iter().zip(&mut agents) {
             ended_too_often(cluster, node, seen)?;
-            if let Err(why) = status::ready(node) {
+            if let Err(why) = health::ready(node) {
                 waiting.get_or_insert((node.id.get(), why));
             }
         }

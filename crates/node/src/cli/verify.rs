@@ -7,9 +7,9 @@ use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use synapsedb_ops::layout::{Cluster, Node};
 
-use super::output::{self, Output, field};
+use super::output::{self, Format, Output, field};
 use super::progress::Progress;
-use super::{DIFFERENT, DataDir, FAILURE, api};
+use super::{DIFFERENT, DatabaseSelection, FAILURE, api};
 
 /// How often is asked how far it is.
 const POLL: Duration = Duration::from_millis(200);
@@ -20,7 +20,7 @@ const SHOWN_MAX: usize = 20;
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    data: DataDir,
+    data: DatabaseSelection,
     /// Table to compare, optionally schema-qualified [default: all tables]
     table: Option<String>,
     /// Overwrite differing rows with those of the node that --from specifies
@@ -35,9 +35,8 @@ pub(super) struct Arguments {
     /// Node that coordinates the comparison [default: the first that responds]
     #[arg(long)]
     node: Option<u16>,
-    /// Output format
-    #[arg(long, short, value_enum, default_value_t = Output::Table)]
-    output: Output,
+    #[command(flatten)]
+    format: Format,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
@@ -73,7 +72,7 @@ fn compare(
     let job = api::post(node, "/replication/verify", &asked)?;
     let path = format!("/replication/verify/{}", field(&job, "id"));
     let job = super::runtime()?.block_on(follow(node, &path, cluster.nodes.len()))?;
-    match arguments.output {
+    match arguments.format.get() {
         Output::Json => super::print_line(serde_json::to_string_pretty(&job)?),
         Output::Table => super::print_line(render(&job)),
     }

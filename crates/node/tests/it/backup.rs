@@ -13,6 +13,10 @@ use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 use crate::repl::run;
 use crate::{NOTICED, cluster, skip};
 
+mod archive;
+mod bucket;
+mod copied_store;
+
 /// Runs a command that must succeed; answers what it prints.
 pub(crate) fn done(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> String {
     let (code, text, error) = run(cluster, words, arguments);
@@ -28,7 +32,7 @@ pub(crate) fn refused(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> 
 }
 
 /// The names of the backups, the newest first.
-fn names(cluster: &Cluster) -> Vec<String> {
+pub(crate) fn names(cluster: &Cluster) -> Vec<String> {
     let all: Value =
         serde_json::from_str(&done(cluster, &["backup", "ls"], &["-o", "json"])).unwrap();
     let all = all["backups"].as_array().unwrap().iter();
@@ -62,7 +66,7 @@ async fn a_cluster_returns_to_a_backup_and_to_a_moment() {
     // What each node writes after the backup is there up to the moment, and nothing of later.
     for node in cluster.nodes() {
         let sql = format!("insert into kept (v) values ('node {}')", node.number());
-        node.sql(&sql).await;
+        node.sql(&format!("{sql}; select lo_from_bytea(0, 'object')")).await;
     }
     cluster.all_show("select count(*) from kept", &["103"]).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -74,6 +78,8 @@ async fn a_cluster_returns_to_a_backup_and_to_a_moment() {
     assert!(plan.contains(&backup) && plan.contains("Nothing was changed"), "{plan}");
     restore(&cluster, &moment).await;
     cluster.all_show("select count(*), max(v) from kept", &["103|old"]).await;
+    cluster.node(3).sql("select lo_from_bytea(0, 'object')").await;
+    cluster.all_show("select lo_get(oid) = 'object' from pg_largeobject_metadata", &["t"; 4]).await;
 
     // It is a cluster as before: all nodes write, no number is given twice, policies and rights are there.
     for node in cluster.nodes() {
@@ -181,7 +187,11 @@ async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
     done(&cluster, &["backup", "extract"], &[&backup, dir.to_str().unwrap()]);
     let programs = synapsedb_cluster::postgres::Binaries::find(None, None).unwrap();
     let checked = Command::new(programs.program("pg_verifybackup"))
-        .args(["--ignore=postgresql.auto.conf", "--ignore=recovery.signal"])
+        .args([
+            "--ignore=postgresql.auto.conf",
+            "--ignore=recovery.signal",
+            "--ignore=synapsedb.conf",
+        ])
         .arg(&dir)
         .output()
         .unwrap();
@@ -434,7 +444,7 @@ async fn a_backup_that_is_interrupted_leaves_nothing() {
     // Nobody reads it with another key.
     std::fs::write(&key, "f".repeat(64)).unwrap();
     let error = refused(&cluster, &["backup", "verify"], &[]);
-    assert!(error.contains("is encrypted with the key"), "{error}");
+    assert!(error.contains("with a key that is not in the key file"), "{error}");
 }
 
 /// From PostgreSQL 17 on.
@@ -477,7 +487,7 @@ async fn only_what_has_changed_is_copied() {
     cluster.all_show(seen, &["100000|3"]).await;
 }
 
-async fn post(node: &Node, path: &str) -> Value {
+pub(crate) async fn post(node: &Node, path: &str) -> Value {
     let url = node.url(HttpPort::Backup, path);
     let ask = move || {
         synapsedb_dev::http::client()
@@ -556,6 +566,12 @@ async fn backups_lie_in_a_bucket_of_moto() {
 }
 
 async fn with_bucket(nodes: u16, endpoint: &str) -> Cluster {
+    let cluster = lay_out_with_bucket(nodes, endpoint);
+    cluster.start().await;
+    cluster
+}
+
+fn lay_out_with_bucket(nodes: u16, endpoint: &str) -> Cluster {
     let cluster = crate::binary().lay_out(nodes);
     let key = cluster.data().join("s3.key");
     std::fs::write(&key, format!("{}\r\n {}\r\n", s3::KEY.0, s3::KEY.1)).unwrap();
@@ -564,7 +580,6 @@ async fn with_bucket(nodes: u16, endpoint: &str) -> Cluster {
         node.configure("backup.s3_endpoint", endpoint);
         node.configure("backup.s3_key_file", key.to_str().unwrap());
     }
-    cluster.start().await;
     cluster
 }
 

@@ -314,7 +314,16 @@ async fn a_truncated_spool_segment_is_fetched_again_or_refused() {
         if far { Ok(()) } else { Err(lane.to_string()) }
     })
     .await;
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    // The loss of bytes that were never flushed is a torn write, which is not reported.
+    eventually("node 2 has flushed most of the segment", NOTICED, async || {
+        let file = segment(two, 1);
+        let record = fs::read(file.with_file_name("durable")).unwrap();
+        let flushed = record.get(8..16).map(|bytes| u64::from_le_bytes(bytes.try_into().unwrap()));
+        let length = fs::metadata(file).unwrap().len();
+        let is_flushed = length > 1_000_000 && flushed > Some(length * 3 / 4);
+        is_flushed.then_some(()).ok_or(format!("{flushed:?} of {length} bytes"))
+    })
+    .await;
     two.kill_agent();
     cut_in_half(&segment(two, 1));
     lock.rows("rollback").await.unwrap();

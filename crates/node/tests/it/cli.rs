@@ -105,22 +105,10 @@ async fn up_makes_a_cluster_and_finds_it_again() {
     let other = text(&place.run(&["up", "--detach", "--split-port", "5003"]));
     assert!(other.contains(&format!("created with --split-port {split}. Nothing was")), "{other}");
 
-    let secrets = place.folder.path().join("node-1/secrets/agent.password");
-    let password = std::fs::read_to_string(secrets).unwrap().trim().to_owned();
-    let agent = Server { user: "synapsedb_agent".into(), password, ..server(1) };
-    agent.sql("alter role synapsedb createdb").await;
-    let write = Server::new("the write endpoint", place.ports.write());
-    synapsedb_dev::eventually("the right is at the primary", crate::NOTICED, async || {
-        write.shows("select rolcreatedb from pg_roles where rolname = current_user", &["t"]).await
-    })
-    .await;
-    let told = psql(&write, "create database elsewhere");
-    assert!(told.contains("\"elsewhere\" is created on one node only"), "{told}");
-    synapsedb_dev::eventually("status lists the database", crate::NOTICED, async || {
-        let status = text(&place.run(&["status"]));
-        if status.contains("elsewhere") { Ok(()) } else { Err(status) }
-    })
-    .await;
+    let told =
+        psql(&Server::new("the write endpoint", place.ports.write()), "create database elsewhere");
+    assert!(!told.contains("WARNING"), "{told}");
+    assert_eq!(server(2).in_database("elsewhere").value("select 1").await, "1");
 
     succeeded(&place.run(&["down"]));
     assert!(server(1).try_rows("select 1").await.is_err(), "node 1 still runs after down");

@@ -10,7 +10,7 @@ const BROKEN: &[(&str, &str, &[&str])] = &[
     ("[peers]", "[peers]\nlisten_on = \"x\"", &["agent.toml:", "listen_on", "listen"]),
     ("[raft]", "[raft]\nheartbeat_ms = \"soon\"", &["agent.toml:", "heartbeat_ms"]),
     ("mode = \"managed\"", "mode = \"borrowed\"", &["agent.toml:", "mode", "managed", "attached"]),
-    ("id = 1\n", "id = 17\n", &["agent.toml:", "id", "16"]),
+    ("id = 1\n", "id = 10000\n", &["agent.toml:", "id", "9999"]),
     ("[router]", "[rooter]", &["agent.toml:", "rooter"]),
     ("[node]", "[node", &["agent.toml:"]),
 ];

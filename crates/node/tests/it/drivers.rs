@@ -27,7 +27,7 @@ async fn drive(name: &str, command: impl Fn() -> Command, checks: &[&str]) {
     }
 }
 
-async fn run(server: &Server, mut command: Command, checks: &[&str]) {
+pub async fn run(server: &Server, mut command: Command, checks: &[&str]) {
     command
         .env("PGHOST", "127.0.0.1")
         .env("PGPORT", server.port.to_string())

@@ -238,6 +238,9 @@ async fn rights_tablespaces_and_event_triggers_are_everywhere() {
     let look = "select tablespace from pg_tables where tablename = 'glob_placed'";
     cluster.all_show(look, &["glob_fast"]).await;
     cluster.node(3).sql("drop table glob_placed").await;
+    // This OID has no directory, like a tablespace that is being dropped.
+    let location = "select synapsedb.tablespace_location(999999999, 'glob_fast') = ''";
+    assert_eq!(server.value(location).await, "t");
     server.sql("drop tablespace glob_fast").await;
     cluster
         .all_show("select count(*) from pg_tablespace where spcname = 'glob_fast'", &["0"])

@@ -147,7 +147,7 @@ async fn what_is_rolled_back_is_nowhere() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_twelve_checks_of_the_guide_pass_where_something_is_built() {
+async fn the_twelve_checks_of_the_guide_pass() {
     let cluster = crate::cluster(3).await;
     let base = (cluster.read_endpoint().port - 1).to_string();
     let checks = synapsedb_dev::binary::root().join("tests/integration/test_full_system.py");
@@ -157,20 +157,7 @@ async fn the_twelve_checks_of_the_guide_pass_where_something_is_built() {
     let output = tokio::task::spawn_blocking(move || python.output()).await.unwrap().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    for check in [
-        "replication",
-        "transactions",
-        "consensus",
-        "vectors",
-        "failover",
-        "conflicts",
-        "health",
-        "deadlocks",
-    ] {
-        let line = said.lines().find(|line| line.starts_with(check));
-        assert!(line.is_some_and(|line| line.contains(" PASS ")), "{said}");
-    }
-    assert!(said.ends_with("11 passed, 0 failed, 1 skipped\n"), "{said}");
+    assert!(said.ends_with("12 passed, 0 failed, 0 skipped\n"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

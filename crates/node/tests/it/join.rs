@@ -96,12 +96,9 @@ async fn a_third_and_a_fourth_node_join_under_load() {
     cluster.all_show("select count(*) from joined", &["251"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_join_that_was_killed_is_finished_by_the_next() {
-    let mut cluster = cluster(2).await;
-    cluster.node(1).sql("create table halfway (id int primary key)").await;
-    cluster.all_show("select count(*) from halfway", &["0"]).await;
-    let folder = cluster.data().join("node-3");
+/// Kills `node join` during its copy.
+async fn kill_join(cluster: &Cluster, node: u16) {
+    let folder = cluster.data().join(format!("node-{node}/pgdata.staging"));
     let copies = || {
         let entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
         let begun = |path: &std::path::Path| path.join("PG_VERSION").exists();
@@ -117,6 +114,32 @@ async fn a_join_that_was_killed_is_finished_by_the_next() {
     .await;
     child.kill().unwrap();
     child.wait().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unfinished_join_blocks_neither_a_restart_nor_a_restore_nor_later_joins() {
+    let mut cluster = cluster(1).await;
+    cluster.node(1).sql("create table kept as select 1 as id").await;
+    cluster.command(&["backup", "now"]);
+    kill_join(&cluster, 2).await;
+    cluster.stop();
+    cluster.start().await;
+    cluster.command(&["restore", "latest", "--yes"]);
+    assert_eq!(cluster.join(None), 2);
+    // The agent of node 2 has only just been started.
+    assert_eq!(cluster.join(Some(2)), 3);
+    cluster.wait_ready().await;
+    let status = cluster.node(3).http(HttpPort::Raft, "/raft/status").await;
+    assert_eq!(status["state"]["members"]["3"]["status"], "active", "a joining node is not ready");
+    cluster.all_show("table kept", &["1"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_join_that_was_killed_is_finished_by_the_next() {
+    let mut cluster = cluster(2).await;
+    cluster.node(1).sql("create table halfway (id int primary key)").await;
+    cluster.all_show("select count(*) from halfway", &["0"]).await;
+    kill_join(&cluster, 3).await;
     cluster.node(1).sql("insert into halfway select generate_series(1, 100)").await;
     assert_eq!(cluster.join(None), 3, "the number of the join that was not finished");
     takes_part(&cluster, 3).await;

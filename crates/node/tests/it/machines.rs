@@ -88,7 +88,9 @@ async fn a_cluster_over_several_machines_is_made_and_restored() {
     site.said(1, &["up", "--detach", "--host", &address(1)]);
     site.sql(1, "create table shared (id serial primary key, machine int)");
     site.sql(1, "insert into shared (machine) select 1 from generate_series(1, 100)");
+    site.said(1, &["config", "set", "shared_buffers=40MB"]);
     site.join(2, &[]);
+    assert_eq!(site.sql(2, "show shared_buffers"), "40MB");
     // The rows of the third come out of the store.
     site.said(1, &["backup", "now"]);
     site.sql(2, "insert into shared (machine) values (0)");
@@ -146,43 +148,39 @@ async fn a_cluster_over_several_machines_is_made_and_restored() {
     site.0.connect(3, true).unwrap();
     site.said(2, &["up", "--detach"]);
     everywhere("103|103|3").await;
-    update(&site, &everywhere).await;
     restore(&site, &everywhere).await;
+    run_operations(&site);
 }
 
-/// Each machine is told the same, and none that has not been told meets the others.
-/// The nodes of a machine start anew one after the other, and the primary hands over before.
-async fn update(site: &Site, everywhere: &impl AsyncFn(&str)) {
-    let updated = site.said(1, &["update", "run"]);
-    assert!(updated.contains("Node 1 was restarted"), "{updated}");
-    site.sql(1, "insert into shared (machine) values (1)");
-    everywhere("104|104|3").await;
-    site.sql(1, "delete from shared where id = (select max(id) from shared where machine = 1)");
-    everywhere("103|103|3").await;
+fn run_operations(site: &Site) {
+    let host = |machine| {
+        let command = site.0.command(machine, "env".as_ref());
+        let mut words = vec![site.0.data(machine).display().to_string(), "ip".to_owned()];
+        words.extend(command.get_args().map(|word| word.to_str().unwrap().to_owned()));
+        words.push(format!("SYNAPSEDB_BACKUP__STORE={}", site.0.shared().display()));
+        words.push(format!("POSTGRES_PASSWORD={PASSWORD}"));
+        words
+    };
+    crate::operations::run_scenarios(&[1, 2, 3].map(host));
 }
 
+/// A stopped cluster is restored host by host.
 async fn restore(site: &Site, everywhere: &impl AsyncFn(&str)) {
     site.said(2, &["backup", "now"]);
     site.said(1, &["backup", "point", "good"]);
     site.sql(3, "insert into shared (machine) select 9 from generate_series(1, 5)");
     everywhere("108|108|9").await;
-    let refused = site.run(1, &["restore", "good", "--yes"]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(
-        !refused.status.success() && said.contains("all nodes must be stopped first"),
-        "{said}"
-    );
     for machine in 1..=3 {
         site.said(machine, &["down"]);
     }
     let said = site.said(1, &["restore", "good", "--yes"]);
-    assert!(said.contains("restore good") && said.contains(&address(3)), "{said}");
+    assert!(said.contains("restore themselves") && said.contains(&address(3)), "{said}");
     let said = site.said(2, &["restore", "good", "--yes"]);
     assert!(
         said.contains("uses the same recovery target") && !said.contains(&address(1)),
         "{said}"
     );
-    // Two are enough to go on. The third one, which has been forgotten, is let in by neither.
+    // The third node was not restored, and follows the others when it starts.
     let short = ["up", "--detach", "--timeout", "1"];
     for machine in 1..=3 {
         site.run(machine, &short);
@@ -200,10 +198,10 @@ async fn restore(site: &Site, everywhere: &impl AsyncFn(&str)) {
         if seen.0 == "104|4" && seen.1 == "104|4" { Ok(()) } else { Err(format!("{seen:?}")) }
     })
     .await;
-    assert_eq!(site.sql(3, all), "108|9");
-    site.said(3, &["down"]);
-    let said = site.said(3, &["restore", "good", "--yes"]);
-    assert!(said.contains("All nodes have been restored"), "{said}");
-    site.said(3, &["up", "--detach"]);
+    eventually("the third node has restored itself", NOTICED, async || {
+        let output = site.run(3, &["psql", "3", "-qAtc", all]);
+        if output.stdout == b"104|4\n" { Ok(()) } else { Err(format!("{output:?}")) }
+    })
+    .await;
     everywhere("104|104|4").await;
 }

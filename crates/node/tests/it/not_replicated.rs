@@ -3,8 +3,10 @@
 use std::process::Command;
 
 use synapsedb_dev::client::Server;
-use synapsedb_dev::{HttpPort, eventually};
+use synapsedb_dev::{Cluster, HttpPort, eventually};
 
+use crate::failover::make_primary;
+use crate::orphans::bank::Bank;
 use crate::{NOTICED, shared};
 
 /// What `psql` shows of statements, with all notices.
@@ -20,34 +22,32 @@ pub(crate) fn psql(server: &Server, sql: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_objects_are_warned_of() {
-    let cluster = shared().await;
-    let node = cluster.node(3);
-    let warned = "there are large objects on this node: they are not replicated";
-    assert!(!node.log().contains(warned), "{}", node.log_tail());
-    let number = node.value("select lo_from_bytea(0, 'large')").await;
-    eventually("the status tells of it", NOTICED, async || {
-        let status = node.http(HttpPort::Raft, "/replication/status").await;
-        let told = status["not_replicated"]["large_objects"] == 1;
-        if told { Ok(()) } else { Err(status["not_replicated"].to_string()) }
-    })
-    .await;
-    assert!(node.log().contains(warned), "{}", node.log_tail());
-    assert!(node.metric("synapsedb_replication_large_objects", "").await >= 1.0);
-    for statement in
-        ["comment on large object $ is 'mine'", "grant select on large object $ to public"]
-    {
-        let text = psql(node.server(), &statement.replace('$', &number));
-        assert!(text.contains("large objects are not replicated"), "{text}");
-    }
-    psql(node.server(), &format!("alter large object {number} owner to synapsedb"));
-    node.sql(&format!("select lo_unlink({number})")).await;
-    cluster.node(3).sql("create table after_the_large_object (id int primary key)").await;
-    cluster.all_show("select count(*) from after_the_large_object", &["0"]).await;
-    for node in cluster.nodes() {
-        let kept = "select statement from synapsedb.quarantine where statement ~* 'large object'";
-        assert_eq!(node.rows(kept).await, [""; 0]);
-    }
+async fn unlogged_tables_are_empty_on_a_new_primary_but_survive_a_restart() {
+    let bank = Bank::start(3, |_| {}).await;
+    make_primary(&bank, 1).await;
+    let (first, endpoint) = (bank.node(1), bank.endpoint(bank.node(3)));
+    let fill = "insert into cart values (1); insert into item values (1)";
+    let count = "select (select count(*) from cart) + (select count(*) from item)";
+    endpoint.sql("create unlogged table cart (id int primary key)").await;
+    endpoint.sql("create unlogged table item (cart int references cart)").await;
+    endpoint.sql(fill).await;
+    make_primary(&bank, 2).await;
+    endpoint.sql(fill).await;
+    let blocker = first.session().await;
+    assert_eq!(blocker.rows("begin; select id from cart for update").await.unwrap(), ["1"]);
+    make_primary(&bank, 1).await;
+    assert_eq!(endpoint.value(count).await, "0");
+
+    endpoint.sql(fill).await;
+    bank.stop();
+    Cluster::start(&bank).await;
+    assert_eq!(endpoint.value(count).await, "2");
+
+    bank.node(3).sql(fill).await;
+    first.kill_agent();
+    bank.fail_over(first, bank.node(3)).await;
+    bank.primary(bank.node(3)).await;
+    assert_eq!(endpoint.value(count).await, "0");
 }
 
 #[tokio::test(flavor = "multi_thread")]

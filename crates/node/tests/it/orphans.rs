@@ -90,6 +90,7 @@ async fn conflicting_orphan_is_discarded_in_either_arrival_order_and_reported() 
     new.resume_decoding().await;
     eventually("the former primary is ready", NOTICED, async || old.node.ready().await).await;
     assert_eq!(old.node.value("select count(*) from ledger where id < 3").await, "0");
+    assert_eq!(old.node.value("select count(*) from synapsedb.conflict").await, "0");
     bank.assert_outcomes(&old, &[DISCARDED]).await;
     bank.assert_books("105 100 100 100", "3").await;
 

@@ -19,7 +19,7 @@ async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'stati
     (CLUSTER.configured(binary(), |_| {}).await, turn)
 }
 
-fn admin(node: &Node) -> Server {
+pub fn admin(node: &Node) -> Server {
     let password = std::fs::read_to_string(node.folder().join("secrets/admin.password")).unwrap();
     let (user, password) = ("synapsedb_admin".to_owned(), password.trim().to_owned());
     Server { user, password, ..node.server().clone() }

@@ -3,9 +3,9 @@
 
 use synapsedb_dev::client::Server;
 use synapsedb_dev::shared::Borrowed;
-use synapsedb_dev::{Cluster, Shared};
+use synapsedb_dev::{Cluster, Node, Shared};
 
-use crate::binary;
+use crate::{binary, failover};
 
 /// Server connections of a pool.
 const POOL_SIZE: i64 = 2;
@@ -15,6 +15,7 @@ const TABLES: &str =
 
 static CLUSTER: Shared = Shared::new();
 static BY_SESSION: Shared = Shared::new();
+static THREE_AGENTS: Shared = Shared::new();
 static APART: Shared = Shared::new();
 
 /// The node that all tests of the router's transparency share.
@@ -27,8 +28,18 @@ pub async fn routed_apart() -> Borrowed {
     APART.sized(binary(), 1, small).await
 }
 
+/// Three such nodes, over whose agents the kernel spreads the clients. Node 1 is the primary.
+pub async fn routed_by_three() -> Borrowed {
+    let cluster = THREE_AGENTS.configured(binary(), small).await;
+    failover::pause(&cluster).await;
+    failover::make_primary(&cluster, 1).await;
+    cluster
+}
+
 fn small(cluster: &Cluster) {
-    cluster.node(1).configure("router.pool_size", POOL_SIZE);
+    for node in cluster.nodes() {
+        node.configure("router.pool_size", POOL_SIZE);
+    }
     cluster.switch_split_on();
 }
 
@@ -49,10 +60,9 @@ pub enum Way {
     Split,
 }
 
-/// Makes a database, which the application's role owns, and returns it as it is reached by `way`.
+/// Creates an unreplicated database, which the application's role owns, and returns it as it is reached by `way`.
 pub async fn database(cluster: &Cluster, name: &str, way: Way) -> Server {
-    let agent = cluster.node(1).agent_server();
-    agent.sql(&format!("create database {name} owner synapsedb")).await;
+    create_local(cluster.node(1), name, "").await;
     let mut server = match way {
         Way::Direct => cluster.node(1).server().clone(),
         Way::Read => cluster.read_endpoint(),
@@ -63,4 +73,14 @@ pub async fn database(cluster: &Cluster, name: &str, way: Way) -> Server {
     let direct = Server { port: cluster.node(1).server().port, ..server.clone() };
     direct.sql(TABLES).await;
     server
+}
+
+/// Creates a database that is not adopted, like one that predates the agent.
+pub async fn create_local(node: &Node, name: &str, options: &str) {
+    let agent = node.agent_server();
+    let session = agent.session().await;
+    session.rows("begin; lock table synapsedb.database").await.unwrap();
+    agent.sql(&format!("create database {name} owner synapsedb {options}")).await;
+    let record = "insert into synapsedb.database select oid, datname from pg_database";
+    session.rows(&format!("{record} where datname = '{name}'; commit")).await.unwrap();
 }

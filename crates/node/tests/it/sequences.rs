@@ -1,5 +1,7 @@
 //! Sequences of different nodes never give the same number.
 
+mod switchover;
+
 use crate::shared;
 
 /// Inserts on all nodes at once through the default of a column.

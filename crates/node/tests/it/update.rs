@@ -218,6 +218,11 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
     let is_newer =
         format!("select current_setting('server_version_num')::int / 10000 > {version} / 10000");
 
+    let add_scan = "insert into scan default values";
+    first
+        .sql(&format!("create table scan (body oid default lo_from_bytea(0, 'scan')); {add_scan}"))
+        .await;
+
     // What pg_upgrade refuses leaves the node as it was.
     first.sql("create table refused (f regproc)").await;
     let one = ["update", "run", "--node", "1", "--bin-dir", newer];
@@ -230,11 +235,15 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
     first.sql("alter table kept add column w int; update kept set w = 1 where v = 0").await;
     cluster.all_show("select sum(v) || ' ' || sum(w) from kept", &[&format!("{written} 3")]).await;
 
+    crate::databases::create_shop(cluster).await;
     cluster.command(&["update", "run", "--bin-dir", newer]);
+    crate::databases::assert_replicates(cluster, "shop", 100).await;
     cluster.all_show(&is_newer, &["t"]).await;
     for node in cluster.nodes() {
         node.sql("insert into kept (w) values (1)").await;
+        node.sql(add_scan).await;
     }
+    cluster.all_show("select lo_get(body) = 'scan' from scan", &["t"; 4]).await;
     cluster.all_show("select sum(w) from kept", &["6"]).await;
     cluster.all_show("select count(*) from synapsedb.conflict", &["0"]).await;
     says(cluster, &["status"], "HEALTHY").await;

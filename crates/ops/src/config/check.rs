@@ -3,8 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use synapsedb_cluster::peers;
+use synapsedb_cluster::os::log_file::FILES_KEPT_MAX;
 use synapsedb_cluster::postgres::{self, Mode};
+use synapsedb_cluster::{peers, raft};
 use synapsedb_core::ids::NodeId;
 use synapsedb_replication::{self as replication, DurabilityConfig};
 
@@ -16,7 +17,7 @@ use super::problem::{Location, Problems};
 pub(super) fn required(document: &Document<'_>, problems: &mut Problems) {
     let keys = [
         ("cluster.id", "the cluster's UUID, the same on all nodes"),
-        ("node.id", "this node's ID, 1 to 16"),
+        ("node.id", "this node's ID, 1 to 9999"),
         ("node.data_dir", "the node's directory, an absolute path"),
         ("member", "one [[member]] table for every node of the cluster, this one included"),
     ];
@@ -34,13 +35,25 @@ pub(super) fn ranges(config: &AgentConfig, document: &Document<'_>, problems: &m
     check.within("failover.lease_ms", config.failover.lease_ms, 200, 60_000);
     check.within("failover.disk_timeout_ms", config.failover.disk_timeout_ms, 100, 3_600_000);
     check.within("node.stop_timeout_ms", config.node.stop_timeout_ms, 100, 3_600_000);
+    check.within("node.log_bytes_max", config.node.log_bytes_max, 64 << 10, 1 << 40);
+    check.within(
+        "node.log_files_kept",
+        config.node.log_files_kept.into(),
+        1,
+        FILES_KEPT_MAX.into(),
+    );
     if !config.node.data_dir.is_absolute() {
         check.refuse("node.data_dir", "is not an absolute path; write it with a leading /");
     }
     if config.cluster.id.is_nil() {
         check.refuse("cluster.id", "is the nil UUID; every cluster needs a unique ID");
     }
+    for (key, text) in config.backup.problems() {
+        check.refuse(key, text);
+    }
+    check.required_tls(config);
     check.members(config);
+    check.raft(&config.raft);
     check.postgres(&config.postgres);
     check.apply_limits(&config.replication);
     check.replication_memory(&config.replication);
@@ -66,6 +79,30 @@ impl Validator<'_, '_> {
     fn within(&mut self, path: &str, value: u64, min: u64, max: u64) {
         if !(min..=max).contains(&value) {
             self.refuse(path, format!("is {value}; allowed: an integer from {min} to {max}"));
+        }
+    }
+
+    fn required_tls(&mut self, config: &AgentConfig) {
+        let url =
+            config.postgres.url.as_deref().and_then(|url| postgres::attached_target(url).ok());
+        let disables_ssl = config.postgres.settings.iter().any(|(name, value)| {
+            let is_on = ["on", "true", "yes", "1"].iter().any(|on| value.eq_ignore_ascii_case(on));
+            name.eq_ignore_ascii_case("ssl") && !is_on
+        });
+        for (key, disables_tls) in [
+            ("router.server_tls", config.router.server_tls == synapsedb_router::ServerTls::Off),
+            (
+                "postgres.url",
+                url.is_some_and(|url| url.tls.mode == synapsedb_pg::tls::SslMode::Disable),
+            ),
+            ("postgres.settings.ssl", disables_ssl),
+        ] {
+            if config.tls.required && disables_tls {
+                self.refuse(
+                    "tls.required",
+                    format!("is true, but {key} disables TLS; change one of them"),
+                );
+            }
         }
     }
 
@@ -139,9 +176,18 @@ impl Validator<'_, '_> {
         self.within("router.resolve_wait_ms", config.router.resolve_wait_ms, 0, 60_000);
     }
 
+    fn raft(&mut self, config: &raft::Config) {
+        let times = [0, config.heartbeat_ms, config.election_min_ms, config.election_max_ms];
+        if !times.is_sorted_by(|shorter, longer| shorter < longer) {
+            for key in ["raft.heartbeat_ms", "raft.election_min_ms", "raft.election_max_ms"] {
+                self.refuse(key, "0 < heartbeat_ms < election_min_ms < election_max_ms must hold");
+            }
+        }
+    }
+
     fn durability(&mut self, config: &DurabilityConfig) {
         let members = u64::from(config.members);
-        self.within("replication.durability.members", members, 0, u64::from(NodeId::MAX));
+        self.within("replication.durability.members", members, 0, u64::from(NodeId::SLOTS));
         let (lost, applied) = (config.degrade_after_ms, config.applied_wait_max_ms);
         self.within("replication.durability.degrade_after_ms", lost, 10, 3_600_000);
         self.within("replication.durability.applied_wait_max_ms", applied, 10, 3_600_000);

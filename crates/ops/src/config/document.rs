@@ -5,22 +5,23 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use serde::Deserialize as _;
+use synapsedb_core::configuration::Settings;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
-use super::AgentConfig;
 use super::problem::{Location, Problems, explain};
+use super::{AgentConfig, flat};
 
 /// What the names of all overriding variables begin with.
-pub(super) const PREFIX: &str = "SYNAPSEDB_";
+const PREFIX: &str = "SYNAPSEDB_";
 
 /// How many problems are looked for at most.
 const PROBLEMS_MAX: usize = 64;
 
-/// A variable of the environment, as if its text stood somewhere behind the end of the file: so a span in the tree
-/// tells whether a value came from the file or from which variable.
+/// An environment variable or a cluster setting. It has a position after the end of the file, so that a span in the
+/// tree identifies the source of a value.
 pub(super) struct Variable {
-    name: String,
+    location: Location,
     path: Vec<String>,
     /// The value as given.
     text: String,
@@ -30,18 +31,25 @@ pub(super) struct Variable {
 }
 
 impl Variable {
-    /// Places all variables behind a file of `length` bytes.
-    pub(super) fn place_all(length: usize, environment: &[(String, String)]) -> Vec<Self> {
+    /// Places the cluster settings and then the environment variables after a file of `length` bytes.
+    pub(super) fn place_all(
+        length: usize,
+        cluster: &Settings,
+        environment: &[(String, String)],
+    ) -> Vec<Self> {
+        let cluster = cluster.iter().map(|(key, value)| (Location::Cluster, key.clone(), value));
+        let environment = environment.iter().filter_map(|(name, value)| {
+            Some((Location::Variable(name.clone()), key_of_variable(name)?, value))
+        });
         let mut from = length + 1;
-        let place = |(name, value): &(String, String)| {
-            let path = name.strip_prefix(PREFIX)?.split("__").map(str::to_ascii_lowercase);
+        let place = |(location, key, value): (Location, String, &String)| {
             let toml = format!("{}v={value}", " ".repeat(from));
             let span = from..toml.len() + 1;
             from = span.end + 1;
-            let (name, path, text) = (name.clone(), path.collect(), value.clone());
-            Some(Self { name, path, text, toml, span })
+            let path = flat::path(&key).into_iter().map(str::to_owned).collect();
+            Self { location, path, text: value.clone(), toml, span }
         };
-        environment.iter().filter_map(place).collect()
+        cluster.chain(environment).map(place).collect()
     }
 
     fn value(&self) -> Spanned<DeValue<'_>> {
@@ -70,6 +78,12 @@ pub(super) struct Document<'i> {
 enum Step {
     Key(String),
     Index(usize),
+}
+
+/// The key that an environment variable overrides.
+pub(super) fn key_of_variable(name: &str) -> Option<String> {
+    let path = name.strip_prefix(PREFIX).filter(|path| path.contains("__"))?;
+    Some(path.replace("__", ".").to_ascii_lowercase())
 }
 
 /// Reads `text`. `None` when it is no TOML at all; otherwise the configuration with defaults in the place of what was
@@ -136,7 +150,7 @@ impl<'i> Document<'i> {
 
     fn place(&self, span: &Range<usize>) -> Location {
         match self.variable(span) {
-            Some(variable) => Location::Variable(variable.name.clone()),
+            Some(variable) => variable.location.clone(),
             None => Location::Line(line(self.text, span.start)),
         }
     }
@@ -151,7 +165,7 @@ impl<'i> Document<'i> {
                 DeValue::Table(inner) => table = inner,
                 _ => {
                     let text = "is not a section, so its keys cannot be overridden; edit the file";
-                    problems.add(Location::Variable(variable.name.clone()), section.clone(), text);
+                    problems.add(variable.location.clone(), section.clone(), text);
                     return;
                 }
             }

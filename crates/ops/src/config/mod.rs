@@ -1,13 +1,18 @@
-//! The agent's configuration: one TOML file with a section per component, and overrides from the environment. Errors
-//! name the file, line, key and allowed values.
+//! The agent's configuration: one TOML file with a section per component, overridden by the cluster configuration and
+//! then by the environment. Errors name the file, line, key and allowed values.
 //!
 //! Every key has a default, except the keys that identify the agent. An environment variable
-//! `SYNAPSEDB_<SECTION>__<KEY>` (for example `SYNAPSEDB_POSTGRES__PORT=5433`) overrides the key in the file.
+//! `SYNAPSEDB_<SECTION>__<KEY>` (for example `SYNAPSEDB_POSTGRES__PORT=5433`) overrides the key.
 
 mod check;
 mod document;
+pub mod flat;
+mod inherit;
 mod problem;
+pub(crate) mod sources;
+mod validate;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -16,18 +21,31 @@ use synapsedb_cluster::config_section::keys;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::peers::PeerAddress;
 use synapsedb_cluster::{gossip, http, peers, postgres, raft, tls};
+use synapsedb_core::configuration::Settings;
+use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_ha::failover;
 use synapsedb_replication as replication;
 use synapsedb_router as router;
 use synapsedb_schema::lock as ddl_lock;
 
+use crate::server_control::{self, ServerControl};
+
+pub use inherit::{Inheritance, inherit_from_backup};
 pub use problem::{Problem, Problems};
+pub(crate) use validate::culprits;
+pub use validate::{check_file, validate_for_restart};
+
+use crate::layout::config_cache::{Cache, Copies};
+use sources::Sources;
 
 /// What an agent is told: who it is, who the others are, and the limits and addresses of every component.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AgentConfig {
+    /// The cluster settings that this configuration includes.
+    #[serde(skip)]
+    pub cluster_settings: Settings,
     /// The cluster.
     pub cluster: Cluster,
     /// This node.
@@ -54,6 +72,8 @@ pub struct AgentConfig {
     pub schema: ddl_lock::Config,
     /// Backups.
     pub backup: backup::Config,
+    /// The control of an attached server.
+    pub operations: server_control::Config,
     /// The HTTP listeners.
     pub http: http::Config,
 }
@@ -78,7 +98,7 @@ impl Default for Cluster {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Node {
-    /// 1 to 16; required.
+    /// 1 to 9999; required.
     pub id: u16,
     /// The directory that holds identity, log, spool and (managed) the database; required.
     pub data_dir: PathBuf,
@@ -87,11 +107,22 @@ pub struct Node {
     pub development: bool,
     /// How long the agent waits for its components to stop, in milliseconds.
     pub stop_timeout_ms: u64,
+    /// The size at which a log is rotated.
+    pub log_bytes_max: u64,
+    /// The number of rotated files that are kept of each log.
+    pub log_files_kept: u32,
 }
 
 impl Default for Node {
     fn default() -> Self {
-        Self { id: 0, data_dir: PathBuf::new(), development: false, stop_timeout_ms: 45_000 }
+        Self {
+            id: 0,
+            data_dir: PathBuf::new(),
+            development: false,
+            stop_timeout_ms: 45_000,
+            log_bytes_max: 16 << 20,
+            log_files_kept: 5,
+        }
     }
 }
 
@@ -99,7 +130,7 @@ impl Default for Node {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Member {
-    /// 1 to 16; required.
+    /// 1 to 9999; required.
     pub id: u16,
     /// `host:port` of its agent, TCP for calls and streams, UDP for gossip; required.
     pub peers: String,
@@ -110,20 +141,37 @@ pub struct Member {
 }
 
 impl AgentConfig {
-    /// Reads and checks a file, with the overrides of this process's environment.
+    /// Reads and checks a file, overridden by the node's copy of the cluster configuration and by the environment.
     ///
     /// # Errors
     /// All problems found, each with its place. Nothing is changed.
     pub fn load(file: &Path) -> Result<Self, Problems> {
-        let name = file.display().to_string();
-        let text = std::fs::read_to_string(file).map_err(|error| {
-            Problems::one(&name, format!("could not be read: {error}; specify an existing file"))
-        })?;
-        let environment: Vec<_> = std::env::vars()
-            .filter(|(key, _)| key.starts_with(document::PREFIX) && key.contains("__"))
-            .collect();
-        let config = Self::parse(&name, &text, &environment)?;
-        let mut problems = Problems::new(&name);
+        let sources = Sources::read(file)?;
+        let (settings, copies) = match sources.node() {
+            Some((node, dir)) => {
+                let cache = Cache::read(&dir)
+                    .map_err(|error| Problems::one(&sources.name, format!("{error:#}")))?;
+                (cache.usable(node), cache.copies)
+            }
+            None => Default::default(),
+        };
+        Self::combine(&sources, &settings, &copies)
+    }
+
+    /// The configuration that a node has with the given cluster settings.
+    pub(crate) fn combine(
+        sources: &Sources,
+        cluster: &Settings,
+        copies: &Copies,
+    ) -> Result<Self, Problems> {
+        let Sources { name, text, environment } = sources;
+        let mut config = Self::parse_with(name, text, cluster, environment)?;
+        for path in config.shared_files().into_values().filter(|path| !path.exists()) {
+            if let Some(copy) = copies.get(path) {
+                path.clone_from(copy);
+            }
+        }
+        let mut problems = Problems::new(name);
         check::public_addresses(&config, &mut problems);
         problems.into_result(config)
     }
@@ -151,8 +199,17 @@ impl AgentConfig {
         text: &str,
         environment: &[(String, String)],
     ) -> Result<Self, Problems> {
+        Self::parse_with(name, text, &Settings::new(), environment)
+    }
+
+    fn parse_with(
+        name: &str,
+        text: &str,
+        cluster: &Settings,
+        environment: &[(String, String)],
+    ) -> Result<Self, Problems> {
         let mut problems = Problems::new(name);
-        let variables = document::Variable::place_all(text.len(), environment);
+        let variables = document::Variable::place_all(text.len(), cluster, environment);
         let Some((mut config, document)) = document::read(text, &variables, &mut problems) else {
             return Err(problems);
         };
@@ -160,11 +217,14 @@ impl AgentConfig {
         check::ranges(&config, &document, &mut problems);
         problems.sort();
         config.resolve();
+        config.cluster_settings.clone_from(cluster);
         problems.into_result(config)
     }
 
-    /// Paths that are not given lie in the node's directory.
+    /// Paths that are not given lie in the node's directory. `[postgres]` gets what it needs of other sections.
     fn resolve(&mut self) {
+        self.postgres.tls = self.tls.clone();
+        self.postgres.members = self.member.len() as u32;
         let dir = &self.node.data_dir;
         let own = |path: &mut PathBuf, name: &str| {
             if path.as_os_str().is_empty() {
@@ -174,6 +234,10 @@ impl AgentConfig {
         own(&mut self.replication.spool_dir, "spool");
         own(&mut self.postgres.log_file, "postgres.log");
         own(&mut self.http.token_file, "secrets/http.token");
+        if self.router.without_majority == router::WithoutMajority::Write {
+            // Commits that wait for a quorum would defeat that setting.
+            self.replication.durability.endpoint_class = Class::Local;
+        }
         if self.backup.store.trim().is_empty() {
             self.backup.store = dir.with_file_name(backup::FOLDER).display().to_string();
         }
@@ -182,6 +246,38 @@ impl AgentConfig {
             own(&mut self.postgres.socket_dir, "run");
             own(&mut self.postgres.password_file, "secrets/agent.password");
         }
+    }
+
+    /// The configured files with keys and certificates that all nodes need, by configuration key.
+    pub(crate) fn shared_files(&mut self) -> BTreeMap<&'static str, &mut PathBuf> {
+        let files = [
+            ("backup.key_file", self.backup.key_file.as_mut()),
+            ("backup.s3_key_file", self.backup.s3_key_file.as_mut()),
+            ("router.server_tls_ca_file", Some(&mut self.router.server_tls_ca_file)),
+            ("router.tls_client_ca_file", Some(&mut self.router.tls_client_ca_file)),
+            ("router.tls_client_crl_file", Some(&mut self.router.tls_client_crl_file)),
+        ];
+        let files = files.into_iter().filter_map(|(key, path)| Some((key, path?)));
+        files.filter(|(_, path)| !path.as_os_str().is_empty()).collect()
+    }
+
+    /// Reads the `agent.toml` in a node's directory.
+    pub fn of_node(dir: &Path) -> anyhow::Result<Self> {
+        Ok(Self::load(&dir.join("agent.toml"))?)
+    }
+
+    /// Reads the configuration of the first node on this host.
+    pub fn of_host(cluster: &crate::layout::Cluster) -> anyhow::Result<Self> {
+        Self::of_node(&cluster.node_dir(cluster.first_here()?.id))
+    }
+
+    /// Opens this cluster's backups.
+    pub fn backup_store(&self) -> anyhow::Result<backup::store::Store> {
+        Ok(backup::store::Store::open(&self.backup)?.below(&self.cluster.id.to_string()))
+    }
+
+    pub(crate) fn server_control(&self) -> ServerControl<'_> {
+        ServerControl { server: &self.postgres, commands: &self.operations }
     }
 
     /// This node's number, checked when the file was read.

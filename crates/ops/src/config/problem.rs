@@ -12,6 +12,8 @@ pub(super) enum Location {
     File,
     /// A line of the file, the first is 1.
     Line(usize),
+    /// The cluster configuration.
+    Cluster,
     /// A variable of the environment.
     Variable(String),
 }
@@ -75,6 +77,7 @@ impl fmt::Display for Problems {
             match &problem.place {
                 Location::File => write!(f, "{}: ", self.file)?,
                 Location::Line(line) => write!(f, "{}:{line}: ", self.file)?,
+                Location::Cluster => f.write_str("cluster configuration: ")?,
                 Location::Variable(name) => write!(f, "environment {name}: ")?,
             }
             if !problem.path.is_empty() {

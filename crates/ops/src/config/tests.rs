@@ -49,18 +49,18 @@ fn every_problem_is_told_with_its_line() {
         expect![[r#"
             agent.toml:13: postgres.prot: unknown key `prot`; did you mean `port`? allowed:
                 mode, url, password_file, agent_role, role, role_verifier_file, database,
-                bin_dir, data_dir, socket_dir, listen, port, log_file, os_user, cluster_name,
-                max_connections, shared_buffers_mb, settings, hba, replication_slots_min,
-                wal_senders_min, prepared_transactions_min, probe_interval_ms,
-                probe_timeout_ms, probe_failures_max, start_timeout_ms, stop_timeout_ms,
-                retry_min_ms, retry_max_ms
+                bin_dir, trusted_socket, data_dir, socket_dir, listen, port, log_file,
+                os_user, cluster_name, max_connections, shared_buffers_mb, settings, hba,
+                replication_slots_min, wal_senders_min, prepared_transactions_min,
+                probe_interval_ms, probe_timeout_ms, probe_failures_max, start_timeout_ms,
+                stop_timeout_ms, retry_min_ms, retry_max_ms
             agent.toml:14: postgres.port: is string "abc"; expected an integer from 0 to 65535
             agent.toml:15: postgres.mode: unknown value `attachd`; did you mean `attached`? allowed: managed, attached
             agent.toml:16: postgres.max_connections: is 3; allowed: an integer from 20 to 262143
             agent.toml:17: postgres.probe_interval_ms: is integer -1; expected an integer, 0 or more
             agent.toml:18: postgrez: unknown key `postgrez`; did you mean `postgres`? allowed:
                 cluster, node, member, postgres, peers, tls, gossip, raft, replication,
-                router, failover, schema, backup, http"#]],
+                router, failover, schema, backup, operations, http"#]],
     );
 }
 
@@ -132,12 +132,12 @@ fn limits_that_the_kernel_refuses() {
 
 #[test]
 fn missing_keys() {
-    let problems = AgentConfig::parse("agent.toml", "[node]\nid = 17\n", &[]).unwrap_err();
+    let problems = AgentConfig::parse("agent.toml", "[node]\nid = 10000\n", &[]).unwrap_err();
     expect![[r#"
         agent.toml: cluster.id: is missing; set it to the cluster's UUID, the same on all nodes
         agent.toml: node.data_dir: is missing; set it to the node's directory, an absolute path
         agent.toml: member: is missing; set it to one [[member]] table for every node of the cluster, this one included
-        agent.toml:2: node.id: is 17; allowed: an integer from 1 to 16"#]].assert_eq(&problems.to_string());
+        agent.toml:2: node.id: is 10000; allowed: an integer from 1 to 9999"#]].assert_eq(&problems.to_string());
 }
 
 #[test]
@@ -155,13 +155,13 @@ fn no_toml_at_all() {
 #[test]
 fn members_are_checked() {
     refuses(
-        "[[member]]\nid = 1\npeers = \"nowhere\"\npostgres = \"h:1\"\nhttp = \"h:0\"\n[[member]]\nid = 99\n",
+        "[[member]]\nid = 1\npeers = \"nowhere\"\npostgres = \"h:1\"\nhttp = \"h:0\"\n[[member]]\nid = 10000\n",
         &[],
         expect![[r#"
             agent.toml:12: member.1: has the id 1 of another member
             agent.toml:14: member.1.peers: is "nowhere"; expected host:port
             agent.toml:16: member.1.http: is "h:0"; expected host:port
-            agent.toml:17: member.2: has id 99; allowed: 1 to 16"#]],
+            agent.toml:17: member.2: has id 10000; allowed: 1 to 9999"#]],
     );
     let other = GOOD.replace("[node]\nid = 1", "[node]\nid = 2");
     let problems = AgentConfig::parse("agent.toml", &other, &[]).unwrap_err();
@@ -231,11 +231,11 @@ fn the_environment_overrides_and_is_named_in_errors() {
             environment SYNAPSEDB_MEMBER__ID: member: is not a section, so its keys cannot be overridden; edit the file
             environment SYNAPSEDB_POSTGRES__LISTENS: postgres.listens: unknown key `listens`; did you mean `listen`? allowed:
                 mode, url, password_file, agent_role, role, role_verifier_file, database,
-                bin_dir, data_dir, socket_dir, listen, port, log_file, os_user, cluster_name,
-                max_connections, shared_buffers_mb, settings, hba, replication_slots_min,
-                wal_senders_min, prepared_transactions_min, probe_interval_ms,
-                probe_timeout_ms, probe_failures_max, start_timeout_ms, stop_timeout_ms,
-                retry_min_ms, retry_max_ms
+                bin_dir, trusted_socket, data_dir, socket_dir, listen, port, log_file,
+                os_user, cluster_name, max_connections, shared_buffers_mb, settings, hba,
+                replication_slots_min, wal_senders_min, prepared_transactions_min,
+                probe_interval_ms, probe_timeout_ms, probe_failures_max, start_timeout_ms,
+                stop_timeout_ms, retry_min_ms, retry_max_ms
             environment SYNAPSEDB_POSTGRES__PORT: postgres.port: is string "many"; expected an integer from 0 to 65535"#]],
     );
 }

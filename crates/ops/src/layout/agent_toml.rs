@@ -87,12 +87,21 @@ fn server(cluster: &Cluster, node: &Node) -> String {
 /// The configuration with the members as they are now.
 pub(super) fn with_members(text: &str, cluster: &Cluster) -> Result<String> {
     let mut document: DocumentMut = text.parse()?;
-    document.remove("member");
+    let mut new = cluster.clone();
+    // The operator may have edited the addresses of the members that remain.
+    match document.get_mut("member").and_then(|item| item.as_array_of_tables_mut()) {
+        Some(tables) => tables.retain(|table| {
+            let id = table.get("id").and_then(|id| id.as_integer());
+            let index = new.nodes.iter().position(|node| Some(i64::from(node.id.get())) == id);
+            index.map(|index| new.nodes.remove(index)).is_some()
+        }),
+        None => drop(document.remove("member")),
+    }
     let mut text = document.to_string();
     if !text.ends_with('\n') {
         text.push('\n');
     }
-    members(&mut text, cluster);
+    members(&mut text, &new);
     Ok(text)
 }
 

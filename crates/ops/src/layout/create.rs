@@ -10,9 +10,11 @@ use synapsedb_cluster::os::files::{
 };
 use synapsedb_cluster::postgres::{self, OsUser};
 use synapsedb_cluster::tls::authority;
+use synapsedb_core::configuration::Configuration;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use uuid::Uuid;
 
+use super::config_cache::Cache;
 use super::{CLUSTER_FILE, Cluster, FORMAT, Host, Identity, Node, Options, agent_toml, ports};
 
 /// The longest path of a unix socket that the kernel takes, in bytes.
@@ -44,10 +46,20 @@ pub fn init(options: &Options) -> Result<Cluster> {
     for node in &cluster.nodes {
         create_node(&cluster, node)
             .with_context(|| format!("could not create node {}", node.id))?;
+        if !cluster.default_password {
+            Cache::initial(production_configuration(), node.id)
+                .write(&cluster.node_dir(node.id))?;
+        }
     }
     cluster.complete = true;
     write_json(&cluster.data.join(CLUSTER_FILE), &cluster, 0o600)?;
     Ok(cluster)
+}
+
+/// A cluster with its own password is meant for production, and takes daily backups.
+fn production_configuration() -> Configuration {
+    let settings = [("backup.every_hours".to_owned(), "24".to_owned())].into();
+    Configuration { version: 1, settings, ..Configuration::default() }
 }
 
 /// Checks that the options do not ask for something else than what is there.
@@ -120,8 +132,8 @@ fn begin(options: &Options) -> Result<Cluster> {
 /// [`begin`] for nodes that have a host each: all with the ports of a first node, none of them on this machine.
 fn begin_spread(options: &Options) -> Result<Cluster> {
     let count = u16::try_from(options.hosts.len()).unwrap_or(u16::MAX);
-    if count > NodeId::MAX {
-        bail!("--host specifies {count} hosts; a cluster has at most {} nodes", NodeId::MAX);
+    if count > NodeId::SLOTS {
+        bail!("--host specifies {count} hosts; a cluster has at most {} nodes", NodeId::SLOTS);
     }
     for (index, host) in options.hosts.iter().enumerate() {
         if options.hosts[..index].iter().any(|other| other.agent == host.agent) {
@@ -151,6 +163,8 @@ fn save_intent(
         socket_dir: socket_dir(&options.data, cluster_id, id, ports.postgres),
         host,
         http_token: http_token.clone(),
+        database: None,
+        cluster_dir: options.data.clone(),
     });
     let cluster = Cluster {
         format: FORMAT,

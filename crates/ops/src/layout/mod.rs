@@ -6,6 +6,7 @@
 //! interrupted [`init`] is completed by the next call.
 
 mod agent_toml;
+pub(crate) mod config_cache;
 mod create;
 mod hosts;
 mod node_files;
@@ -97,7 +98,7 @@ pub struct Cluster {
 /// A node of a [`Cluster`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// 1 to 16.
+    /// The node ID.
     pub id: NodeId,
     /// The data's own identity.
     pub uuid: uuid::Uuid,
@@ -111,6 +112,12 @@ pub struct Node {
     /// The cluster's token, from the head of the file.
     #[serde(skip)]
     pub http_token: Option<String>,
+    /// The cluster directory on this host, which has the CA certificate for requests to the agent.
+    #[serde(skip)]
+    pub cluster_dir: PathBuf,
+    /// The database that requests to the agent concern, if not the main database.
+    #[serde(skip)]
+    pub database: Option<String>,
 }
 
 impl Cluster {
@@ -118,7 +125,19 @@ impl Cluster {
     pub fn here(&self) -> Vec<&Node> {
         let is_here =
             |node: &&Node| node.host.is_none() || self.node_dir(node.id).is_dir() && node.is_here();
-        self.nodes.iter().filter(is_here).collect()
+        self.nodes.iter().filter(is_here).filter(|node| !self.is_lost(node)).collect()
+    }
+
+    /// The first node on this host.
+    pub fn first_here(&self) -> Result<&Node> {
+        self.here().first().copied().context("no node of the cluster is on this host")
+    }
+
+    /// Whether a node of a single-host cluster has lost its directory.
+    pub fn is_lost(&self, node: &Node) -> bool {
+        self.complete
+            && node.host.is_none()
+            && !self.node_dir(node.id).join("identity.json").is_file()
     }
 
     /// Takes over which nodes there are and where, as the cluster has agreed. Only for nodes that have a host each;
@@ -238,6 +257,7 @@ pub fn find(data: &Path) -> Result<Option<Cluster>> {
     cluster.data = data.to_owned();
     for node in &mut cluster.nodes {
         node.http_token.clone_from(&cluster.http_token);
+        data.clone_into(&mut node.cluster_dir);
     }
     Ok(Some(cluster))
 }
@@ -245,7 +265,7 @@ pub fn find(data: &Path) -> Result<Option<Cluster>> {
 /// Reads the complete cluster of a directory.
 ///
 /// # Errors
-/// When there is none, or its making was interrupted, or a node's directory is gone.
+/// When there is none, or its making was interrupted, or the directories of all nodes are gone.
 pub fn load(data: &Path) -> Result<Cluster> {
     let cluster = find(data)?.with_context(|| {
         format!("there is no cluster in {}; `synapsedb up --data DIR` creates one", data.display())
@@ -256,18 +276,12 @@ pub fn load(data: &Path) -> Result<Cluster> {
             data.display()
         );
     }
-    // Of a node that has a host for itself, the directory is there.
-    for node in cluster.nodes.iter().filter(|node| node.host.is_none()) {
-        let dir = cluster.node_dir(node.id);
-        if !dir.join("identity.json").is_file() {
-            bail!(
-                "{} is missing or incomplete (no identity.json), but the cluster in {} includes node {}; nothing was \
-                 changed. Restore the directory, or start over with `synapsedb down --destroy`",
-                dir.display(),
-                data.display(),
-                node.id
-            );
-        }
+    if cluster.nodes.iter().all(|node| cluster.is_lost(node)) {
+        bail!(
+            "the directories of all nodes in {} are missing or incomplete (no identity.json); nothing was changed. \
+             Mount them, or restore a backup into a new directory with `synapsedb restore --from`",
+            data.display()
+        );
     }
     Ok(cluster)
 }

@@ -21,7 +21,7 @@ pub fn prepare_node(cluster: &Cluster, id: NodeId, source: NodeId) -> Result<Clu
             cluster.data.display()
         );
     }
-    let plan = ports::plan(id.get(), cluster.port_base)?;
+    let plan = ports::plan(id.slot(), cluster.port_base)?;
     let (_, ports) = *plan.nodes.last().context("a plan has nodes")?;
     let alone = ports::Plan { nodes: vec![(id, ports)], ..plan };
     // The endpoints are shared by all nodes.
@@ -40,8 +40,16 @@ pub fn prepare_node(cluster: &Cluster, id: NodeId, source: NodeId) -> Result<Clu
     }
     let socket_dir = socket_dir(&cluster.data, cluster.cluster_id, id, ports.postgres);
     let http_token = cluster.http_token.clone();
-    let mut node =
-        Node { id, uuid: uuid::Uuid::new_v4(), ports, socket_dir, host: None, http_token };
+    let mut node = Node {
+        id,
+        uuid: uuid::Uuid::new_v4(),
+        ports,
+        socket_dir,
+        host: None,
+        http_token,
+        database: None,
+        cluster_dir: cluster.data.clone(),
+    };
     let dir = cluster.node_dir(id);
     if let Ok(text) = std::fs::read_to_string(dir.join("identity.json")) {
         let known: Identity = serde_json::from_str(&text)

@@ -41,15 +41,15 @@ pub struct Plan {
 }
 
 /// How far above the base the last port of a plan may lie.
-const SPAN: u16 = 80 + 4 * NodeId::MAX;
+const SPAN: u16 = 80 + 4 * NodeId::SLOTS;
 
 /// The ports of `nodes` nodes: the well-known ones, or a block that begins at `base`.
 ///
 /// # Errors
 /// When the number of nodes or the base is out of range.
 pub fn plan(nodes: u16, base: Option<u16>) -> Result<Plan> {
-    if !(1..=NodeId::MAX).contains(&nodes) {
-        bail!("--nodes is {nodes}; allowed: 1 to {}", NodeId::MAX);
+    if !(1..=NodeId::SLOTS).contains(&nodes) {
+        bail!("--nodes is {nodes}; allowed: 1 to {}", NodeId::SLOTS);
     }
     if let Some(base) = base.filter(|base| !(1024..=u16::MAX - SPAN).contains(base)) {
         bail!("--port-base is {base}; allowed: 1024 to {}", u16::MAX - SPAN);
@@ -59,7 +59,7 @@ pub fn plan(nodes: u16, base: Option<u16>) -> Result<Plan> {
         Some(base) => (base + 1, base + 2, base + 10, base + 32, base + 80),
     };
     let node = |id: NodeId| {
-        let i = id.offset();
+        let i = id.slot() - 1;
         let http = http + 4 * i;
         let ports = Ports {
             postgres: postgres + i,

@@ -56,7 +56,7 @@ fn the_well_known_ports() {
 #[test]
 fn no_port_twice_for_any_number_of_nodes() {
     for base in [None, Some(1024), Some(20_000), Some(65_391)] {
-        for nodes in 1..=NodeId::MAX {
+        for nodes in 1..=NodeId::SLOTS {
             let mut all: Vec<u16> =
                 ports::plan(nodes, base).unwrap().all().into_iter().map(|(port, _)| port).collect();
             let count = all.len();
@@ -133,8 +133,9 @@ fn init_twice_changes_nothing_and_contradictions_are_refused() {
     let error = init(&Options { nodes: 5, ..options.clone() }).unwrap_err().to_string();
     assert!(error.contains("already holds a cluster of 3 nodes"), "{error}");
     std::fs::remove_dir_all(data.join("node-2")).unwrap();
-    let error = init(&options).unwrap_err().to_string();
-    assert!(error.contains("node-2 is missing or incomplete"), "{error}");
+    let damaged = init(&options).unwrap();
+    assert!(damaged.is_lost(damaged.node(2).unwrap()), "a lost node must not be created again");
+    assert_eq!(damaged.here().len(), damaged.nodes.len() - 1);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use synapsedb_cluster::os::files::{clear_partial, make_dir, write_atomic, write_json};
 use synapsedb_cluster::tls::authority;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::ClusterState;
 use uuid::Uuid;
 
 use super::create::{CERTIFICATE_DAYS, create_node_with, refuse_foreign, socket_dir};
@@ -46,16 +47,16 @@ pub struct AcceptedToken {
 }
 
 /// Makes a token for a node on `host`, which copies `source`. Who asks again for the same host gets the same number,
-/// until that is a member; `used` are the numbers of all that ever were.
+/// until that is a member.
 ///
 /// # Errors
-/// The nodes do not have a host each, the authority or the password of `source` is not on this machine, or all numbers
-/// are used.
+/// The nodes do not have a host each, the authority or the password of `source` is not on this machine, or the cluster
+/// is full.
 pub fn create_token(
     cluster: &Cluster,
     host: Host,
     source: NodeId,
-    used: &[NodeId],
+    state: &ClusterState,
 ) -> Result<String> {
     let spread =
         "create a multi-host cluster with `synapsedb up --host` and this host's name or address";
@@ -78,7 +79,7 @@ pub fn create_token(
     let source_password = std::fs::read_to_string(&password).with_context(|| {
         format!("could not read {}; specify a node of this host", password.display())
     })?;
-    let node = number(&ca, &host.agent, used)?;
+    let node = number(&ca, &host.agent, state)?;
     let first = cluster.nodes.first().context("the cluster has no nodes")?;
     let mut grown = cluster.clone();
     grown.nodes.retain(|known| known.id != node);
@@ -89,6 +90,8 @@ pub fn create_token(
         socket_dir: Default::default(),
         host: Some(host.clone()),
         http_token: None,
+        database: None,
+        cluster_dir: cluster.data.clone(),
     });
     let scratch = cluster.data.join(format!("token-{node}.partial"));
     clear_partial(&scratch)?;
@@ -106,7 +109,7 @@ pub fn create_token(
 }
 
 /// The number that was given to this host, or the first that nobody has had; it is noted.
-fn number(ca: &Path, host: &str, used: &[NodeId]) -> Result<NodeId> {
+fn number(ca: &Path, host: &str, state: &ClusterState) -> Result<NodeId> {
     let mut given = BTreeMap::new();
     for entry in std::fs::read_dir(ca)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -116,17 +119,12 @@ fn number(ca: &Path, host: &str, used: &[NodeId]) -> Result<NodeId> {
             given.insert(number, std::fs::read_to_string(ca.join(&name))?);
         }
     }
-    let again = given.iter().find(|(number, to)| to.trim() == host && !used.contains(number));
+    let is_free = |node| !state.members.contains_key(&node) && state.check_new_node(node).is_ok();
+    let again = given.iter().find(|(number, to)| to.trim() == host && is_free(**number));
     if let Some((number, _)) = again {
         return Ok(*number);
     }
-    let last = given.keys().chain(used).map(|node| node.get()).max().unwrap_or(0);
-    let number = NodeId::new(last + 1).with_context(|| {
-        format!(
-            "cannot add a node: node IDs are never reused, and all {} have been assigned",
-            NodeId::MAX
-        )
-    })?;
+    let number = state.next_node_id(given.keys().copied().max())?;
     write_atomic(&ca.join(format!("{GIVEN}{number}")), format!("{host}\n").as_bytes(), 0o600)?;
     Ok(number)
 }
@@ -160,6 +158,7 @@ pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
     for node in &mut cluster.nodes {
         node.socket_dir = socket_dir(data, cluster.cluster_id, node.id, node.ports.postgres);
         node.http_token.clone_from(&cluster.http_token);
+        data.clone_into(&mut node.cluster_dir);
     }
     let joining = cluster.node(node.get())?.clone();
     create_node_with(&cluster, &joining, |dir| {

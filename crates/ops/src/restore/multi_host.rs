@@ -1,12 +1,15 @@
 //! Coordinates the restore of a multi-host cluster. Each host restores its own node, and a record in the backup store
 //! ensures that all hosts use the same backup and recovery target.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 use synapsedb_backup::record;
 use synapsedb_backup::store::Store;
-use synapsedb_core::ids::NodeId;
+use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::ClusterState;
 use time::OffsetDateTime;
 
 use super::{Plan, Target};
@@ -28,23 +31,32 @@ pub struct Restore {
     asked: String,
     #[serde(with = "time::serde::rfc3339")]
     begun_at: OffsetDateTime,
-    backup: String,
+    pub(super) backup: String,
     target: Target,
     /// Where the WAL ends that all replay.
     through: Lsn,
+    /// The last incarnation of each node, according to the backup and to the cluster that is replaced.
+    #[serde(default)]
+    incarnations: BTreeMap<NodeId, Incarnation>,
 }
 
 impl Restore {
-    /// One that leads to where `plan` does.
-    pub fn new(plan: &Plan, asked: &str) -> Self {
+    /// A restore that replaces the cluster with this `state`.
+    pub fn new(plan: &Plan, asked: &str, state: &ClusterState) -> Self {
+        let mut incarnations = plan.record.incarnations.clone();
+        for (node, member) in state.present() {
+            let last = incarnations.entry(node).or_insert(member.incarnation);
+            *last = member.incarnation.max(*last);
+        }
         Self {
+            incarnations,
             format: FORMAT,
             id: uuid::Uuid::new_v4(),
             asked: asked.trim().to_owned(),
             begun_at: OffsetDateTime::now_utc(),
             backup: plan.record.id.clone(),
             target: plan.target.clone(),
-            through: plan.pieces.last().map_or(plan.record.point_lsn, |piece| piece.end),
+            through: plan.pieces.last().map_or(plan.record.copy.point_lsn, |piece| piece.end),
         }
     }
 
@@ -75,9 +87,10 @@ impl Restore {
         let record = record::find(&store, &self.backup).await?;
         let record = record.with_context(|| {
             format!(
-                "backup {}, from which another host started this restore, no longer exists. Remove this node with \
-                 `synapsedb node part` and join it again",
-                self.backup
+                "backup {} is not in {}. All nodes must reach the same backup store. If the backup has expired, remove \
+                 this node with `synapsedb node part` and join it again",
+                self.backup,
+                store.name()
             )
         })?;
         let mut plan = Plan::new(store, record, self.target.clone()).await?;
@@ -107,6 +120,13 @@ impl Restore {
     /// The store does not answer.
     pub async fn has(&self, store: &Store, node: NodeId) -> Result<bool> {
         Ok(store.length(&self.done(node)).await?.is_some())
+    }
+
+    /// The incarnation that a node starts, unless its own directory requires a later one.
+    pub(crate) fn incarnation_of(&self, node: NodeId) -> Incarnation {
+        self.incarnations
+            .get(&node)
+            .map_or(Incarnation::FIRST, |last| Incarnation(last.0.saturating_add(1)))
     }
 
     /// What the operator has asked for.

@@ -8,21 +8,20 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use synapsedb_backup::spool_archive::{self, NodeIncarnation};
+use synapsedb_backup::spool_archive::{self, INVERSION_US, NodeIncarnation};
+use synapsedb_backup::timestamps::to_postgres;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files::remove;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
-use synapsedb_replication::seed::RESTORED;
+use synapsedb_replication::seed::{RESTORED, ServerDatabase};
 use synapsedb_replication::spool::{self, Frame, Header, Reader, Spool, SpoolId, Writer};
 
-use super::{Plan, Target, timestamp};
+use super::plan::{Plan, Target};
 
 /// Between two positions of the stream.
 const STEP: u64 = 8;
-/// Commit times of one node may stand in another order than its commits by so much.
-const INVERSION_US: i64 = 1_000_000;
 
 /// Writes the spool below `spools`, of what the copied node had not `applied`; answers its last position, if there is
 /// anything.
@@ -31,7 +30,7 @@ const INVERSION_US: i64 = 1_000_000;
 /// The store does not answer, something in it is damaged, or the disk refuses.
 pub(super) async fn lay_out(
     plan: &Plan,
-    applied: &VersionVector,
+    (database, applied): &(ServerDatabase, VersionVector),
     identity: &Identity,
     spools: &Path,
     limits: spool::Config,
@@ -39,10 +38,10 @@ pub(super) async fn lay_out(
     let until = match &plan.target {
         // A restore point is made when the copied node has applied everything.
         Target::Backup | Target::Point(_) | Target::Before(_) => return Ok(None),
-        Target::Time(at) => Some(timestamp(*at)),
+        Target::Time(at) => Some(to_postgres(*at)),
         Target::Latest => None,
     };
-    let copied = (plan.record.node, plan.record.incarnation);
+    let copied = plan.record.copy.source();
     let scratch = spools.with_extension("received");
     remove(&scratch)?;
     let id = |(origin, incarnation): NodeIncarnation| SpoolId {
@@ -51,12 +50,15 @@ pub(super) async fn lay_out(
         incarnation,
     };
     let mut streams = Vec::new();
-    for (life, objects) in spool_archive::list(&plan.store, copied).await? {
+    let mut archived = spool_archive::list(&plan.store, copied).await?;
+    archived.retain(|(id, _), _| *id == database.id);
+    for ((_, life), mut objects) in archived {
         let folder = scratch.join(format!("{}-{}", life.0, life.1));
         let (writer, spool) = spool::open(&folder, id(life), limits)?;
         let mut filter =
             TransactionFilter { writer, after: applied.get(life.0), until, is_past_target: false };
-        for object in objects.iter().filter(|object| object.last > applied.get(life.0)) {
+        objects.retain(|object| object.last > applied.get(life.0));
+        for object in objects {
             for frame in object.frames(&plan.store).await? {
                 filter.take(&frame)?;
             }
@@ -72,8 +74,9 @@ pub(super) async fn lay_out(
         None
     } else {
         // Behind all that the copied node had committed.
-        let from = plan.pieces.last().map_or(plan.record.point_lsn, |piece| piece.end);
-        let folder = spools.join(RESTORED).join(format!("{}-{}", copied.0, copied.1));
+        let from = plan.pieces.last().map_or(plan.record.copy.point_lsn, |piece| piece.end);
+        let folder =
+            database.spool_dir(spools).join(RESTORED).join(format!("{}-{}", copied.0, copied.1));
         let (mut writer, _spool) = spool::open(&folder, id(copied), limits)?;
         merge(streams, from, &mut writer)?;
         writer.sync().await?;

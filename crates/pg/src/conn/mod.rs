@@ -68,8 +68,8 @@ impl Connection {
     ///
     /// Errors say address, role and database; see [`crate::ErrorKind`] for the cases.
     pub async fn connect(config: &Config, replication: bool) -> Result<Self> {
-        transport::in_time(config, async {
-            let (read, write) = transport::open(config).await?.split()?;
+        transport::log_in(config, |socket| async move {
+            let (read, write) = socket.split()?;
             session::start(config, replication, Reader::new(read), Writer::new(write)).await
         })
         .await

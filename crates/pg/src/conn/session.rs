@@ -87,7 +87,7 @@ async fn authenticate(config: &Config, reader: &mut Reader, writer: &mut Writer)
             }
             (10, Exchange::None) => {
                 let offered: Vec<&[u8]> = body.split(|byte| *byte == 0).collect();
-                // Nothing is bound to the channel: where it is TLS, certificates have proved who the server is.
+                // There is no channel binding: under TLS, `sslmode` determines whether the server is verified.
                 let channel = Channel::choose(None, &offered);
                 let channel = channel
                     .ok_or_else(|| failed("the server does not offer SCRAM-SHA-256".into()))?;

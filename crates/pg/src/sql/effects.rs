@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use super::dynamic::{self, Computed};
 use super::tokens::{Tokens, has_verb};
 use super::{commits, targets};
 
@@ -15,7 +16,7 @@ const LOCAL_FUNCTIONS: [&str; 6] =
 /// What running some SQL may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
-    /// The tables in which it locks rows; `None` stands for a table whose name is computed.
+    /// The tables in which it locks rows; `None` stands for row and table locks that are known only at run time.
     pub row_locks: BTreeSet<Option<String>>,
     /// The tables that it locks against writers.
     pub table_locks: BTreeSet<String>,
@@ -32,6 +33,8 @@ pub struct Objects {
     tables: HashMap<String, BTreeSet<String>>,
     /// The effects of using a name, and with `true` the further effects of writing to it.
     effects: HashMap<(String, bool), Effects>,
+    /// The effects of a computed name, which can denote any object.
+    of_any: Effects,
 }
 
 impl Effects {
@@ -96,6 +99,9 @@ impl Objects {
         effects.add(&known);
         let has_new_effects = effects != known;
         if has_new_effects {
+            self.of_any.row_locks.extend(effects.row_locks.iter().cloned());
+            self.of_any.row_locks.extend(effects.table_locks.first().map(|_| None));
+            self.of_any.is_node_local |= effects.is_node_local;
             self.effects.insert(key, effects);
         }
         has_new_tables || has_new_effects
@@ -111,6 +117,7 @@ impl Objects {
                 .extend(locked.iter().flat_map(|it| self.tables_of(&it.table)).cloned().map(Some));
             let is_lock = |at: usize| {
                 tokens.is(at, &["for"]) && tokens.is(at + 1, &["update", "share", "no", "key"])
+                    || locks_table(&tokens, at)
             };
             if depth < DEPTH_MAX && (0..tokens.len()).any(is_lock) {
                 effects.row_locks.insert(None);
@@ -119,6 +126,20 @@ impl Objects {
                 effects.commits |= depth >= DEPTH_MAX
                     && tokens.is(at, &["commit", "rollback"])
                     && !tokens.is(at + 1, &["drop", "delete"]);
+                if depth >= DEPTH_MAX && dynamic::is_execute(&tokens, at) {
+                    match dynamic::computed_part(&tokens, at + 1) {
+                        Computed::Values => {}
+                        Computed::Names => effects.add(&self.of_any),
+                        Computed::Functions => {
+                            effects.add(&self.of_any);
+                            effects.is_node_local = true;
+                        }
+                        Computed::Statement => {
+                            effects.row_locks.insert(None);
+                            effects.is_node_local = true;
+                        }
+                    }
+                }
                 if let Some(inner) = tokens.string(at).filter(|_| depth > 0) {
                     effects.add(&self.of_code(&inner, depth - 1));
                 }
@@ -135,9 +156,7 @@ impl Objects {
                 name.as_str(),
                 "insert" | "update" | "delete" | "merge" | "copy" | "truncate"
             );
-            locks |= name == "lock"
-                && (at == 0 || tokens.is(at + 1, &["table"]))
-                && blocks_writers(tokens, at);
+            locks |= locks_table(tokens, at);
             if locks {
                 effects.table_locks.extend(self.tables_of(&name).cloned());
             }
@@ -158,6 +177,18 @@ impl Objects {
 pub fn names(text: &[u8]) -> Vec<String> {
     let tokens = Tokens::of(text);
     (0..tokens.len()).filter_map(|at| tokens.name(at)).collect()
+}
+
+/// Whether a LOCK statement that conflicts with writes starts at this token. The keyword TABLE is optional.
+fn locks_table(tokens: &Tokens<'_>, at: usize) -> bool {
+    tokens.is(at, &["lock"])
+        && (at == 0
+            || tokens.is(at + 1, &["table"])
+            || tokens.is(at - 1, &["begin", "loop", ";"])
+            || tokens.is(at - 1, &["then", "else"])
+                && tokens.name(at + 1).is_some()
+                && !tokens.is(at + 1, &["end", "else", "when"]))
+        && blocks_writers(tokens, at)
 }
 
 /// Whether the mode of the LOCK statement at `start` conflicts with writes.

@@ -191,10 +191,38 @@ pub fn executed(text: &[u8]) -> Vec<(Range<usize>, String)> {
     }
 }
 
-/// Reads a text that is one CREATE DATABASE; the database's name.
-pub fn create_database(text: &[u8]) -> Option<String> {
+/// A `CREATE`, `ALTER` or `DROP DATABASE` that creates, removes or renames a database, or needs it to be unused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DatabaseCommand {
+    /// The names that may appear or disappear.
+    pub names: Vec<String>,
+    /// The database that must have no other sessions.
+    pub exclusive: Option<String>,
+}
+
+/// Reads a text that starts with such a command.
+pub fn database_command(text: &[u8]) -> Option<DatabaseCommand> {
     let mut reader = Reader::new(text);
-    if reader.word("create") && reader.word("database") { reader.name() } else { None }
+    let creates = reader.word("create");
+    if !creates && !reader.word("alter") {
+        return drop_database(text)
+            .map(|name| DatabaseCommand { names: vec![name.clone()], exclusive: Some(name) });
+    }
+    let name = reader.word("database").then(|| reader.name())??;
+    let (mut names, option) = (vec![name.clone()], if creates { "template" } else { "tablespace" });
+    if reader.word("rename") && reader.word("to") {
+        names.push(reader.name()?);
+        return Some(DatabaseCommand { names, exclusive: Some(name) });
+    }
+    while !reader.word(option) {
+        if reader.is_statement_over() || !reader.take(|_, _| true) {
+            return creates.then_some(DatabaseCommand { names, exclusive: None });
+        }
+    }
+    reader.symbol(b'=');
+    let exclusive =
+        if creates { reader.clone().name().or_else(|| reader.string()) } else { Some(name) };
+    Some(DatabaseCommand { names, exclusive })
 }
 
 /// Reads a text that is one DROP DATABASE; the database's name.

@@ -1,9 +1,10 @@
 //! Tests authentication methods, error messages and pipelining.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use synapsedb_pg::conn::Connection;
+use synapsedb_pg::tls::{SslMode, Tls};
 use synapsedb_pg::wire::backend::{self, ServerError};
 use synapsedb_pg::wire::frontend;
 use synapsedb_pg::{Config, ErrorKind, Host, client, quote, scram};
@@ -62,7 +63,8 @@ async fn tls_when_asked_for_and_never_without() {
     let admin = client::connect(&server.config("postgres")).await.unwrap();
     let role = format!("CREATE ROLE tlsonly LOGIN PASSWORD {}", quote::literal(PASSWORD));
     admin.batch_execute(&role).await.unwrap();
-    let plain = Config { user: "tlsonly".into(), ..server.config("postgres") };
+    let tls = Tls { mode: SslMode::Disable, root_file: None };
+    let plain = Config { user: "tlsonly".into(), tls, ..server.config("postgres") };
     let error = client::connect(&plain).await.err().unwrap();
     assert_eq!(
         (error.kind(), error.sqlstate()),
@@ -70,16 +72,16 @@ async fn tls_when_asked_for_and_never_without() {
         "{error}"
     );
 
-    let with_roots = |roots| {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = rustls::ClientConfig::builder_with_provider(provider);
-        let tls = tls.with_safe_default_protocol_versions().unwrap();
-        let tls = tls.with_root_certificates(roots).with_no_client_auth();
-        Config { tls: Some(Arc::new(tls)), ..plain.clone() }
-    };
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(server.certificate().into()).unwrap();
-    let config = with_roots(roots);
+    client::connect(&Config { tls: Tls::default(), ..plain.clone() }).await.unwrap();
+
+    let root_file = tempfile::NamedTempFile::new().unwrap();
+    let encoded = BASE64_STANDARD.encode(server.certificate());
+    let pem = format!(
+        "\u{feff}-----BEGIN CERTIFICATE-----\r\n{encoded}\r\n-----END CERTIFICATE-----\r\n"
+    );
+    std::fs::write(&root_file, pem).unwrap();
+    let tls = Tls { mode: SslMode::VerifyFull, root_file: Some(root_file.path().to_owned()) };
+    let config = Config { tls, ..plain };
     let mut connection = Connection::connect(&config, false).await.unwrap();
     let sql =
         "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid(); SELECT repeat('x', 300000)";
@@ -91,8 +93,9 @@ async fn tls_when_asked_for_and_never_without() {
     client.batch_execute("SELECT 1").await.unwrap();
     drop(client);
 
-    let stranger = with_roots(rustls::RootCertStore::empty());
-    let error = Connection::connect(&stranger, false).await.err().unwrap();
+    let other = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    std::fs::write(&root_file, other.cert.pem()).unwrap();
+    let error = Connection::connect(&config, false).await.err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
     while admin.batch_execute("DROP ROLE IF EXISTS tlsonly").await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
+use synapsedb_cluster::postgres::schema_changes::SchemaChange;
 use synapsedb_core::change::Relation;
 use synapsedb_core::history::Visibility;
 use synapsedb_core::ids::NodeId;
@@ -42,6 +43,7 @@ impl ApplyWorker<'_> {
     }
 
     async fn run_ddl(&mut self, ddl: &Ddl, statement: &str, index: usize) -> ApplyResult<()> {
+        self.recent.node.scope.await_roles(self.source.origin, self.cursor.current()).await;
         let settings = ddl.settings.iter().flatten();
         let by_default =
             settings.clone().any(|(name, value)| name == "default_tablespace" && !value.is_empty());
@@ -54,7 +56,12 @@ impl ApplyWorker<'_> {
         let run = [&ddl.role, &ddl.search_path, statement, &settings];
         let run = run.map(|text| Parameter::Text(text.as_bytes()));
         self.recent.marking.note_ddl(&ddl.tag, &ddl.query);
-        self.recent.node.applied.last_ddl.started(self.source.origin, self.cursor.current());
+        self.recent.node.applied.last_ddl.started(
+            self.source.origin,
+            self.cursor.current(),
+            SchemaChange::of(ddl.tag.as_bytes()),
+            self.recent.node.postgres.schema_changes(),
+        );
         // An index or a new column may take hours.
         self.session.limit_statements(0)?;
         self.session.expect_owner_code();

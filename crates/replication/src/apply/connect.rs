@@ -36,7 +36,8 @@ pub(super) async fn resume_position(
         text(progress.first().context("the query for the origin's progress returned no row")?, 0)?
             .parse()?;
     recent.node.applied.advance(source.origin, applied);
-    Ok((applied, FrameFeed::new(source.spool.reader_after(applied)?)))
+    let reader = source.spool.reader_after(applied)?;
+    Ok((applied, FrameFeed::new(reader, source.origin, recent.node.applied.clone())))
 }
 
 /// Opens the session of an apply worker, which holds the replication origin of `source`.
@@ -45,7 +46,11 @@ pub(super) async fn open_with_origin(
     source: &Source,
 ) -> Result<ApplySession> {
     let mut session = open(recent, &format!("synapsedb apply {}", source.origin)).await?;
-    take_origin(&mut session, &origin_name(source.origin, source.incarnation)).await?;
+    take_origin(
+        &mut session,
+        &origin_name(recent.node.database(), source.origin, source.incarnation),
+    )
+    .await?;
     Ok(session)
 }
 

@@ -3,20 +3,27 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
 
 use crate::spool::{Frame, Reader};
+use crate::this_node::progress::{AppliedPositions, FramePosition};
 
 /// The frames of one origin, in order.
 pub(super) struct FrameFeed {
     /// It was read to see whether there is one.
     seen: Option<Frame>,
     reader: Reader,
+    origin: NodeId,
+    applied: AppliedPositions,
+    /// The frame that was returned last.
+    position: FramePosition,
 }
 
 impl FrameFeed {
     /// Follows a spool.
-    pub(super) fn new(reader: Reader) -> Self {
-        Self { seen: None, reader }
+    pub(super) fn new(reader: Reader, origin: NodeId, applied: AppliedPositions) -> Self {
+        Self { seen: None, reader, origin, applied, position: (Lsn::ZERO, 0) }
     }
 
     /// Large transactions are read while they still come, see [`Reader::read_open`].
@@ -45,17 +52,27 @@ impl FrameFeed {
 
     /// The next frame; waits until there is one. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Frame> {
-        match self.seen.take() {
-            Some(frame) => Ok(frame),
-            None => Ok(self.reader.next().await?),
-        }
+        let frame = match self.seen.take() {
+            Some(frame) => frame,
+            None => self.reader.next().await?,
+        };
+        self.report(&frame);
+        Ok(frame)
     }
 
     /// The next frame if it is there.
     pub(super) fn try_next(&mut self) -> Result<Option<Frame>> {
-        match self.seen.take() {
-            Some(frame) => Ok(Some(frame)),
-            None => Ok(self.reader.try_next()?),
+        self.has_next()?;
+        Ok(self.seen.take().inspect(|frame| self.report(frame)))
+    }
+
+    /// Reports the progress within a large transaction, for which votes may be waiting.
+    fn report(&mut self, frame: &Frame) {
+        if let Some(lsn) = frame.commit_lsn() {
+            self.position = (lsn, 0);
+        } else {
+            self.position.1 += 1;
+            self.applied.advance_partial(self.origin, self.position);
         }
     }
 }

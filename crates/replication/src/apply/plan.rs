@@ -222,6 +222,11 @@ impl Plan {
         as_owner::plain_table_guard(&self.table, signature)
     }
 
+    /// Whether the table is part of the copy of large objects.
+    pub(super) fn is_large_object_table(&self) -> bool {
+        self.schema == "synapsedb" && self.name.starts_with("large_object")
+    }
+
     /// Whether statements must run as the table's owner.
     pub(super) fn has_user_code(&self) -> bool {
         self.access == Access::Owner
@@ -359,6 +364,10 @@ impl Plan {
         if self.primary_key {
             let keys = self.columns.iter().filter(|column| column.key).count();
             let check = self.seen(&place.bound(keys + 1));
+            // Two nodes that unlink the same large object would otherwise resolve a conflict for each of its pages.
+            if self.is_large_object_table() {
+                return place.delete_if_present(&sql, &check, keys + 2);
+            }
             return place.must_meet(format!("{sql} and {check}"), keys + 2);
         }
         sql

@@ -39,7 +39,7 @@ const FORGOTTEN_MIN: i64 = 100_000;
 /// The server or the spool cannot be read, or a session that was given up does not let go of the origin.
 pub(crate) async fn settle_progress(recent: &RecentWrites, source: &Source) -> Result<bool> {
     let client = recent.node.sql("progress").await?;
-    let name = origin_name(source.origin, source.incarnation);
+    let name = origin_name(recent.node.database(), source.origin, source.incarnation);
     origin::await_workers(&client, &name, TRIES_MAX).await?;
     // Held, so that nobody is in the middle of a commit.
     origin::take(&client, &name, TRIES_MAX).await?;

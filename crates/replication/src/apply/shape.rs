@@ -90,6 +90,21 @@ impl ValueSource {
         }
     }
 
+    /// Like [`Self::must_meet`] for a DELETE whose rows may be missing. Those that exist must satisfy `check`.
+    pub(super) fn delete_if_present(self, sql: &str, check: &str, count: usize) -> String {
+        let statement = format!(
+            "with met as ({sql} returning {check} as is_seen) \
+             select synapsedb.unmet() where exists (select from met where is_seen is not true)"
+        );
+        match self {
+            Self::Statement => statement,
+            Self::Many => format!("{statement} or (select count(*) from met) > ${count}::bigint"),
+            Self::Procedure(_) | Self::Group { .. } | Self::Only { .. } => {
+                format!("{sql} and {check}")
+            }
+        }
+    }
+
     /// The statement so that it ends its transaction with SY001 when it does not meet its row, or not as many as the
     /// parameter with this number says; a procedure looks for itself.
     pub(super) fn must_meet(self, sql: String, count: usize) -> String {

@@ -254,7 +254,8 @@ fn on_a_copy_old_rows_without_an_origin_are_of_the_copied_node() {
             and (pg_catalog.pg_xact_commit_timestamp(t.xmin) <= $2::timestamptz
             or (pg_catalog.pg_xact_commit_timestamp_origin(t.xmin)).roident in (1, 4)
             or ((pg_catalog.pg_xact_commit_timestamp_origin(t.xmin)).roident = 0
-            and (case when pg_catalog.age(t.xmin) > pg_catalog.age('777'::pg_catalog.xid) then 2 else 1 end) = 2)) is not false
+            and (case when pg_catalog.age(t.xmin) > pg_catalog.age('777'::pg_catalog.xid)
+            and pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) < '2000000777' then 2 else 1 end) = 2)) is not false
             and t.xmin <> all (synapsedb.rewriters('"public"."t"'::pg_catalog.regclass)) returning 1)
             select synapsedb.unmet()
             where not exists (select

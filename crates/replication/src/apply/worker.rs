@@ -79,6 +79,8 @@ pub(crate) struct ApplyWorker<'a> {
     /// Whether the open transaction began with nothing in flight. Only its last statement checks the order then.
     first: bool,
     applied_any: bool,
+    /// The commit LSN of the last probe that was read.
+    last_probe: Option<Lsn>,
 }
 
 impl<'a> ApplyWorker<'a> {
@@ -109,6 +111,7 @@ impl<'a> ApplyWorker<'a> {
             resumed: Instant::now(),
             first: false,
             applied_any: false,
+            last_probe: None,
         };
         worker.prepare().await?;
         Ok(worker)
@@ -233,6 +236,9 @@ impl<'a> ApplyWorker<'a> {
         let frame = self.next_frame().await?;
         if !self.admit(&frame).await? {
             return Ok(());
+        }
+        if frame.message_slices().next().is_some_and(is_probe_relation) {
+            self.last_probe = frame.commit_lsn();
         }
         self.notice_catalog().await?;
         self.check_deferred_triggers().await?;
@@ -393,6 +399,9 @@ impl<'a> ApplyWorker<'a> {
         let (node, origin) = (&self.recent.node, self.source.origin);
         self.applied_any = true;
         node.applied.advance(origin, lsn);
+        if transactions > 1 || self.last_probe != Some(lsn) {
+            node.writes.report();
+        }
         node.activity.applied(origin, lsn);
         node.metrics.applied(transactions, ineffective);
         if let Some((_, claim)) = self.copy.take_if(|(copy, _)| *copy <= lsn) {
@@ -468,4 +477,9 @@ impl<'a> ApplyWorker<'a> {
         }
         Ok(())
     }
+}
+
+/// Whether a message describes `synapsedb.probe`. The names follow the tag and the OID.
+fn is_probe_relation(message: &[u8]) -> bool {
+    matches!(message, [b'R', _, _, _, _, names @ ..] if names.starts_with(b"synapsedb\0probe\0"))
 }

@@ -13,6 +13,7 @@ use super::worker::{ApplyError, ApplyResult, ApplyWorker};
 use crate::ddl::{Ddl, PREFIX as DDL_PREFIX};
 use crate::recent::{self, WriteSource, relation_id};
 use crate::spool::LARGE_BYTES;
+use crate::user_message;
 
 /// Rows from which on a run of changes goes as arrays: below, the single statements cost less.
 const BATCH_ROWS_MIN: usize = 4;
@@ -107,17 +108,24 @@ impl ApplyWorker<'_> {
                 let ddl = Ddl::parse(content).map_err(|error| self.unreadable(&error))?;
                 self.ddl(&ddl).await
             }
+            Message::LogicalMessage { .. } => Ok(self.repeat_user_message(raw)?),
             // Changes of rows do not come here; the rest is no part of a spooled transaction.
             Message::Change(
                 Change::Insert { .. } | Change::Update { .. } | Change::Delete { .. },
             )
-            | Message::LogicalMessage { .. }
             | Message::Begin { .. }
             | Message::Commit { .. }
             | Message::Origin { .. }
             | Message::Relation(_)
             | Message::Type { .. } => Ok(()),
         }
+    }
+
+    /// Emits a logical message again if it is a user's.
+    pub(super) fn repeat_user_message(&mut self, raw: &[u8]) -> anyhow::Result<()> {
+        let Some((prefix, content)) = user_message::decode(raw) else { return Ok(()) };
+        let parameters = [prefix, &content].map(|text| Parameter::Text(text.as_bytes()));
+        self.session.queue(user_message::EMIT, &parameters)
     }
 
     /// Notes what changes delete and claim. A transaction that must be looked at closely ends here.

@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use synapsedb_core::database::commits::Positions;
 use synapsedb_core::durability::{Class, Facts, PendingCommits, Quorum, QuorumMonitor, reached};
 use synapsedb_core::lsn::Lsn;
 
@@ -27,15 +28,6 @@ pub(crate) struct Gate<'a> {
     /// Where the stream began: the slot may stand there, and must not go back.
     from: Lsn,
     reported: Positions,
-}
-
-/// What is reported to the server.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Positions {
-    /// Releases `synchronous_commit = on` and `remote_write`; the server forgets the WAL before it.
-    pub(crate) flush: Lsn,
-    /// Releases `remote_apply`.
-    pub(crate) apply: Lsn,
 }
 
 /// The unacknowledged commits and the quorum state of one durability class.

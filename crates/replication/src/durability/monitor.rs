@@ -84,22 +84,40 @@ impl<'a> Monitor<'a> {
         let (blocking_since, candidate, written) = (None, None, None);
         let mut monitor = Self { durability, client, blocking_since, candidate, written };
         let mut looked_at_settings: Option<Instant> = None;
+        let mut writes = durability.node.writes.watch();
         loop {
-            if looked_at_settings.is_none_or(|at| at.elapsed() > SETTINGS) {
-                monitor.put_in_force().await;
-                looked_at_settings = Some(Instant::now());
-            }
-            if !monitor.look().await? {
-                looked_at_settings = None;
+            if writes.take_due() || monitor.has_work() {
+                if looked_at_settings.is_none_or(|at| at.elapsed() > SETTINGS) {
+                    monitor.put_in_force().await;
+                    looked_at_settings = Some(Instant::now());
+                }
+                if !monitor.look().await? {
+                    looked_at_settings = None;
+                }
+                // A changed setting must be noticed even if nothing else follows it.
+                writes.repeat_if(
+                    looked_at_settings.is_none_or(|at| !durability.node.writes.was_before(at)),
+                );
             }
             monitor.show().await?;
             tick::rest(LOOK).await;
         }
     }
 
+    /// Whether the server must be queried although no user has written.
+    fn has_work(&self) -> bool {
+        self.durability.waiting.load(Ordering::Relaxed) > 0
+            || self.is_held()
+            || self.client.is_closed()
+            || self.durability.not_in_force.lock().is_some()
+    }
+
     async fn put_in_force(&self) {
         let class = self.durability.config().class;
-        let outcome = settings::put_in_force(&self.client, class).await;
+        let outcome = match self.durability.node.database().is_main() {
+            true => settings::put_in_force(&self.client, class).await,
+            false => Ok(()),
+        };
         let reason = outcome.err().map(|error| format!("{error:#}"));
         let mut known = self.durability.not_in_force.lock();
         if let Some(reason) = reason.as_ref().filter(|reason| known.as_ref() != Some(reason)) {

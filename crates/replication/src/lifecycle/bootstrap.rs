@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use synapsedb_cluster::postgres::admin;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::Config as PgConfig;
@@ -21,6 +22,7 @@ const SCHEMA: &[(&str, &str)] = &[
     // Until the end it is seen by dumps, and may be changed.
     ("the removal of dump exclusions", include_str!("schema/reveal.sql")),
     ("schema synapsedb", include_str!("schema/schema.sql")),
+    ("the list of databases", include_str!("schema/databases.sql")),
     ("the detection of user code", include_str!("schema/user_code.sql")),
     ("the lock on definitions", include_str!("schema/definition_lock.sql")),
     ("the owner functions", include_str!("schema/as_owner.sql")),
@@ -35,6 +37,7 @@ const SCHEMA: &[(&str, &str)] = &[
     ("the queue of concurrent DDL", include_str!("schema/pending_ddl.sql")),
     ("the indexes that became valid", include_str!("schema/indexes.sql")),
     ("the copying of tables", include_str!("schema/table_copy.sql")),
+    ("the copying of databases", include_str!("schema/database_copy.sql")),
     ("the constraints of detached partitions", include_str!("schema/detach.sql")),
     ("the lookup of function sources", include_str!("schema/function_source.sql")),
     ("the detection of uncaptured relations", include_str!("schema/uncaptured.sql")),
@@ -49,11 +52,19 @@ const SCHEMA: &[(&str, &str)] = &[
     ("the view of subscriptions", include_str!("sql/subscription.sql")),
     ("the records of orphans", include_str!("../orphans/sql/schema.sql")),
     ("the records of global transactions", include_str!("schema/global.sql")),
+    ("the sequence values of pooled sessions", include_str!("schema/sequence_values.sql")),
     ("the history of migrations", include_str!("schema/migrations.sql")),
     ("the votes of shard owners", include_str!("schema/shard_votes.sql")),
     ("the triggers of distributed tables", include_str!("schema/shard_triggers.sql")),
     ("the distribution of tables", include_str!("schema/distribute.sql")),
     ("the row locks across shard owners", include_str!("schema/row_locks.sql")),
+    ("the publications for all tables", include_str!("schema/publications.sql")),
+    ("the guards of schedulers", include_str!("schema/schedulers.sql")),
+    ("the tables of large objects", include_str!("schema/large_objects.sql")),
+    ("the capture of large objects", include_str!("schema/large_object_capture.sql")),
+    ("the wrappers of large object functions", include_str!("schema/large_object_wrappers.sql")),
+    ("the emptying of unlogged tables", include_str!("schema/unlogged.sql")),
+    ("the activity view", include_str!("schema/activity.sql")),
     ("the event triggers", include_str!("schema/triggers.sql")),
     ("the dump exclusions", include_str!("schema/hide.sql")),
 ];
@@ -68,8 +79,18 @@ pub(crate) struct SlotLost(String);
 /// # Errors
 /// The server refuses a statement, or the sequences were laid out for another stride.
 pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
-    let identity = &recent.node.identity;
     let client = recent.node.sql("bootstrap").await?;
+    install(&client, &recent.node, recent.node.database()).await?;
+    recent.marking.check(&client).await
+}
+
+/// Installs the internal schema in the database to which `client` is connected.
+pub(crate) async fn install(
+    client: &client::Client,
+    this: &ThisNode,
+    database: DatabaseId,
+) -> Result<()> {
+    let identity = &this.identity;
     // As replica, so that the capture of DDL does not see it.
     client
         .batch_execute("set session_replication_role = replica; set client_min_messages = warning")
@@ -81,7 +102,7 @@ pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
         client.batch_execute(sql).await.with_context(|| format!("could not install {what}"))?;
     }
     client.batch_execute("reset lock_timeout").await?;
-    let stride = i32::from(recent.node.config.sequence_stride);
+    let stride = i32::from(this.config.sequence_stride);
     let node = i32::from(identity.node.get());
     let (cluster, incarnation) =
         (identity.cluster_id.to_string(), i64::from(identity.incarnation.0));
@@ -96,15 +117,14 @@ pub(crate) async fn prepare(recent: &RecentWrites) -> Result<()> {
              set it back to {laid_out}; nothing was changed"
         );
     }
-    if let Some(verifier) = recent.node.postgres.admin_verifier() {
+    if let Some(verifier) = this.postgres.admin_verifier().filter(|_| database.is_main()) {
         client
             .query("select synapsedb.ensure_admin($1, $2)", &[&admin::ROLE, &verifier])
             .await
             .with_context(|| format!("could not create role {}", admin::ROLE))?;
     }
     // The stream names a transaction's origin only if that existed when the transaction first wrote.
-    client.query(include_str!("sql/put_origin.sql"), &[&GLOBAL_ORIGIN]).await?;
-    recent.marking.check(&client).await?;
+    client.query(include_str!("sql/put_origin.sql"), &[&database.qualify(GLOBAL_ORIGIN)]).await?;
     client
         .query(include_str!("schema/adopt_existing.sql"), &[])
         .await
@@ -122,7 +142,7 @@ pub(crate) async fn ensure_origins(
 ) -> Result<()> {
     let client = this.shared_sql().await?;
     for (node, incarnation) in members {
-        let name = origin_name(node, incarnation);
+        let name = origin_name(this.database(), node, incarnation);
         client
             .query(include_str!("sql/put_origin.sql"), &[&name])
             .await

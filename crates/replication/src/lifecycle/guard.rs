@@ -16,7 +16,7 @@ use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::guard::{self, CommitFingerprint, Decision, LocalPositions, PeerReport};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::state::{MemberStatus, Refusal};
+use synapsedb_core::state::{Member, MemberStatus, Refusal};
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::client;
 use synapsedb_pg::pgoutput::{self, Message};
@@ -132,31 +132,25 @@ pub(crate) async fn pass(
     recent: &RecentWrites,
     slot: &str,
     spooled: Lsn,
+    slot_lsn: Lsn,
     from: Lsn,
     stop: &Shutdown,
 ) -> Result<bool> {
     let mut answers = BTreeMap::new();
     loop {
         ask(recent, &mut answers).await;
-        let own = own(recent, spooled, from).await?;
-        let members = recent.node.peers.others().len() + 1;
-        match guard::decide(own, members, &answers) {
+        let own = own(recent, spooled, slot_lsn).await?;
+        let silent = silent_voters(recent, &answers);
+        match guard::decide(own, answers.len() + silent.len() + 1, &answers) {
             Decision::Publish(marks) => {
                 for mark in marks {
-                    check_wal_contains(recent, slot, mark).await?;
+                    check_wal_contains(recent, slot, from, mark).await?;
                 }
                 return Ok(true);
             }
             Decision::Refuse(refusal) => return Err(SafetyCheckError(refusal.to_string()).into()),
             Decision::Wait { missing } => {
-                let silent: Vec<_> = recent
-                    .node
-                    .peers
-                    .others()
-                    .iter()
-                    .filter(|node| !answers.contains_key(node))
-                    .map(NodeId::to_string)
-                    .collect();
+                let silent: Vec<_> = silent.iter().map(NodeId::to_string).collect();
                 recent.node.activity.publisher_waits(&format!(
                     "the startup safety check is waiting for {missing} more of the nodes {} to report what they have \
                      received from this node",
@@ -169,6 +163,16 @@ pub(crate) async fn pass(
             () = tokio::time::sleep(PAUSE) => {}
         }
     }
+}
+
+/// The members that have not responded, except those whose first join is unfinished: they might never run.
+fn silent_voters(recent: &RecentWrites, answers: &BTreeMap<NodeId, PeerReport>) -> Vec<NodeId> {
+    let (state, mut nodes) = (recent.node.raft.state(), recent.node.peers.others());
+    nodes.retain(|node| {
+        !answers.contains_key(node)
+            && !state.members.get(node).is_some_and(Member::is_unfinished_join)
+    });
+    nodes
 }
 
 async fn own(recent: &RecentWrites, spooled: Lsn, slot: Lsn) -> Result<LocalPositions> {
@@ -213,9 +217,14 @@ fn says(answer: GuardResponse) -> PeerReport {
 async fn check_wal_contains(
     recent: &RecentWrites,
     slot: &str,
+    from: Lsn,
     mark: CommitFingerprint,
 ) -> Result<()> {
     let client = client::connect(&recent.node.postgres.local().named("synapsedb guard")).await?;
+    if !recent.node.database().is_main() {
+        // A crash can return the slot to a position before the publication existed, from which it cannot be read.
+        client.query(include_str!("sql/advance_slot.sql"), &[&slot, &from.to_string()]).await?;
+    }
     // The record at this position is the commit: looking ends with the one that reaches beyond it.
     let upto = Lsn(mark.commit_lsn.0 + 1).to_string();
     let rows = client

@@ -2,6 +2,7 @@
 //! upgrades, and removal from the cluster.
 
 pub(crate) mod bootstrap;
+pub(crate) mod catalog;
 pub(crate) mod guard;
 pub(crate) mod removal;
 pub mod seed;

@@ -8,6 +8,7 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::{ClusterState, MemberStatus};
 use synapsedb_pg::client::Client;
 
+use super::catalog::ServerDatabase;
 use crate::durability::settings;
 use crate::this_node::ThisNode;
 use crate::this_node::origin::origin_name;
@@ -45,7 +46,7 @@ pub(crate) async fn make_standalone(this: &ThisNode) {
         Ok(Err(error)) => format!("{error:#}"),
         Err(_) => format!("timed out after {LIMIT:?}"),
     };
-    let slot = origin_name(this.identity.node, this.identity.incarnation);
+    let slot = origin_name(this.database(), this.identity.node, this.identity.incarnation);
     tracing::error!(
         "could not remove all cluster settings from this server: {why}. To use it as a standalone server, run: ALTER \
          SYSTEM RESET synchronous_standby_names, ALTER SYSTEM RESET synchronous_commit, SELECT \
@@ -58,6 +59,18 @@ async fn remove_cluster_settings(this: &ThisNode) -> Result<()> {
     settings::lift(&client).await?;
     // No decision reaches this server any more. The other nodes finish these transactions without it.
     prepared::roll_back_global(&this.postgres.local()).await?;
+    for database in ServerDatabase::all(&this.postgres.local()).await? {
+        uninstall(this, &database).await?;
+    }
+    while !dropped(client.query(include_str!("sql/drop_origins.sql"), &[]).await)? {
+        tokio::time::sleep(PAUSE).await;
+    }
+    Ok(())
+}
+
+/// Removes the event triggers, the publication and the slot of one database.
+pub(crate) async fn uninstall(this: &ThisNode, database: &ServerDatabase) -> Result<()> {
+    let client = synapsedb_pg::client::connect(&database.config.named("synapsedb part")).await?;
     client
         .batch_execute(include_str!("schema/reveal.sql"))
         .await
@@ -66,11 +79,8 @@ async fn remove_cluster_settings(this: &ThisNode) -> Result<()> {
         .batch_execute(include_str!("sql/drop_event_triggers.sql"))
         .await
         .context("could not drop the event triggers")?;
-    let slot = origin_name(this.identity.node, this.identity.incarnation);
+    let slot = origin_name(database.id, this.identity.node, this.identity.incarnation);
     while !dropped(client.query(include_str!("sql/drop_slot.sql"), &[&slot]).await)? {
-        tokio::time::sleep(PAUSE).await;
-    }
-    while !dropped(client.query(include_str!("sql/drop_origins.sql"), &[]).await)? {
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
@@ -91,8 +101,10 @@ pub(crate) async fn drop_origin(
     let now = state.present().find(|(node, _)| *node == origin);
     // Of this node itself nothing is applied, and of one that has left nothing will come.
     let now = now.filter(|(node, _)| *node != this.identity.node);
-    let now = now.map(|(_, member)| origin_name(origin, member.incarnation)).unwrap_or_default();
-    let ended = origin_name(origin, ended);
+    let now = now
+        .map(|(_, member)| origin_name(this.database(), origin, member.incarnation))
+        .unwrap_or_default();
+    let ended = origin_name(this.database(), origin, ended);
     if !dropped(client.query(include_str!("sql/drop_origin.sql"), &[&ended, &now]).await)? {
         return Ok(false);
     }

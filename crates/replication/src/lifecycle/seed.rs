@@ -19,7 +19,9 @@ use tokio_postgres::Row;
 
 use super::guard;
 use crate::spool::{self, SpoolError, SpoolId};
-use crate::this_node::origin::{origin_name, parse_origin_name};
+use crate::this_node::origin::{GLOBAL_ORIGIN, origin_name, parse_origin_in};
+
+pub use super::catalog::ServerDatabase;
 
 /// Where, in the folder of the spools, lies what a restore has left to apply.
 pub const RESTORED: &str = "restored";
@@ -43,10 +45,11 @@ pub struct SourceNode {
 /// # Errors
 /// The server refuses a statement. The copy is thrown away then.
 pub async fn adopt(
-    server: &PgConfig,
+    database: &ServerDatabase,
     identity: &Identity,
     copied: SourceNode,
 ) -> Result<VersionVector> {
+    let server = &database.config;
     let client = client::connect(&server.named("synapsedb seed")).await?;
     client
         .batch_execute("set session_replication_role = replica; set client_min_messages = warning")
@@ -55,6 +58,7 @@ pub async fn adopt(
     for sql in [include_str!("schema/schema.sql"), include_str!("schema/upkeep.sql")] {
         client.batch_execute(sql).await.context("could not install schema synapsedb")?;
     }
+    client.batch_execute(include_str!("sql/seed_databases.sql")).await?;
     let source = i32::from(copied.node.get());
     client
         .query_one(include_str!("sql/seed_inherit.sql"), &[&source])
@@ -62,9 +66,12 @@ pub async fn adopt(
         .context("could not record the origin of the copied rows")?;
     // The new node uses the origin of global commits for its own writes. The existing rows move to a worker origin of
     // the copied node, by which every reader attributes them to that node.
-    let inherited = format!("{}_w0", origin_name(copied.node, copied.incarnation));
+    let inherited = format!("{}_w0", origin_name(database.id, copied.node, copied.incarnation));
     client
-        .execute(include_str!("sql/seed_global_origin.sql"), &[&inherited])
+        .execute(
+            include_str!("sql/seed_global_origin.sql"),
+            &[&inherited, &database.id.qualify(GLOBAL_ORIGIN)],
+        )
         .await
         .context("could not record the origin of the copied global transactions")?;
     let (node, incarnation) = (i32::from(identity.node.get()), i64::from(identity.incarnation.0));
@@ -78,7 +85,7 @@ pub async fn adopt(
         "the copied server belongs to cluster {cluster}, but this node belongs to cluster {}",
         identity.cluster_id
     );
-    let held = positions(server).await?;
+    let held = positions(database).await?;
     Ok(held.iter().filter(|(origin, _)| *origin != identity.node).collect())
 }
 
@@ -86,11 +93,12 @@ pub async fn adopt(
 ///
 /// # Errors
 /// The server does not say.
-pub async fn positions(server: &PgConfig) -> Result<VersionVector> {
+pub async fn positions(database: &ServerDatabase) -> Result<VersionVector> {
+    let server = &database.config;
     let client = client::connect(&server.named("synapsedb seed")).await?;
     let mut held = VersionVector::new();
     for row in client.query(include_str!("sql/seed_positions.sql"), &[]).await? {
-        if let Some((origin, _)) = parse_origin_name(row.get(0)) {
+        if let Some((origin, _)) = parse_origin_in(database.id, row.get(0)) {
             held.advance(origin, row.get::<_, String>(1).parse()?);
         }
     }
@@ -272,9 +280,14 @@ pub fn hold_copied(
 ///
 /// # Errors
 /// The server refuses.
-pub async fn begin_origin(server: &PgConfig, copied: SourceNode, through: Lsn) -> Result<()> {
+pub async fn begin_origin(
+    database: &ServerDatabase,
+    copied: SourceNode,
+    through: Lsn,
+) -> Result<()> {
+    let server = &database.config;
     let client = client::connect(&server.named("synapsedb seed")).await?;
-    let name = origin_name(copied.node, copied.incarnation);
+    let name = origin_name(database.id, copied.node, copied.incarnation);
     client.query(include_str!("sql/put_origin.sql"), &[&name]).await?;
     if through == Lsn::ZERO {
         // It has committed nothing in this life.
@@ -292,22 +305,23 @@ pub async fn begin_origin(server: &PgConfig, copied: SourceNode, through: Lsn) -
 /// # Errors
 /// The server refuses the slot, or the spool cannot be written.
 pub async fn begin_wal(
-    server: &PgConfig,
+    database: &ServerDatabase,
     identity: &Identity,
     spool_dir: &Path,
     limits: spool::Config,
     holds: &VersionVector,
 ) -> Result<Lsn> {
-    let slot = origin_name(identity.node, identity.incarnation);
+    let server = &database.config;
+    let slot = origin_name(database.id, identity.node, identity.incarnation);
     let start = replication::create_slot(server, &slot).await?;
-    let mut writer = own_spool(identity, spool_dir, limits)?;
+    let mut writer = own_spool(identity, &database.spool_dir(spool_dir), limits)?;
     writer.checkpoint(start, holds)?;
     writer.sync().await?;
     Ok(start)
 }
 
 /// Opens the spool of a node's own transactions, whose agent does not run.
-pub(super) fn own_spool(
+pub(crate) fn own_spool(
     identity: &Identity,
     spool_dir: &Path,
     limits: spool::Config,

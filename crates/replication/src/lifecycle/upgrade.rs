@@ -5,11 +5,13 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::postgres::prepared;
+use synapsedb_core::database::DatabasePositions;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::Config as PgConfig;
 use synapsedb_pg::client::{self, Client};
 
+use super::catalog::ServerDatabase;
 use super::seed;
 use crate::config::Config;
 use crate::this_node::origin::origin_name;
@@ -21,7 +23,7 @@ pub struct UpgradeState {
     /// The WAL of the new server must begin behind this.
     pub used: Lsn,
     origins: String,
-    applied: VersionVector,
+    applied: DatabasePositions,
 }
 
 /// Keeps a running server from preparing global transactions until it is dropped or the server stops.
@@ -67,9 +69,36 @@ pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Resu
     if let Some(transaction) = prepared::list(&client).await?.first() {
         bail!(not_finished(transaction));
     }
-    let slot = origin_name(identity.node, identity.incarnation);
-    let mut spool = seed::own_spool(identity, &config.spool_dir, config.spool)?;
+    let (databases, mut applied) = (ServerDatabase::all(old).await?, DatabasePositions::new());
+    for database in &databases {
+        applied.insert(database.id, leave_database(database, identity, config).await?);
+    }
+    let kept = client.query_one(include_str!("sql/upgrade_state.sql"), &[]).await?;
+    let (end, mut used): (String, _) = (kept.get(2), Lsn::ZERO);
+    for database in &databases {
+        let mut spool =
+            seed::own_spool(identity, &database.spool_dir(&config.spool_dir), config.spool)?;
+        spool.checkpoint(end.parse()?, &applied[&database.id])?;
+        used = used.max(spool.sync().await?.end_lsn);
+        let slot = origin_name(database.id, identity.node, identity.incarnation);
+        let client = client::connect(&database.config.named("synapsedb upgrade")).await?;
+        client.query(include_str!("sql/upgrade_slot.sql"), &[&slot, &end]).await?;
+    }
+    Ok(UpgradeState { commit_times: kept.get(0), used, origins: kept.get(1), applied })
+}
+
+/// Checks that a database has published everything, and returns what it has applied.
+async fn leave_database(
+    database: &ServerDatabase,
+    identity: &Identity,
+    config: &Config,
+) -> Result<VersionVector> {
+    let client = client::connect(&database.config.named("synapsedb upgrade")).await?;
+    let slot = origin_name(database.id, identity.node, identity.incarnation);
+    let spool = seed::own_spool(identity, &database.spool_dir(&config.spool_dir), config.spool)?;
     let tail = spool.tail();
+    // A restart can return the slot to a position before the publication existed, from which it cannot be read.
+    client.query(include_str!("sql/advance_slot.sql"), &[&slot, &tail.end_lsn.to_string()]).await?;
     let found = client
         .query_one(
             include_str!("sql/upgrade_preconditions.sql"),
@@ -87,15 +116,10 @@ pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Resu
         "the server has subscriptions, which would lose their position. Drop the subscriptions first"
     );
     client.batch_execute(include_str!("schema/reveal.sql")).await?;
-    let kept = client.query_one(include_str!("sql/upgrade_state.sql"), &[]).await?;
-    let mut applied = seed::positions(old).await?;
+    let mut applied = seed::positions(database).await?;
     applied.remove(identity.node);
     applied.merge(&tail.vector);
-    let end: String = kept.get(2);
-    spool.checkpoint(end.parse()?, &applied)?;
-    let used = spool.sync().await?.end_lsn;
-    client.query(include_str!("sql/upgrade_slot.sql"), &[&slot, &end]).await?;
-    Ok(UpgradeState { commit_times: kept.get(0), used, origins: kept.get(1), applied })
+    Ok(applied)
 }
 
 /// Makes origins and slot on the new server. From its end on, an agent refuses the old one.
@@ -113,6 +137,12 @@ pub async fn enter(
         .batch_execute(&kept.origins)
         .await
         .context("could not create the replication origins")?;
-    client.batch_execute(include_str!("sql/after_upgrade.sql")).await?;
-    seed::begin_wal(new, identity, &config.spool_dir, config.spool, &kept.applied).await.map(drop)
+    for database in ServerDatabase::all(new).await? {
+        let client = client::connect(&database.config.named("synapsedb upgrade")).await?;
+        client.batch_execute(include_str!("sql/after_upgrade.sql")).await?;
+        let applied =
+            kept.applied.get(&database.id).context("the old server lacks a replicated database")?;
+        seed::begin_wal(&database, identity, &config.spool_dir, config.spool, applied).await?;
+    }
+    Ok(())
 }

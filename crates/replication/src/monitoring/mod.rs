@@ -10,7 +10,9 @@ pub(crate) mod position;
 pub(crate) mod probe;
 pub(crate) mod status;
 mod takeover;
+mod unlogged;
 mod waits;
+pub(crate) mod write_detector;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,6 +49,7 @@ use orphan_periods::OrphanPeriod;
 pub(crate) struct Subsystems {
     pub(crate) recent: Arc<RecentWrites>,
     pub(crate) durability: Arc<Durability>,
+    pub(crate) sequences: Arc<crate::repair::sequences::Sequences>,
     pub(crate) comparisons: Arc<Comparisons>,
     pub(crate) two_phase: Arc<TwoPhase>,
     pub(crate) positions: position::PositionSession,
@@ -55,7 +58,7 @@ pub(crate) struct Subsystems {
 /// Reads what replication is doing.
 #[derive(Clone)]
 pub struct Handle {
-    parts: Arc<Subsystems>,
+    pub(crate) parts: Arc<Subsystems>,
 }
 
 impl Handle {
@@ -94,6 +97,7 @@ impl Handle {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = status::warnings(&self.parts);
         warnings.extend(self.stranded_warning());
+        warnings.extend(self.parts.sequences.warnings());
         let discarded = self.parts.recent.node.metrics.unresolved_orphans.get();
         if discarded > 0 {
             warnings.push(format!(
@@ -135,6 +139,11 @@ impl Handle {
         self.applied().last_ddl.watch()
     }
 
+    /// Tells a polling loop when users have written, on this node or another.
+    pub fn watch_writes(&self) -> crate::this_node::user_writes::WriteWatch {
+        self.parts.recent.node.writes.watch()
+    }
+
     /// What was received of the others, by their lives.
     pub fn received(&self) -> BTreeMap<(NodeId, Incarnation), Spool> {
         let recent = &self.parts.recent;
@@ -165,6 +174,11 @@ impl Handle {
         self.parts.recent.spools.tails()
     }
 
+    /// The database that this instance replicates.
+    pub fn database_id(&self) -> synapsedb_core::database::DatabaseId {
+        self.parts.recent.node.database()
+    }
+
     /// Whether commits wait for other members unless they say otherwise.
     pub fn promises_quorum(&self) -> bool {
         self.parts.durability.endpoint_class() > Class::Local
@@ -183,6 +197,11 @@ impl Handle {
     /// Waits until this node has committed the global transactions that its decision log has committed so far.
     pub async fn transactions_are_caught_up(&self) {
         two_phase::await_decided(&self.parts.recent).await;
+    }
+
+    /// By when, on the lease clock, the previous components of this database had stopped.
+    pub fn previous_stop_ms(&self) -> u64 {
+        self.parts.recent.node.scope.previous_stop_ms
     }
 
     /// Whether a disk of this node is nearly full.

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::replication_service::{Position, PositionError};
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
@@ -20,7 +21,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::Subsystems;
-use crate::this_node::origin::parse_origin_name;
+use crate::this_node::origin::parse_origin_in;
 
 /// Tells a peer how far this node is.
 const POSITION: &str = "replication.position";
@@ -119,7 +120,7 @@ async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
             *session = Some(recent.node.sql("position").await?);
         }
         let client = session.as_ref().context("the server connection is not open")?;
-        let (read, applied) = look(client).await?;
+        let (read, applied) = look(client, recent.node.database()).await?;
         if recent.wait_decoded(read, FLUSHED_WITHIN).await.is_err() {
             client
                 .query_one(synapsedb_cluster::postgres::FLUSH_WAL, &[])
@@ -140,12 +141,12 @@ async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
     Ok(Position { read, published, applied, received, received_ends })
 }
 
-async fn look(client: &Client) -> Result<(Lsn, VersionVector)> {
+async fn look(client: &Client, database: DatabaseId) -> Result<(Lsn, VersionVector)> {
     let (mut read, mut applied) = (Lsn::ZERO, VersionVector::new());
     for row in client.query_again(include_str!("sql/position.sql"), &[]).await? {
         read = read.max(row.get::<_, String>(0).parse()?);
         let name: Option<String> = row.get(1);
-        let origin = name.as_deref().and_then(parse_origin_name);
+        let origin = name.as_deref().and_then(|name| parse_origin_in(database, name));
         if let (Some((origin, _)), Some(lsn)) = (origin, row.get::<_, Option<String>>(2)) {
             applied.advance(origin, lsn.parse()?);
         }

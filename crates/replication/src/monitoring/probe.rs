@@ -1,6 +1,6 @@
 //! Writes this node's probe row and reads those of its peers, which measures replication lag end to end.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use synapsedb_cluster::runtime::tick;
@@ -10,6 +10,9 @@ use synapsedb_core::time::Timestamp;
 use super::lock_holders;
 use crate::this_node::ThisNode;
 use crate::this_node::activity::Probe;
+
+/// All nodes write at multiples of this time, so that each node applies and flushes their probes together.
+const ALIGNMENT: Duration = Duration::from_secs(2);
 
 /// Writes and reads probes until the session breaks.
 ///
@@ -26,12 +29,16 @@ pub(crate) async fn run(this: &ThisNode) -> Result<()> {
     let mut next_write = tokio::time::Instant::now();
     // Reading is cheap: the row that is waited for at the start is seen at once.
     let read_every = written_every.min(Duration::from_millis(250));
+    let mut applied = this.applied.watch_visible();
     loop {
         if tokio::time::Instant::now() >= next_write {
-            client.execute(&write, &[&node, &boot]).await?;
-            next_write = tick::after(tokio::time::Instant::now(), written_every);
+            if this.scope.begin_probe() {
+                client.execute(&write, &[&node, &boot]).await?;
+            }
+            next_write = tokio::time::Instant::now() + aligned(written_every);
             lock_holders::look(this, &client).await?;
         }
+        applied.mark_unchanged();
         let rows = client.query(&read, &[]).await?;
         let probes = rows.iter().filter_map(|row| {
             let node = NodeId::new(u16::try_from(row.get::<_, i32>(0)).ok()?)?;
@@ -40,6 +47,18 @@ pub(crate) async fn run(this: &ThisNode) -> Result<()> {
             Some((node, Probe { age_ms, commit_time }))
         });
         this.activity.probes(probes.collect());
-        tick::rest(read_every).await;
+        let arrival = async {
+            tick::rest(read_every).await;
+            applied.changed().await
+        };
+        let _ = tokio::time::timeout_at(next_write, arrival).await;
     }
+}
+
+/// The pause nearest to `interval` that ends at the same time on all nodes.
+fn aligned(interval: Duration) -> Duration {
+    let step = interval.min(ALIGNMENT);
+    let latest = interval + step / 2;
+    let end = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default() + latest;
+    latest.saturating_sub(Duration::from_nanos((end.as_nanos() % step.as_nanos()) as u64))
 }

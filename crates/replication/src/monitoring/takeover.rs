@@ -53,6 +53,14 @@ impl Handle {
         }
     }
 
+    /// Makes the sequences continue after the values of the earlier primaries.
+    ///
+    /// # Errors
+    /// The server cannot be reached.
+    pub async fn take_over_sequences(&self, epoch: Epoch) -> Result<()> {
+        self.parts.sequences.take_over(epoch).await
+    }
+
     /// Whether the primary of an epoch is known to have completed its takeover.
     pub fn is_taken_over(&self, epoch: Epoch) -> bool {
         self.parts.recent.terms.is_taken_over(epoch)

@@ -18,7 +18,7 @@ use crate::replay::{Replay, StoredVersion, WrittenRows};
 use crate::spool::{Header, Spool};
 use crate::terms::changes::ChangeReader;
 use crate::terms::marker::REVERT_ORIGIN;
-use crate::this_node::origin::parse_origin_name;
+use crate::this_node::origin::{is_variant, parse_origin_name};
 
 /// Commit times are not strictly in commit order; the earliest of this many transactions counts.
 const REORDERED_MAX: usize = 256;
@@ -89,6 +89,7 @@ impl<'a> Replayer<'a> {
         while let Some(raw) = reader.next_message().await? {
             match pgoutput::decode(&raw)? {
                 Message::LogicalMessage { prefix: ddl::PREFIX, .. } => bail!("it contains DDL"),
+                Message::LogicalMessage { .. } => self.replay.repeat_user_message(&raw).await?,
                 Message::Change(Change::Truncate { .. }) => bail!("it contains TRUNCATE"),
                 Message::Change(change) => {
                     let relation = reader.relation(change.relation())?;
@@ -123,7 +124,7 @@ impl<'a> Replayer<'a> {
         let writer = match self.origins.get(&row.origin) {
             None => Some(here),
             // Such a row has lost its commit time. It can be newer than the orphan if this node's term was later.
-            Some(origin) if origin == REVERT_ORIGIN => {
+            Some(origin) if is_variant(origin, REVERT_ORIGIN) => {
                 let state = self.recent.node.raft.state();
                 return !state
                     .terms

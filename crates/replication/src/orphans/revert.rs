@@ -178,6 +178,10 @@ impl Reverter<'_> {
         let rows = affected.replace(&client, &mut snapshot).await?;
         let first = *orphans.first().context("there are no orphans left")?;
         self.record(&client, first, &position, &tables).await?;
+        let lsns: Vec<_> = orphans.iter().map(Lsn::to_string).collect();
+        client
+            .execute(include_str!("sql/forget_conflicts.sql"), &[&i32::from(here.get()), &lsns])
+            .await?;
         // Before the commit, which may succeed although this attempt is interrupted. If it fails, the next attempt
         // also replaces the rows whose conflicts were resolved in between.
         orphans.iter().for_each(|lsn| recent.history().retract(here, *lsn));
@@ -263,8 +267,12 @@ impl Reverter<'_> {
     /// A session whose rows are not published.
     async fn connect(&self) -> Result<Client> {
         let client = table::connect(&self.recent.node, "revert").await?;
-        client.query(include_str!("../lifecycle/sql/put_origin.sql"), &[&REVERT_ORIGIN]).await?;
-        origin::take(&client, REVERT_ORIGIN, ORIGIN_TRIES_MAX).await?;
+        origin::create_and_take(
+            &client,
+            &self.recent.node.database().qualify(REVERT_ORIGIN),
+            ORIGIN_TRIES_MAX,
+        )
+        .await?;
         Ok(client)
     }
 

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use synapsedb_core::database::commits::Positions;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::replication::Stream;
 use tokio::time::Instant;
 
-use crate::durability::gate::{Gate, Positions};
+use crate::durability::gate::Gate;
+use crate::this_node::scope::Scope;
 
 /// More reply requests than this within [`REQUEST_WINDOW`] mean that the server is shutting down.
 const REQUESTS_MAX: u32 = 100;
@@ -22,6 +24,10 @@ pub(super) struct Feedback<'a> {
     /// Decides how much of that WAL may be reported.
     gate: Gate<'a>,
     reported: Positions,
+    /// Where the stream began. The slot must not move back from there.
+    from: Lsn,
+    /// The end of the last transaction that was spooled.
+    spooled: Lsn,
     /// Counts the reply requests that have arrived since `requests_since` with no data between them.
     requests: u32,
     requests_since: Instant,
@@ -30,7 +36,15 @@ pub(super) struct Feedback<'a> {
 impl<'a> Feedback<'a> {
     pub(super) fn new(gate: Gate<'a>, durable: Lsn) -> Self {
         let (reported, requests_since) = (Positions::default(), Instant::now());
-        Self { durable, gate, reported, requests: 0, requests_since }
+        Self {
+            durable,
+            gate,
+            from: durable,
+            spooled: Lsn::ZERO,
+            reported,
+            requests: 0,
+            requests_since,
+        }
     }
 
     /// The end of the WAL that is durable in the local spool.
@@ -46,6 +60,7 @@ impl<'a> Feedback<'a> {
     /// Records that a local transaction was spooled.
     pub(super) fn committed(&mut self, commit_lsn: Lsn, end_lsn: Lsn) {
         self.gate.committed(commit_lsn, end_lsn);
+        self.spooled = end_lsn;
     }
 
     /// Records that the server sent data.
@@ -69,9 +84,37 @@ impl<'a> Feedback<'a> {
         Ok(())
     }
 
+    /// The positions for the server, once the stream has been read up to `read`. Only the main database's stream
+    /// is a synchronous standby, so an additional database releases its commits through the ledger.
+    fn positions(&mut self, scope: &Scope, read: Lsn) -> Positions {
+        let (safe, limit) = if scope.database.is_main() {
+            (self.gate.positions(self.durable), scope.server.ledger.lock().limit())
+        } else {
+            let safe =
+                self.gate.positions(if self.spooled <= self.durable { read } else { self.durable });
+            scope.release(safe);
+            // After a restart, the ledger is rebuilt from the position of the slot.
+            let slot = safe.apply.min(self.durable);
+            (safe, Positions { flush: slot, apply: slot })
+        };
+        match safe.flush.min(limit.flush) {
+            flush if flush < self.from => self.reported,
+            flush => Positions {
+                flush: flush.max(self.reported.flush),
+                apply: safe.apply.min(limit.apply).max(self.reported.apply),
+            },
+        }
+    }
+
     /// Reports the safe positions to the server if they have changed or a reply `is_required`.
-    pub(super) async fn send(&mut self, stream: &mut Stream, is_required: bool) -> Result<()> {
-        let positions = self.gate.positions(self.durable);
+    pub(super) async fn send(
+        &mut self,
+        stream: &mut Stream,
+        scope: &Scope,
+        read: Lsn,
+        is_required: bool,
+    ) -> Result<()> {
+        let positions = self.positions(scope, read);
         if is_required || positions != self.reported {
             self.reported = positions;
             let Positions { flush, apply } = positions;

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
+use synapsedb_cluster::postgres::schema_changes::SchemaChange;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::change::{Change, Value};
 use synapsedb_core::durability::Class;
@@ -95,25 +96,31 @@ async fn read(
 ) -> Result<()> {
     writer.abort();
     recent.wait_rebuilt(recent.node.identity.node).await?;
-    let slot = origin_name(recent.node.identity.node, recent.node.identity.incarnation);
+    let slot = origin_name(
+        recent.node.database(),
+        recent.node.identity.node,
+        recent.node.identity.incarnation,
+    );
     let local = recent.node.postgres.local();
     let tail = writer.tail();
     let last = recent.history().commit(recent.node.identity.node, tail.commit_lsn);
     last.iter().for_each(|commit| recent.node.clock.committed(commit.time));
     // What an agent before this one wrote may be in the system's memory only.
     writer.sync().await?;
-    settings::suspend_without_slot(&recent.node, &slot).await?;
+    if recent.node.database().is_main() {
+        settings::suspend_without_slot(&recent.node, &slot).await?;
+    }
     let slot_lsn = bootstrap::ensure_slot(&local, &slot, &tail, writer).await?;
     let own = recent.spools.get(recent.node.identity.node);
     let last = own.and_then(|(_, spool)| guard::last(&spool));
     // Where the slot still reads it, the WAL has to begin with the transaction with which the spool ends.
     let expected = last.filter(|mark| slot_lsn <= mark.commit_lsn);
     let from = expected.map_or(slot_lsn.max(tail.end_lsn), |mark| mark.commit_lsn);
-    if !guard::pass(recent, &slot, tail.commit_lsn, slot_lsn, stop).await? {
+    if !guard::pass(recent, &slot, tail.commit_lsn, slot_lsn, from, stop).await? {
         return Ok(());
     }
     recent.node.activity.slot_is_there();
-    let mut standby = local.named(settings::STANDBY);
+    let mut standby = local.named(recent.node.database().qualify(settings::STANDBY));
     // A walsender whose own commits would not wait does not tell at once of transactions that hold nothing for us.
     standby.options.retain(|(name, _)| name != "synchronous_commit");
     standby.options.push(("synchronous_commit".to_owned(), "on".to_owned()));
@@ -180,6 +187,8 @@ struct Publisher<'a> {
     begun: (Lsn, u32),
     /// Whether the open transaction is a global transaction.
     is_copy: bool,
+    /// Whether the open transaction writes a probe row.
+    is_probe: bool,
     /// The markers of the open transaction.
     marks: Vec<(Id, CommitDurability)>,
     endpoint: EndpointMarks,
@@ -222,6 +231,7 @@ impl<'a> Publisher<'a> {
             origin: StreamOrigin::default(),
             begun: (Lsn::ZERO, 0),
             is_copy: false,
+            is_probe: false,
             marks: Vec::new(),
             endpoint: EndpointMarks::load(&spool_dir.join("brackets"))?,
             rechecks: Vec::new(),
@@ -233,7 +243,7 @@ impl<'a> Publisher<'a> {
         let mut tick = PollTimer::new();
         let sync_interval = Duration::from_millis(self.recent.node.config.sync_interval_ms);
         let mut synced_at = Instant::now();
-        let durability = self.durability;
+        let (durability, scope) = (self.durability, &self.recent.node.scope);
         loop {
             // Binary mode ends only when the publisher has seen the row that required it.
             let may_omit = !self.decoder.is_binary();
@@ -246,6 +256,7 @@ impl<'a> Publisher<'a> {
             tokio::select! {
                 () = stop.cancelled() => {
                     self.writer.abort();
+                    self.checkpoint_if(!scope.database.is_main())?;
                     self.writer.show()?;
                     return self.sync().await;
                 }
@@ -262,6 +273,11 @@ impl<'a> Publisher<'a> {
                     if self.syncer.is_dirty() && self.hurry() {
                         self.syncer.start(self.writer);
                     }
+                    self.serve_other_databases().await?;
+                }
+                () = scope.server.changed.notified(), if scope.database.is_main() => {
+                    self.serve_other_databases().await?;
+                    self.confirm(false).await?;
                 }
                 tail = self.syncer.finished() => {
                     self.feedback.synced(tail?.end_lsn);
@@ -287,6 +303,22 @@ impl<'a> Publisher<'a> {
                 }
             }
         }
+    }
+
+    /// Keeps this stream from delaying the commits of other databases, which share the server's synchronous position.
+    async fn serve_other_databases(&mut self) -> Result<()> {
+        let scope = &self.recent.node.scope;
+        if !scope.database.is_main() {
+            return self.confirm(false).await;
+        }
+        if scope.is_awaited_beyond(self.writer.tail().end_lsn) {
+            self.durability.expect_waiting();
+            self.checkpoint_if(true)?;
+            if self.syncer.is_dirty() {
+                self.syncer.start(self.writer);
+            }
+        }
+        Ok(())
     }
 
     /// Whether the stream can return to its usual form.
@@ -424,24 +456,7 @@ impl<'a> Publisher<'a> {
                 }
             }
             Message::Commit { commit_lsn, end_lsn, .. } => {
-                if self.is_copy {
-                    // Raft has decided it, so it is never an orphan.
-                    self.endpoint.clear();
-                }
-                let is_local = matches!(self.open, OpenTransaction::Local { .. });
-                let may_wait = is_local && self.endpoint.may_wait();
-                if is_local && self.endpoint.may_await_visibility() {
-                    self.durability.expect_any_class();
-                }
-                self.commit(commit_lsn, end_lsn)?;
-                if self.is_copy {
-                    self.recent.branches.decoded(self.begun.1);
-                }
-                if may_wait {
-                    self.durability.expect_waiting();
-                    // A transaction that has spooled nothing is released by a checkpoint.
-                    self.checkpoint_if(true)?;
-                }
+                self.end_transaction(commit_lsn, end_lsn)?
             }
             Message::LogicalMessage { transactional, prefix, lsn, content } => {
                 match (prefix, transactional) {
@@ -451,11 +466,41 @@ impl<'a> Publisher<'a> {
                         self.endpoint.ranges.message(lsn, content)?
                     }
                     (marker::PREFIX, _) => self.term_marker(body)?,
-                    // Other messages are the users' own. DDL comes through a table, which users cannot write.
+                    _ if crate::user_message::decode(body).is_some() => self.spool(body)?,
+                    // DDL comes through a table, which users cannot write.
                     _ => {}
                 }
             }
             Message::Relation(_) | Message::Type { .. } | Message::Change(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Spools a commit, and notifies the tasks that wait for it.
+    fn end_transaction(&mut self, commit_lsn: Lsn, end_lsn: Lsn) -> Result<()> {
+        if self.is_copy {
+            // Raft has decided it, so it is never an orphan.
+            self.endpoint.clear();
+        }
+        let is_local = matches!(self.open, OpenTransaction::Local { .. });
+        if !std::mem::take(&mut self.is_probe) && is_local {
+            self.recent.node.writes.report();
+        }
+        let may_wait = is_local && self.endpoint.may_wait();
+        if is_local && self.endpoint.may_await_visibility() {
+            self.durability.expect_any_class();
+        }
+        self.commit(commit_lsn, end_lsn)?;
+        if self.is_copy {
+            self.recent.branches.decoded(self.begun.1);
+        }
+        if may_wait || is_local && self.hurry() {
+            self.recent.node.scope.expect_waiting(end_lsn);
+        }
+        if may_wait {
+            self.durability.expect_waiting();
+            // A transaction that has spooled nothing is released by a checkpoint.
+            self.checkpoint_if(true)?;
         }
         Ok(())
     }
@@ -497,6 +542,8 @@ impl<'a> Publisher<'a> {
         let Some(told) = self.ddl_texts.tell(row, payload)? else { return Ok(()) };
         let statement = ddl::Ddl::parse(&told)?;
         self.recent.marking.note_ddl(&statement.tag, &statement.query);
+        let change = SchemaChange::of(statement.tag.as_bytes());
+        self.recent.node.postgres.schema_changes().report(change);
         let message = ddl::message(&told);
         self.spool(&message)?;
         if let OpenTransaction::Local { header, .. } = &self.open {
@@ -575,9 +622,10 @@ impl<'a> Publisher<'a> {
     /// The slot may only be confirmed beyond the last spooled transaction once the vector in force there is written
     /// down: a restart begins with it.
     fn checkpoint_if_due(&mut self) -> Result<()> {
-        let is_due = self.position.is_checkpoint_due(&self.writer.tail());
+        let is_due =
+            self.position.is_checkpoint_due(&self.writer.tail(), self.recent.node.writes.is_idle());
         // Also what holds nothing for the peers may be waited for, such as a commit in another database.
-        self.checkpoint_if(is_due || self.hurry())
+        self.checkpoint_if(is_due || self.hurry() && self.recent.node.database().is_main())
     }
 
     /// Writes down how far the stream was read, if that is `due` and the spool does not say so already.
@@ -606,6 +654,8 @@ impl<'a> Publisher<'a> {
     /// Tells the server what is safe: if that is news, or if it wants to hear it.
     async fn confirm(&mut self, wanted: bool) -> Result<()> {
         self.recent.node.activity.published(self.position.lsn(), self.feedback.durable());
-        self.feedback.send(&mut self.stream, wanted).await
+        self.feedback
+            .send(&mut self.stream, &self.recent.node.scope, self.position.lsn(), wanted)
+            .await
     }
 }

@@ -3,7 +3,7 @@
 use synapsedb_core::ids::NodeId;
 
 use crate::terms::marker::REVERT_ORIGIN;
-use crate::this_node::origin::{GLOBAL_ORIGIN, is_internal, parse_origin_name};
+use crate::this_node::origin::{GLOBAL_ORIGIN, is_internal, is_variant, parse_origin_name};
 
 /// The replication origin that the stream named most recently.
 #[derive(Default)]
@@ -41,11 +41,11 @@ impl StreamOrigin {
 
     /// Whether the open transaction is a global transaction that this node publishes.
     pub(super) fn is_global(&self) -> bool {
-        self.is_external && self.name == GLOBAL_ORIGIN
+        self.is_external && is_variant(&self.name, GLOBAL_ORIGIN)
     }
 
     /// Whether this is the origin under which orphans are reverted.
     pub(super) fn is_revert(&self) -> bool {
-        self.name == REVERT_ORIGIN
+        is_variant(&self.name, REVERT_ORIGIN)
     }
 }

@@ -46,10 +46,12 @@ impl StreamPosition {
         self.vector.advance(origin, lsn);
     }
 
-    /// Whether a periodic checkpoint is due for a spool that ends at `tail`.
-    pub(super) fn is_checkpoint_due(&self, tail: &Tail) -> bool {
+    /// Whether a periodic checkpoint is due for a spool that ends at `tail`. While the database `is_idle`, the
+    /// next probe carries the vector.
+    pub(super) fn is_checkpoint_due(&self, tail: &Tail, is_idle: bool) -> bool {
         let elapsed = self.last_checkpoint.elapsed();
-        (tail.vector != self.vector && elapsed >= VECTOR_CHECKPOINT) || elapsed >= IDLE_CHECKPOINT
+        (!is_idle && tail.vector != self.vector && elapsed >= VECTOR_CHECKPOINT)
+            || elapsed >= IDLE_CHECKPOINT
     }
 
     /// Writes a checkpoint frame if the spool ends before this position. Returns whether a frame was written.

@@ -31,6 +31,7 @@ impl RelationKind {
         match (relation.schema.as_str(), relation.name.as_str()) {
             ("synapsedb", "ddl") => Self::Ddl,
             ("synapsedb", "probe" | "policy" | "global_object" | "sequence_taken")
+            | ("synapsedb", "large_object" | "large_object_attributes" | "large_object_page")
             | ("synapsedb", "orphan" | "orphan_statement" | "migration") => Self::Replicated,
             ("synapsedb", _) => Self::Internal,
             _ => Self::Replicated,

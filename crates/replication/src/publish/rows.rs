@@ -28,7 +28,10 @@ impl Publisher<'_> {
         let id = recent::relation_id(body);
         match self.relations.get(id) {
             Some(relation) if relation.is_policy => self.recent.catalog_changed(),
-            Some(relation) if relation.is_probe => self.endpoint.exempt(),
+            Some(relation) if relation.is_probe => {
+                self.is_probe = true;
+                self.endpoint.exempt();
+            }
             _ => {}
         }
         match self.spool_relation(id)? {

@@ -7,14 +7,17 @@ use std::fmt::Write as _;
 
 use synapsedb_core::ids::NodeId;
 
+/// The number of transactions after which a boundary is ignored. It is the maximum of `autovacuum_freeze_max_age`.
+const BOUNDARY_AGE_MAX: u64 = 2_000_000_000;
+
 /// The boundaries that attribute rows without an origin: such a row belongs to `node` if its transaction is older than
 /// `before_xid`. If several boundaries match, the oldest applies. Stored in `synapsedb.inherited`, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct InheritedRows(Vec<(u32, NodeId)>);
+pub(crate) struct InheritedRows(Vec<(u64, NodeId)>);
 
 impl InheritedRows {
-    /// From the rows of `sql/inherited.sql`: the boundary as a 32-bit transaction id, and the node.
-    pub(crate) fn new(boundaries: Vec<(u32, NodeId)>) -> Self {
+    /// From the rows of `sql/inherited.sql`: the boundary as a 64-bit transaction id, and the node.
+    pub(crate) fn new(boundaries: Vec<(u64, NodeId)>) -> Self {
         Self(boundaries)
     }
 
@@ -26,11 +29,12 @@ impl InheritedRows {
         }
         let mut sql = "(case".to_owned();
         for (before_xid, node) in &self.0 {
-            // Ages compare transaction ids over their wraparound; a row whose age is no longer true has no commit time
-            // any more either, and is not asked.
+            // The age of the boundary overflows after 2^31 transactions, which an apply worker can outlive.
+            let (before_xid, expiry) = (*before_xid as u32, before_xid + BOUNDARY_AGE_MAX);
             let _ = write!(
                 sql,
-                " when pg_catalog.age({target}.xmin) > pg_catalog.age('{before_xid}'::pg_catalog.xid) then {node}"
+                " when pg_catalog.age({target}.xmin) > pg_catalog.age('{before_xid}'::pg_catalog.xid) \
+                 and pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) < '{expiry}' then {node}"
             );
         }
         let _ = write!(sql, " else {here} end)");
@@ -55,8 +59,10 @@ mod tests {
         let twice = InheritedRows::new(vec![(100, node(1)), (200, node(2))]);
         assert_eq!(
             twice.node_sql("t", node(3)),
-            "(case when pg_catalog.age(t.xmin) > pg_catalog.age('100'::pg_catalog.xid) then 1 \
-             when pg_catalog.age(t.xmin) > pg_catalog.age('200'::pg_catalog.xid) then 2 else 3 end)"
+            "(case when pg_catalog.age(t.xmin) > pg_catalog.age('100'::pg_catalog.xid) \
+             and pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) < '2000000100' then 1 \
+             when pg_catalog.age(t.xmin) > pg_catalog.age('200'::pg_catalog.xid) \
+             and pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) < '2000000200' then 2 else 3 end)"
         );
         assert!(twice.may_be(node(2)) && !twice.may_be(node(3)));
     }

@@ -52,11 +52,7 @@ pub(crate) fn of_stamp(
     let origin = stamp.origin;
     let stamped = recent.history().stamped(origin, stamp.commit_time);
     let Some(stamped) = stamped else { return Ok(FoundWriter::OfTheStamp) };
-    // The lives that have ended first.
-    let ended = recent.spools.ended().into_iter().filter(|((of, _), _)| *of == origin);
-    let ended = ended.map(|(_, spool)| spool);
-    let spools: Vec<Spool> =
-        ended.chain(recent.spools.get(origin).map(|(_, spool)| spool)).collect();
+    let spools = spools_of(recent, origin);
     // An orphan is never applied, so no group includes one.
     let reading = WriterScan { origin, span: stamped.span, table, absent: &BTreeSet::new() };
     let mut writers = Writers::default();
@@ -69,6 +65,12 @@ pub(crate) fn of_stamp(
         (None, FallbackWriter::OfTheStamp) => FoundWriter::OfTheStamp,
         (None, FallbackWriter::Earlier) => FoundWriter::Earlier,
     })
+}
+
+/// The spools of an origin, those of earlier incarnations first.
+pub(crate) fn spools_of(recent: &RecentWrites, origin: NodeId) -> Vec<Spool> {
+    let ended = recent.spools.ended().into_iter().filter(|((of, _), _)| *of == origin);
+    ended.map(|(_, spool)| spool).chain(recent.spools.get(origin).map(|(_, spool)| spool)).collect()
 }
 
 /// Who wrote the rows of the table last, of the transactions of each origin that `span` names.

@@ -32,7 +32,11 @@ pub(crate) async fn run(node: &ThisNode) -> Result<()> {
     let (mut known, mut owners) = (String::new(), String::new());
     let mut failed: BTreeMap<String, String> = BTreeMap::new();
     let (mut tried, mut objects_due) = (Instant::now(), Instant::now());
+    let (mut writes, mut object_writes) = (node.writes.watch(), node.writes.watch());
+    let mut are_objects_stale = false;
     loop {
+        writes.due().await;
+        are_objects_stale |= object_writes.take_due();
         let begun = Instant::now();
         let mark = told(&client, "select synapsedb.globals_mark()").await?;
         let looked = begun.elapsed();
@@ -42,28 +46,32 @@ pub(crate) async fn run(node: &ThisNode) -> Result<()> {
             if let Some(left) = unless_refused(client.query(SETTLE, &[]).await)? {
                 failed = finish(node, &client, &left, &failed).await?;
                 node.activity.set_unsettled(failed.values().cloned().collect());
-                known = mark;
+                known.clone_from(&mark);
             }
         }
-        if Instant::now() >= objects_due {
+        if are_objects_stale && Instant::now() >= objects_due {
             let begun = Instant::now();
-            tell_objects(&client, &mut owners).await?;
+            are_objects_stale = !tell_objects(&client, &mut owners).await?;
             objects_due = begun + pause_after(begun.elapsed() * OBJECTS_SELDOMER) - LOOK_EVERY;
         }
+        writes.repeat_if(are_objects_stale || mark != known || !failed.is_empty());
         tick::rest(pause_after(looked)).await;
     }
 }
 
-/// Tells of owners, relations and indexes that have changed; `owners` is their mark of the last time.
-async fn tell_objects(client: &Client, owners: &mut String) -> Result<()> {
+/// Tells of owners, relations and indexes that have changed; `owners` is their mark of the last time. Returns
+/// whether all of that succeeded.
+async fn tell_objects(client: &Client, owners: &mut String) -> Result<bool> {
     let mark = told(client, "select synapsedb.owners_mark()").await?;
     if mark != *owners
         && unless_refused(client.query("select synapsedb.tell_owners()", &[]).await)?.is_some()
     {
-        *owners = mark;
+        owners.clone_from(&mark);
     }
-    unless_refused(client.batch_execute(include_str!("sql/capture_relations.sql")).await)?;
-    unless_refused(client.query_again("select synapsedb.tell_indexes()", &[]).await).map(drop)
+    let relations =
+        unless_refused(client.batch_execute(include_str!("sql/capture_relations.sql")).await)?;
+    let indexes = unless_refused(client.query_again("select synapsedb.tell_indexes()", &[]).await)?;
+    Ok(mark == *owners && relations.is_some() && indexes.is_some())
 }
 
 async fn told(client: &Client, sql: &'static str) -> Result<String> {

@@ -123,8 +123,7 @@ fn is_spooled(recent: &RecentWrites, recheck: &Recheck) -> bool {
 /// The server cannot be asked.
 async fn look(recent: &RecentWrites, waiting: &mut Vec<Recheck>) -> Result<()> {
     let client = recent.node.sql_with("recheck", &SETTINGS).await?;
-    client.batch_execute(include_str!("sql/recheck_session.sql")).await?;
-    origin::take(&client, ORIGIN, TRIES_MAX).await?;
+    origin::create_and_take(&client, &recent.node.database().qualify(ORIGIN), TRIES_MAX).await?;
     let mut at = 0;
     while let Some(recheck) = waiting.get_mut(at) {
         if !is_due(recent, recheck) {

@@ -16,6 +16,8 @@ use crate::recent::old_values;
 pub(super) const ROWS_MAX: usize = 1000;
 /// The same for updates and deletes that need a scan of the table per statement.
 const SCANNED_ROWS_MAX: usize = 20_000;
+/// The largest number of new values in a statement without a scan. A vote reports progress only between statements.
+const VALUES_MAX: usize = 32_000;
 /// The size of the messages at which all batches are written.
 const BYTES_MAX: usize = 2 << 20;
 /// The same while a batch needs a scan.
@@ -105,7 +107,9 @@ impl PendingBatches {
         }
         let is_scanned =
             target.key.is_none() && target.search_index.is_empty() && shape != Shape::Insert;
-        let rows_max = if is_scanned { SCANNED_ROWS_MAX } else { ROWS_MAX };
+        let width = row.new.map_or(0, <[_]>::len);
+        let rows_max =
+            if is_scanned { SCANNED_ROWS_MAX } else { ROWS_MAX.min(VALUES_MAX / width.max(1)) };
         let fits = |at: &usize| {
             let batch = &self.batches[*at];
             batch.table == table && batch.shape == shape && batch.messages.len() < rows_max

@@ -18,6 +18,7 @@ use super::session::{Session, TextRow, text};
 use super::statement::{Statement, StoredVersion, Values};
 use super::target::{Definition, Target, signatures};
 use crate::recent::RecentWrites;
+use crate::user_message;
 
 /// Replays transactions one after the other. The caller begins and ends each of them in the session, and must run
 /// [`as_owner::FINISH`](synapsedb_cluster::postgres::as_owner::FINISH) before the end.
@@ -111,6 +112,16 @@ impl Replay {
             true => self.flush(recent).await,
             false => Ok(Vec::new()),
         }
+    }
+
+    /// Emits a logical message again if it is a user's.
+    ///
+    /// # Errors
+    /// The server reports an error.
+    pub(crate) async fn repeat_user_message(&mut self, raw: &[u8]) -> Result<()> {
+        let Some((prefix, content)) = user_message::decode(raw) else { return Ok(()) };
+        self.session.query_prepared(user_message::EMIT, &[Some(prefix), Some(&content)]).await?;
+        Ok(())
     }
 
     /// Writes the changes that were added.

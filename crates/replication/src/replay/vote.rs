@@ -202,10 +202,11 @@ impl OpenVote {
                 }
             }
             Message::Type { .. } => {}
-            Message::Begin { .. }
-            | Message::Commit { .. }
-            | Message::Origin { .. }
-            | Message::LogicalMessage { .. } => {
+            Message::LogicalMessage { .. } => {
+                self.flush(recent, replay).await?;
+                replay.repeat_user_message(raw).await?;
+            }
+            Message::Begin { .. } | Message::Commit { .. } | Message::Origin { .. } => {
                 bail!(Refusal::Unsupported("it contains more than row changes".to_owned()))
             }
         }

@@ -325,6 +325,11 @@ impl Spool {
         Ok(last)
     }
 
+    /// Whether both refer to the same opening of a spool.
+    pub fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
+    }
+
     /// What the segments take on the disk, in bytes.
     pub fn bytes(&self) -> u64 {
         self.shared.segments().values().map(|segment| segment.end()).sum()

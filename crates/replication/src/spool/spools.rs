@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{ClusterState, MemberStatus};
 use synapsedb_core::version::VersionVector;
 use tokio::sync::watch;
@@ -154,6 +155,13 @@ impl Spools {
     /// The spool of an origin, if it is open.
     pub(crate) fn get(&self, origin: NodeId) -> Option<(Incarnation, Spool)> {
         self.open.borrow().get(&origin).cloned()
+    }
+
+    /// A value that changes while the transactions of `origin` through `lsn` are being appended, and not afterward.
+    pub(crate) fn progress_toward(&self, origin: NodeId, lsn: Lsn) -> Option<u64> {
+        let (_, spool) = self.get(origin)?;
+        let tail = *spool.tail_watch().borrow();
+        (tail < lsn).then(|| spool.bytes())
     }
 
     /// All that are open.

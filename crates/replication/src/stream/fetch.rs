@@ -154,6 +154,26 @@ fn candidates(
     recent.node.peers.others().into_iter().map(|node| (node, candidate(node))).collect()
 }
 
+fn better_source(
+    recent: &RecentWrites,
+    source: NodeId,
+    origin: NodeId,
+    tail: Lsn,
+    failed: &BTreeMap<NodeId, Instant>,
+) -> Option<NodeId> {
+    // The usual case needs no current view, whose size is quadratic in the number of members.
+    let is_in_contact =
+        recent.node.gossip.watch().borrow().members.get(&origin).is_some_and(|member| {
+            let hears_ms = member.hears.get(&recent.node.identity.node);
+            member.state == MemberState::Alive
+                && hears_ms.is_some_and(|age_ms| *age_ms < HEARS_WITHIN_MS / 2)
+        });
+    if source == origin && is_in_contact {
+        return None;
+    }
+    source::should_leave(source, origin, tail, &candidates(recent, origin, failed))
+}
+
 /// Opens a stream of what follows the spool's end.
 async fn open_stream(
     recent: &RecentWrites,
@@ -214,7 +234,7 @@ async fn receive(
                 silent_since = Instant::now();
                 dirty |= taken.frames;
                 answers.hurried(taken.hurry);
-                tick.stir();
+                if !recent.node.writes.is_idle() { tick.stir(); }
             }
             tail = synced(&mut syncing) => {
                 answers.now.durable = tail?.commit_lsn;
@@ -236,9 +256,7 @@ async fn receive(
                 if let Some(corrupt) = recent.spools.take_corruption(origin) {
                     return Err(corrupt.into());
                 }
-                let candidates = candidates(recent, origin, failed);
-                let tail = writer.tail().commit_lsn;
-                if let Some(best) = source::should_leave(source, origin, tail, &candidates) {
+                if let Some(best) = better_source(recent, source, origin, writer.tail().commit_lsn, failed) {
                     return Err(BetterSource { best }.into());
                 }
                 if silent_since.elapsed() > timeout {

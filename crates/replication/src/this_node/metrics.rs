@@ -36,6 +36,7 @@ pub(crate) struct Metrics {
     pub(crate) gather: Gauge<f64, AtomicU64>,
     conflicts: Family<ConflictLabels, Counter>,
     pub(crate) unresolved_orphans: Gauge,
+    pub(crate) sequence_overruns: Counter,
     remembered_writes: Gauge,
     quarantined_changes: Gauge,
     large_objects: Gauge,
@@ -113,6 +114,11 @@ impl Metrics {
             self.unresolved_orphans.clone(),
         );
         registry.register(
+            "synapsedb_replication_sequence_overruns",
+            "Times that a sequence advanced past the end of this node's range",
+            self.sequence_overruns.clone(),
+        );
+        registry.register(
             "synapsedb_replication_remembered_writes",
             "Commits, deletes and unique claims that not every member is known to have seen",
             self.remembered_writes.clone(),
@@ -130,7 +136,7 @@ impl Metrics {
         for (name, help, gauge) in [
             (
                 "large_objects",
-                "Large objects on this node, at most 1000 counted",
+                "Unreplicated large objects on this node, at most 1000 counted",
                 &self.large_objects,
             ),
             (

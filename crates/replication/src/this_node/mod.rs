@@ -8,9 +8,11 @@ mod last_ddl;
 pub(crate) mod metrics;
 pub(crate) mod origin;
 pub(crate) mod progress;
+pub(crate) mod scope;
 pub(crate) mod tablespace;
 pub(crate) mod temporary_files;
 pub(crate) mod timing;
+pub(crate) mod user_writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::{gossip, peers, postgres, raft};
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client;
@@ -36,11 +39,13 @@ use progress::AppliedPositions;
 pub(crate) struct ThisNode {
     pub(crate) config: Config,
     pub(crate) identity: Identity,
+    pub(crate) scope: scope::Scope,
     pub(crate) peers: peers::Handle,
     pub(crate) gossip: gossip::Handle,
     pub(crate) raft: raft::Handle,
     pub(crate) postgres: postgres::Handle,
     pub(crate) applied: AppliedPositions,
+    pub(crate) writes: user_writes::UserWrites,
     pub(crate) clock: OwnClock,
     pub(crate) space: DiskSpace,
     pub(crate) activity: ActivityTracker,
@@ -57,6 +62,11 @@ pub(crate) struct ThisNode {
 }
 
 impl ThisNode {
+    /// The database that this instance replicates.
+    pub(crate) fn database(&self) -> DatabaseId {
+        self.scope.database
+    }
+
     /// Whether this node is the primary, and `origin` may still send what was begun before that.
     pub(crate) fn expects_stragglers_of(&self, origin: NodeId) -> bool {
         self.stragglers.borrow().get(&origin) == Some(&self.raft.state().epoch)
@@ -92,7 +102,7 @@ impl ThisNode {
     /// # Errors
     /// The server cannot be asked.
     pub(crate) async fn durable_of(&self, origin: NodeId, incarnation: Incarnation) -> Result<Lsn> {
-        let name = origin_name(origin, incarnation);
+        let name = origin_name(self.database(), origin, incarnation);
         let client = self.shared_sql().await?;
         let mut durable = Lsn::ZERO;
         for row in client.query(include_str!("sql/origin_durable.sql"), &[&name]).await? {

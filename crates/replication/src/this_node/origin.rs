@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_pg::client::Client;
 
@@ -12,8 +13,8 @@ const IN_USE: &str = "55006";
 
 /// The name of the replication origin, and of the slot, that belongs to a life of a node. Both are cluster-wide names
 /// of at most 63 bytes in PostgreSQL's alphabet for slots.
-pub(crate) fn origin_name(node: NodeId, incarnation: Incarnation) -> String {
-    format!("synapsedb_{node}_{incarnation}")
+pub(crate) fn origin_name(database: DatabaseId, node: NodeId, incarnation: Incarnation) -> String {
+    database.qualify(&format!("synapsedb_{node}_{incarnation}"))
 }
 
 /// The node and life of which `name` is the origin, `None` for an origin that is not ours. Workers of earlier releases
@@ -22,7 +23,18 @@ pub(crate) fn parse_origin_name(name: &str) -> Option<(NodeId, Incarnation)> {
     let (node, life) = name.strip_prefix("synapsedb_")?.split_once('_')?;
     let (incarnation, worker) = life.split_once("_w").unwrap_or((life, "1"));
     worker.parse::<usize>().ok()?;
-    Some((node.parse().ok()?, Incarnation(incarnation.parse().ok()?)))
+    Some((node.parse().ok()?, Incarnation(DatabaseId::split(incarnation).0.parse().ok()?)))
+}
+
+/// Like [`parse_origin_name`], for the origins of one database.
+pub(crate) fn parse_origin_in(database: DatabaseId, name: &str) -> Option<(NodeId, Incarnation)> {
+    let without_worker = name.split_once("_w").map_or(name, |(name, _)| name);
+    parse_origin_name(name).filter(|_| DatabaseId::split(without_worker).1 == database)
+}
+
+/// Whether `name` is the variant of `base` for some database.
+pub(crate) fn is_variant(name: &str, base: &str) -> bool {
+    DatabaseId::split(name).0 == base
 }
 
 /// The origin under which a node commits the global transactions that it publishes, in order to set their commit
@@ -31,7 +43,13 @@ pub(crate) const GLOBAL_ORIGIN: &str = "synapsedb_global";
 
 /// Whether what is written under an origin concerns this node only.
 pub(crate) fn is_internal(name: &str) -> bool {
-    name.starts_with("synapsedb_") && name != GLOBAL_ORIGIN
+    name.starts_with("synapsedb_") && !is_variant(name, GLOBAL_ORIGIN)
+}
+
+/// Like [`take`], and creates the origin if it is missing.
+pub(crate) async fn create_and_take(client: &Client, name: &str, tries_max: u32) -> Result<()> {
+    client.query(include_str!("../lifecycle/sql/put_origin.sql"), &[&name]).await?;
+    take(client, name, tries_max).await
 }
 
 /// Takes an origin, which only one session may hold: one that was given up may take a moment to end, and so long it is

@@ -1,8 +1,10 @@
 //! The applied position of every origin. Causal ordering waits for these positions, and peers prune up to them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
+use parking_lot::Mutex;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
@@ -11,13 +13,17 @@ use tokio::sync::watch;
 
 use super::ThisNode;
 use super::last_ddl::LastDdl;
-use super::origin::parse_origin_name;
+use super::origin::parse_origin_in;
+
+/// The commit LSN of a transaction, and the number of one of its frames.
+pub(crate) type FramePosition = (Lsn, u64);
 
 /// The applied version vectors, shared by the apply workers. Entries are commit LSNs of the origin.
 #[derive(Clone)]
 pub struct AppliedPositions {
     visible: Arc<watch::Sender<VersionVector>>,
     durable: Arc<watch::Sender<Option<VersionVector>>>,
+    partial: Arc<Mutex<BTreeMap<NodeId, FramePosition>>>,
     pub(crate) last_ddl: Arc<LastDdl>,
 }
 
@@ -26,6 +32,7 @@ impl Default for AppliedPositions {
         Self {
             visible: Arc::new(watch::Sender::new(VersionVector::new())),
             durable: Arc::new(watch::Sender::new(None)),
+            partial: Arc::default(),
             last_ddl: Arc::default(),
         }
     }
@@ -71,6 +78,19 @@ impl AppliedPositions {
         self.last_ddl.applied(origin, lsn);
     }
 
+    /// The furthest position within a large transaction that the apply worker of `origin` has read. Repeated attempts
+    /// at a transaction that fails do not advance it.
+    pub(crate) fn partial(&self, origin: NodeId) -> Option<FramePosition> {
+        self.partial.lock().get(&origin).copied()
+    }
+
+    /// Advances [`AppliedPositions::partial`].
+    pub(crate) fn advance_partial(&self, origin: NodeId, position: FramePosition) {
+        let mut partial = self.partial.lock();
+        let furthest = partial.entry(origin).or_insert(position);
+        *furthest = position.max(*furthest);
+    }
+
     /// The server itself says what it has applied: the start of a generation of lanes.
     pub(crate) fn reset(&self, vector: VersionVector) {
         for (origin, lsn) in vector.iter() {
@@ -99,7 +119,9 @@ pub(crate) async fn progress_of(
         wal = row.get::<_, String>(3).parse()?;
         let name: Option<String> = row.get(0);
         // Every life of a node begins its WAL after all earlier ones: the furthest says what has been seen of it.
-        let Some((origin, _)) = name.as_deref().and_then(parse_origin_name) else {
+        let Some((origin, _)) =
+            name.as_deref().and_then(|name| parse_origin_in(node.database(), name))
+        else {
             continue;
         };
         let lsn: Lsn = row.get::<_, Option<String>>(1).unwrap_or_default().parse()?;

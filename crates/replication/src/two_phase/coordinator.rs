@@ -184,9 +184,20 @@ impl Run<'_> {
         let (gid, two_phase) = (&self.request.gid, self.two_phase);
         let unavailable = |reason: &str| failure::unavailable(gid.origin(), reason);
         let Prepared { changes, last_commit } = self.decoded().await?;
-        let seen = timeout(two_phase.vote_timeout(), self.seen(last_commit)).await;
-        let seen =
-            seen.map_err(|_| unavailable("it has not published its earlier transactions in time"))?;
+        let mut seen = std::pin::pin!(self.seen(last_commit));
+        let (mut progress, mut since) = (None, Instant::now());
+        let seen = loop {
+            if let Ok(seen) = timeout(POLL, &mut seen).await {
+                break seen;
+            }
+            let published = two_phase.recent.spools.progress_toward(gid.origin(), last_commit);
+            if std::mem::replace(&mut progress, published) != published {
+                since = Instant::now();
+                two_phase.recent.branches.keep_alive(gid);
+            } else if since.elapsed() >= two_phase.vote_timeout() {
+                return Err(unavailable("it has not published its earlier transactions in time"));
+            }
+        };
         let seen = seen.map_err(|error| unavailable(&format!("{error:#}")))?;
         let changes = Arc::new(changes);
         *self.attempt.changes.lock() = Some(changes.clone());

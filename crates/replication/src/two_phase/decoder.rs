@@ -116,7 +116,11 @@ impl Decoder {
 
     async fn stream(&self, recent: &RecentWrites) -> Result<()> {
         check_settings(recent).await?;
-        let slot = origin_name(recent.node.identity.node, recent.node.identity.incarnation);
+        let slot = origin_name(
+            recent.node.database(),
+            recent.node.identity.node,
+            recent.node.identity.incarnation,
+        );
         let config = recent.node.postgres.local().named("synapsedb prepare decoder");
         let mut stream = Stream::start_two_phase(&config, &slot, "synapsedb").await?;
         self.state.send_modify(|state| state.started = Some(Ok(())));
@@ -249,6 +253,9 @@ impl Reader<'_> {
             None => match raw.first() {
                 Some(b'R') => self.describe(raw)?,
                 Some(b'I' | b'U' | b'D') => self.change(raw, &[relation_id(raw)])?,
+                Some(b'M') if crate::user_message::decode(raw).is_some() => {
+                    self.change(raw, &[])?
+                }
                 Some(b'T') => {
                     if let Message::Change(Change::Truncate { relations, .. }) =
                         pgoutput::decode(raw)?
@@ -275,10 +282,10 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Adds a change of these relations to the open transaction, as the publisher would spool it.
+    /// Adds a change of these relations, or a message, to the open transaction, as the publisher would spool it.
     fn change(&mut self, raw: &[u8], ids: &[u32]) -> Result<()> {
         let Some(open) = &mut self.open else { return Ok(()) };
-        let mut is_replicated = false;
+        let mut is_replicated = ids.is_empty();
         for id in ids {
             let relation = self.relations.get(id).context("a change names an unknown relation")?;
             open.is_recorded |= relation.is_global_commit;

@@ -85,7 +85,7 @@ impl Finisher {
 
 async fn connect(recent: &RecentWrites) -> Result<Client> {
     let client = recent.node.sql("commit").await?;
-    origin::take(&client, GLOBAL_ORIGIN, ORIGIN_ATTEMPTS).await?;
+    origin::take(&client, &recent.node.database().qualify(GLOBAL_ORIGIN), ORIGIN_ATTEMPTS).await?;
     Ok(client)
 }
 

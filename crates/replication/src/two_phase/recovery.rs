@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use synapsedb_cluster::runtime::tick;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::two_phase::{Gid, Status};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -56,11 +57,17 @@ pub(super) async fn run(two_phase: &TwoPhase) {
         two_phase.recovery.0.send_replace(true);
     };
     let sweeps = async {
-        let mut suspects = None;
+        let (mut suspects, mut writes) = (None, recent.node.writes.watch());
         loop {
-            match sweep(two_phase, suspects.as_ref()).await {
-                Ok(found) => suspects = Some(found),
-                Err(error) => tracing::debug!("could not list prepared transactions: {error:#}"),
+            if writes.take_due() || recent.node.raft.decisions().borrow().retained() > 0 {
+                let found = sweep(two_phase, suspects.as_ref()).await;
+                writes.repeat_if(!found.as_ref().is_ok_and(BTreeSet::is_empty));
+                match found {
+                    Ok(found) => suspects = Some(found),
+                    Err(error) => {
+                        tracing::debug!("could not list prepared transactions: {error:#}")
+                    }
+                }
             }
             two_phase.sessions.close_idle();
             let is_quiet = suspects.as_ref().is_some_and(BTreeSet::is_empty);
@@ -96,7 +103,8 @@ async fn sweep(two_phase: &TwoPhase, suspects: Option<&BTreeSet<Gid>>) -> Result
 
 /// Waits until this node has committed the transactions that its decision log has committed so far.
 pub(crate) async fn await_decided(recent: &RecentWrites) {
-    let decided = recent.node.raft.decisions().borrow().decided().cloned().collect();
+    let is_own = |gid: &&Gid| DatabaseId::of_gid(gid) == recent.node.database();
+    let decided = recent.node.raft.decisions().borrow().decided().filter(is_own).cloned().collect();
     await_committed(recent, decided).await;
 }
 
@@ -110,7 +118,7 @@ pub(super) async fn await_committed(recent: &RecentWrites, mut gids: Vec<Gid>) {
         {
             gids = uncommitted;
         }
-        if gids.is_empty() {
+        if gids.is_empty() || recent.node.peers.is_withdrawn() {
             return;
         }
         sleep(RETRY_PAUSE).await;

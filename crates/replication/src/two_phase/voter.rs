@@ -129,7 +129,9 @@ impl Vote<'_> {
             Some(BranchActivity::CatchingUp { origin }) => {
                 format!("it has not applied the transactions of node {origin}")
             }
-            Some(BranchActivity::Voting { pid: Some(_) }) => "it was waiting for a lock".to_owned(),
+            Some(BranchActivity::Voting { pid: Some(_) }) => {
+                "it was waiting for a lock or a slow statement".to_owned()
+            }
             _ => "it is still recovering, or has too many votes in progress".to_owned(),
         };
         failure::unavailable(self.here(), format_args!("the vote timed out, because {reason}"))
@@ -189,14 +191,16 @@ impl Vote<'_> {
         self.two_phase.recovery.await_ready(recent).await?;
         let mut visible = recent.node.applied.watch_visible();
         for (origin, lsn) in seen.iter().filter(|(origin, _)| *origin != self.here()) {
-            loop {
-                let applied = visible.borrow_and_update().get(origin);
-                if applied >= lsn {
-                    break;
-                }
+            let mut progress = None;
+            while visible.borrow_and_update().get(origin) < lsn {
                 self.set_activity(BranchActivity::CatchingUp { origin });
-                visible.wait_for(|visible| visible.get(origin) != applied).await?;
-                self.control.advance();
+                let (applied, received) =
+                    (&recent.node.applied, recent.spools.progress_toward(origin, lsn));
+                let now = (visible.borrow().get(origin), applied.partial(origin), received);
+                if progress.replace(now) != Some(now) {
+                    self.control.advance();
+                }
+                timeout(POLL, visible.changed()).await.unwrap_or(Ok(()))?;
             }
         }
         self.set_activity(BranchActivity::Voting { pid: None });

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
+use synapsedb_pg::tls::SslMode;
 
 pub(crate) mod pools;
 pub(crate) mod reload;
@@ -338,6 +339,8 @@ pub enum ServerTls {
     Prefer,
     /// Always; its certificate is not looked at, but SCRAM is bound to it.
     Require,
+    /// Always, with a certificate from a trusted CA.
+    VerifyCa,
     /// Always, and its certificate must be of a trusted authority and name the host of the server's address.
     VerifyFull,
 }
@@ -349,7 +352,19 @@ impl ServerTls {
             Self::Off => "off",
             Self::Prefer => "prefer",
             Self::Require => "require",
+            Self::VerifyCa => "verify-ca",
             Self::VerifyFull => "verify-full",
+        }
+    }
+
+    /// The equivalent mode of libpq.
+    pub(crate) fn ssl_mode(self) -> SslMode {
+        match self {
+            Self::Off => SslMode::Disable,
+            Self::Prefer => SslMode::Prefer,
+            Self::Require => SslMode::Require,
+            Self::VerifyCa => SslMode::VerifyCa,
+            Self::VerifyFull => SslMode::VerifyFull,
         }
     }
 }

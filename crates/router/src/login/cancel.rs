@@ -23,13 +23,13 @@ pub(crate) async fn pass_on(worker: &Rc<Worker>, pid: u32, key: Bytes) {
     let (servers, cluster) = (&worker.servers, &worker.routes.cluster);
     servers.metrics.cancels.inc();
     match pid::owner(pid) {
-        Some(owner) if owner.node_bits == pid::node_bits(cluster.own) => {
+        Some(owner) if owner.slot == cluster.own.slot() => {
             servers.workers.cancel(owner.worker, pid, key).await;
         }
         Some(owner) => {
             let Some(peers) = &cluster.peers else { return };
-            let members: Vec<_> = cluster.state.borrow().members.keys().copied().collect();
-            let node = members.into_iter().find(|node| pid::node_bits(*node) == owner.node_bits);
+            let members: Vec<_> = cluster.state.borrow().present().map(|(node, _)| node).collect();
+            let node = members.into_iter().find(|node| node.slot() == owner.slot);
             let Some(node) = node else { return };
             let mut body = Vec::with_capacity(4 + key.len());
             body.put_u32(pid);

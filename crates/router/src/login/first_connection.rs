@@ -10,10 +10,10 @@ use synapsedb_core::ids::NodeId;
 use super::Refusal;
 use crate::config::{Endpoint, PoolMode};
 use crate::metrics::RefusalReason;
-use crate::route::Routes;
 use crate::route::choose::RouteError;
 use crate::route::connect::{ConnectFailure, Requester, other_verifier, reach};
 use crate::route::token::ReadState;
+use crate::route::{Routes, slots};
 use crate::servers::account::Account;
 use crate::servers::baseline::{Baseline, Parameters};
 use crate::servers::connect_error::ConnectError;
@@ -64,6 +64,11 @@ pub(crate) async fn find(
     let kept = startup_settings::place(wish.startup_settings, wish.endpoint, wish.replicates);
     // Whoever shares connections is sent where it wants to go with each transaction.
     let mut place = if pooled { (Route::at(wish.endpoint).to, None) } else { kept };
+    if place.0 == Endpoint::Write && is_logical_replication(parameters) {
+        let refuse = |why| refusal(routes, wish, Endpoint::Write, ConnectFailure::Nobody(why));
+        let node = slots::claim(routes).await.map_err(refuse)?;
+        place = node.map_or(place, |node| (Endpoint::Read, Some(node)));
+    }
     let mut first = open(routes, account, parameters, wish, pooled, place).await?;
     if pooled && first.unlike.is_some() && place != kept {
         place = kept;
@@ -95,6 +100,10 @@ pub(crate) async fn find(
     Ok((baseline, Greeting::default()))
 }
 
+fn is_logical_replication(parameters: &Parameters) -> bool {
+    parameters.iter().any(|(name, value)| name == "replication" && value == "database")
+}
+
 /// A server connection that was opened with a client's own startup packet.
 struct FirstConnection {
     opened: NewConnection,
@@ -112,7 +121,10 @@ async fn open(
     pooled: bool,
     (to, only): (Endpoint, Option<NodeId>),
 ) -> Result<FirstConnection, Refusal> {
-    let reading = ReadState { only, ..ReadState::default() };
+    // The slot node must have the publications that were created on the primary.
+    let is_at_slots = only.is_some() && wish.replicates && wish.endpoint != Endpoint::Read;
+    let home = routes.cluster.state.borrow().primary.filter(|_| is_at_slots);
+    let reading = ReadState { only, home, ..ReadState::default() };
     let patience = (Requester::Newcomer, routes.servers.config().node_wait(to));
     let first = reach(routes, to, &reading, patience, async |address| {
         let begun = async {

@@ -50,6 +50,7 @@ const SASL_BYTES_MAX: usize = 2_048;
 pub(crate) struct Admission {
     /// What clients are shown; without it they are told that there is no TLS.
     pub(crate) tls: Option<Certificates>,
+    tls_required: bool,
     pub(crate) clients: Slots,
     /// For connections that have not said yet who they are.
     pub(crate) startups: Slots,
@@ -61,15 +62,29 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    pub(crate) fn new(tls: Option<Certificates>, development: bool) -> Self {
+    pub(crate) fn new(tls: Option<Certificates>, tls_required: bool, development: bool) -> Self {
         Self {
             tls,
+            tls_required,
             development,
             clients: Slots::default(),
             startups: Slots::default(),
             counts: ClientCounts::default(),
             mock_secret: rand::random(),
         }
+    }
+
+    /// Enforces `tls.required`. A Unix-domain socket is the relay of a TLS client of the previous agent.
+    pub(crate) fn check_encryption(&self, client: &Socket) -> Result<(), Refusal> {
+        if !self.tls_required || !matches!(client, Socket::Tcp(_)) {
+            return Ok(());
+        }
+        let failure = Failure {
+            sqlstate: "28000",
+            message: "connection requires TLS because tls.required is on".to_owned(),
+            hint: "Connect with sslmode=require or sslmode=verify-full.".to_owned(),
+        };
+        Err(Refusal::new(RefusalReason::Tls, &failure))
     }
 }
 
@@ -294,6 +309,7 @@ impl PendingClient {
     }
 
     async fn admit(&mut self, startup: &StartupPacket) -> Result<AdmittedClient, Refusal> {
+        self.acceptor.admission.check_encryption(&self.client)?;
         let user = startup.parameter("user").ok_or_else(|| {
             let message = "no PostgreSQL user name specified in startup packet".to_owned();
             let failure = Failure { sqlstate: "28000", message, hint: String::new() };
@@ -397,7 +413,11 @@ impl PendingClient {
         let applies = self.endpoint != Endpoint::Read
             && !startup.replicates()
             && worker.config().without_majority == WithoutMajority::Read
-            && cluster.local.as_ref().is_some_and(|local| local.control.database == database);
+            && (cluster.is_main(database)
+                || cluster
+                    .databases
+                    .as_ref()
+                    .is_some_and(|databases| !databases.is_local(database)));
         let replication = cluster.replication.as_ref().filter(|_| applies && !is_chosen);
         let level = replication.and_then(|replication| replication.endpoint_synchronous_commit());
         parameters.extend(level.map(|level| (SETTING.to_owned(), level.to_owned())));

@@ -20,6 +20,7 @@ use crate::servers::backends::Backends;
 use crate::servers::workers::{AdminCommand, Workers};
 use snapshot::Snapshot;
 
+pub(crate) mod clients;
 pub(crate) mod console;
 pub(crate) mod exposition;
 mod handover;
@@ -117,6 +118,21 @@ pub struct Handle {
 }
 
 impl Handle {
+    /// The configuration that is in effect.
+    pub fn active_config(&self) -> Config {
+        Config::clone(&self.overview.reloader.config.load())
+    }
+
+    /// Applies the settings that can change at run time, like the console's `RELOAD`.
+    ///
+    /// # Errors
+    /// The configuration is unreadable or invalid; nothing is changed.
+    pub async fn reload(&self) -> anyhow::Result<()> {
+        self.overview.reloader.reload().await?;
+        self.overview.workers.order(&AdminCommand::Reload).await;
+        Ok(())
+    }
+
     /// Where the read endpoint listens.
     pub fn read_address(&self) -> SocketAddr {
         self.read_listen
@@ -140,6 +156,17 @@ impl Handle {
     /// They begin again, if this one holds them up.
     pub fn let_writes_go(&self, holder: u64) {
         self.overview.cluster.write_pause.end(holder);
+        self.overview.cluster.shard_pause.end(holder);
+    }
+
+    /// Like [`Handle::hold_writes`], for open transactions that are about to depend on the shard map.
+    pub fn hold_shard_users(&self, holder: u64, at_most: Duration) {
+        self.overview.cluster.shard_pause.begin(holder, at_most);
+    }
+
+    /// The number of this agent's transactions that a change of the shard map could make fail.
+    pub async fn shard_users(&self) -> u64 {
+        self.overview.workers.order(&AdminCommand::ShardUsers).await
     }
 
     /// How many transactions of the write endpoints are open on a node, of clients of this agent.

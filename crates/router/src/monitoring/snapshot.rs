@@ -57,6 +57,8 @@ impl Snapshot {
 #[derive(Clone, Debug)]
 pub(crate) struct SessionSnapshot {
     pub(crate) client: Arc<Client>,
+    /// The key of its cancel requests.
+    pub(crate) secret: [u8; 4],
     pub(crate) activity: Activity,
     /// How long it has waited for a server connection.
     pub(crate) waited: Duration,
@@ -100,6 +102,7 @@ impl SessionSnapshot {
     pub(crate) fn of(entry: &SessionEntry) -> Self {
         Self {
             client: Arc::clone(&entry.client),
+            secret: entry.secret,
             activity: entry.activity.get(),
             waited: entry.waited(),
             asked: entry.asked.get().map(|asked| asked.elapsed()),

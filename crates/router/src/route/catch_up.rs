@@ -39,7 +39,7 @@ pub(crate) async fn find(
     place: Placement,
     deadline: Instant,
 ) -> Result<Rc<Address>, RouteError> {
-    let positions = routes.query_positions().await;
+    let positions = routes.query_positions(&reading.database).await;
     let (preferred, mut others) = match place {
         Placement::Preferred(address) => {
             let others = routes.readers_but(address.node);
@@ -55,7 +55,8 @@ pub(crate) async fn find(
     let ask = |address: Rc<Address>| {
         let target = sight.at(address.node);
         async move {
-            let outcome = wait_for_position(routes, address.node, target, deadline).await;
+            let outcome =
+                wait_for_position(routes, &reading.database, address.node, target, deadline).await;
             outcome.map(|()| Rc::clone(&address)).map_err(|why| (address.node, why.to_string()))
         }
     };
@@ -113,8 +114,12 @@ impl RequiredPositions {
             }
         };
         let left = reading.home.map(|home| (home, visibility::seen_at(home, positions)));
-        let token =
-            visibility::in_commits(&reading.token, positions, &routes.cluster.view.borrow());
+        // Heartbeats carry only the positions of the main database.
+        let view = match routes.cluster.additional(&reading.database) {
+            Some(_) => std::sync::Arc::default(),
+            None => routes.cluster.view.borrow().clone(),
+        };
+        let token = visibility::in_commits(&reading.token, positions, &view);
         Ok(Self { token, left, acknowledged })
     }
 
@@ -133,11 +138,12 @@ impl RequiredPositions {
 /// Waits until a node shows all of the target.
 async fn wait_for_position(
     routes: &Routes,
+    database: &str,
     node: NodeId,
     target: VersionVector,
     deadline: Instant,
 ) -> anyhow::Result<()> {
-    let Some(replication) = &routes.cluster.replication else {
+    let Some(replication) = routes.cluster.replication_of(database) else {
         anyhow::bail!(PollError::NoReplication);
     };
     let _place = match node == routes.cluster.own {

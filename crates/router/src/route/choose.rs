@@ -38,6 +38,8 @@ pub enum RouteError {
     NoneReady(Vec<(NodeId, ExclusionReason)>),
     /// This node, which the session wants to read from and no other, is not fit for it.
     NotReadable(NodeId),
+    /// The same for the node that holds the replication slots.
+    SlotNodeUnavailable(NodeId),
     /// No ready node has all that the session must see (a token); each with what it lacks.
     Stale(String, Vec<(NodeId, String)>),
     /// These members do not say what they have acknowledged; each with the reason.
@@ -105,6 +107,9 @@ impl fmt::Display for RouteError {
             }
             Self::NotReadable(node) => {
                 write!(f, "node {node}, requested by synapsedb.route, is not a member or is not ready")
+            }
+            Self::SlotNodeUnavailable(node) => {
+                write!(f, "node {node}, which holds the replication slots, is down or out of service")
             }
             Self::NoMajority => f.write_str(
                 "this agent cannot reach a majority of nodes, which may have chosen another primary \

@@ -3,17 +3,20 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use synapsedb_cluster::database_service::{AdditionalDatabase, DatabaseService};
 use synapsedb_cluster::maintenance_service::MaintenanceService;
 use synapsedb_cluster::replication_service::ReplicationService;
 use synapsedb_cluster::shard_service::ShardService;
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_cluster::{gossip, peers, postgres};
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::ClusterState;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::permit::Permit;
+use super::schema_version::SchemaVersion;
 use super::write_pause::WritePause;
 use crate::wire::handover::Handover;
 
@@ -56,20 +59,52 @@ pub(crate) struct Cluster {
     /// What gossip sees.
     pub(crate) view: watch::Receiver<Arc<gossip::View>>,
     pub(crate) local: Option<LocalServer>,
+    pub(crate) raft: Option<synapsedb_cluster::raft::Handle>,
     pub(crate) peers: Option<peers::Handle>,
     pub(crate) replication: Option<Arc<dyn ReplicationService>>,
     pub(crate) transactions: Option<Arc<dyn TransactionService>>,
     pub(crate) maintenance: Option<Arc<dyn MaintenanceService>>,
+    pub(crate) databases: Option<Arc<dyn DatabaseService>>,
     pub(crate) shards: Option<Arc<dyn ShardService>>,
     /// This agent is stopping: no new session.
     pub(crate) draining: CancellationToken,
     /// Active during a switchover.
     pub(crate) write_pause: WritePause,
+    /// Holds transactions before they depend on the shard map, during a move of shards.
+    pub(crate) shard_pause: WritePause,
     pub(crate) permit: Permit,
+    pub(crate) postgres: Option<postgres::Handle>,
+    pub(crate) schema: Arc<SchemaVersion>,
     pub(crate) handover: Handover,
 }
 
 impl Cluster {
+    pub(crate) fn is_main(&self, database: &str) -> bool {
+        self.local.as_ref().is_some_and(|local| local.control.database == database)
+    }
+
+    /// The replicated database with this name, unless it is the main database.
+    pub(crate) fn additional(&self, database: &str) -> Option<Arc<dyn AdditionalDatabase>> {
+        self.databases.as_ref().filter(|_| !self.is_main(database))?.find(database)
+    }
+
+    /// The identifier of a database, if it is replicated.
+    pub(crate) fn database_id(&self, database: &str) -> Option<DatabaseId> {
+        if self.is_main(database) {
+            Some(DatabaseId::MAIN)
+        } else {
+            Some(self.additional(database)?.id())
+        }
+    }
+
+    /// The replication whose positions apply to a database.
+    pub(crate) fn replication_of(&self, database: &str) -> Option<Arc<dyn ReplicationService>> {
+        match self.additional(database) {
+            Some(additional) => Some(additional),
+            None => self.replication.clone(),
+        }
+    }
+
     /// Whether the lease lets writes pass to the primary or to a shard owner.
     pub(crate) fn may_write_at(&self, node: NodeId) -> bool {
         self.permit.allows(node)

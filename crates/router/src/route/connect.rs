@@ -181,8 +181,8 @@ pub(crate) fn other_verifier(node: NodeId) -> Failure {
         message: format!(
             "password authentication failed on node {node}: the role has a different password or salt there"
         ),
-        hint: "Give the role the same verifier on every node: read pg_authid.rolpassword on one node and set it on \
-               the others with ALTER ROLE … PASSWORD."
+        hint: "If the password was changed, connect again with the new password. Otherwise check with \
+               `synapsedb status` that the node receives changes of roles."
             .to_owned(),
     }
 }

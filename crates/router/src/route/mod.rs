@@ -17,7 +17,7 @@ use crate::servers::dial::Address;
 use crate::servers::pool::CheckoutError;
 use choose::{Choice, RouteError, Target, behind, choose, hears_majority};
 use cluster::Cluster;
-use positions::PositionPoller;
+use positions::PositionPollers;
 use token::ReadState;
 
 pub(crate) mod catch_up;
@@ -27,6 +27,9 @@ pub(crate) mod connect;
 pub(crate) mod default_scopes;
 pub(crate) mod permit;
 pub(crate) mod positions;
+pub(crate) mod schema_version;
+pub(crate) mod slots;
+pub(crate) mod snapshots;
 pub(crate) mod token;
 pub(crate) mod visibility;
 pub(crate) mod write_pause;
@@ -41,7 +44,7 @@ pub(crate) struct Routes {
     table: RefCell<RoutingTable>,
     /// This worker's sessions by the node that is their home.
     homed: RefCell<HashMap<NodeId, Rc<Cell<u64>>>>,
-    poller: PositionPoller,
+    pollers: PositionPollers,
     /// For sessions that wait at other nodes.
     waits: Semaphore,
 }
@@ -74,7 +77,7 @@ impl Routes {
             cluster,
             table: RefCell::new(nowhere),
             homed: RefCell::default(),
-            poller: PositionPoller::default(),
+            pollers: PositionPollers::default(),
             waits: Semaphore::new(catch_up::WAITS_MAX),
         };
         routes.reroute();
@@ -112,10 +115,12 @@ impl Routes {
         };
         if let Some(only) = reading.only {
             let mut named = readers.iter().filter(|reader| reader.address.node == only);
-            return named
-                .next()
-                .map(|one| Rc::clone(&one.address))
-                .ok_or(RouteError::NotReadable(only));
+            return named.next().map(|one| Rc::clone(&one.address)).ok_or_else(|| {
+                match self.cluster.state.borrow().slot_node == Some(only) {
+                    true => RouteError::SlotNodeUnavailable(only),
+                    false => RouteError::NotReadable(only),
+                }
+            });
         }
         let is_home = |reader: &Reader| Some(reader.address.node) == reading.home;
         if (reading.consistency.keeps_home() || reading.listens)
@@ -203,7 +208,7 @@ impl Routes {
     }
 
     /// Whether a node's agent answers, as far as gossip knows.
-    fn answers(&self, node: NodeId) -> bool {
+    pub(crate) fn answers(&self, node: NodeId) -> bool {
         let view = self.cluster.view.borrow();
         let member = view.members.get(&node);
         node == self.cluster.own

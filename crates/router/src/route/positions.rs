@@ -2,6 +2,7 @@
 //! start, so a thousand sessions cost no more than one.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,12 +17,15 @@ use super::visibility::{PollError, Positions};
 /// A member whose heartbeats have stopped gets only this part of the time for an answer.
 const SILENT_PART: u32 = 20;
 
-/// The position queries of one worker.
+/// A worker's pollers that are running, by database.
+pub(crate) type PositionPollers = RefCell<BTreeMap<String, Rc<PositionPoller>>>;
+
+/// The position queries for one database.
 pub(crate) struct PositionPoller {
     /// How many have asked, and how many of them the surveys that have begun serve.
     asked: Cell<u64>,
     begun: Cell<u64>,
-    running: Cell<bool>,
+
     last: RefCell<Rc<Positions>>,
     ended: watch::Sender<u64>,
 }
@@ -31,7 +35,7 @@ impl Default for PositionPoller {
         Self {
             asked: Cell::new(0),
             begun: Cell::new(0),
-            running: Cell::new(false),
+
             last: RefCell::default(),
             ended: watch::Sender::new(0),
         }
@@ -40,40 +44,41 @@ impl Default for PositionPoller {
 
 impl Routes {
     /// What the members say of themselves, asked after this was called.
-    pub(crate) async fn query_positions(self: &Rc<Self>) -> Rc<Positions> {
-        let poller = &self.poller;
+    pub(crate) async fn query_positions(self: &Rc<Self>, database: &str) -> Rc<Positions> {
+        let poller = Rc::clone(self.pollers.borrow_mut().entry(database.to_owned()).or_default());
         let own = poller.asked.get() + 1;
         poller.asked.set(own);
         let mut ended = poller.ended.subscribe();
-        if !poller.running.replace(true) {
-            self.servers.events.spawn(Rc::clone(self).run_poller());
+        if own == 1 {
+            self.servers
+                .events
+                .spawn(Rc::clone(self).run_poller(database.to_owned(), Rc::clone(&poller)));
         }
-        // The sender lives as long as the worker, which we hold.
+        // The sender lives as long as the poller, which we hold.
         let _ = ended.wait_for(|ended| *ended >= own).await;
         Rc::clone(&poller.last.borrow())
     }
 
     /// Surveys until nobody waits for one.
-    async fn run_poller(self: Rc<Self>) {
-        let poller = &self.poller;
+    async fn run_poller(self: Rc<Self>, database: String, poller: Rc<PositionPoller>) {
         while poller.begun.get() < poller.asked.get() {
             let serves = poller.asked.get();
             poller.begun.set(serves);
-            let positions = ask_all(&self).await;
+            let positions = ask_all(&self, &database).await;
             *poller.last.borrow_mut() = Rc::new(positions);
             poller.ended.send_replace(serves);
         }
-        poller.running.set(false);
+        self.pollers.borrow_mut().remove(&database);
     }
 }
 
 /// All members at once; who is known to be away is not asked.
-async fn ask_all(routes: &Routes) -> Positions {
+async fn ask_all(routes: &Routes, database: &str) -> Positions {
     let timeout = Duration::from_millis(routes.servers.config().position_timeout_ms);
     let members: Vec<NodeId> =
         routes.cluster.state.borrow().present().map(|(node, _)| node).collect();
     let answers = members.into_iter().map(|node| async move {
-        let answer = match (away(&routes.cluster, node), &routes.cluster.replication) {
+        let answer = match (away(&routes.cluster, node), routes.cluster.replication_of(database)) {
             (Some(why), _) => Err(why),
             (None, None) => Err(PollError::NoReplication),
             (None, Some(replication)) => tokio::select! {

@@ -14,6 +14,8 @@ pub(crate) const ALL: Lsn = Lsn(u64::MAX);
 /// The session state that determines where a session may read.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadState {
+    /// The database to which the positions refer.
+    pub(crate) database: String,
     pub(crate) consistency: Consistency,
     /// The node of its last transaction: what it has seen, it has seen there.
     pub(crate) home: Option<NodeId>,
@@ -101,7 +103,7 @@ mod tests {
             assert_eq!(to_text(&from_text(text).unwrap()), text);
         }
         assert_eq!(to_text(&from_text("1=0/10, 1=0/20").unwrap()), "1=0/20");
-        for bad in ["x", "1", "1=", "0=0/1", "99=0/1", "1=0/1;2=0/1", "1=zz"] {
+        for bad in ["x", "1", "1=", "0=0/1", "10000=0/1", "1=0/1;2=0/1", "1=zz"] {
             assert!(from_text(bad).is_none(), "{bad}");
         }
     }

@@ -1,4 +1,4 @@
-//! Pauses new writes during a switchover.
+//! Pauses new writes during a switchover or a move of shards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,6 +46,17 @@ impl WritePause {
         if self.holder.load(Ordering::Relaxed) == holder {
             self.running.store(0, Ordering::Relaxed);
             self.over.notify_waiters();
+        }
+    }
+
+    /// Waits until no pause is in progress.
+    pub(crate) async fn ended(&self) {
+        loop {
+            let over = self.over();
+            if !self.is_on() {
+                return;
+            }
+            over.await;
         }
     }
 

@@ -23,6 +23,10 @@ pub(crate) struct Account {
     pub(crate) user: String,
     pub(crate) database: String,
     keys: RefCell<Option<Arc<Keys>>>,
+    /// The OID of the role at the last login.
+    pub(crate) role_oid: Cell<Option<u32>>,
+    /// A client has called `currval` or `lastval`.
+    pub(crate) reads_sequence_values: Cell<bool>,
     pools: RefCell<Vec<Rc<Pool>>>,
     defaults: RefCell<String>,
     baselines: RefCell<HashMap<Parameters, Rc<Baseline>>>,
@@ -148,6 +152,8 @@ impl Account {
             user: user.to_owned(),
             database: database.to_owned(),
             keys: RefCell::default(),
+            role_oid: Cell::new(None),
+            reads_sequence_values: Cell::new(false),
             pools: RefCell::default(),
             defaults: RefCell::default(),
             baselines: RefCell::default(),
@@ -259,6 +265,7 @@ impl Account {
         if *self.defaults.borrow() == defaults {
             return;
         }
+        self.role_oid.set(defaults.split_once(':').and_then(|(oid, _)| oid.parse().ok()));
         let known = !self.defaults.replace(defaults.to_owned()).is_empty();
         if known {
             self.baselines.borrow_mut().clear();

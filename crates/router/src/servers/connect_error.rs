@@ -38,6 +38,10 @@ impl ConnectError {
         }
     }
 
+    pub(crate) fn is_wrong_password(&self) -> bool {
+        matches!(self, Self::Refused { sqlstate, .. } if sqlstate == "28P01")
+    }
+
     /// Whether the server has too many connections, be it in all, of the role or of the database.
     pub(crate) fn is_too_many(&self) -> bool {
         matches!(self, Self::Refused { sqlstate, .. } if sqlstate == "53300")

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use postgres_protocol::message::frontend as sasl;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::scram::{Channel, ClientExchange, Keys, ScramError};
@@ -16,13 +16,16 @@ use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
 
 use super::Servers;
+use super::account::Account;
 use super::backends::BackendRegistration;
 use super::cancel_key::CancelKey;
 use super::connect_error::ConnectError;
 use super::dial::Address;
 use super::pending_responses::PendingResponses;
 use super::prepared::PreparedStatements;
+use super::sequence_state::{Residue, SequenceFunctions};
 use super::settings::{Settings, is_local_scope};
+use super::trusted_login::Login;
 use crate::wire::messages;
 use crate::wire::socket::Socket;
 
@@ -30,6 +33,12 @@ use crate::wire::socket::Socket;
 const LOGIN_MESSAGE_BYTES_MAX: usize = 64 * 1024;
 /// How long a node that has failed may take for a question of the router's own: only its agent may be gone.
 const FAILED_ASKED_FOR: Duration = Duration::from_millis(750);
+
+/// How long a login through the server's agent may take. The agent admits one connection at a time.
+const TRUSTED_LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+const INITIAL_STATE: &str =
+    concat!(include_str!("initial_scope.sql"), include_str!("sequence_functions.sql"));
+const FUNCTION_CALL_RESPONSE: u8 = b'V';
 
 /// An open session on a server.
 pub(crate) struct Connection {
@@ -56,6 +65,10 @@ pub(crate) struct Connection {
     pub(crate) starts_global: bool,
     /// Its initial `default_transaction_isolation` is `serializable`.
     pub(crate) starts_serializable: bool,
+    pub(crate) sequence_functions: Option<SequenceFunctions>,
+    pub(crate) residue: Option<Residue>,
+    /// Exempts the connection from the size of its pool while a pinned session has it.
+    pub(crate) exemption: Option<Rc<()>>,
     /// As in the last ReadyForQuery.
     pub(crate) status: u8,
     /// Read, and the end of its message is still to come.
@@ -111,7 +124,34 @@ impl Connection {
     /// # Errors
     /// The connection broke, or the server's error.
     pub(crate) async fn ask(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, QueryError> {
-        let result = self.unless_failed(async |server| server.exchange(sql).await).await;
+        // A Query drops the unnamed statement.
+        self.unnamed = None;
+        self.request(&query(sql).map_err(QueryError::Broken)?).await
+    }
+
+    /// Like [`ask`](Self::ask) for a fast-path call, which is neither parsed nor planned. Values are in text format.
+    ///
+    /// # Errors
+    /// The connection broke, or the server's error.
+    pub(crate) async fn call(
+        &mut self,
+        function: u32,
+        arguments: &[Option<&[u8]>],
+    ) -> Result<String, QueryError> {
+        let (mut body, mut request) = (Vec::new(), Vec::new());
+        body.put_u32(function);
+        body.put_u16(0);
+        body.put_u16(arguments.len() as u16);
+        for argument in arguments {
+            body.put_u32(argument.map_or(u32::MAX, |value| value.len() as u32));
+            body.put_slice(argument.unwrap_or_default());
+        }
+        messages::put_message(&mut request, b'F', &[&body, b"\0\0"]);
+        Ok(self.request(&request).await?.into_iter().flatten().flatten().collect())
+    }
+
+    async fn request(&mut self, request: &[u8]) -> Result<Vec<Vec<Option<String>>>, QueryError> {
+        let result = self.unless_failed(async |server| server.exchange(request).await).await;
         let result = result.map_err(QueryError::Broken)?;
         self.is_cut |= matches!(result, Err(QueryError::Broken(_)));
         result
@@ -145,10 +185,11 @@ impl Connection {
 
     /// Reads the initial commit scope, which can come from the role, the database or the server's configuration.
     async fn read_initial_scope(&mut self) -> io::Result<()> {
-        self.starts_global = match self.exchange(include_str!("initial_scope.sql")).await {
+        self.starts_global = match self.exchange(&query(INITIAL_STATE)?).await {
             Ok(rows) => {
                 let column = |at: usize| rows.first()?.get(at)?.as_deref();
                 self.starts_serializable = column(1) == Some("serializable");
+                self.sequence_functions = SequenceFunctions::parse(column(2));
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
             // The scope is then checked at every commit.
@@ -158,11 +199,8 @@ impl Connection {
         Ok(())
     }
 
-    async fn exchange(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, QueryError> {
-        let mut request = BytesMut::new();
-        frontend::query(&mut request, sql)
-            .map_err(|error| QueryError::Broken(io::Error::other(error.to_string())))?;
-        self.io.say(&request).await.map_err(QueryError::Broken)?;
+    async fn exchange(&mut self, request: &[u8]) -> Result<Vec<Vec<Option<String>>>, QueryError> {
+        self.io.say(request).await.map_err(QueryError::Broken)?;
         let (mut rows, mut failed) = (Vec::new(), None);
         let mut buffer = BytesMut::from(std::mem::take(&mut self.inbox).as_slice());
         loop {
@@ -170,6 +208,11 @@ impl Connection {
                 .await
                 .map_err(QueryError::Broken)?;
             match tag {
+                FUNCTION_CALL_RESPONSE => {
+                    rows.push(vec![
+                        body.get(4..).map(|value| String::from_utf8_lossy(value).into_owned()),
+                    ]);
+                }
                 backend::DATA_ROW => rows.push(row(&body).map_err(QueryError::Broken)?),
                 backend::ERROR_RESPONSE => {
                     failed = messages::error_field(&body, b'M').map(str::to_owned);
@@ -214,6 +257,13 @@ impl Connection {
             Rc::make_mut(&mut self.reported).insert(name.to_owned(), value.to_owned());
         }
     }
+}
+
+/// Encodes a Query.
+fn query(sql: &str) -> io::Result<BytesMut> {
+    let mut request = BytesMut::new();
+    frontend::query(&mut request, sql).map_err(|error| io::Error::other(error.to_string()))?;
+    Ok(request)
 }
 
 /// Why one of the router's own statements failed.
@@ -277,7 +327,12 @@ pub(crate) async fn open(
     servers: &Servers,
 ) -> Result<NewConnection, ConnectError> {
     let patience = Duration::from_millis(servers.config().connect_timeout_ms);
-    match timeout(patience, login(address, parameters, keys, servers)).await {
+    let opened = async {
+        let connected = servers.connect(address).await;
+        let io = connected.map_err(|error| ConnectError::connecting(&address.tcp, &error))?;
+        login(io, address, parameters, keys, servers).await
+    };
+    match timeout(patience, opened).await {
         Ok(outcome) => outcome,
         Err(_) => {
             let why = format!("no response within {patience:?}");
@@ -286,7 +341,37 @@ pub(crate) async fn open(
     }
 }
 
+/// Like [`open`] for clients that have already logged in, whose sessions outlast a change of the password.
+///
+/// # Errors
+/// [`ConnectError`].
+pub(crate) async fn open_for(
+    account: &Account,
+    address: &Rc<Address>,
+    parameters: &[(String, String)],
+    servers: &Servers,
+) -> Result<NewConnection, ConnectError> {
+    let keys = account.keys();
+    let refusal = match open(address, parameters, keys.as_ref(), servers).await {
+        Err(error) if error.is_wrong_password() && account.clients.get() > 0 => error,
+        outcome => return outcome,
+    };
+    let Some(role_oid) = account.role_oid.get() else { return Err(refusal) };
+    let role = Login { user: account.user.clone(), database: account.database.clone(), role_oid };
+    let opened = async {
+        let io = servers.dialer.connect_trusted(&servers.events, address.node, role).await?;
+        anyhow::Ok(login(io, address, parameters, keys.as_ref(), servers).await)
+    };
+    let opened = timeout(TRUSTED_LOGIN_TIMEOUT, Box::pin(opened)).await;
+    opened.unwrap_or_else(|elapsed| Err(elapsed.into())).unwrap_or_else(|error| {
+        let (user, node) = (&account.user, address.node);
+        tracing::warn!(user, %node, "could not connect after a password change: {error:#}");
+        Err(refusal)
+    })
+}
+
 async fn login(
+    mut io: Socket,
     address: &Rc<Address>,
     parameters: &[(String, String)],
     keys: Option<&Arc<Keys>>,
@@ -294,8 +379,6 @@ async fn login(
 ) -> Result<NewConnection, ConnectError> {
     let unreachable = |why: String| ConnectError::Unreachable { address: address.tcp.clone(), why };
     let broken = |error: io::Error| unreachable(error.to_string());
-    let connected = servers.connect(address).await;
-    let mut io = connected.map_err(|error| ConnectError::connecting(&address.tcp, &error))?;
     let end_point = io.end_point_of_server();
     let mut out = BytesMut::new();
     let pairs = parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()));
@@ -360,6 +443,9 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         is_bracketed: false,
         starts_global: false,
         starts_serializable: false,
+        sequence_functions: None,
+        residue: None,
+        exemption: None,
         status: b'I',
         inbox: Vec::new(),
         unsent: Vec::new(),

@@ -4,20 +4,21 @@ use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use synapsedb_cluster::tls;
-use synapsedb_cluster::tls::x509_v1::{Signatures, Verifier};
+use rustls::RootCertStore;
+use rustls::pki_types::ServerName;
+use synapsedb_cluster::{peers, tls};
 use synapsedb_core::ids::NodeId;
+use synapsedb_pg::Host;
 use synapsedb_pg::scram::tls_server_end_point;
+use synapsedb_pg::tls::{SslMode, client_config};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::trusted_login::{Login, TrustedLogins};
 use crate::config::{Config, ServerTls};
 use crate::wire::event_loop::{EventLoop, Tcp, Unix};
 use crate::wire::listen;
@@ -25,6 +26,9 @@ use crate::wire::socket::Socket;
 
 /// The request for TLS: its length and its code.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+/// The peer service that reports whether a node requires TLS.
+const SERVICE: &str = "router.tls_required";
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where a node's server is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +45,11 @@ pub(crate) struct Dialer {
     mode: ServerTls,
     connector: TlsConnector,
     keepalive_ms: u64,
+    /// This node and its attached server, if `postgres.url` is stricter than `mode`.
+    attached: Option<(NodeId, synapsedb_pg::Config)>,
+    /// The other agents, if this node requires TLS.
+    requiring: Option<peers::Handle>,
+    pub(crate) trusted_logins: Option<Arc<TrustedLogins>>,
 }
 
 impl Dialer {
@@ -49,35 +58,41 @@ impl Dialer {
     /// # Errors
     /// The file of the authorities cannot be used; names it.
     pub(crate) fn new(config: &Config, roots: Arc<RootCertStore>) -> Result<Self> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
-        let file = &config.server_tls_ca_file;
-        let signatures = Signatures::new(&provider);
-        let verifier: Arc<dyn ServerCertVerifier> = match config.server_tls {
-            ServerTls::VerifyFull => {
-                let roots = if file.as_os_str().is_empty() {
-                    roots
-                } else {
-                    tls::authorities(file).context("router.server_tls_ca_file")?
-                };
-                let strict =
-                    WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider);
-                Arc::new(Verifier { strict: strict.build()?, roots, signatures })
-            }
-            ServerTls::Off | ServerTls::Prefer | ServerTls::Require => {
-                Arc::new(AnyCertificate(signatures))
-            }
+        let (mode, file) = (config.server_tls.ssl_mode(), &config.server_tls_ca_file);
+        let roots = if mode < SslMode::VerifyCa || file.as_os_str().is_empty() {
+            roots
+        } else {
+            tls::authorities(file).context("router.server_tls_ca_file")?
         };
-        let mut tls =
-            builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
-        tls.resumption = Resumption::disabled();
-        tls.alpn_protocols = vec![tls::ALPN.to_vec()];
         Ok(Self {
             mode: config.server_tls,
-            connector: TlsConnector::from(Arc::new(tls)),
+            connector: TlsConnector::from(Arc::new(client_config(mode, roots))),
             keepalive_ms: config.keepalive_ms,
+            attached: None,
+            requiring: None,
+            trusted_logins: None,
         })
+    }
+
+    /// Also applies `tls.required`, and the `sslmode` with which the agent of node `own` connects to its `server`.
+    pub(crate) fn with_requirements(
+        mut self,
+        own: NodeId,
+        server: Option<&synapsedb_pg::Config>,
+        peers: Option<&peers::Handle>,
+        tls_required: bool,
+    ) -> Arc<Self> {
+        let server = server.filter(|server| server.tls.mode >= SslMode::Require);
+        let is_required = tls_required || server.is_some();
+        let stricter = server.filter(|server| server.tls.mode > self.mode.ssl_mode());
+        self.attached = stricter.map(|server| (own, server.clone()));
+        self.requiring = peers.filter(|_| is_required).cloned();
+        if let Some(peers) = peers {
+            peers.serve_json(SERVICE, &Arc::new(is_required), async |is_required, _, (): ()| {
+                Ok(*is_required)
+            });
+        }
+        Arc::new(self)
     }
 
     /// Connects, and does the handshake of TLS if there is to be one.
@@ -95,14 +110,36 @@ impl Dialer {
         let stream = TcpStream::connect(&address.tcp).await?.into_std()?;
         let mut stream = Tcp::new(events, mio::net::TcpStream::from_std(stream))?;
         listen::tune(&stream, self.keepalive_ms)?;
-        if self.mode == ServerTls::Off {
+        let attached = self.attached.as_ref().filter(|(own, _)| *own == address.node);
+        let attached = attached.map(|(_, server)| server);
+        if self.mode == ServerTls::Off && attached.is_none() {
             return Ok(Socket::Tcp(stream));
         }
         stream.write_all(&SSL_REQUEST).await?;
         // Exactly one byte is read before the handshake: nothing that somebody slipped in front of it is ever used.
         match stream.read_u8().await? {
-            b'S' => self.encrypt(&address.tcp, stream).await,
-            b'N' if self.mode == ServerTls::Prefer => Ok(Socket::Tcp(stream)),
+            b'S' => match attached {
+                Some(synapsedb_pg::Config { host: Host::Tcp(host), tls, .. }) => {
+                    let config = Arc::new(tls.client_config().map_err(io::Error::other)?);
+                    encrypt(&config.into(), host, stream).await.map_err(|error| {
+                        io::Error::new(
+                            error.kind(),
+                            format!("could not establish TLS as postgres.url requires: {error}"),
+                        )
+                    })
+                }
+                _ => encrypt(&self.connector, host_of(&address.tcp), stream)
+                    .await
+                    .map_err(|error| io::Error::new(error.kind(), self.failed(&error))),
+            },
+            b'N' if attached.is_some() || self.mode == ServerTls::Prefer => {
+                if attached.is_none() && self.allows_plaintext(address.node).await {
+                    return Ok(Socket::Tcp(stream));
+                }
+                Err(io::Error::other(
+                    "the server offers no TLS, which tls.required or postgres.url requires: enable `ssl` there",
+                ))
+            }
             b'N' => Err(io::Error::other(format!(
                 "the server offers no TLS, and router.server_tls is \"{}\": enable `ssl` on that server, or set \
                  router.server_tls to \"prefer\"",
@@ -117,14 +154,23 @@ impl Dialer {
         }
     }
 
-    async fn encrypt(&self, address: &str, stream: Tcp) -> io::Result<Socket> {
-        let host = host_of(address);
-        let name = ServerName::try_from(host.to_owned())
-            .map_err(|_| io::Error::other(format!("\"{host}\" is not a valid TLS server name")))?;
-        match self.connector.connect(name, stream).await {
-            Ok(stream) => Ok(Socket::Tls(Box::new(stream.into()))),
-            Err(error) => Err(io::Error::new(error.kind(), self.failed(&error))),
-        }
+    /// Connects to a server that will not request the password of `login`.
+    pub(super) async fn connect_trusted(
+        &self,
+        events: &Rc<EventLoop>,
+        node: NodeId,
+        login: Login,
+    ) -> Result<Socket> {
+        let logins = self.trusted_logins.clone().context("this agent has no server")?;
+        let stream = tokio::spawn(logins.connect(node, login)).await??.into_std()?;
+        Ok(Socket::Unix(Unix::new(events, mio::net::UnixStream::from_std(stream))?))
+    }
+
+    /// During the rolling restart that enables TLS, some servers do not offer it yet. An attacker can forge a server's
+    /// refusal, so the server's agent has to confirm over mutual TLS that its node does not require TLS.
+    async fn allows_plaintext(&self, node: NodeId) -> bool {
+        let Some(peers) = &self.requiring else { return true };
+        matches!(peers.call_json::<bool>(node, SERVICE, &(), CALL_TIMEOUT).await, Ok(false))
     }
 
     fn failed(&self, error: &io::Error) -> String {
@@ -133,12 +179,18 @@ impl Dialer {
             Some(rustls::Error::InvalidCertificate(why)) => format!(
                 "could not verify the server certificate: {why}; router.server_tls is \"{}\": the certificate must \
                  be signed by a CA in router.server_tls_ca_file (the cluster CA if that is empty), be currently \
-                 valid, and list the server's host among its subject alternative names",
+                 valid, and for verify-full list the server's host among its subject alternative names",
                 self.mode.name()
             ),
             _ => format!("the TLS handshake failed: {error}"),
         }
     }
+}
+
+async fn encrypt(connector: &TlsConnector, host: &str, stream: Tcp) -> io::Result<Socket> {
+    let name = ServerName::try_from(host.to_owned())
+        .map_err(|_| io::Error::other(format!("\"{host}\" is not a valid TLS server name")))?;
+    Ok(Socket::Tls(Box::new(connector.connect(name, stream).await?.into())))
 }
 
 /// The host of `host:port`.
@@ -157,45 +209,6 @@ impl Socket {
                 certificates.and_then(<[_]>::first).and_then(|leaf| tls_server_end_point(leaf))
             }
         }
-    }
-}
-
-/// Takes any certificate, as libpq does below `verify-ca`; whoever shows it must have its key.
-#[derive(Debug)]
-pub(crate) struct AnyCertificate(pub(crate) Signatures);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.in_tls12(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.in_tls13(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.schemes()
     }
 }
 

@@ -62,6 +62,7 @@ impl Holds {
             | AdminCommand::Writing(_)
             | AdminCommand::Working(_)
             | AdminCommand::Lasting(_)
+            | AdminCommand::ShardUsers
             | AdminCommand::Reconnect(_)
             | AdminCommand::Count(_)
             | AdminCommand::KillClient(_)

@@ -41,12 +41,14 @@ pub(crate) mod pending_responses;
 pub(crate) mod pool;
 pub(crate) mod prepared;
 pub(crate) mod queue;
+pub(crate) mod sequence_state;
 pub(crate) mod session_entry;
 pub(crate) mod session_state;
 pub(crate) mod settings;
 pub(crate) mod shared_listener;
 pub(crate) mod subscriber;
 pub(crate) mod traffic;
+pub(crate) mod trusted_login;
 pub(crate) mod workers;
 
 /// The server connections of one worker, and what they need: the accounts with their pools, and the way to the servers.
@@ -163,6 +165,7 @@ impl Servers {
                     AdminCommand::Writing(_)
                     | AdminCommand::Working(_)
                     | AdminCommand::Lasting(_)
+                    | AdminCommand::ShardUsers
                     | AdminCommand::Resume(_)
                     | AdminCommand::Count(_)
                     | AdminCommand::Disable(_)

@@ -40,6 +40,8 @@ pub(crate) struct Pool {
     idle: RefCell<Vec<Box<Connection>>>,
     open: Cell<usize>,
     connecting: Cell<usize>,
+    /// Every connection of a pinned session holds a clone.
+    exemptions: Rc<()>,
     waiting: Queue,
     /// Somebody looks after those who wait.
     watched: Cell<bool>,
@@ -86,6 +88,7 @@ impl Pool {
             idle: RefCell::default(),
             open: Cell::new(0),
             connecting: Cell::new(0),
+            exemptions: Rc::default(),
             waiting: Queue::default(),
             watched: Cell::new(false),
             opened_after: Cell::new(None),
@@ -109,8 +112,9 @@ impl Pool {
         loop {
             let mut idle = self.idle.borrow_mut();
             let same = idle.iter().rposition(|server| server.is_as(wanted, guarded));
-            let place = same
-                .or_else(|| idle.iter().rposition(|server| can_serve(&server.startup, wanted)))?;
+            // The settings of the least recently used connection are the least likely to be wanted again.
+            let place =
+                same.or_else(|| idle.iter().position(|server| can_serve(&server.startup, wanted)))?;
             let mut server = idle.remove(place);
             // Whatever an idle server has to say, it is most often its end.
             if !server.io.has_news() {
@@ -119,6 +123,29 @@ impl Pool {
             drop(idle);
             self.lost();
         }
+    }
+
+    /// Makes the idle connection with the sequence values of `owner` the next one to be taken.
+    pub(crate) fn prefer(&self, owner: &Rc<()>) {
+        let mut idle = self.idle.borrow_mut();
+        let mut residues = idle.iter().map(|server| server.residue.as_ref());
+        if let Some(at) =
+            residues.position(|one| one.is_some_and(|one| Rc::ptr_eq(&one.owner, owner)))
+        {
+            idle[at..].rotate_left(1);
+        }
+    }
+
+    /// A pinned session keeps the connection, which therefore no longer counts toward the pool's size.
+    pub(crate) fn exempt(self: &Rc<Self>, server: &mut Connection) {
+        if server.exemption.replace(Rc::clone(&self.exemptions)).is_none() {
+            self.serve_waiting();
+        }
+    }
+
+    /// The number of connections that clients share.
+    fn shared(&self) -> usize {
+        self.open.get().saturating_sub(Rc::strong_count(&self.exemptions) - 1)
     }
 
     /// Waits for a connection.
@@ -143,6 +170,9 @@ impl Pool {
 
     /// As [`give_back`](Self::give_back); `now` is the time, for whoever knows it.
     pub(crate) fn give_back_at(self: &Rc<Self>, mut server: Box<Connection>, now: Instant) {
+        if server.exemption.take().is_some() {
+            self.shrinks.set(true);
+        }
         if server.cancel.is_pending() {
             self.keep_apart(server);
             return;
@@ -231,7 +261,7 @@ impl Pool {
         let mut unserved = self.waiting.len();
         unserved = unserved.saturating_sub(self.connecting.get());
         while unserved > 0 {
-            if self.open.get() >= self.size_max() {
+            if self.shared() >= self.size_max() {
                 // Idle ones that are left do not fit who waits: one makes room.
                 if self.idle.borrow_mut().pop().is_none() {
                     return;
@@ -270,10 +300,8 @@ impl Pool {
         self.connecting.set(self.connecting.get() + 1);
         let (pool, events) = (Rc::clone(self), Rc::clone(&servers.events));
         events.spawn(async move {
-            let keys = account.keys();
             let opened =
-                connection::open(&pool.address, &baseline.parameters, keys.as_ref(), &servers)
-                    .await;
+                connection::open_for(&account, &pool.address, &baseline.parameters, &servers).await;
             pool.connecting.set(pool.connecting.get() - 1);
             match opened {
                 Ok(opened) => {
@@ -307,7 +335,7 @@ impl Pool {
 
     /// A connection could not be opened: whoever waits is told, unless other connections are there to wait for.
     fn fail(self: &Rc<Self>, error: &ConnectError) {
-        if error.is_passing() && self.open.get() > self.connecting.get() {
+        if error.is_passing() && self.shared() > self.connecting.get() {
             return;
         }
         for waiter in self.waiting.take() {
@@ -322,7 +350,7 @@ impl Pool {
 
     /// Whether a connection must go since there may be fewer now.
     fn is_one_too_many(&self) -> bool {
-        if self.shrinks.get() && self.open.get() <= self.size_max() {
+        if self.shrinks.get() && self.shared() <= self.size_max() {
             self.shrinks.set(false);
         }
         self.shrinks.get()

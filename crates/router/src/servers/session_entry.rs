@@ -8,6 +8,7 @@ use std::task::{Context, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::ClusterState;
 use tokio_util::sync::CancellationToken;
 
 use super::cancel_key::CancelKey;
@@ -157,6 +158,8 @@ pub(crate) struct SessionEntry {
     pub(crate) subscriber: OnceCell<Rc<Subscriber>>,
     /// Cancels its global commit, while one is in progress.
     pub(crate) commit: RefCell<Option<CancellationToken>>,
+    /// Its transaction has specified a shard key, locked rows, or started a global commit.
+    pub(crate) uses_shard_map: Cell<bool>,
     end: Cell<Option<EndRequest>>,
     missed: Cell<bool>,
     waker: RefCell<Option<Waker>>,
@@ -180,6 +183,7 @@ impl SessionEntry {
             prepared: Cell::new(0),
             subscriber: OnceCell::new(),
             commit: RefCell::default(),
+            uses_shard_map: Cell::new(false),
             end: Cell::new(None),
             missed: Cell::new(false),
             waker: RefCell::default(),
@@ -239,9 +243,16 @@ impl SessionEntry {
             && self.node() == Some(node)
     }
 
-    /// The cluster has this state: a session that writes on another node is told.
-    /// A session on a shard owner continues. `None` stands for a lease that has not been renewed for too long.
-    pub(crate) fn primary_is(&self, state: Option<&synapsedb_core::state::ClusterState>) {
+    /// Whether a move of shards could make its transaction fail.
+    pub(crate) fn blocks_move(&self, state: &ClusterState) -> bool {
+        self.node().is_some_and(|node| {
+            self.uses_shard_map.get() || state.shards.is_owner(node) && self.is_writing_at(node)
+        })
+    }
+
+    /// Interrupts a session that writes on a node that no longer accepts writes, or that listens on a former primary.
+    /// `None` stands for a lease that has not been renewed for too long.
+    pub(crate) fn interrupt_if_misrouted(&self, state: Option<&ClusterState>) {
         let (node, primary) = (self.node(), state.and_then(|state| state.primary));
         let writes = self.route.get().to == Endpoint::Write;
         if writes && node.is_some_and(|node| !state.is_some_and(|state| state.is_writer(node))) {

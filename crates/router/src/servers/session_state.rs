@@ -105,6 +105,33 @@ pub(crate) async fn look(
     Ok(found)
 }
 
+/// Updates the connection's settings after a transaction that can have changed only these custom settings. This costs a
+/// fraction of [`look`]. Returns false if `look` is needed nevertheless.
+pub(crate) async fn read_custom(
+    server: &mut Connection,
+    names: &BTreeSet<String>,
+    interner: &Interner,
+) -> bool {
+    if other_encoding(server).is_some() {
+        return false;
+    }
+    let read =
+        |name: &String| format!("pg_catalog.current_setting({}, true)", quote::literal(name));
+    let columns: Vec<_> = names.iter().map(read).collect();
+    let Ok(rows) = server.ask(&format!("select {}", columns.join(","))).await else { return false };
+    let mut applied = Rc::clone(&server.applied);
+    for (name, value) in names.iter().zip(rows.into_iter().flatten()) {
+        let value = value.unwrap_or_default();
+        if applied.get(name).map_or("", String::as_str) != value {
+            Rc::make_mut(&mut applied).insert(name.clone(), value);
+        }
+    }
+    if let Ok(changed) = Rc::try_unwrap(applied) {
+        server.applied = interner.intern(changed);
+    }
+    true
+}
+
 /// Asks a connection whose client may speak another encoding, which it has again afterwards.
 async fn ask_in_utf8(
     server: &mut Connection,

@@ -68,9 +68,9 @@ impl SharedListener {
         account: &Rc<Account>,
         pool: &Pool,
     ) -> Result<Rc<Self>, ConnectError> {
-        let (baseline, keys) = (Baseline::plain(servers, account), account.keys());
+        let baseline = Baseline::plain(servers, account);
         let opened =
-            connection::open(&pool.address, &baseline.parameters, keys.as_ref(), servers).await;
+            connection::open_for(account, &pool.address, &baseline.parameters, servers).await;
         let mut server = match opened {
             Ok(opened) => opened.server,
             Err(error) => {

@@ -54,6 +54,8 @@ pub(crate) enum AdminCommand {
     Working(NodeId),
     /// The same of those on any node that were asked for longer ago than this.
     Lasting(Duration),
+    /// Counts the transactions that depend on the shard map.
+    ShardUsers,
     /// Goes by the configuration that is in force now.
     Reload,
 }
@@ -73,6 +75,7 @@ impl AdminCommand {
             | Self::Writing(_)
             | Self::Working(_)
             | Self::Lasting(_)
+            | Self::ShardUsers
             | Self::Reload => None,
         };
         name.is_none_or(|name| name == database)

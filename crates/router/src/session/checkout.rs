@@ -27,6 +27,7 @@ impl Session {
     /// use, the pool to wait at.
     pub(super) fn try_check_out(&mut self) -> Result<Checkout, Option<Rc<Pool>>> {
         let pool = self.pool_now().ok_or(None)?;
+        self.sequences.prefer_own(&pool);
         match pool.take(&self.wanted, self.entry.route.get().guarded) {
             Some(server) => self.accept_if_configured(server, pool).ok_or(None),
             None => Err(Some(pool)),
@@ -40,13 +41,19 @@ impl Session {
         is_open.then(|| self.account.pool(&self.worker.servers, &address))
     }
 
+    /// Whether the session can use a connection as it is.
+    fn is_configured(&self, server: &Connection) -> bool {
+        server.is_as(&self.wanted, self.entry.route.get().guarded)
+            && !self.must_discard_sequences(server)
+    }
+
     /// Rare enough to be done by the long way is what has other settings.
     fn accept_if_configured(
         &mut self,
         server: Box<Connection>,
         pool: Rc<Pool>,
     ) -> Option<Checkout> {
-        if server.is_as(&self.wanted, self.entry.route.get().guarded) {
+        if self.is_configured(&server) {
             return Some(self.begin_checkout(server, pool));
         }
         pool.give_back(server);
@@ -77,7 +84,18 @@ impl Session {
         match self.worker.routes.while_it_serves(endpoint, &pool.address, waiting).await {
             Ok(server) if self.worker.routes.may_serve(endpoint, server.node(), &self.reading) => {
                 self.waited(since);
-                Ok(self.accept_if_configured(server, pool))
+                if self.is_configured(&server) {
+                    return Ok(Some(self.begin_checkout(server, pool)));
+                }
+                // Releasing the connection would cost the session its place in the queue.
+                let Ok(server) = Box::pin(self.restore(server, &pool)).await else {
+                    return Ok(None);
+                };
+                if self.worker.routes.may_serve(endpoint, server.node(), &self.reading) {
+                    return Ok(Some(self.begin_checkout(server, pool)));
+                }
+                pool.give_back(server);
+                Ok(None)
             }
             Ok(server) => {
                 pool.give_back(server);
@@ -106,6 +124,7 @@ impl Session {
         pool.lent.set(pool.lent.get() + 1);
         self.stay_at(server.node());
         self.went_to(server.node());
+        self.custom.assign(server.node());
         self.scope = ScopeState::of(&server);
         *self.entry.current.borrow_mut() = Some(server.cancel.clone());
         let (flow, since) = self.flow(&server);
@@ -213,11 +232,17 @@ impl Session {
         pool: &Rc<Pool>,
     ) -> Result<Box<Connection>, CheckoutError> {
         let guarded = self.entry.route.get().guarded;
-        if server.is_as(&self.wanted, guarded) {
+        if self.is_configured(&server) {
             return Ok(server);
         }
         let interner = &self.worker.servers.settings;
-        match session_state::restore(&mut server, &self.wanted, guarded, interner).await {
+        let restored = async {
+            if self.must_discard_sequences(&server) {
+                server.discard_sequences().await?;
+            }
+            session_state::restore(&mut server, &self.wanted, guarded, interner).await
+        };
+        match restored.await {
             Ok(()) => Ok(server),
             Err(error) => {
                 pool.end();

@@ -155,6 +155,8 @@ fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) ->
             let fate = failed(session, server, body);
             session.preamble.failed(server);
             session.maintenance.failed();
+            session.sequences.note_error(body);
+            session.databases.failed();
             // By Execute: the server passes over all that precedes a Sync, and has ignored those in front of the data.
             if was_copying && server.expected.cycles() == 0 {
                 session.inbox.set_batch_open(true);
@@ -225,7 +227,7 @@ fn ready(session: &mut Session, server: &mut Connection, status: u8) -> Action {
     }
     // What the client is told instead follows.
     let kept = session.leaves_open(server) || session.keeps_back_ready(server);
-    if kept { Action::Drop } else { Action::Pass }
+    if session.withholds_for_ddl(server) || kept { Action::Drop } else { Action::Pass }
 }
 
 /// Whether a message belongs to the hidden response to the router's own Query.
@@ -284,6 +286,11 @@ fn completed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Act
     }
     session.requests.complete();
     session.note_completion(body);
+    session.note_ddl(body);
+    if matches!(body, b"DISCARD ALL\0" | b"DISCARD SEQUENCES\0") {
+        session.sequences.saved.clear();
+        server.residue = None;
+    }
     session.warnings.statement_ended();
     match body {
         b"DISCARD ALL\0" | b"DEALLOCATE ALL\0" => all_dropped(session, server),

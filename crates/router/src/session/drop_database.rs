@@ -1,5 +1,6 @@
-//! Closes the idle connections to a database on every agent when a client drops it, so that they do not block the drop.
+//! Closes the idle connections to a database on every agent when they would block a client's command.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +15,23 @@ use crate::servers::workers::{AdminCommand, Workers};
 const SERVICE: &str = "router.close_idle";
 /// How long another agent may take; PostgreSQL waits for the sessions in a database for five seconds.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// The rounds that cover those five seconds.
+const ROUNDS: u32 = 10;
 
-/// A client drops a database: meanwhile the server waits for the sessions in it to end, for some seconds.
-pub(crate) fn begin(worker: &Worker, database: String) {
+/// Called when a client drops, renames or copies a database, for whose sessions the server then waits.
+/// Connections can return to a pool during that wait, so they are closed repeatedly until the result is dropped.
+pub(crate) fn begin(worker: &Worker, database: String) -> Rc<()> {
+    let guard = Rc::new(());
+    let in_progress = Rc::downgrade(&guard);
     let (workers, cluster) =
         (Arc::clone(&worker.servers.workers), Arc::clone(&worker.routes.cluster));
-    worker.servers.events.spawn(async move { close_idle(&workers, &cluster, &database).await });
+    worker.servers.events.spawn(async move {
+        for _ in (0..ROUNDS).take_while(|_| in_progress.strong_count() > 0) {
+            close_idle(&workers, &cluster, &database).await;
+            tokio::time::sleep(PATIENCE / 2).await;
+        }
+    });
+    guard
 }
 
 /// Closes the idle connections to a database, here and at the other agents that answer.

@@ -63,6 +63,9 @@ impl Session {
     ) -> Result<Option<Checkout>, Termination> {
         let (origin, cancel) = (checkout.server.node(), CancellationToken::new());
         self.entry.commit.replace(Some(cancel.clone()));
+        while !self.try_use_shard_map() {
+            self.worker.routes.cluster.shard_pause.ended().await;
+        }
         let responses = Responses::default();
         let mut attempt = Attempt { commit, server: &mut checkout.server, cancel, responses };
         let result = self.attempt(&mut attempt).await;
@@ -149,9 +152,15 @@ impl Session {
         }
         let (cluster, database) = (&self.worker.routes.cluster, &self.account.database);
         let (origin, pid) = (attempt.server.node(), attempt.server.cancel.pid());
-        let is_replicated =
-            cluster.local.as_ref().is_some_and(|local| local.control.database == *database);
-        let service = cluster.transactions.clone().filter(|_| is_replicated);
+        let (service, name) = match cluster.additional(database) {
+            Some(additional) => {
+                (additional.transactions().await, additional.id().gid_name(database))
+            }
+            None => (
+                cluster.transactions.clone().filter(|_| cluster.is_main(database)),
+                database.clone(),
+            ),
+        };
         let not_replicated = || {
             let message = format!(
                 "cannot commit with synapsedb.commit_scope \"{value}\": database \"{database}\" is not replicated"
@@ -168,7 +177,7 @@ impl Session {
         let announced = attempt.cancel.run_until_cancelled(service.announce(origin)).await;
         let announced = announced.unwrap_or_else(|| Err(canceled()));
         announced.map_err(|failure| NotPrepared::Failed(encode(&failure)))?;
-        let gid = Gid::new(now(), origin, self.worker.markers.next(), database);
+        let gid = Gid::new(now(), origin, self.worker.markers.next(), &name);
         let gid = gid.ok_or_else(not_replicated)?;
         if !attempt.register(&gid).await? {
             return Err(attempt.without_vote(*holds_cursor, value).await);

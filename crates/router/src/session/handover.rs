@@ -17,6 +17,7 @@ use super::worker::Worker;
 use super::{Greeting, Session, pid, startup_settings};
 use crate::route::token;
 use crate::servers::baseline::{Baseline, Parameters};
+use crate::servers::sequence_state::Values;
 use crate::servers::session_entry::{Client, SessionEntry};
 use crate::servers::settings::Settings;
 use crate::wire::handover::Ticket;
@@ -44,6 +45,10 @@ pub(crate) struct HandoverState {
     prepared: Vec<(Vec<u8>, Vec<u8>)>,
     unnamed: Vec<u8>,
     unread: Vec<u8>,
+    #[serde(default)]
+    sequence_values: Values,
+    #[serde(default)]
+    role_oid: Option<u32>,
 }
 
 impl Session {
@@ -87,6 +92,8 @@ impl Session {
                 .collect(),
             unnamed: self.unnamed.body().to_vec(),
             unread: self.inbox.to_vec(),
+            sequence_values: self.sequences.saved,
+            role_oid: self.account.role_oid.get(),
         };
         let worker = pid::owner(client.pid).map_or(0, |owner| owner.worker);
         let ticket = Ticket {
@@ -103,6 +110,7 @@ impl Session {
         let account = servers.account(&packed.client.user, &packed.client.database);
         if account.keys().is_none() {
             account.proved(Keys::from_bytes(packed.keys));
+            account.role_oid.set(packed.role_oid);
         }
         let baseline = Rc::new(Baseline {
             parameters: packed.parameters,
@@ -126,6 +134,7 @@ impl Session {
         session.wanted = servers.settings.intern(packed.settings);
         session.reported = ReportedParameters::new(servers.settings.intern(packed.reported));
         session.parse_state.set_settings(&session.worker.statements, &session.wanted);
+        session.sequences.saved = packed.sequence_values;
         session.custom.set_names(packed.custom);
         (session.reading.home, session.reading.roams) = (packed.home, packed.roams);
         for (name, body) in &packed.prepared {

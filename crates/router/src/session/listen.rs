@@ -325,7 +325,7 @@ impl Session {
         server.ask("unlisten *").await?;
         server.heard.clear();
         // It may have changed meanwhile.
-        self.entry.primary_is(Some(&self.worker.routes.cluster.state.borrow()));
+        self.entry.interrupt_if_misrouted(Some(&self.worker.routes.cluster.state.borrow()));
         Ok(ChannelOwner::Shared)
     }
 

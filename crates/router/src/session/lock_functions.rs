@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 use std::io;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use synapsedb_pg::sql::advisory;
@@ -12,7 +11,7 @@ use synapsedb_pg::sql::traits::Flags;
 use super::worker::Worker;
 use crate::servers::connection::{Connection, QueryError};
 
-/// How long a function can stay unknown unless it was created through this agent.
+/// How long a function can stay unknown if its creation was not announced.
 const AGE_MAX: Duration = Duration::from_secs(5);
 
 /// One worker's list for one database.
@@ -36,7 +35,7 @@ impl LockFunctions {
 
     pub(super) fn is_stale(&self, worker: &Worker) -> bool {
         self.loaded.get().is_none_or(|(since, definitions)| {
-            definitions != worker.definitions.load(Ordering::Acquire) || since.elapsed() > AGE_MAX
+            definitions != worker.schema.routines() || since.elapsed() > AGE_MAX
         })
     }
 
@@ -45,9 +44,7 @@ impl LockFunctions {
     /// # Errors
     /// The connection was lost.
     pub(super) async fn load(&self, worker: &Worker, server: &mut Connection) -> io::Result<()> {
-        let definitions = worker.definitions.load(Ordering::Acquire);
-        // A Query drops the unnamed statement.
-        server.unnamed = None;
+        let definitions = worker.schema.routines();
         match server.ask(include_str!("lock_functions.sql")).await {
             Ok(rows) => {
                 let names = rows.into_iter().filter_map(|row| row.into_iter().next()?);

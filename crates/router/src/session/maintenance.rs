@@ -84,9 +84,12 @@ impl Session {
     }
 
     fn note_maintenance(&mut self, statement: Maintenance) {
+        let Some(database) = self.worker.routes.cluster.database_id(&self.account.database) else {
+            return;
+        };
         let context = self.maintenance.context.clone().unwrap_or_else(|| self.known_context());
         let tracker = &mut self.maintenance;
-        for command in context.commands(statement) {
+        for command in context.commands(database, statement) {
             // These commit by themselves.
             let is_committed = command.tag == "VACUUM" || command.is_concurrent;
             let list = if is_committed { &mut tracker.committed } else { &mut tracker.uncommitted };

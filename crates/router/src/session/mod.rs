@@ -8,6 +8,8 @@ mod commit_scope;
 mod commit_warnings;
 mod connection_loss;
 mod custom_settings;
+mod databases;
+mod ddl_announcement;
 mod downstream;
 pub(crate) mod drop_database;
 mod global_commit;
@@ -29,6 +31,8 @@ mod relay;
 mod retry;
 mod router_settings;
 mod scope_setters;
+mod sequence_reach;
+mod sequence_values;
 mod shards;
 mod split;
 pub(crate) mod startup_settings;
@@ -36,6 +40,7 @@ mod statement_pooling;
 pub(crate) mod statements;
 mod termination;
 mod token_report;
+mod transaction_move;
 mod unknown_gid;
 mod unnamed;
 mod upstream;
@@ -49,7 +54,6 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use synapsedb_pg::sql::statement;
 use synapsedb_pg::sql::traits::Flags;
 
 use crate::config::Endpoint;
@@ -73,6 +77,7 @@ use client_statements::ClientStatements;
 use commit_scope::ScopeState;
 use commit_warnings::CommitWarnings;
 use custom_settings::CustomSettings;
+use ddl_announcement::DdlAnnouncement;
 use input_buffer::InputBuffer;
 use local_response::LocalResponder;
 use maintenance::MaintenanceTracker;
@@ -82,6 +87,7 @@ use parameters::ReportedParameters;
 use parse_context::ParseState;
 use relay::StopReason;
 use retry::RetryBuffer;
+use sequence_values::SequenceValues;
 use split::SplitState;
 use startup_settings::StartupSettings;
 use token_report::TokenReport;
@@ -106,6 +112,8 @@ pub(crate) struct Session {
     prepared: ClientStatements,
     unnamed: UnnamedStatement,
     custom: CustomSettings,
+    sequences: SequenceValues,
+    ddl: DdlAnnouncement,
     /// Read and not passed on: the beginning of a message, or requests that wait for a connection.
     inbox: InputBuffer,
     /// For the client, and not taken by it yet.
@@ -148,6 +156,7 @@ pub(crate) struct Session {
     shards: shards::ShardState,
     preamble: PreambleState,
     maintenance: MaintenanceTracker,
+    databases: databases::DatabaseState,
     pacing: Pacing,
     transferred: ByteCounts,
 }
@@ -185,7 +194,11 @@ impl Session {
         greeting: Greeting,
     ) -> Self {
         account.clients.set(account.clients.get() + 1);
-        let consistency = worker.config().consistency;
+        let reading = ReadState {
+            consistency: worker.config().consistency,
+            database: account.database.clone(),
+            ..ReadState::default()
+        };
         let locks = LockRouting::new(worker.lock_functions.of(&account.database));
         let unnamed = UnnamedStatement::of(entry.client.pid);
         let split = SplitState::at(entry.client.endpoint, &worker.catalogs, &account.database);
@@ -195,9 +208,11 @@ impl Session {
             entry.route.set(Route { to: *to, guarded: false });
             *entry.current.borrow_mut() = Some(server.cancel.clone());
         }
-        let custom = CustomSettings::new(worker.setters.of(&account.database));
         let parse_state = ParseState::new(&worker.statements, &wanted);
         Self {
+            sequences: SequenceValues::new(worker.reach.of(&account.database)),
+            custom: CustomSettings::new(worker.setters.of(&account.database)),
+            ddl: DdlAnnouncement::default(),
             worker,
             io,
             account,
@@ -209,7 +224,6 @@ impl Session {
             reported: ReportedParameters::new(reported),
             prepared: ClientStatements::default(),
             unnamed,
-            custom,
             inbox: InputBuffer::default(),
             unsent: Vec::new(),
             requests: RequestTracker::default(),
@@ -225,7 +239,7 @@ impl Session {
             hides_next_tag: false,
             responder: LocalResponder::default(),
             ending: false,
-            reading: ReadState { consistency, ..ReadState::default() },
+            reading,
             cleared: false,
             startup_settings: StartupSettings::new(),
             token_report: TokenReport::default(),
@@ -236,6 +250,7 @@ impl Session {
             shards: shards::ShardState::default(),
             preamble: PreambleState::default(),
             maintenance: MaintenanceTracker::default(),
+            databases: databases::DatabaseState::default(),
             pacing: Pacing::default(),
             transferred: ByteCounts::default(),
         }
@@ -293,16 +308,12 @@ impl Session {
                         self.refuse(failure);
                         continue;
                     }
-                    match self.try_check_out() {
-                        Ok(checkout) => checkout,
-                        Err(pool) => match self.check_out(pool).await {
-                            Ok(checkout) => checkout,
-                            Err(failure) => {
-                                self.refuse(failure);
-                                continue;
-                            }
-                        },
-                    }
+                    let checkout = match self.try_check_out() {
+                        Ok(checkout) => Ok(checkout),
+                        Err(pool) => self.check_out(pool).await,
+                    };
+                    let Ok(checkout) = checkout.map_err(|why| self.refuse(why)) else { continue };
+                    checkout
                 }
             };
             self.entry.activity.set(Activity::Active);
@@ -316,6 +327,9 @@ impl Session {
             if checkout.server.is_bracketed && matches!(turn, StopReason::Quiet | StopReason::Rerun)
             {
                 Box::pin(self.close_bracket(&mut checkout.server)).await;
+            }
+            if let Some(change) = self.ddl.due {
+                Box::pin(self.announce_ddl(change)).await;
             }
             kept = match turn {
                 StopReason::Quiet if !self.lets_go() && !self.ending => {
@@ -352,6 +366,7 @@ impl Session {
         self.entry.pin.set(self.baseline.dedicated);
         Ok(greeting.server.map(|(server, _)| {
             self.scope = ScopeState::of(&server);
+            self.custom.assign(server.node());
             let (flow, since) = self.flow(&server);
             Checkout { server, pool: None, flow, since }
         }))
@@ -464,19 +479,48 @@ impl Session {
     /// Looks at what the transaction may have left on the connection: settings go with the client, everything else
     /// keeps the connection with it.
     async fn settle(&mut self, mut checkout: Checkout) -> Option<Checkout> {
-        if self.custom.must_load_setters(&self.worker, checkout.since) {
-            self.custom
-                .load_setters(&self.worker, &self.account.database, &mut checkout.server)
-                .await;
-        }
+        let server = &mut *checkout.server;
         if self.must_sample() {
-            self.sample(&mut checkout.server).await;
+            Box::pin(self.sample(server)).await;
         }
+        let routines = self.resolve_names(server).await;
+        self.traits |= self.custom.verify(&self.worker, server, &routines).await;
+        if !self.saves_custom_settings(server).await {
+            checkout = Box::pin(self.inspect_session(checkout)).await?;
+        }
+        if self.keeps_server() {
+            return Some(checkout);
+        }
+        self.save_sequence_values(&mut checkout.server).await;
         // If the connection was lost meanwhile, the pool discards it, and the session continues.
-        if self.leaves_nothing() {
-            self.give_back(checkout);
-            return None;
+        self.give_back(checkout);
+        None
+    }
+
+    /// Saves the custom settings if the transaction can have left no other state. Returns whether that is the case.
+    async fn saves_custom_settings(&mut self, server: &mut Connection) -> bool {
+        if self.keeps_server() || self.traits.has(Flags::MAY_HOLD) {
+            return false;
         }
+        if !self.traits.has(Flags::MAY_SET) {
+            return true;
+        }
+        let is_saved = !self.custom.has_general()
+            && !self.traits.has(Flags::SETS_SCOPE)
+            && session_state::read_custom(
+                server,
+                self.custom.names(),
+                &self.worker.servers.settings,
+            )
+            .await;
+        if is_saved {
+            self.wanted = Rc::clone(&server.applied);
+        }
+        is_saved
+    }
+
+    /// Queries the entire session state, and pins the session if necessary. Returns `None` if the session ends.
+    async fn inspect_session(&mut self, mut checkout: Checkout) -> Option<Checkout> {
         let names = self.custom_names(&checkout.server);
         let interner = &self.worker.servers.settings;
         let found =
@@ -493,7 +537,7 @@ impl Session {
                     &found.session,
                     &mut self.unsent,
                 );
-                if self.custom.take_has_unknown() {
+                if self.custom.take_has_unknown() && checkout.pool.is_some() {
                     // Nobody knows their names: they are gone, and nobody else meets them.
                     let interner = &self.worker.servers.settings;
                     let _ = session_state::reset(&mut checkout.server, interner).await;
@@ -524,10 +568,11 @@ impl Session {
         if self.keeps_server() {
             self.resume_pinned(&mut checkout.server).await;
             self.scope = scope_of(&checkout.server);
-            return Some(checkout);
+            if let Some(pool) = &checkout.pool {
+                pool.exempt(&mut checkout.server);
+            }
         }
-        self.give_back(checkout);
-        None
+        Some(checkout)
     }
 
     /// The custom settings that the session may have on its server connection.
@@ -536,7 +581,7 @@ impl Session {
         let known = self.wanted.keys().chain(server.applied.keys()).filter(of_two);
         let may_set_scope = self.traits.has(Flags::SETS_SCOPE.with(Flags::SETS_UNNAMED));
         let scope = may_set_scope.then(|| COMMIT_SCOPE.to_owned());
-        self.custom.names().iter().chain(known).cloned().chain(scope).collect()
+        self.custom.names().union(&self.custom.guessed).chain(known).cloned().chain(scope).collect()
     }
 
     /// Records a Query that has been passed on, or that the router responds to itself.
@@ -575,7 +620,7 @@ impl Session {
         let is_idle = status == b'I' && is_last && !self.inbox.is_batch_open();
         self.locks.responded(is_idle);
         if is_idle {
-            self.shards.transaction = Default::default();
+            self.reset_shard_state();
         }
         self.shards.message = Default::default();
         self.preamble.responded();
@@ -587,7 +632,7 @@ impl Session {
             self.transaction_ended();
             let has_written = self.may_have_written();
             self.token_report.note_write(has_written);
-            self.note_definitions();
+            self.sequences.transaction_ended();
         }
         if is_last {
             self.pacing.responded(!self.inbox.is_empty());
@@ -600,7 +645,7 @@ impl Session {
         self.may_hide_scope |= scope_setters::hides_setter(text, seen);
         self.has_spelled_scope |=
             seen.has(Flags::CALLS.with(Flags::SETS_UNNAMED)) && scope_setters::spells_scope(text);
-        let seen = seen.with(self.custom.note_calls(&self.worker, text));
+        let seen = seen.with(self.custom.note_calls(&self.worker, text, seen));
         self.traits = self.traits.with(seen);
         self.parse_state.note_change(&self.worker.statements, text, seen);
         let may_repeat = self.entry.route.get().to == Endpoint::Read;
@@ -611,16 +656,6 @@ impl Session {
         if self.reads_differently(seen) {
             self.traits = self.traits.with(upstream::ANYTHING);
             self.retry.forbid();
-        }
-        if seen.has(Flags::OTHER_DATABASE_DROP)
-            && let Some(name) = statement::drop_database(text)
-        {
-            drop_database::begin(&self.worker, name);
-        }
-        if seen.has(Flags::WRITES)
-            && let Some(name) = statement::create_database(text)
-        {
-            self.warn_unreplicated_database(&name);
         }
         if seen.has(Flags::CHANNELS) {
             self.note_channels(text);
@@ -638,22 +673,6 @@ impl Session {
                 .values()
                 .get("standard_conforming_strings")
                 .is_some_and(|value| value == "off")
-    }
-
-    /// A new database is on one node alone, which nobody would expect of a cluster.
-    fn warn_unreplicated_database(&mut self, name: &str) {
-        let mut out = bytes::BytesMut::new();
-        synapsedb_pg::wire::startup::notice(
-            &mut out,
-            "NOTICE",
-            "00000",
-            &format!("database \"{name}\" is created on one node only and is not replicated"),
-            None,
-            Some(
-                "Use schemas in the replicated database instead. `synapsedb status` lists unreplicated databases.",
-            ),
-        );
-        self.unsent.extend_from_slice(&out);
     }
 
     /// The connection stays with the client from now on.

@@ -45,17 +45,11 @@ pub(super) struct Markers {
     /// Room for what is under way.
     #[allow(clippy::vec_box, reason = "the boxes are what is used again")]
     spare: RefCell<Vec<Box<PendingCommit>>>,
-    /// The database whose WAL is read, and its rules for markers; nothing if none are written.
-    written: Option<(String, Arc<dyn ReplicationService>)>,
+    cluster: Arc<Cluster>,
 }
 
 impl Markers {
-    pub(super) fn new(cluster: &Cluster, resolves: bool) -> Self {
-        let replication = cluster.replication.as_ref();
-        let local = cluster.local.as_ref();
-        let written = replication
-            .zip(local)
-            .map(|(replication, local)| (local.control.database.clone(), Arc::clone(replication)));
+    pub(super) fn new(cluster: &Arc<Cluster>, resolves: bool) -> Self {
         let (count, statement, spare) = (Cell::new(0), OnceCell::new(), RefCell::default());
         let (own, life, endpoint_statement) = (cluster.own, rand::random(), OnceCell::new());
         let guard_statement = OnceCell::new();
@@ -68,35 +62,42 @@ impl Markers {
             guard_statement,
             resolves,
             spare,
-            written,
+            cluster: Arc::clone(cluster),
         }
     }
 
     /// Whether markers are written in this database.
     pub(super) fn may_mark(&self, database: &str) -> bool {
-        self.rules(database).is_some_and(ReplicationService::may_write_markers)
+        self.rule(database, ReplicationService::may_write_markers)
     }
 
     pub(super) fn is_replicated(&self, database: &str) -> bool {
-        self.rules(database).is_some()
+        self.rule(database, |_| true)
     }
 
     /// Whether any query in this database may write.
     pub(super) fn may_queries_write(&self, database: &str) -> bool {
-        self.rules(database).is_some_and(ReplicationService::may_queries_write)
+        self.rule(database, ReplicationService::may_queries_write)
     }
 
     pub(super) fn may_set_scope_indirectly(&self, database: &str) -> bool {
-        self.rules(database).is_some_and(ReplicationService::may_set_scope_indirectly)
+        self.rule(database, ReplicationService::may_set_scope_indirectly)
     }
 
     pub(super) fn is_scope_mentioned(&self, database: &str) -> bool {
-        self.rules(database).is_some_and(ReplicationService::is_scope_mentioned)
+        self.rule(database, ReplicationService::is_scope_mentioned)
     }
 
-    fn rules(&self, database: &str) -> Option<&dyn ReplicationService> {
-        let written = self.written.as_ref().filter(|(replicated, _)| replicated == database);
-        written.map(|(_, rules)| &**rules)
+    /// Whether a database is replicated and has this property.
+    fn rule(
+        &self,
+        database: &str,
+        rule: impl Fn(&(dyn ReplicationService + 'static)) -> bool,
+    ) -> bool {
+        match self.cluster.is_main(database) {
+            true => self.cluster.replication.as_deref().is_some_and(rule),
+            false => self.cluster.additional(database).is_some_and(|additional| rule(&*additional)),
+        }
     }
 
     pub(super) fn next(&self) -> Id {
@@ -417,7 +418,9 @@ impl RequestTracker {
     ) -> CommitStatus {
         let cluster = Arc::clone(&worker.routes.cluster);
         let pending = self.pending.as_deref().filter(|pending| pending.is_all);
-        let (Some(pending), Some(replication)) = (pending, &cluster.replication) else {
+        let (Some(pending), Some(replication)) =
+            (pending, &cluster.replication_of(&reading.database))
+        else {
             return CommitStatus::Unknown;
         };
         let state = Arc::clone(&cluster.state.borrow());

@@ -16,28 +16,23 @@ pub(crate) const WORKERS_MAX: u16 = 1 << WORKER_BITS;
 /// Whose session it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
-    /// The agent's node, of which only the last nine bits are known.
-    pub(crate) node_bits: u16,
+    /// The slot of the agent's node.
+    pub(crate) slot: u16,
     pub(crate) worker: u16,
 }
 
 pub(crate) fn make(node: NodeId, worker: u16, session: u32) -> u32 {
-    let node = u32::from(node_bits(node)).max(1);
+    let node = u32::from(node.slot());
     let worker = u32::from(worker % WORKERS_MAX);
     (node << (SESSION_BITS + WORKER_BITS)) | (worker << SESSION_BITS) | (session % SESSIONS_MAX)
 }
 
 /// Whose session this is; `None` for the process id of a server.
 pub(crate) fn owner(pid: u32) -> Option<Owner> {
-    let node_bits = pid >> (SESSION_BITS + WORKER_BITS);
+    let slot = pid >> (SESSION_BITS + WORKER_BITS);
     let worker = (pid >> SESSION_BITS) % u32::from(WORKERS_MAX);
-    (node_bits > 0 && node_bits < 1 << NODE_BITS)
-        .then_some(Owner { node_bits: node_bits as u16, worker: worker as u16 })
-}
-
-/// What of a node's number is in the process ids of its sessions.
-pub(crate) fn node_bits(node: NodeId) -> u16 {
-    node.get() % (1 << NODE_BITS)
+    (slot > 0 && slot < 1 << NODE_BITS)
+        .then_some(Owner { slot: slot as u16, worker: worker as u16 })
 }
 
 #[cfg(test)]
@@ -51,7 +46,7 @@ mod tests {
             let pid = make(NodeId::new(node).unwrap(), worker, session);
             assert!(pid >= 1 << 22, "{pid}");
             assert!(i32::try_from(pid).is_ok());
-            assert_eq!(owner(pid), Some(Owner { node_bits: node, worker }));
+            assert_eq!(owner(pid), Some(Owner { slot: node, worker }));
         }
         assert_eq!(owner(4_194_303), None);
         assert_eq!(owner(u32::MAX), None);

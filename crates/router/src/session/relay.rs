@@ -37,6 +37,8 @@ pub(super) enum StopReason {
     Placement(Option<synapsedb_core::shard::Shard>),
     /// The next request needs an endpoint bracket that its own connection cannot open.
     NeedsBracket,
+    /// The next request waits for the replication of a database to start or to stop.
+    Database(super::databases::DatabaseWait),
     /// The next message ends a write transaction whose commit scope is not `local`.
     GlobalCommit(Commit),
     Violation(Failure),
@@ -110,6 +112,7 @@ impl Session {
     pub(super) fn lets_go(&self) -> bool {
         !self.keeps_server()
             || self.token_report.keeps_ready()
+            || self.ddl.due.is_some()
             || self.entry.pin.get() == Some(super::listen::BORROWED)
             || (self.baseline.dedicated.is_none() && self.may_have_changed())
     }
@@ -127,6 +130,7 @@ impl Session {
     pub(super) fn leaves_nothing(&self) -> bool {
         !self.keeps_server()
             && !self.traits.has(Flags::MAY_SET.with(Flags::MAY_HOLD))
+            && !self.sequences.is_pending()
             && !self.ending
     }
 
@@ -210,6 +214,9 @@ impl Session {
 
     /// What the client's next message waits for.
     fn take_due(&mut self) -> Option<StopReason> {
+        if let Some(wait) = self.databases.due.take() {
+            return Some(StopReason::Database(wait));
+        }
         if let Some(shard) = self.shards.message.due.take() {
             return Some(StopReason::Placement(shard));
         }

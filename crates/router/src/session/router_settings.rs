@@ -343,11 +343,16 @@ impl Forwarder<'_, '_> {
 
     /// Binds `sql` in place of a client's statement: `values` bytes of its Bind's body are the names.
     pub(super) fn bind_own(&mut self, portal: &[u8], sql: &str, length: usize, values: usize) {
+        self.bind_other(portal, &[sql.as_bytes(), b"\0\0\0"].concat(), length, values);
+    }
+
+    /// Like [`bind_own`](Self::bind_own), with the text and the parameter types as in a Parse.
+    pub(super) fn bind_other(&mut self, portal: &[u8], parse: &[u8], length: usize, values: usize) {
         let begin = self.at + HEADER_BYTES;
         self.splice.drop(self.at, begin + values);
         let out = self.splice.output();
         put_message(out, b'C', &[b"S", ANSWER, b"\0"]);
-        put_message(out, b'P', &[ANSWER, b"\0", sql.as_bytes(), b"\0\0\0"]);
+        put_message(out, b'P', &[ANSWER, b"\0", parse]);
         out.put_u8(b'B');
         let names = portal.len() + ANSWER.len() + 2;
         out.put_u32((length - values + names + 4) as u32);

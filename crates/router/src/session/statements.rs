@@ -5,11 +5,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 
 use synapsedb_pg::sql::statement::OwnStatement;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::split::Classification;
+use crate::route::schema_version::SchemaVersion;
 use crate::servers::pending_responses::StatementId;
 use crate::servers::settings::Settings;
 use crate::wire::messages::split_text;
@@ -59,6 +61,8 @@ pub(crate) struct Statement {
     pub(crate) classification: RefCell<Option<(u64, Rc<Classification>)>>,
     /// Its plan no longer fits the schema: whoever prepares the text again gets another statement.
     pub(crate) stale: Cell<bool>,
+    /// Only clients that prepare the text in this version of the schema share it, because its result type is fixed.
+    schema_version: u64,
 }
 
 /// The properties of a new statement.
@@ -84,6 +88,7 @@ pub(crate) struct ParseContext {
 pub(crate) struct Statements {
     meanings: RefCell<HashMap<Settings, Weak<ParseContext>>>,
     next: Cell<StatementId>,
+    schema: Arc<SchemaVersion>,
     sweep_at: Cell<usize>,
 }
 
@@ -91,6 +96,10 @@ pub(crate) struct Statements {
 const SWEEP_MIN: usize = 256;
 
 impl Statements {
+    pub(crate) fn new(schema: Arc<SchemaVersion>) -> Self {
+        Self { schema, ..Self::default() }
+    }
+
     /// The meaning that texts have by these settings, of which all count.
     pub(crate) fn meaning(&self, settings: Settings) -> Rc<ParseContext> {
         let mut meanings = self.meanings.borrow_mut();
@@ -113,7 +122,9 @@ impl Statements {
     ) -> Rc<Statement> {
         let mut known = meaning.known.borrow_mut();
         let same = known.get(body).and_then(Weak::upgrade);
-        if let Some(same) = same.filter(|same| !same.stale.get()) {
+        if let Some(same) =
+            same.filter(|same| !same.stale.get() && same.schema_version == self.schema.relations())
+        {
             return same;
         }
         sweep(&mut known, &meaning.sweep_at);
@@ -160,6 +171,7 @@ impl Statements {
             traits,
             classification: RefCell::default(),
             stale: Cell::new(false),
+            schema_version: self.schema.relations(),
         })
     }
 

@@ -60,6 +60,10 @@ impl Session {
             StopReason::AdvisoryLock(action) => {
                 Box::pin(self.prepare_for_lock(action, checkout)).await
             }
+            StopReason::Database(wait) => {
+                Box::pin(self.await_database(wait, checkout.server.node())).await;
+                Ok(Some(checkout))
+            }
             StopReason::Placement(shard) => Box::pin(self.place(shard, checkout)).await,
             StopReason::NeedsBracket => match self.open_bracket_for(&mut checkout.server).await {
                 Ok(()) => Ok(Some(checkout)),
@@ -170,7 +174,8 @@ impl Session {
     }
 
     /// Closes the connection.
-    pub(super) fn close_checkout(&mut self, checkout: Checkout) {
+    pub(super) fn close_checkout(&mut self, mut checkout: Checkout) {
+        checkout.server.exemption = None;
         self.lost_with(checkout.server.node());
         self.checkout_closed(checkout.pool.as_ref(), &checkout.flow, checkout.since);
     }
@@ -180,11 +185,13 @@ impl Session {
         self.active = false;
         self.traits = Flags::default();
         self.prepared.clear_used();
+        self.sequences.lose();
+        self.release_ddl_response();
         (self.marking, self.wrapper, self.warnings, self.scope) = Default::default();
         self.entry.stalled.set(None);
-        (self.preamble, self.maintenance) = Default::default();
+        (self.preamble, self.maintenance, self.databases) = Default::default();
         self.locks.responded(true);
-        (self.shards.transaction, self.shards.message) = Default::default();
+        self.reset_shard_state();
         self.entry.current.borrow_mut().take();
         if self.baseline.dedicated.is_none() {
             self.entry.pin.set(None);
@@ -202,7 +209,8 @@ impl Session {
         }
         cancel_if_busy(&checkout.server, &self.worker.servers).await;
         // What the session held is free when the client sees its end, as on a connection to the server itself.
-        let Checkout { server, pool, flow, since } = checkout;
+        let Checkout { mut server, pool, flow, since } = checkout;
+        server.exemption = None;
         server.io.part(&[b'X', 0, 0, 0, 4], self.worker.farewell()).await;
         self.checkout_closed(pool.as_ref(), &flow, since);
     }

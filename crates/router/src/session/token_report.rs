@@ -1,6 +1,6 @@
 //! Reports the consistency token after each write to clients that request it. The token is sent as the ParameterStatus
 //! `synapsedb.token` before the write's ReadyForQuery, which is withheld until the token is known. The same
-//! mechanism delays the end of a transaction that changes the default commit scope.
+//! mechanism delays the end of a transaction that changes the default commit scope or the list of databases.
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::version::VersionVector;
@@ -12,7 +12,7 @@ use crate::route::token;
 use crate::servers::connection::Connection;
 
 /// ReadyForQuery, outside a transaction.
-const READY: [u8; 6] = [b'Z', 0, 0, 0, 5, b'I'];
+pub(super) const READY: [u8; 6] = [b'Z', 0, 0, 0, 5, b'I'];
 
 /// What a session's token must tell, and to whom.
 #[derive(Debug, Default)]
@@ -77,11 +77,12 @@ impl Session {
         // What a function does is not known.
         let wrote = Flags::WRITES.with(Flags::CALLS);
         let reports_token = self.token_report.is_enabled && self.traits.has(wrote);
-        self.token_report.kept_ready = (reports_token || self.scope.changes_default)
-            && server.status == b'I'
-            && server.expected.is_settled()
-            && !self.inbox.is_batch_open()
-            && !self.ending;
+        self.token_report.kept_ready =
+            (reports_token || self.scope.changes_default || self.databases.has_commands())
+                && server.status == b'I'
+                && server.expected.is_settled()
+                && !self.inbox.is_batch_open()
+                && !self.ending;
         self.token_report.kept_ready
     }
 
@@ -120,6 +121,7 @@ impl Session {
         self.token_report.forget_write();
         self.traits.remove(Flags::WRITES);
         Box::pin(self.await_default_scope(server.node())).await;
+        Box::pin(self.complete_database_commands(server.node())).await;
         self.token_report.send(&self.reading.token, &mut self.unsent);
     }
 }

@@ -1,5 +1,7 @@
 //! A client's unnamed prepared statement, which may have to be prepared again on another server connection.
 
+use std::rc::Rc;
+
 use synapsedb_pg::sql::statement::OwnStatement;
 use synapsedb_pg::sql::traits::Flags;
 
@@ -11,7 +13,7 @@ pub(super) struct UnnamedStatement {
     /// How often it has prepared one.
     count: u64,
     /// As the Parse message has it behind the name; empty if there is none.
-    body: Vec<u8>,
+    body: Rc<[u8]>,
     /// It is about a setting of the router's own.
     own: Option<OwnStatement>,
     /// What its text may do.
@@ -21,15 +23,14 @@ pub(super) struct UnnamedStatement {
 impl UnnamedStatement {
     /// Of the client with this process id.
     pub(super) fn of(client: u32) -> Self {
-        Self { client, count: 0, body: Vec::new(), own: None, traits: Flags::default() }
+        Self { client, count: 0, body: Rc::default(), own: None, traits: Flags::default() }
     }
 
     /// A Parse message comes with this behind the name; what its text may do.
     pub(super) fn parse(&mut self, body: &[u8], traits: impl FnOnce() -> Flags) -> Flags {
         // Drivers send the same text again and again.
-        if self.body != body {
-            self.body.clear();
-            self.body.extend_from_slice(body);
+        if *self.body != *body {
+            self.body = body.into();
             self.traits = traits();
         }
         self.own = None;
@@ -41,14 +42,15 @@ impl UnnamedStatement {
     pub(super) fn is_own(&mut self, own: Option<OwnStatement>, sent: Option<&[u8]>) {
         self.own = own;
         if let Some(sent) = sent {
-            self.body.clear();
-            self.body.extend_from_slice(sent);
+            self.body = sent.into();
         }
     }
 
     /// There is none any more.
     pub(super) fn clear(&mut self) {
-        self.body.clear();
+        if !self.body.is_empty() {
+            self.body = Rc::default();
+        }
     }
 
     /// What tells it from all others.
@@ -59,6 +61,11 @@ impl UnnamedStatement {
     /// What a Parse message has behind the name; empty if there is none.
     pub(super) fn body(&self) -> &[u8] {
         &self.body
+    }
+
+    /// The same, without borrowing the session.
+    pub(super) fn shared_body(&self) -> Rc<[u8]> {
+        Rc::clone(&self.body)
     }
 
     /// Its text; empty if there is none.

@@ -5,7 +5,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use arc_swap::Guard;
@@ -17,11 +16,13 @@ use super::lock_functions::LockFunctions;
 use super::outcome::Markers;
 use super::per_database::PerDatabase;
 use super::pid;
+use super::sequence_reach::ReachCache;
 use super::split::Catalogs;
 use super::statements::Statements;
 use crate::config::Config;
 use crate::config::reload::{ActiveConfig, CachedConfig};
 use crate::route::Routes;
+use crate::route::schema_version::SchemaVersion;
 use crate::servers::Servers;
 use crate::servers::session_entry::SessionEntry;
 use crate::servers::traffic::Traffic;
@@ -56,25 +57,21 @@ pub(crate) struct Worker {
     pub(super) catalogs: Catalogs,
     /// Those that change settings.
     pub(super) setters: PerDatabase<SetterCache>,
-    /// How often statements passed at this agent that may have changed which functions and views there are.
-    pub(super) definitions: Arc<AtomicU64>,
+    pub(super) reach: PerDatabase<ReachCache>,
+    pub(super) schema: Arc<SchemaVersion>,
     next_session: Cell<u32>,
 }
 
 impl Worker {
-    pub(crate) fn new(
-        index: u16,
-        config: &ActiveConfig,
-        routes: Rc<Routes>,
-        definitions: Arc<AtomicU64>,
-    ) -> Self {
+    pub(crate) fn new(index: u16, config: &ActiveConfig, routes: Rc<Routes>) -> Self {
         Self {
             servers: Rc::clone(&routes.servers),
             markers: Markers::new(&routes.cluster, config.load().resolve_commits),
+            schema: Arc::clone(&routes.cluster.schema),
+            statements: Statements::new(Arc::clone(&routes.cluster.schema)),
             routes,
             config: RefCell::new(config.follow()),
             index,
-            statements: Statements::default(),
             texts: RefCell::default(),
             sessions: RefCell::default(),
             traffic: Traffic::default(),
@@ -84,7 +81,7 @@ impl Worker {
             on_primary: RefCell::default(),
             catalogs: Catalogs::default(),
             setters: PerDatabase::default(),
-            definitions,
+            reach: PerDatabase::default(),
             // Not where those of the agent before began, which may be handed over.
             next_session: Cell::new(rand::random()),
         }

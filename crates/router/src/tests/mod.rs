@@ -95,15 +95,19 @@ fn start_with(
     let read = Arc::clone(&file);
     let environment = Environment {
         development: false,
+        tls_required: false,
         own: node(1),
         state: watch_state,
         view: watch_view,
+        postgres: None,
         local: Some(LocalServer { control, socket: None, reserved: None, admin: None }),
         peers: None,
         replication: None,
         transactions: None,
         maintenance: None,
+        databases: None,
         shards: None,
+        raft: None,
         tls: Some(files.clone()),
         authorities: tls::authorities(cluster.file.path()).unwrap(),
         read_again: Box::new(move || {

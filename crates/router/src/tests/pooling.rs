@@ -99,7 +99,7 @@ async fn prepared_statements_outlive_transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_move_keeps_its_connection() {
+async fn pinned_sessions_keep_a_connection_outside_the_pool() {
     let server = Server::start();
     let (running, [a, b]) = crowd(&server).await;
     for (hold, release) in [
@@ -107,19 +107,14 @@ async fn what_cannot_move_keeps_its_connection() {
         ("select pg_advisory_lock(7)", "select pg_advisory_unlock(7)"),
         ("begin; declare c cursor with hold for select 1; commit", "close c"),
         ("prepare p as select 1", "deallocate p"),
-        ("listen news", "unlisten *"),
         ("create temp table mine (i int)", "discard all"),
     ] {
         a.batch_execute(hold).await.unwrap();
-        let waiting = b.batch_execute("select 1");
-        let releasing = async {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            a.batch_execute(release).await.unwrap();
-        };
-        let begun = Instant::now();
-        let (waited, ()) = tokio::join!(waiting, releasing);
-        waited.unwrap();
-        assert!(begun.elapsed() >= Duration::from_millis(100), "{hold}");
+        let pinned = backend_pid(&a).await;
+        assert_ne!(backend_pid(&b).await, pinned, "{hold}");
+        assert_eq!(backend_pid(&a).await, pinned, "{hold}");
+        a.batch_execute(release).await.unwrap();
+        assert_eq!(backend_pid(&a).await, backend_pid(&b).await, "{release}");
     }
     running.end().await;
 }

@@ -27,6 +27,7 @@ async fn sessions_go_where_they_should_and_authenticate_with_the_server() {
         let mut ports = Vec::new();
         for client in &reads {
             ports.push(server_port(client).await);
+            client.batch_execute("select 1").await.unwrap();
         }
         ports
     };

@@ -5,26 +5,17 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use rustls::pki_types::ServerName;
-use synapsedb_cluster::tls::x509_v1::Signatures;
+use synapsedb_pg::tls::{SslMode, client_config};
 use tokio_rustls::TlsConnector;
 
 use super::certificates::{Authority, Pair};
 use super::*;
-use crate::servers::dial;
 use crate::wire::event_loop::{self, EventLoop, Listener};
 use crate::wire::socket::Socket;
 
 /// A handshake that names these protocols, with what the server has shown taken unseen: the tests are of our side.
 fn connector(protocols: &[&[u8]]) -> TlsConnector {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(dial::AnyCertificate(Signatures::new(
-            &provider,
-        ))))
-        .with_no_client_auth();
+    let mut config = client_config(SslMode::Require, Arc::new(rustls::RootCertStore::empty()));
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     TlsConnector::from(Arc::new(config))
 }

@@ -101,8 +101,10 @@ impl Agent {
         // The previous agent may have opened the gate, and may have promised a lease to any member.
         let (started_ms, state, mut promises) =
             (lease_clock_ms(), cluster.raft.state(), Promises::default());
+        let was_granted = cluster.raft.database().is_main() || state.ddl_lock.holder.is_some();
+        let until_ms = if was_granted { replication.previous_stop_ms() + LEASE_MS } else { 0 };
         for (node, _) in state.present() {
-            let _ = promises.make(state.ddl_lock.epoch, node, started_ms + LEASE_MS);
+            let _ = promises.make(state.ddl_lock.epoch, node, until_ms);
         }
         Self {
             node: cluster.identity.node,
@@ -116,7 +118,7 @@ impl Agent {
             released: watch::Sender::default(),
             gate: watch::Sender::new(Gate::Closed),
             stored_gate: StoredGate { clock_offset_ms: None, minority_since_ms: None }.into(),
-            open_until_ms: Mutex::new(started_ms + LEASE_MS),
+            open_until_ms: Mutex::new(until_ms),
             promises: Mutex::new(promises),
             lock_blockers: Mutex::default(),
             drain_blockers: Mutex::default(),

@@ -56,6 +56,7 @@ mod tests {
 
     fn analyze(table: usize) -> MaintenanceCommand {
         MaintenanceCommand {
+            database: synapsedb_core::database::DatabaseId::MAIN,
             tag: "ANALYZE".to_owned(),
             sql: format!("analyze t{table}"),
             is_concurrent: false,

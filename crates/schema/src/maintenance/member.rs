@@ -20,6 +20,7 @@ pub(super) struct Member {
     pub(super) cluster: ClusterHandles,
     pub(super) server: synapsedb_pg::Config,
     pub(super) replication: Arc<dyn ReplicationService>,
+    pub(super) databases: synapsedb_replication::databases::Handle,
     pub(super) jobs: synapsedb_jobs::Handle,
 }
 
@@ -42,7 +43,11 @@ impl Member {
         Ok(Definition {
             kind: kind.to_owned(),
             title: batch.title(),
-            database: Some(self.server.database.clone()),
+            database: batch
+                .commands
+                .iter()
+                .all(|command| command.database.is_main())
+                .then(|| self.server.database.clone()),
             queue: None,
             parameters: serde_json::to_string(batch)?,
             steps,

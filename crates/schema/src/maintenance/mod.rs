@@ -31,10 +31,17 @@ pub fn new(
     cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     replication: Arc<dyn ReplicationService>,
+    databases: &synapsedb_replication::databases::Handle,
     jobs: &synapsedb_jobs::Handle,
 ) -> Component<Arc<dyn MaintenanceService>> {
     let (cluster, server) = (cluster.clone(), postgres.local());
-    let member = Arc::new(Member { cluster, server, replication, jobs: jobs.clone() });
+    let member = Arc::new(Member {
+        cluster,
+        server,
+        replication,
+        databases: databases.clone(),
+        jobs: jobs.clone(),
+    });
     let (running, resuming) = (Arc::clone(&member), Arc::clone(&member));
     jobs.register(KIND, move |step| runner::run(Arc::clone(&running), step));
     jobs.register(DEFERRED, move |step| deferral::resume(Arc::clone(&resuming), step));

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use synapsedb_cluster::maintenance_service::MaintenanceCommand;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::version::VersionVector;
 use synapsedb_jobs::{Assignment, StepError};
 use synapsedb_pg::client::{Client, connect};
@@ -44,7 +45,15 @@ pub(super) async fn run(member: Arc<Member>, step: Assignment) -> Result<String,
     let mut failures = Vec::new();
     for (done, command) in commands.iter().enumerate() {
         step.report(done as u64, total as u64, command.tag.as_str());
-        let rejection = repeat(&member, &step, command).await?;
+        let rejection = match command.database {
+            DatabaseId::MAIN => repeat(&member.server, &step, command).await?,
+            id if member.cluster.raft.state().databases.dropped.contains(&id) => None,
+            id => {
+                let (server, _in_use) = member.databases.open(id).await?;
+                member.databases.catch_up(Some(id), RETRY_INTERVAL).await?;
+                repeat(&server, &step, command).await?
+            }
+        };
         if step.must_stop() {
             return Err(StepError::Cancelled(format!("ran {done} of {total} commands")));
         }
@@ -88,16 +97,16 @@ async fn catch_up(member: &Member, after: VersionVector) {
 
 /// Runs a command, again if it does not get its locks.
 async fn repeat(
-    member: &Member,
+    server: &synapsedb_pg::Config,
     step: &Assignment,
     command: &MaintenanceCommand,
 ) -> Result<Option<Rejection>> {
     if command.is_concurrent && !step.must_stop() {
-        return reindex_concurrently(member, step, command).await;
+        return reindex_concurrently(server, step, command).await;
     }
     let deadline = Instant::now() + LOCK_WAIT_MAX;
     while !step.must_stop() {
-        let rejection = attempt(&open(member, LOCK_TIMEOUT).await?, step, command).await?;
+        let rejection = attempt(&open(server, LOCK_TIMEOUT).await?, step, command).await?;
         let is_locked = |why: &Rejection| matches!(why.sqlstate.as_str(), "55P03" | "40P01");
         if !rejection.as_ref().is_some_and(is_locked) || Instant::now() >= deadline {
             return Ok(rejection);
@@ -109,13 +118,13 @@ async fn repeat(
 
 /// Runs REINDEX CONCURRENTLY once. If it fails, drops the invalid indexes that it has left.
 async fn reindex_concurrently(
-    member: &Member,
+    server: &synapsedb_pg::Config,
     step: &Assignment,
     command: &MaintenanceCommand,
 ) -> Result<Option<Rejection>> {
-    let agent = open(member, LOCK_WAIT_MAX).await?;
+    let agent = open(server, LOCK_WAIT_MAX).await?;
     let before = leftovers(&agent).await?;
-    let rejection = attempt(&open(member, LOCK_WAIT_MAX).await?, step, command).await?;
+    let rejection = attempt(&open(server, LOCK_WAIT_MAX).await?, step, command).await?;
     if rejection.is_some() {
         for index in leftovers(&agent).await?.iter().filter(|index| !before.contains(index)) {
             let sql = format!("drop index concurrently if exists {index}");
@@ -136,8 +145,8 @@ async fn leftovers(agent: &Client) -> Result<Vec<String>> {
 }
 
 /// Opens a session of the agent whose DDL is not replicated and does not take the DDL lock.
-async fn open(member: &Member, lock_timeout: Duration) -> Result<Client> {
-    let (mut config, lock_timeout) = (member.server.clone(), lock_timeout.as_millis().to_string());
+async fn open(server: &synapsedb_pg::Config, lock_timeout: Duration) -> Result<Client> {
+    let (mut config, lock_timeout) = (server.clone(), lock_timeout.as_millis().to_string());
     config.application_name = "synapsedb: maintenance".to_owned();
     let options = [
         ("session_replication_role", "replica"),

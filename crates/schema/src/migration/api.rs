@@ -122,7 +122,7 @@ async fn submit_migration(
         title,
         database: Some(member.server.database().to_owned()),
         queue: Some(JOB_KIND.to_owned()),
-        parameters: String::new(),
+        parameters: member.job_parameters(),
         steps: vec![step("run the files"), step("wait for the other nodes")],
     };
     Ok(match member.jobs.submit(&id, definition).await {

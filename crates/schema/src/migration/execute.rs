@@ -377,7 +377,9 @@ impl Run<'_> {
         let rows = self.session.query(&query).await?;
         if let Some(context) = rows.first().and_then(|row| MaintenanceContext::decode(row.text(1)?))
         {
-            self.repeated.extend(statements.into_iter().flat_map(|one| context.commands(one)));
+            let database = self.member.cluster.raft.database();
+            self.repeated
+                .extend(statements.into_iter().flat_map(|one| context.commands(database, one)));
         }
         Ok(())
     }

@@ -58,6 +58,11 @@ pub(super) fn serve(member: &Arc<Member>) {
 }
 
 impl Member {
+    /// The parameters of a job identify its database. They are empty for the main database.
+    pub(super) fn job_parameters(&self) -> String {
+        self.cluster.raft.database().qualify("")
+    }
+
     pub(super) async fn call<A: DeserializeOwned>(
         &self,
         node: NodeId,

@@ -59,7 +59,9 @@ pub(super) async fn recover(
     let (state, jobs) = (member.cluster.raft.state(), member.jobs.table());
     sources.retain(|node| !recovered_before && state.active(*node).is_some());
     let (history, mut interrupted) = (member.history().await?, None);
-    for other in jobs.all().filter(|other| other.definition.kind == JOB_KIND) {
+    for other in jobs.all().filter(|other| {
+        other.definition.kind == JOB_KIND && other.definition.parameters == member.job_parameters()
+    }) {
         let checkpoint = other.checkpoint.as_deref().filter(|data| !data.is_empty());
         let Some(checkpoint) = checkpoint else { continue };
         let Checkpoint { node, incarnation, file, statements, is_complete, standalone, build } =

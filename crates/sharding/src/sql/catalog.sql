@@ -6,6 +6,8 @@ with relation as (
 ), definition (kind, name, code) as (
     select case relpersistence when 'u' then 'unlogged' else 'table' end, relname, '' collate "C" from relation where relkind <> 'v'
     union select 'routine', proname, code from synapsedb.user_routine
+    -- Code in other procedural languages can run any statement.
+    union select 'routine', proname, 'execute unknown' from synapsedb.user_routine where lanname not in ('sql', 'plpgsql', 'c', 'internal')
     union select 'write', relname, tgfoid::regproc::text from pg_trigger join relation r on r.oid = tgrelid where not tgisinternal
     union select 'write', relname, 'update ' || inhrelid::regclass from pg_inherits join relation r on r.oid = inhparent
     union select 'write', relname, 'update ' || conrelid::regclass from pg_constraint join relation r on r.oid = confrelid

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use synapsedb_cluster::transaction_service::BranchActivity;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::two_phase::{Gid, Status};
 
@@ -47,10 +48,14 @@ pub(super) async fn collect(member: &Member, only: Option<&str>) -> Transactions
     }
     if let Some(only) = only {
         user.retain(|one| one.gid == only);
-        let named = only.parse::<Gid>().ok().map(|gid| {
-            let activities = global.remove(&gid).unwrap_or_default();
-            (gid, activities)
-        });
+        let named = only
+            .parse::<Gid>()
+            .ok()
+            .filter(|gid| DatabaseId::of_gid(gid) == member.cluster.raft.database())
+            .map(|gid| {
+                let activities = global.remove(&gid).unwrap_or_default();
+                (gid, activities)
+            });
         global = named.into_iter().collect();
     }
     user.sort_by_key(|one| Reverse(one.age_ms));
@@ -103,7 +108,7 @@ fn describe(member: &Member, gid: &Gid, nodes: Vec<TransactionOnNode>) -> Global
     GlobalTransaction {
         gid: gid.to_string(),
         origin: gid.origin().get(),
-        database: gid.database().to_owned(),
+        database: member.server.database_name().to_owned(),
         age_ms: member::age_ms(gid),
         decision: if is_committed { TransactionDecision::Committed } else { decision(status) },
         substitutes,

@@ -79,7 +79,7 @@ async fn a_proposal_outlasts_the_leader_and_is_checked_when_it_is_applied() {
     leader(&nodes.iter().collect::<Vec<_>>()).await;
     commit_all(&nodes[0], 0..1).await;
     let lost = leader(&nodes.iter().collect::<Vec<_>>()).await;
-    nodes.remove(usize::from(lost.offset())).stop().await;
+    nodes.remove(usize::from(lost.get() - 1)).stop().await;
     commit_all(&nodes[0], 1..2).await;
 
     let raft = &nodes[0].raft;

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::Route;
 use super::pgbench::Protocol;
+use super::session_state::{INSERT, PLAIN, SETTER, figure};
 use crate::bench::report::median;
 
 /// Bytes of resident memory that an idle client may cost.
@@ -17,6 +18,10 @@ const IDLE_BYTES_MAX: f64 = 4096.0;
 const CROWD_SPREAD_MAX: f64 = 3.0;
 /// The share of PgBouncer's speed that a large answer must reach.
 const COPY_SHARE_MIN: f64 = 0.95;
+/// The share of the baseline's throughput that the router must reach.
+const BASELINE_SHARE_MIN: f64 = 0.95;
+/// The share of a plain function's throughput that a function with `set_config` must reach.
+const SETTER_SHARE_MIN: f64 = 0.5;
 
 /// Gives the values of a figure, one a round; none if it was not measured.
 type Values<'a> = dyn Fn(&str, Route) -> &'a [f64] + 'a;
@@ -73,6 +78,22 @@ pub(super) fn judge(values: &Values<'_>, clients: &[u32]) -> Vec<Judged> {
                 bars.push(at_most(&format!("{added}, us more than PgBouncer's"), more, 0.0));
             }
         }
+    }
+    for &clients in clients {
+        for script in Protocol::ALL.map(Protocol::name).into_iter().chain([PLAIN, INSERT]) {
+            let tps = figure(script, clients);
+            let what = format!("{tps}, by the baseline's");
+            bars.extend(
+                share(&tps, Route::Baseline)
+                    .map(|share| at_least(&what, share, BASELINE_SHARE_MIN)),
+            );
+        }
+        let [setter, plain] =
+            [SETTER, PLAIN].map(|script| values(&figure(script, clients), Route::Synapsedb));
+        let shares: Vec<_> =
+            setter.iter().zip(plain).map(|(setter, plain)| setter / plain).collect();
+        let what = format!("{}, by the plain function's", figure(SETTER, clients));
+        bars.extend(median(&shares).map(|share| at_least(&what, share, SETTER_SHARE_MIN)));
     }
     let alone = |what: &str, bar| Some(at_most(what, median(values(what, Route::Synapsedb))?, bar));
     bars.extend(alone(super::crowd::PER_CLIENT, IDLE_BYTES_MAX));

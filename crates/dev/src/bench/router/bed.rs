@@ -20,6 +20,7 @@ pub(super) struct Bed {
     proxies: BTreeMap<Route, Proxy>,
     /// A PgBouncer too old for prepared statements in transaction mode keeps whole sessions for them.
     prepared: BTreeMap<Route, Proxy>,
+    baseline: Option<Box<Self>>,
     cluster: Cluster,
 }
 
@@ -49,7 +50,8 @@ impl Bed {
         }
         cluster.start().await;
         pgbench::fill(node.server(), options.scale).await?;
-        let mut bed = Self { proxies: BTreeMap::new(), prepared: BTreeMap::new(), cluster };
+        let mut bed =
+            Self { proxies: BTreeMap::new(), prepared: BTreeMap::new(), baseline: None, cluster };
         for route in routes {
             bed.start(*route, options).await?;
         }
@@ -60,6 +62,13 @@ impl Bed {
         let server = self.server().clone();
         let socket_dir = match route {
             Route::Direct | Route::Synapsedb => return Ok(()),
+            Route::Baseline => {
+                let path = options.baseline.clone().context("--baseline is missing")?;
+                let binary = self.cluster.binary().with_path(path);
+                self.baseline =
+                    Some(Box::new(Box::pin(Self::make(&binary, options, &[], &[])).await?));
+                return Ok(());
+            }
             Route::Haproxy => {
                 self.proxies.insert(route, Proxy::haproxy(&server).await?);
                 return Ok(());
@@ -95,11 +104,16 @@ impl Bed {
         &self.cluster
     }
 
+    /// The node that serves a route.
+    pub(super) fn cluster_of(&self, route: Route) -> &Cluster {
+        &self.baseline.as_deref().filter(|_| route == Route::Baseline).unwrap_or(self).cluster
+    }
+
     /// Where clients of a way connect; `prepared` says whether they use prepared statements.
     pub(super) fn entrance(&self, route: Route, prepared: bool) -> Result<Server> {
         match route {
             Route::Direct => Ok(self.server().clone()),
-            Route::Synapsedb => Ok(self.cluster.read_endpoint()),
+            Route::Synapsedb | Route::Baseline => Ok(self.cluster_of(route).read_endpoint()),
             Route::Pgbouncer | Route::PgbouncerUnix | Route::Haproxy => {
                 Ok(self.proxy(route, prepared)?.server().clone())
             }
@@ -110,8 +124,9 @@ impl Bed {
     pub(super) fn pid(&self, route: Route, prepared: bool) -> Result<Option<u32>> {
         match route {
             Route::Direct => Ok(None),
-            Route::Synapsedb => {
-                let pid = self.cluster.node(1).agent_pid().context("the agent is gone")?;
+            Route::Synapsedb | Route::Baseline => {
+                let pid =
+                    self.cluster_of(route).node(1).agent_pid().context("the agent is gone")?;
                 Ok(Some(pid))
             }
             Route::Pgbouncer | Route::PgbouncerUnix | Route::Haproxy => {

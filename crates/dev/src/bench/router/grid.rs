@@ -155,9 +155,9 @@ mod tests {
 
     #[test]
     fn every_proxy_has_its_turn_and_the_direct_way_comes_first() {
-        let firsts: Vec<_> = (0..4).map(|round| turn(&Route::ALL, round)[1]).collect();
+        let firsts: Vec<_> = (0..5).map(|round| turn(&Route::ALL, round)[1]).collect();
         assert_eq!(firsts, &Route::ALL[1..]);
-        assert!((0..4).all(|round| turn(&Route::ALL, round)[0] == Route::Direct));
+        assert!((0..5).all(|round| turn(&Route::ALL, round)[0] == Route::Direct));
         assert!(turn(&[], 1).is_empty());
     }
 }

@@ -12,6 +12,7 @@ mod grid;
 mod pgbench;
 pub(super) mod proxy;
 mod report;
+mod session_state;
 
 use std::path::PathBuf;
 
@@ -42,6 +43,8 @@ pub enum Part {
     Copy,
     /// What a second worker of the router brings.
     Cores,
+    /// Transactions that leave settings or sequence values in their session.
+    State,
 }
 
 /// A way from the client to the server.
@@ -58,6 +61,8 @@ pub enum Route {
     PgbouncerUnix,
     /// HAProxy in TCP mode.
     Haproxy,
+    /// The same endpoint of the binary given by `--baseline`, with a server of its own.
+    Baseline,
 }
 
 /// What to measure.
@@ -99,6 +104,9 @@ pub struct Options {
     /// Another PgBouncer than the installed one.
     #[arg(long)]
     pub pgbouncer: Option<PathBuf>,
+    /// Another SynapseDB binary to compare with, such as the previous release.
+    #[arg(long)]
+    pub baseline: Option<PathBuf>,
     /// Also write the figures to this file.
     #[arg(long)]
     pub json: Option<PathBuf>,
@@ -116,14 +124,21 @@ impl Options {
     /// The ways to measure, of these.
     fn of(&self, routes: &[Route]) -> Vec<Route> {
         let wanted = |route: &&Route| self.routes.is_empty() || self.routes.contains(route);
-        routes.iter().filter(wanted).copied().collect()
+        let exists = |route: &&Route| **route != Route::Baseline || self.baseline.is_some();
+        routes.iter().filter(wanted).filter(exists).copied().collect()
     }
 }
 
 impl Route {
     /// All, in the order in which they are printed.
-    const ALL: [Self; 5] =
-        [Self::Direct, Self::Synapsedb, Self::Pgbouncer, Self::PgbouncerUnix, Self::Haproxy];
+    const ALL: [Self; 6] = [
+        Self::Direct,
+        Self::Synapsedb,
+        Self::Pgbouncer,
+        Self::PgbouncerUnix,
+        Self::Haproxy,
+        Self::Baseline,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -132,6 +147,7 @@ impl Route {
             Self::Pgbouncer => "PgBouncer",
             Self::PgbouncerUnix => "PgBouncer, unix",
             Self::Haproxy => "HAProxy",
+            Self::Baseline => "baseline",
         }
     }
 }
@@ -172,6 +188,9 @@ async fn measure(binary: &Binary, options: &Options, report: &mut Report) -> Res
         let bed = bed::Bed::make(binary, options, &routes, &[]).await?;
         report.describe(&bed).await?;
         crowd::measure(&bed, options, report).await?;
+    }
+    if options.has(Part::State) {
+        session_state::measure(binary, options, report).await?;
     }
     if options.has(Part::Cores) {
         grid::measure_workers(binary, options, report).await?;

@@ -101,6 +101,17 @@ pub(super) async fn connecting_s(server: &Server, clients: u32) -> Result<f64> {
 /// # Errors
 /// What pgbench says, also when a single client of it got an error.
 pub(super) async fn select(server: &Server, point: Point) -> Result<Outcome> {
+    measure(server, point, &["-S"]).await
+}
+
+/// Like [`select`] with another script.
+pub(super) async fn script(server: &Server, point: Point, sql: &str) -> Result<Outcome> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, sql)?;
+    measure(server, point, &["-f", &file.path().display().to_string()]).await
+}
+
+async fn measure(server: &Server, point: Point, script: &[&str]) -> Result<Outcome> {
     let folder = tempfile::tempdir()?;
     let prefix = folder.path().join("log").display().to_string();
     let (clients, seconds) = (point.clients.to_string(), point.seconds.to_string());
@@ -108,8 +119,9 @@ pub(super) async fn select(server: &Server, point: Point) -> Result<Outcome> {
     let sampled = if point.clients == 1 { 1.0 } else { SAMPLED };
     let rate = format!("--sampling-rate={sampled}");
     let log = format!("--log-prefix={prefix}");
-    let mut arguments = vec!["-n", "-S", "-M", point.protocol.name(), "-l", &rate, &log];
+    let mut arguments = vec!["-n", "-M", point.protocol.name(), "-l", &rate, &log];
     arguments.extend(["-c", &clients, "-j", &threads, "-T", &seconds]);
+    arguments.extend(script);
     let begin = std::time::Instant::now();
     let text = run(server, &arguments).await?;
     let elapsed = begin.elapsed();

@@ -1,23 +1,18 @@
 //! `synapsedb node …`: lists, adds, reseeds and removes the members of a running cluster.
 
-pub(super) mod agents;
-mod backup_source;
 mod join;
-mod remote;
 mod remove;
 mod reseed;
-
-pub(super) use join::load;
-pub(super) use reseed::stop;
+mod token;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
 use synapsedb_core::state::{Maintenance, MemberStatus};
+use synapsedb_ops::client::agents::Agents;
 
 use super::{DataDir, maintenance};
-use agents::Agents;
 
 /// The verbs.
 #[derive(clap::Subcommand)]
@@ -27,7 +22,7 @@ pub(super) enum Command {
     /// Add a node to the running cluster by copying another node
     Join(join::Arguments),
     /// Print the token with which another host can join a multi-host cluster
-    Token(remote::Arguments),
+    Token(token::Arguments),
     /// Replace a node's data with a copy of another node's
     Reseed(reseed::Arguments),
     /// Permanently remove a node from the cluster
@@ -44,7 +39,7 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
     match command {
         Command::Ls(data) => ls(data),
         Command::Join(arguments) => join::run(arguments),
-        Command::Token(arguments) => remote::token(arguments),
+        Command::Token(arguments) => token::run(arguments),
         Command::Reseed(arguments) => reseed::run(arguments),
         Command::Part(arguments) => remove::run(arguments),
         Command::Drain(arguments) => maintenance::run(arguments, Some(Maintenance::Drained)),

@@ -7,13 +7,13 @@ use synapsedb_core::job::State;
 use synapsedb_schema::migration::api::SubmittedBody;
 
 use super::source::Source;
-use super::{Options, job};
+use super::{DatabaseOptions, job};
 use crate::cli::FAILURE;
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct Arguments {
     #[command(flatten)]
-    options: Options,
+    options: DatabaseOptions,
     #[command(flatten)]
     source: Source,
     /// Print the job's ID and exit without waiting

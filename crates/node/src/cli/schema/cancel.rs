@@ -6,13 +6,13 @@ use anyhow::Result;
 use serde_json::json;
 use synapsedb_core::job::State;
 
-use super::{Options, job};
+use super::{DatabaseOptions, job};
 use crate::cli::{FAILURE, api};
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct Arguments {
     #[command(flatten)]
-    options: Options,
+    options: DatabaseOptions,
     /// The job, as shown by `schema ls`
     job: String,
 }

@@ -6,21 +6,8 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
 
-use crate::cli::output::Output;
-use crate::cli::{DIFFERENT, DataDir, FAILURE, api, print_line};
-
-/// The arguments of `schema diff`.
-#[derive(clap::Args)]
-pub(in crate::cli) struct Arguments {
-    #[command(flatten)]
-    data: DataDir,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t = Output::Table)]
-    output: Output,
-    /// Same as --output json
-    #[arg(long, conflicts_with = "output")]
-    json: bool,
-}
+use crate::cli::output::DatabaseOptions;
+use crate::cli::{DIFFERENT, FAILURE, api, print_line};
 
 /// The response of `GET /schema/diff`.
 #[derive(Deserialize)]
@@ -41,13 +28,13 @@ struct Difference {
     properties: Option<BTreeMap<String, BTreeMap<u16, Option<String>>>>,
 }
 
-pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
+pub(super) fn run(arguments: &DatabaseOptions) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let (node, _) = api::get_first(&cluster, "/health")?;
     let body = api::get_within(node, "/schema/diff", api::LONG)?;
     let diff = Diff::deserialize(&body)
         .with_context(|| format!("node {} returned an invalid response", node.id))?;
-    if arguments.json || arguments.output == Output::Json {
+    if arguments.format.is_json() {
         print_line(serde_json::to_string_pretty(&body)?);
     } else {
         print_line(render(&diff).join("\n"));

@@ -7,7 +7,7 @@ use serde::Serialize;
 use synapsedb_jobs::api::JobsBody;
 use synapsedb_schema::migration::api::MigrationsBody;
 
-use super::Options;
+use super::DatabaseOptions;
 use crate::cli::{api, output};
 
 /// How many digits of a checksum the table shows.
@@ -21,7 +21,7 @@ struct Listing {
     jobs: JobsBody,
 }
 
-pub(super) fn run(options: &Options) -> Result<ExitCode> {
+pub(super) fn run(options: &DatabaseOptions) -> Result<ExitCode> {
     let cluster = options.data.cluster()?;
     let (node, history) = api::get_first(&cluster, "/schema/migrations")?;
     let jobs = serde_json::from_value(api::get(node, "/schema/jobs", &[])?)?;

@@ -4,7 +4,6 @@ mod apply;
 mod cancel;
 mod diff;
 mod files;
-pub(super) mod job;
 mod ls;
 mod plan;
 mod show;
@@ -14,8 +13,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 
-use super::output::Output;
-use super::{DataDir, print_line};
+use super::job;
+use super::output::DatabaseOptions;
 
 /// The commands of `schema`.
 #[derive(clap::Subcommand)]
@@ -25,26 +24,13 @@ pub(super) enum Command {
     /// Apply a migration file, or the files of a directory, on all nodes
     Apply(apply::Arguments),
     /// List the applied migrations and the migration jobs
-    Ls(Options),
+    Ls(DatabaseOptions),
     /// Show a job with its steps and progress
     Show(show::Arguments),
     /// Cancel a job, and wait until it has stopped
     Cancel(cancel::Arguments),
     /// Compare the schemas of all nodes
-    Diff(diff::Arguments),
-}
-
-/// The options of the commands for migrations and shards.
-#[derive(clap::Args)]
-pub(super) struct Options {
-    #[command(flatten)]
-    pub(super) data: DataDir,
-    /// Output format
-    #[arg(long, short, value_enum, default_value_t = Output::Table)]
-    output: Output,
-    /// Same as --output json
-    #[arg(long, conflicts_with = "output")]
-    json: bool,
+    Diff(DatabaseOptions),
 }
 
 pub(super) fn run(command: &Command) -> Result<ExitCode> {
@@ -55,17 +41,5 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
         Command::Show(arguments) => show::run(arguments),
         Command::Cancel(arguments) => cancel::run(arguments),
         Command::Diff(arguments) => diff::run(arguments),
-    }
-}
-
-impl Options {
-    pub(super) fn print<T: serde::Serialize>(
-        &self,
-        body: &T,
-        as_text: impl Fn(&T) -> String,
-    ) -> Result<()> {
-        let is_json = self.json || self.output == Output::Json;
-        print_line(if is_json { serde_json::to_string_pretty(body)? } else { as_text(body) });
-        Ok(())
     }
 }

@@ -6,14 +6,14 @@ use anyhow::Result;
 use indicatif::HumanBytes;
 use synapsedb_schema::migration::{PlanBody, PlannedFile, PlannedLock, PlannedStatement};
 
-use super::Options;
+use super::DatabaseOptions;
 use super::source::Source;
 use crate::cli::output;
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct Arguments {
     #[command(flatten)]
-    options: Options,
+    options: DatabaseOptions,
     #[command(flatten)]
     source: Source,
 }

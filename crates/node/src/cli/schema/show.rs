@@ -4,12 +4,12 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 
-use super::{Options, job};
+use super::{DatabaseOptions, job};
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct Arguments {
     #[command(flatten)]
-    options: Options,
+    options: DatabaseOptions,
     /// The job, as shown by `schema ls`
     job: String,
 }

@@ -13,7 +13,7 @@ use synapsedb_pg::{Config, ErrorKind, Host};
 use synapsedb_schema::migration::Submission;
 
 use super::files;
-use crate::cli::{DataDir, api, psql, runtime};
+use crate::cli::{DatabaseSelection, api, psql, runtime};
 
 /// The owner of the database, and the database.
 const OWNER: &str = "synapsedb";
@@ -35,7 +35,7 @@ impl Source {
     /// Posts the files to an agent on this host, so that the role's keys do not cross the network unencrypted.
     pub(super) fn post<T: DeserializeOwned>(
         &self,
-        data: &DataDir,
+        data: &DatabaseSelection,
         route: &str,
     ) -> Result<(Cluster, T)> {
         // Read first: root then becomes the owner of the cluster directory.

@@ -1,6 +1,7 @@
 //! Transaction pooling is not to be seen: what a session sets, makes or holds is there in its next transaction and
 //! nowhere else, and everything that a server says is said as a server says it.
 
+mod applications;
 mod catalog;
 mod endpoint_markers;
 mod login;
@@ -12,4 +13,5 @@ pub mod script;
 mod sessions;
 mod state;
 mod statements;
+mod three_agents;
 pub mod wire;

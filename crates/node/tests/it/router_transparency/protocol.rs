@@ -125,7 +125,7 @@ async fn the_end_of_a_session_undoes_what_it_has_begun() {
             let (mut next, _) = Wire::login(&server, &[]).await;
             let said = next.query("select count(*) from items where id = 50").await;
             assert_eq!(said[1..], ["D 0", "C SELECT 1", "Z I"]);
-            assert_eq!(next.query("show search_path").await[1], "D \"$user\", public");
+            assert_eq!(next.query("show search_path").await[1], "D public");
         }
     }
 }

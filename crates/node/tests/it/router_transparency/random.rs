@@ -218,26 +218,35 @@ async fn compare(seed: u64, direct: Server, routed: Server) {
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_is_pipelined_is_answered_as_by_the_server() {
     let cluster = routed_apart().await;
-    let first = std::env::var("SYNAPSEDB_TEST_SEED").ok().and_then(|seed| seed.parse().ok());
-    let first: u64 = first.unwrap_or(1);
     for (way, name) in [(Way::Write, "random_routed"), (Way::Split, "random_split")] {
         let direct = database(&cluster, &format!("{name}_direct"), Way::Direct).await;
         let routed = database(&cluster, name, way).await;
-        for server in [&direct, &routed] {
-            server.sql(TABLE).await;
-            for function in FUNCTIONS {
-                server.sql(function).await;
-            }
+        create_objects(&direct).await;
+        create_objects(&routed).await;
+        compare_sessions(&direct, &routed, AT_ONCE).await;
+    }
+}
+
+/// Creates what the sessions use, apart from table `items`.
+pub(super) async fn create_objects(server: &Server) {
+    server.sql(TABLE).await;
+    for function in FUNCTIONS {
+        server.sql(function).await;
+    }
+}
+
+/// Compares all sessions, so many `concurrently`.
+pub(super) async fn compare_sessions(direct: &Server, routed: &Server, concurrently: u64) {
+    let first = std::env::var("SYNAPSEDB_TEST_SEED").ok().and_then(|seed| seed.parse().ok());
+    let first: u64 = first.unwrap_or(1);
+    let mut running = tokio::task::JoinSet::new();
+    for seed in first..first + SESSIONS {
+        if running.len() as u64 == concurrently {
+            running.join_next().await.unwrap().unwrap();
         }
-        let mut running = tokio::task::JoinSet::new();
-        for seed in first..first + SESSIONS {
-            if running.len() as u64 == AT_ONCE {
-                running.join_next().await.unwrap().unwrap();
-            }
-            running.spawn(compare(seed, direct.clone(), routed.clone()));
-        }
-        while let Some(done) = running.join_next().await {
-            done.unwrap();
-        }
+        running.spawn(compare(seed, direct.clone(), routed.clone()));
+    }
+    while let Some(done) = running.join_next().await {
+        done.unwrap();
     }
 }

@@ -8,7 +8,7 @@ use synapsedb_dev::client::Server;
 use tokio::time::{Duration, timeout};
 
 use super::wire::Wire;
-use crate::routed::{Way, database, routed};
+use crate::routed::{Way, database, routed, routed_by_three};
 
 /// How long the second of the others may wait for a connection: a subject that keeps one leaves them only one.
 const SECOND: Duration = Duration::from_millis(200);
@@ -215,9 +215,10 @@ async fn begin(wire: &mut Wire) {
 /// # Panics
 /// When an answer is another one, with all that are.
 pub async fn same(name: &str, startup: &[(&str, &str)], steps: &[Step]) {
-    let cluster = routed().await;
-    noise(&cluster.node(1).agent_server()).await;
-    for (way, short) in [(Way::Write, "routed"), (Way::Split, "split")] {
+    for (cluster, way, short) in
+        [(routed_by_three().await, Way::Write, "routed"), (routed().await, Way::Split, "split")]
+    {
+        noise(&cluster.node(1).agent_server()).await;
         let direct = database(&cluster, &format!("{name}_of_{short}"), Way::Direct).await;
         let routed = database(&cluster, &format!("{name}_{short}"), way).await;
         compare(

@@ -27,7 +27,7 @@ async fn in_session_mode_nothing_is_left_to_the_next_client() {
         let (mut wire, _) = Wire::login(&server, &[]).await;
         let fresh = "select current_setting('search_path'), to_regclass('mine') is null,
             (select count(*) from pg_prepared_statements)";
-        assert_eq!(wire.query(fresh).await[1], "D \"$user\", public|t|0");
+        assert_eq!(wire.query(fresh).await[1], "D public|t|0");
         // The lock of the one before is let go, if its process is not gone yet.
         let said = wire.query("select pg_advisory_lock(1)").await;
         assert_eq!(said.last().map(String::as_str), Some("Z I"), "{said:?}");

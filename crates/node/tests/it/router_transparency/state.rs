@@ -305,19 +305,6 @@ async fn a_transaction_has_one_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn loaded_sequences_values_and_seeds_are_kept() {
-    same(
-        "sequence",
-        &[],
-        &[
-            q("create sequence numbers"),
-            q("select nextval('numbers')").shows(&["D 1"]),
-            q("select currval('numbers'), lastval()").shows(&["D 1|1"]),
-            q("discard sequences"),
-            q("select lastval()"),
-            q("select setseed(0.5)"),
-            q("select random() < 2").shows(&["D t"]),
-        ],
-    )
-    .await;
+async fn random_seed_is_kept() {
+    same("seed", &[], &[q("select setseed(0.5)"), q("select random() < 2").shows(&["D t"])]).await;
 }

@@ -27,6 +27,32 @@ pub struct Wire {
 }
 
 impl Wire {
+    /// Logs in until the agent of `node` accepts the connection. All agents of a test share the endpoints.
+    pub async fn through_agent(server: &Server, node: i32, parameters: &[(&str, &str)]) -> Self {
+        for _ in 0..200 {
+            let (wire, _) = Self::login(server, parameters).await;
+            if wire.agent() == node {
+                return wire;
+            }
+        }
+        panic!("the agent of node {node} accepts no connection");
+    }
+
+    /// The node whose agent has issued the process ID; 0 for a server.
+    pub fn agent(&self) -> i32 {
+        self.pid >> 22
+    }
+
+    /// The last row of a query that must succeed; empty if it returns none.
+    pub async fn value(&mut self, sql: &str) -> String {
+        let lines = self.query(sql).await;
+        assert!(
+            self.status != 0 && lines.iter().all(|line| !line.starts_with("E ")),
+            "{sql}: {lines:?}"
+        );
+        lines.iter().rev().find_map(|line| line.strip_prefix("D ")).unwrap_or_default().to_owned()
+    }
+
     /// Logs in with these parameters beside user and database. Returns what was said: of authentication only that it
     /// has succeeded, the reported parameters in the order of their names.
     pub async fn login(server: &Server, parameters: &[(&str, &str)]) -> (Self, Vec<String>) {

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use synapsedb_dev::warehouses::{self, Clients, Outcomes};
-use synapsedb_dev::{Cluster, Node, eventually};
+use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
-use super::{Sharded, await_owners, retry};
+use super::{Sharded, await_owners, retry, run};
 use crate::NOTICED;
 
 async fn progress(clients: &Clients) {
@@ -32,6 +32,7 @@ async fn check(cluster: &Cluster, outcomes: &Outcomes) {
     cluster.assert_equal_rows().await;
     cluster.all_show(warehouses::VIOLATIONS, &[]).await;
     cluster.all_show("select reason from synapsedb.quarantine", &[]).await;
+    cluster.all_show("select c::text from synapsedb.conflict c", &[]).await;
     let present = BTreeSet::from_iter(cluster.node(1).rows(warehouses::TAGS).await);
     for (tag, outcome) in outcomes {
         match outcome {
@@ -81,12 +82,50 @@ async fn planned_moves_cause_no_error_and_no_conflict() {
             }
         }
         let outcomes = clients.stop().await;
-        // Transactions on several owners can conflict, and so can those that a stalled machine keeps open.
-        let may_conflict =
-            remote > 0.0 || cluster.node(sharded.nodes[0]).log().contains("stayed open");
+        // Transactions on several owners can conflict with each other, also without a move.
+        let may_conflict = remote > 0.0;
         assert_eq!(outcomes.values().find(|outcome| outcome.is_err() && !may_conflict), None);
         check(cluster, &outcomes).await;
     }
+    sharded.assert_agreement().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moves_wait_for_open_writers_but_not_for_reports() {
+    let sharded = Sharded::start(
+        "create table t (k int primary key, v int);
+        insert into t select generate_series(1, 99), 0; select synapsedb.distribute('t', 'k')",
+    )
+    .await;
+    let (cluster, [_, b, c]) = (&sharded.cluster, sharded.keys);
+    cluster.all_show("select distinct replicas from synapsedb.shards", &["{1,2,3}"]).await;
+    let (report, pinned) = (sharded.session().await, sharded.session().await);
+    retry(&pinned, "select pg_advisory_lock(1)").await;
+    let owned = format!("select shard from synapsedb.shards where owner = {}", sharded.nodes[1]);
+    let (shards, to) = (retry(&report, &owned).await.join(","), sharded.nodes[2].to_string());
+    let arguments = ["shards", "move", &shards, "--to", &to];
+    retry(&report, "begin isolation level repeatable read; select sum(v) from t").await;
+    let update = |key| format!("update t set v = v + 1 where k = {key}");
+    for (session, first) in [
+        (sharded.session().await, format!("select from t where k = {b} for update")),
+        (sharded.session().await, format!("{} and false", update(b))),
+        (pinned, update(b)),
+    ] {
+        run(&session, &format!("begin; {first}")).await.unwrap();
+        let data = ["--data", cluster.data().to_str().unwrap()];
+        let moved = cluster.binary().output(&[&arguments[..], &data].concat());
+        for sql in [&update(b), "commit"] {
+            assert_eq!(run(&session, sql).await, Ok(vec![]), "{first}");
+        }
+        assert!(moved.is_err(), "{first}");
+    }
+    command(cluster, &arguments).await;
+    cluster.all_show(&owned, &[]).await;
+    assert_eq!(run(&report, "select sum(v) from t").await.unwrap(), ["0"]);
+    for sql in [&update(c), "commit"] {
+        run(&report, sql).await.unwrap();
+    }
+    cluster.all_show("select sum(v) from t", &["5"]).await;
     sharded.assert_agreement().await;
 }
 
@@ -151,4 +190,25 @@ async fn acknowledged_orphan_of_an_owner_is_replayed_unless_it_conflicts() {
         .all_show(&format!("select n, v from t where k = {key} order by n"), &["0|2", "1|0"])
         .await;
     await_owners(cluster, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_primary_keeps_its_unlogged_rows_when_another_owner_fails() {
+    let setup = "create table t (k int primary key); create unlogged table cache as select 1;
+        select synapsedb.distribute('t', 'k')";
+    let Sharded { cluster, nodes, .. } = Sharded::start(setup).await;
+    let primary = cluster.node(nodes[0]);
+    let epoch = async || {
+        primary.http(HttpPort::Raft, "/raft/status").await["state"]["epoch"].as_u64().unwrap()
+    };
+    let before = epoch().await;
+    cluster.node(nodes[1]).kill_agent();
+    crate::failover::resume(&cluster).await;
+    await_owners(&cluster, 2).await;
+    let rows = primary.rows("table cache").await;
+    // A stalled machine can cause further failovers, which rightly empty the table.
+    if crate::failover::primary(primary).await == u64::from(nodes[0]) && epoch().await <= before + 1
+    {
+        assert_eq!(rows, ["1"]);
+    }
 }

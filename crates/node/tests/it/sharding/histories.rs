@@ -2,13 +2,19 @@
 
 use futures_util::future::join_all;
 
-use super::{Sharded, attempt, retry, run};
+use super::{Sharded, assert_refused, attempt, retry, run};
 
 const SETUP: &str = "create table person (k int primary key, email text unique);
     create table child (k int, id serial primary key, parent int references person on delete cascade);
     create table hall (id int primary key, name text); insert into hall values (1);
     create table seat (k int, id serial primary key);
     create function lock_hall() returns void language plpgsql as 'begin perform from hall for update; end';
+    create function evaluate(query text) returns void language plpgsql as 'begin execute query; end';
+    create function invoke(name text) returns void language plpgsql as
+        $$ begin execute format('select %I(1)', name); end $$;
+    create function lock_named(name text) returns void language plpgsql as
+        $$ begin execute format('lock %I in share mode', name); end $$;
+    create function lock_seats() returns void language plpgsql as 'begin lock seat; end';
     select synapsedb.distribute(t, 'k') from unnest('{person,child,seat}'::regclass[]) t";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -25,6 +31,8 @@ async fn constraints_and_locks_hold_across_owners() {
     assert_eq!(race(&sharded, [child, format!("delete from person where k = {b}")]).await, 1);
     retry(&one, &insert(a).replace("same", "other")).await;
     let writer = format!("update person set email = email where k = {b}");
+    let computed = format!("select evaluate('select from person where k = {b} for update')");
+    assert_eq!(race(&sharded, [writer.clone(), computed]).await, 1);
     assert_eq!(
         race(&sharded, [writer, "select from person where email = 'same' for share".to_owned()])
             .await,
@@ -36,6 +44,9 @@ async fn constraints_and_locks_hold_across_owners() {
         ("begin", &format!("select from person where k = {b} for no key update")),
         ("begin", "select lock_hall()"),
         ("begin", "select pg_advisory_xact_lock(1)"),
+        ("begin", "select evaluate('select pg_advisory_xact_lock(1)')"),
+        ("begin", "select invoke('pg_advisory_xact_lock')"),
+        ("begin", "select evaluate('lock table hall')"),
         ("begin isolation level serializable", "select"),
     ] {
         retry(&one, "delete from seat").await;
@@ -53,6 +64,28 @@ async fn constraints_and_locks_hold_across_owners() {
         join_all([a, b, c, b, c].map(sell)).await;
         assert_eq!(retry(&one, "select count(*) from seat").await, ["2"], "{begin}; {lock}");
     }
+    for call in ["evaluate('lock table seat')", "lock_named('seat')", "lock_seats()"] {
+        assert_refused(&one, &format!("select {call}"), "cannot lock distributed table").await;
+    }
+    retry(&one, "select evaluate('truncate seat')").await;
+    retry(&one, "select evaluate('alter table seat add note text')").await;
+    sharded.assert_agreement().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_computed_table_lock_holds_in_a_transaction_with_ddl() {
+    let sharded = Sharded::start(SETUP).await;
+    let (locker, writer) = (sharded.session().await, sharded.session().await);
+    let locking = ["begin", "create table unrelated ()", "select lock_named('seat')"];
+    attempt(&locker, &locking).await.unwrap();
+    // The lock blocks the insert only on the primary.
+    let key = sharded.keys[1];
+    retry(&writer, &format!("insert into seat values ({key})")).await;
+    assert_eq!(run(&locker, "commit").await.unwrap_err().0, "40001");
+
+    assert_eq!(retry(&locker, "select count(*) from seat").await, ["1"]);
+    attempt(&locker, &locking).await.unwrap();
+    run(&locker, "commit").await.unwrap();
     sharded.assert_agreement().await;
 }
 

@@ -132,7 +132,12 @@ async fn limits(sharded: &Sharded) {
         "needs the votes",
     )
     .await;
-    assert_refused(&session, "select lastval()", "not yet defined in this transaction").await;
+    for key in sharded.keys {
+        let insert = format!("insert into t values ({key}) returning id");
+        let currval = "select currval(pg_get_serial_sequence('t', 'id'))";
+        let values = attempt(&session, &[&insert, "select lastval()", currval]).await.unwrap();
+        assert_eq!([&values[0]; 2], [&values[1], &values[2]]);
+    }
     let insert = |returned| format!("insert into t values ({b}) returning {returned}");
     for [first, second] in
         [[insert("id").as_str(), "select lastval()"], ["select now()", &insert("now()")]]

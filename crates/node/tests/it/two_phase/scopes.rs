@@ -97,3 +97,25 @@ async fn large_transaction_commits_in_bounded_memory() {
         assert!(growth < ROWS * ROW_BYTES, "node {} grew by {growth} bytes", node.number());
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vote_waits_while_an_earlier_large_transaction_is_applied() {
+    let cluster = exclusive().await;
+    let counter = Counter::create(&cluster, "after_large").await;
+    let (local, all) = (client(&cluster, 1, "local").await, client(&cluster, 1, "all").await);
+    let setup = "create table slow (id int primary key, filler text);
+        create function delay() returns trigger language plpgsql as 'begin perform pg_sleep(0.008); return new; end';
+        create trigger delay before insert on slow for each row execute function delay();
+        alter table slow enable replica trigger delay";
+    commit_with_retries(&local, setup).await;
+    // Applying it takes longer than the vote timeout.
+    commit_with_retries(
+        &local,
+        "insert into slow select generate_series(1, 1000), repeat('x', 20000)",
+    )
+    .await;
+    let outcome = all.run(&counter.increment).await;
+    assert!(!format!("{outcome:?}").contains("has not applied"), "{outcome:?}");
+    assert_result(&cluster, "select count(*) from slow", &["1000"]).await;
+    commit_with_retries(&local, "drop table slow").await;
+}

@@ -29,6 +29,7 @@ mod toast;
 mod truncate;
 mod unique;
 mod wal_flusher;
+mod wraparound;
 
 use std::time::{Duration, Instant};
 
@@ -66,6 +67,7 @@ pub(super) struct RowByRowState {
     local_writes: local_writes::LocalWrites,
     sets: keyless_sets::KeylessSets,
     clashes: name_clash::NameClashes,
+    written_rows: wraparound::WrittenRowCache,
 }
 
 impl RowByRowState {
@@ -493,8 +495,8 @@ impl ApplyWorker<'_> {
                 let ddl = Ddl::parse(content).map_err(|error| self.unreadable(&error))?;
                 self.apply_ddl_once(&ddl).await
             }
-            Message::LogicalMessage { .. }
-            | Message::Begin { .. }
+            Message::LogicalMessage { .. } => Ok(self.repeat_user_message(raw)?),
+            Message::Begin { .. }
             | Message::Commit { .. }
             | Message::Origin { .. }
             | Message::Relation(_)

@@ -91,6 +91,10 @@ impl ApplyWorker<'_> {
     }
 
     pub(super) async fn apply_row(&mut self, plan: usize, change: &Change<'_>) -> ChangeResult<()> {
+        // The fast path fails on a large object whose owner or grantee has not arrived yet.
+        if self.plans[plan].is_large_object_table() {
+            self.recent.node.scope.await_roles(self.source.origin, self.cursor.current()).await;
+        }
         let Some(keys) = &self.plans[plan].keys else {
             return self.keyless(plan, change).await;
         };
@@ -174,9 +178,13 @@ impl ApplyWorker<'_> {
                 told => told,
             },
         };
+        let overtaken = version.map_or(Ok(false), |version| self.is_overtaken_by(version))?;
+        let is_frozen =
+            (concurrent || overtaken) && self.has_reused_xid(plan, &row, version).await?;
+        let (version, concurrent, overtaken) =
+            if is_frozen { (None, false, false) } else { (version, concurrent, overtaken) };
         let values: Vec<_> = row.into_iter().skip(VALUES_FROM).collect();
         values.iter().flatten().for_each(|value| self.session.share(value));
-        let overtaken = version.map_or(Ok(false), |version| self.is_overtaken_by(version))?;
         Ok(LocalRow { version, concurrent, undecoded, overtaken, json, xmin, values })
     }
 

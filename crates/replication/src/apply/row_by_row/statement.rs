@@ -9,9 +9,13 @@ use crate::apply::plan::Plan;
 use crate::spool::LARGE_BYTES;
 
 /// Columns of a row that [`read`] puts before its values: `xmin`, the number of the writer's origin, its commit time in
-/// microseconds since 1970, the row as JSON unless it is large, the node that wrote it if it has no origin, and whether
-/// that only rewrote it.
-pub(super) const VALUES_FROM: usize = 6;
+/// microseconds since 1970, the row as JSON unless it is large, the node that wrote it if it has no origin, whether
+/// that only rewrote it, and [`HAS_WRAPPED`].
+pub(super) const VALUES_FROM: usize = 7;
+
+/// Whether the server has reused transaction IDs, or is about to.
+pub(super) const HAS_WRAPPED: &str =
+    "(select pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) > '4200000000')::text";
 
 /// Reads and locks the rows that `condition` finds. The values are those of the plan's columns in the type's own text
 /// form, as the stream has them.
@@ -31,8 +35,8 @@ pub(super) fn read(plan: &Plan, condition: &str) -> String {
          * 1000000)::bigint::text, \
          (select whole::text from pg_catalog.row_to_json(t.*) whole \
          where pg_catalog.octet_length(whole::text) < {LARGE_BYTES}), ({})::text, \
-         (exists (select from synapsedb.altered r where r.xmin = t.xmin and r.dropped_column is null))::text{values} \
-         from only {} as t where {condition}{} for no key update of t",
+         (exists (select from synapsedb.altered r where r.xmin = t.xmin and r.dropped_column is null))::text, \
+         {HAS_WRAPPED}{values} from only {} as t where {condition}{} for no key update of t",
         plan.check.without_origin("t"),
         plan.table(),
         plan.guard()

@@ -1,6 +1,8 @@
 //! Applies a `TRUNCATE` on the slow path. It removes the rows that its writer had seen, and keeps rows that were
 //! written concurrently.
 
+use std::collections::HashMap;
+
 use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::change::{Change, Value};
 use synapsedb_core::history::{Digest, Writer};
@@ -8,6 +10,7 @@ use synapsedb_core::version::RowVersion;
 use synapsedb_pg::quote;
 
 use super::conflict_log::Conflict;
+use super::wraparound::Attribution;
 use super::{ChangeError, ChangeResult, column, statement};
 use crate::apply::delivery::sql_bound;
 use crate::apply::session::Parameter;
@@ -19,8 +22,6 @@ use crate::recent::truncated;
 const REFERENCED: &str = "0A000";
 /// The code for insufficient privileges.
 const DENIED: &str = "42501";
-/// The number of columns of `table_writers.sql`.
-const WRITER_COLUMNS: usize = 5;
 
 impl ApplyWorker<'_> {
     pub(super) async fn truncate_row_by_row(&mut self, relations: &[u32]) -> ChangeResult<()> {
@@ -103,21 +104,53 @@ impl ApplyWorker<'_> {
     async fn delete_by_writer(&mut self, plan: usize) -> ChangeResult<()> {
         let described = &self.plans[plan];
         let (node, guard) = (described.check.without_origin("t"), described.guard());
-        let parts = [("table", described.table()), ("node", &node), ("guard", &guard)];
+        let parts = [
+            ("table", described.table()),
+            ("node", &node),
+            ("guard", &guard),
+            ("has_wrapped", statement::HAS_WRAPPED),
+        ];
         let sql = quote::fill(include_str!("sql/table_writers.sql"), &parts);
-        let mut seen = Vec::new();
-        for row in self.query_table(plan, &sql, &[], WRITER_COLUMNS).await?.rows {
-            let (_, is_concurrent, _) = self.writer_of(plan, &row)?;
+        let (mut seen, mut uncertain) = (Vec::new(), HashMap::new());
+        for row in self.query_table(plan, &sql, &[], statement::VALUES_FROM).await?.rows {
+            let (version, is_concurrent, _) = self.writer_of(plan, &row)?;
+            let xmin = column(&row, 0)?.to_owned();
             if !is_concurrent {
-                seen.push(Some(column(&row, 0)?.to_owned()));
+                seen.push(xmin);
+                continue;
+            }
+            match self.attribution(&row, version).await? {
+                Attribution::Right => {}
+                Attribution::Wrong => seen.push(xmin),
+                Attribution::Uncertain(stamp, span) => drop(uncertain.insert(xmin, (stamp, span))),
             }
         }
-        if seen.is_empty() {
+        self.delete_among(plan, "t.xmin in (select pg_catalog.unnest($1::pg_catalog.xid[]))", seen)
+            .await?;
+        if uncertain.is_empty() {
             return Ok(());
         }
-        let seen = as_owner::array(seen);
-        let condition = "t.xmin in (select pg_catalog.unnest($1::pg_catalog.xid[]))";
-        self.delete_where(plan, condition, &[Parameter::Text(seen.as_bytes())]).await
+        let frozen = self.frozen_keyless_rows(plan, &uncertain).await?;
+        self.delete_among(
+            plan,
+            "t.ctid in (select pg_catalog.unnest($1::pg_catalog.tid[]))",
+            frozen,
+        )
+        .await
+    }
+
+    /// Deletes the rows that match a condition whose parameter is the array of `values`.
+    async fn delete_among(
+        &mut self,
+        plan: usize,
+        condition: &str,
+        values: Vec<String>,
+    ) -> ChangeResult<()> {
+        if values.is_empty() {
+            return Ok(());
+        }
+        let values = as_owner::array(values.into_iter().map(Some));
+        self.delete_where(plan, condition, &[Parameter::Text(values.as_bytes())]).await
     }
 
     /// Deletes the rows of a locked table whose writers the truncate had seen.

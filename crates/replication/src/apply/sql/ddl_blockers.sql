@@ -1,7 +1,8 @@
 -- The clients whose locks delay the DDL or TRUNCATE of process $1, or the session named $2 if that delays the process or $1 is 0.
 -- A commit that waits for its quorum is left alone: it ends as soon as the other nodes respond.
 with waiting as materialized (
-    select pid, application_name, query from pg_catalog.pg_stat_activity where usename = current_user and wait_event_type = 'Lock'),
+    select pid, application_name, query from pg_catalog.pg_stat_activity where usename = current_user and wait_event_type = 'Lock'
+        and datname = pg_catalog.current_database()),
 direct as (
     select pg_catalog.unnest(pg_catalog.pg_blocking_pids(pid)) as pid from waiting
     where pid = $1::integer and pg_catalog.strpos(query, 'synapsedb.run_') > 0),

@@ -290,8 +290,11 @@ begin
         end if;
     end if;
     if kind is not null and large_objects then
-        raise notice 'large objects are not replicated: % took effect on this node only', tag
-            using hint = 'Keep large values in a column of type bytea.';
+        -- capture_large_object_ddl() publishes the result.
+        if not synapsedb.replicates_large_objects() then
+            raise notice 'large objects are not replicated: % took effect on this node only', tag
+                using hint = 'Run `synapsedb large-objects enable`.';
+        end if;
         return false;
     end if;
     -- The router has the other nodes repeat it.
@@ -347,7 +350,7 @@ begin
             into computed, afterwards
             from pg_attribute a join pg_attrdef d on (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
             where a.attrelid = object and a.atthasmissing and pg_get_expr(d.adbin, d.adrelid) ~ E'\\w\\(|CURRENT_|LOCALTIME'
-                and a.xmin::text::bigint >= pg_current_xact_id()::text::bigint % 4294967296;
+                and synapsedb.is_own_xid(a.xmin);
     end if;
     -- A GRANT does not tell what it names.
     if tag in ('GRANT', 'REVOKE') and pg_my_temp_schema() <> 0 then

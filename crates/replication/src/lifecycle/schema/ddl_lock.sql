@@ -106,7 +106,12 @@ declare
 begin
     loop
         gate := synapsedb.read_ddl_gate();
-        exit when gate.state in ('open', 'unavailable');
+        -- The agent resumes the replication of a suspended database when it sees this wait.
+        exit when gate.state = 'open' or gate.state = 'unavailable' and not (clock_timestamp() < started + interval '10 s'
+            and exists (select from synapsedb.additional_database where has_contents)
+            and not exists (select from synapsedb.agent_sessions() where name = 'synapsedb ddl signal'
+                and pg_sequence_last_value('synapsedb.ddl_gate'::regclass) & 3 = 3)
+            and exists (select from pg_stat_replication where application_name = 'synapsedb publisher'));
         perform synapsedb.wait_for_agent('the global DDL lock', started, step, gate.state = 'catching up', has_run);
         step := step + 1;
     end loop;

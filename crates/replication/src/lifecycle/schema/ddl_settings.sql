@@ -75,7 +75,7 @@ begin
         named := synapsedb.parameters_in(source);
     end if;
     if is_routine then
-        -- SET … FROM CURRENT would store the apply worker's value.
+        -- SET ... FROM CURRENT would store the apply worker's value.
         select string_agg(format('set %I = %L', split_part(entry, '=', 1), substr(entry, strpos(entry, '=') + 1)), ' ') into fixed
             from pg_proc p, unnest(p.proconfig) entry
             where p.oid = object and lower(split_part(entry, '=', 1)) = any (named)

@@ -54,7 +54,8 @@ language plpgsql set search_path = pg_catalog, pg_temp as $name$
 begin
     lock table synapsedb.definition_lock in row share mode;
     return (pg_get_object_address(
-        case (select relkind from pg_class where oid = quoted::regclass) when 'm' then 'materialized view' else 'table' end,
+        case (select relkind from pg_class where oid = quoted::regclass)
+            when 'm' then 'materialized view' when 'v' then 'view' else 'table' end,
         parse_ident(quoted), '{}')).objid;
 end
 $name$;

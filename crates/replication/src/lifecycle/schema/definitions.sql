@@ -243,7 +243,7 @@ declare
     definition jsonb;
 begin
     begin
-        -- pg_upgrade parses expressions again, which moves the cast of an array, as in varchar IN (…), to its elements.
+        -- pg_upgrade parses expressions again, which moves the cast of an array, as in varchar IN (...), to its elements.
         -- The constraint of a concurrent detach lacks the casts to text that the other nodes add when they parse it.
         select jsonb_object_agg(property, replace(
                 regexp_replace(value, '(::character varying(?:[(][0-9]+[)])?)::text', E'\\1', 'g'), ']::text[]', ']'))

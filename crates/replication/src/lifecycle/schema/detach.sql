@@ -1,4 +1,4 @@
--- DETACH PARTITION … CONCURRENTLY adds a check constraint that replaces the partition constraint. The other nodes detach without
+-- DETACH PARTITION ... CONCURRENTLY adds a check constraint that replaces the partition constraint. The other nodes detach without
 -- CONCURRENTLY, which adds none, so the constraint is replicated separately.
 
 -- Event triggers report only the parent, so this covers the check constraints of every table that this transaction has locked and
@@ -8,7 +8,6 @@ create or replace function synapsedb.publish_detach_constraints() returns void l
 set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set extra_float_digits = 3
 set bytea_output = hex set lc_monetary = 'C' set standard_conforming_strings = on as $publish$
 declare
-    since constant bigint := pg_current_xact_id()::text::bigint % 4294967296;
     k record;
 begin
     for k in
@@ -17,7 +16,7 @@ begin
         join pg_class c on c.oid = l.relation
         join pg_constraint o on o.conrelid = c.oid
         where l.pid = pg_backend_pid() and l.locktype = 'relation' and l.mode = 'AccessExclusiveLock'
-            and not c.relispartition and c.relpersistence <> 't' and c.xmin::text::bigint >= since
+            and not c.relispartition and c.relpersistence <> 't' and synapsedb.is_own_xid(c.xmin)
             and o.contype = 'c' and o.conislocal and o.convalidated
         order by o.oid
     loop

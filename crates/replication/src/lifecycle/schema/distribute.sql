@@ -33,7 +33,9 @@ set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $n
         (code ~* '_advisory_', 'takes advisory locks, so it runs only on the primary'),
         (code ~* '\m(pg_)?notify\M', 'sends notifications, which two-phase commit refuses'),
         (prokind = 'p' and code ~* '\m(commit|rollback)\M', 'ends transactions, so it cannot use two-phase commit'),
-        (lanname not in ('sql', 'plpgsql') or code ~* '\mexecute\M', 'cannot be analyzed completely: locks in computed SQL are not found')
+        (lanname in ('c', 'internal'), 'cannot be analyzed: locks that compiled code takes hold only on one node'),
+        (lanname not in ('sql', 'plpgsql', 'c', 'internal') or code ~* '\mexecute\M',
+            'cannot be analyzed completely: if it computes SQL, it runs only on the primary and its commits scan the locked tables')
     ) notes (applies, note)
     where applies
     order by 1
@@ -87,6 +89,10 @@ set search_path = pg_catalog, pg_temp as $distribute$
 declare
     note text;
 begin
+    if not synapsedb.is_main_database() then
+        raise exception 'cannot distribute a table in database "%"', current_database() using errcode = 'feature_not_supported',
+            detail = 'Only the main database of the cluster can have distributed tables. Nothing was changed.';
+    end if;
     -- The name is taken as it is, or as it would be read in a statement.
     perform synapsedb.change_distribution(relation, coalesce((select attname from pg_attribute
         where attrelid = relation and (attname in (key, lower(trim(key))) or '"' || attname || '"' = trim(key))

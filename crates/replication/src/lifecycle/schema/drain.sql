@@ -8,20 +8,8 @@
 -- Whether the current transaction created the table. The rows of system columns are written only once.
 create or replace function synapsedb.is_new_table(relation oid) returns boolean language plpgsql
 set search_path = pg_catalog, pg_temp as $new$
-declare
-    own constant bigint := pg_current_xact_id_if_assigned()::text::bigint;
-    distance constant bigint := (select (xmin::text::bigint - own) & 4294967295 from pg_attribute
-        where attrelid = relation and attnum = -1);
 begin
-    if distance between 1 and 100000000 then
-        -- A visible row of a transaction in progress belongs to a subtransaction of this one.
-        begin
-            return pg_xact_status((own + distance)::text::xid8) = 'in progress';
-        exception when invalid_parameter_value then
-            return false;
-        end;
-    end if;
-    return coalesce(distance = 0, false);
+    return synapsedb.is_own_xid((select xmin from pg_attribute where attrelid = relation and attnum = -1));
 end
 $new$;
 
@@ -224,7 +212,7 @@ begin
         invalidated as (select relation from changed where strpos(kept, ',' || relation || ',') = 0)
         select array(select relation from invalidated
             union select k.confrelid from invalidated join pg_constraint k on k.conrelid = relation
-                where k.contype = 'f' and kept = '' and age(k.xmin) <= 0 and not synapsedb.is_new_table(relation))
+                where k.contype = 'f' and kept = '' and synapsedb.is_own_xid(k.xmin) and not synapsedb.is_new_table(relation))
         into tables;
     end if;
     if cardinality(tables) > 0 or cardinality(schemas) > 0 then

@@ -49,7 +49,7 @@ begin
     into has_ddl, has_rows, has_rows_or_truncate
     from pg_lock_status() l cross join lateral (
         select oid, relnamespace not in ('pg_catalog'::regnamespace, 'synapsedb'::regnamespace)
-            and (relpersistence = 'p' or relhastriggers) as is_users
+            and (relpersistence = 'p' or relhastriggers) or oid = 'synapsedb.large_object_attributes'::regclass as is_users
         from pg_class where oid = l.relation and relkind in ('r', 'p') offset 0) c
     where l.pid = pg_backend_pid() and l.mode in ('RowExclusiveLock', 'AccessExclusiveLock');
     if has_ddl and has_rows then

@@ -27,6 +27,18 @@ create or replace function synapsedb.rights(acl aclitem[]) returns jsonb languag
     from aclexplode(acl) where grantee = 0 or pg_get_userbyid(grantee) !~ '^unknown '
 $rights$;
 
+-- DROP TABLESPACE removes the directory before it commits. Until then, the recorded location applies; null if there is none.
+create or replace function synapsedb.tablespace_location(tablespace_oid oid, tablespace_name text) returns text
+language plpgsql stable set search_path = pg_catalog, pg_temp as $location$
+begin
+    return regexp_replace(pg_tablespace_location(tablespace_oid), '^pg_tblspc/.*', '');
+exception when undefined_file then
+    return (select a.here ->> 'location' from synapsedb.global_agreed a where (a.kind, a.name) = ('tablespace', tablespace_name));
+end
+$location$;
+revoke all on function synapsedb.tablespace_location(oid, text) from public;
+
+-- An additional database covers only its own properties, settings and event triggers.
 -- As the catalogs have it now. A node's own superuser is its own affair, and so is the one with which a server was made.
 create or replace function synapsedb.globals_now()
 returns table (kind text, name text, definition jsonb, object oid)
@@ -34,38 +46,42 @@ language sql stable set search_path = pg_catalog, pg_temp set datestyle = iso se
     with own as (select nspowner as oid from pg_namespace where nspname = 'synapsedb' union select 10
         -- See bypass_role().
         union select oid from pg_authid where rolname ~ '^synapsedb_rls_\d+_\d+$' and rolbypassrls and not rolcanlogin),
-    here as (select oid, datname, datdba, datacl, datconnlimit from pg_database where datname = current_database())
+    here as (select oid, datname, datdba, datacl, datconnlimit, datistemplate, synapsedb.is_main_database() as is_main
+        from pg_database where datname = current_database())
     select 'role', r.rolname::text, jsonb_build_object('super', r.rolsuper, 'inherit', r.rolinherit,
             'createrole', r.rolcreaterole, 'createdb', r.rolcreatedb, 'login', r.rolcanlogin,
             'replication', r.rolreplication, 'bypassrls', r.rolbypassrls, 'connections', r.rolconnlimit,
             'password', r.rolpassword, 'until', r.rolvaliduntil::text, 'comment', shobj_description(r.oid, 'pg_authid')), r.oid
-        from pg_authid r where r.rolname !~ '^pg_' and r.oid not in (select oid from own)
+        from pg_authid r where (select is_main from here) and r.rolname !~ '^pg_' and r.oid not in (select oid from own)
     union all
     select 'member', jsonb_build_array(pg_get_userbyid(m.roleid), pg_get_userbyid(m.member))::text,
             jsonb_agg(jsonb_build_array(case when m.grantor not in (select oid from own) then pg_get_userbyid(m.grantor) end,
                 m.admin_option, coalesce((to_jsonb(m) ->> 'inherit_option')::boolean, true),
                 coalesce((to_jsonb(m) ->> 'set_option')::boolean, true)) order by m.grantor), null
         from pg_auth_members m
-        where m.member not in (select oid from own) and m.roleid not in (select oid from own)
+        where (select is_main from here) and m.member not in (select oid from own) and m.roleid not in (select oid from own)
             and not exists (select from pg_roles r where r.oid = m.member and r.rolname ~ '^pg_')
         group by m.roleid, m.member
     union all
     select 'setting', jsonb_build_array(case when s.setrole <> 0 then pg_get_userbyid(s.setrole) end, s.setdatabase <> 0)::text,
             to_jsonb(s.setconfig), null
         from pg_db_role_setting s
-        where s.setdatabase in (select 0 union select oid from here) and s.setrole not in (select oid from own)
+        where s.setdatabase in (select 0 from here where is_main union select oid from here) and s.setrole not in (select oid from own)
     union all
-    select 'database', d.datname::text, jsonb_build_object('owner', pg_get_userbyid(d.datdba),
+    -- An additional database can be renamed.
+    select 'database', case when d.is_main then d.datname::text else '' end,
+        case when d.datistemplate then '{"template": true}' else '{}' end::jsonb || jsonb_build_object('owner', pg_get_userbyid(d.datdba),
             'rights', synapsedb.rights(coalesce(d.datacl, acldefault('d', d.datdba))), 'connections', d.datconnlimit,
             'comment', shobj_description(d.oid, 'pg_database')), null
         from here d
     union all
     select 'tablespace', t.spcname::text, jsonb_build_object('owner', pg_get_userbyid(t.spcowner),
             'rights', synapsedb.rights(coalesce(t.spcacl, acldefault('t', t.spcowner))), 'options', t.spcoptions,
-            'location', regexp_replace(pg_tablespace_location(t.oid), '^pg_tblspc/.*', ''), 'comment', shobj_description(t.oid, 'pg_tablespace')), t.oid
-        from pg_tablespace t where t.spcname !~ '^pg_'
+            'location', l.path, 'comment', shobj_description(t.oid, 'pg_tablespace')), t.oid
+        from pg_tablespace t, synapsedb.tablespace_location(t.oid, t.spcname::text collate "default") l (path)
+        where t.spcname !~ '^pg_' and l.path is not null and (select is_main from here)
     union all
-    select 'parameter', p.parname, synapsedb.rights(p.paracl), null from pg_parameter_acl p
+    select 'parameter', p.parname, synapsedb.rights(p.paracl), null from pg_parameter_acl p where (select is_main from here)
     union all
     select 'event trigger', e.evtname::text, jsonb_build_object('event', e.evtevent, 'function', e.evtfoid::regproc::text,
             'tags', e.evttags, 'enabled', e.evtenabled, 'owner', pg_get_userbyid(e.evtowner),
@@ -117,7 +133,7 @@ begin
         end if;
         return;
     end if;
-    -- As the catalog has it: ALTER ROLE … SET would quote a list anew.
+    -- As the catalog has it: ALTER ROLE ... SET would quote a list anew.
     delete from pg_db_role_setting where setrole = of_role and setdatabase = of_database;
     if config is not null then
         insert into pg_db_role_setting (setdatabase, setrole, setconfig)
@@ -132,7 +148,7 @@ language plpgsql stable set search_path = pg_catalog, pg_temp as $statements$
 declare
     new_members constant boolean := current_setting('server_version_num')::integer >= 160000;
     given jsonb;
-    target constant text := kind || ' ' || quote_ident(name);
+    target constant text := kind || ' ' || quote_ident(coalesce(nullif(name, ''), current_database()));
 begin
     if kind = 'role' then
         if wanted is null then
@@ -171,8 +187,9 @@ begin
             return next format('alter event trigger %I %s', name, case wanted ->> 'enabled' when 'D' then 'disable'
                 when 'R' then 'enable replica' when 'A' then 'enable always' else 'enable' end);
         end if;
-    elsif kind = 'database' and wanted ->> 'connections' is distinct from was ->> 'connections' then
-        return next format('alter database %I connection limit %s', name, wanted ->> 'connections');
+    elsif kind = 'database' and (wanted -> 'connections', wanted -> 'template') is distinct from (was -> 'connections', was -> 'template')
+    then
+        return next format('alter %s connection limit %s is_template %s', target, wanted ->> 'connections', (wanted ? 'template')::text);
     end if;
     if wanted is null or kind in ('member', 'setting') then
         return;
@@ -229,7 +246,7 @@ declare
     done jsonb[] := '{}';
     todo text;
 begin
-    if not exists (
+    if exists (select from synapsedb.additional_database where not has_contents) or not exists (
         select from synapsedb.globals_now() n full join synapsedb.global_agreed a using (kind, name)
             full join synapsedb.global_object g using (kind, name)
         where tells and n.definition is distinct from a.here or does and g.definition is distinct from a.cluster) then
@@ -256,6 +273,9 @@ begin
         loop
             perform synapsedb.rename_role(it.former_name, it.name, true);
         end loop;
+        if found then
+            perform synapsedb.publish_altered_large_objects();
+        end if;
     end if;
     for it in
         with here as materialized (select * from synapsedb.globals_now())
@@ -390,7 +410,7 @@ revoke all on function synapsedb.globals_now(), synapsedb.globals_mark(), synaps
     from public;
 
 -- REASSIGN OWNED changes owners, and no event trigger tells of it: whose objects are is compared with what was known.
--- Who makes an object, and ALTER … OWNER, is noted when that is told (record_ddl). What was made unseen, and given to its
+-- Who makes an object, and ALTER ... OWNER, is noted when that is told (record_ddl). What was made unseen, and given to its
 -- owner at once, is as old as its first column or as its dependency on its schema.
 create table if not exists synapsedb.owned (
     class oid not null,
@@ -401,7 +421,7 @@ create table if not exists synapsedb.owned (
 -- Whoever owns something before that has nothing to tell.
 insert into synapsedb.owned select d.classid, d.objid, d.refobjid from pg_catalog.pg_shdepend d
     where d.deptype = 'o' and d.dbid = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
-        and not exists (select from synapsedb.owned);
+        and d.classid <> 'pg_catalog.pg_largeobject'::pg_catalog.regclass and not exists (select from synapsedb.owned);
 
 -- In PL/pgSQL, which keeps its plan: it is asked four times a second.
 create or replace function synapsedb.owners_mark() returns text language plpgsql volatile set search_path = pg_catalog, pg_temp as $mark$
@@ -427,10 +447,11 @@ call synapsedb.ensure_view('synapsedb.given', $query$
     from pg_catalog.pg_shdepend d left join synapsedb.owned k on (k.class, k.object) = (d.classid, d.objid)
     cross join lateral pg_catalog.pg_identify_object(d.classid, d.objid, 0) i
     where d.deptype = 'o' and d.dbid = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
+        and d.classid <> 'pg_catalog.pg_largeobject'::pg_catalog.regclass
         and k.owner is distinct from d.refobjid and coalesce(i.schema, '') not in ('synapsedb', 'pg_synapsedb')
         -- What was made here is known: who has only now become the owner of something unknown got it from somebody.
         and (pg_catalog.pg_xact_commit_timestamp_origin(d.xmin)).roident
-            in (0, pg_catalog.pg_replication_origin_oid('synapsedb_global'))
+            in (select 0 union all select roident from pg_catalog.pg_replication_origin where roname like 'synapsedb\_global%')
         and d.xmin is distinct from (
             select a.xmin from pg_catalog.pg_attribute a
             where d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass and a.attrelid = d.objid order by a.attnum limit 1)
@@ -459,7 +480,7 @@ begin
             insert into synapsedb.owned as o select d.classid, d.objid, d.refobjid
                 from pg_shdepend d left join synapsedb.owned k on (k.class, k.object) = (d.classid, d.objid)
                 where d.deptype = 'o' and d.dbid = (select oid from pg_database where datname = current_database())
-                    and k.owner is distinct from d.refobjid
+                    and d.classid <> 'pg_largeobject'::regclass and k.owner is distinct from d.refobjid
                 on conflict on constraint owned_pkey do update set owner = excluded.owner where o.owner <> excluded.owner
                 returning o.class, o.object)
         select g.* from noted n join synapsedb.given g on (g.class, g.object) = (n.class, n.object)
@@ -479,6 +500,7 @@ begin
     delete from synapsedb.owned o where not exists (
         select from pg_shdepend d where d.deptype = 'o' and (d.classid, d.objid) = (o.class, o.object)
             and d.dbid = (select oid from pg_database where datname = current_database()));
+    perform synapsedb.publish_altered_large_objects();
     return told;
 end
 $tell$;

@@ -54,7 +54,7 @@ begin
 end
 $tell$;
 
--- CREATE TABLE … LIKE also copies invalid indexes, and the copies are valid.
+-- CREATE TABLE ... LIKE also copies invalid indexes, and the copies are valid.
 create or replace function synapsedb.publish_copied_indexes() returns void language plpgsql set search_path = pg_catalog, pg_temp as $copied$
 begin
     if exists (select from synapsedb.invalid_index) then
@@ -72,14 +72,12 @@ language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off 
 declare
     command record;
     invalid regclass;
-    since bigint;
     alters_invalid boolean := false;
 begin
     for command in
         select c.oid, c.relkind, c.relreplident from pg_event_trigger_ddl_commands() d join pg_class c on c.oid = d.objid
         where d.classid = 'pg_class'::regclass
     loop
-        since := pg_current_xact_id()::text::bigint % 4294967296;
         if command.relkind = 'i' and tag = 'CREATE INDEX' then
             -- The build has succeeded, and the statement itself is replicated.
             delete from synapsedb.invalid_index where name = command.oid::regclass::text;
@@ -94,7 +92,7 @@ begin
             with recursive attached (child) as (
                 select command.oid
                 union all
-                select i.inhrelid from pg_inherits i join attached on i.inhparent = child where i.xmin::text::bigint >= since)
+                select i.inhrelid from pg_inherits i join attached on i.inhparent = child where synapsedb.is_own_xid(i.xmin))
             select child into invalid from attached
                 where (select relkind = 'i' from pg_class where oid = child)
                     and not (select indisvalid from pg_index where indexrelid = child)

@@ -104,6 +104,30 @@ begin
 end
 $write$;
 
+-- Rejects the commit of a transaction whose computed SQL has locked a distributed table against writes, because the other owners
+-- have continued to write. TRUNCATE is exempt, because all owners vote on it. The locks of DDL cannot be distinguished from explicit
+-- ones, so a transaction with DDL drains the tables instead, which fails if another owner has written to them.
+create or replace function synapsedb.check_table_locks() returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $check$
+declare
+    tables constant oid[] := array(select relation from pg_lock_status()
+        where pid = pg_backend_pid() and mode in ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+            and relation in (select relation::oid from synapsedb.distribution));
+    locked regclass;
+begin
+    if current_setting('synapsedb.ddl_epoch', true) not in ('', 'none') then
+        perform synapsedb.drain(tables, null, true);
+        return;
+    end if;
+    select oid into locked from pg_class where oid = any (tables) and relkind = 'r' and not synapsedb.is_own_xid(xmin);
+    if found then
+        raise exception 'cannot lock distributed table % against writes', locked using errcode = 'feature_not_supported',
+            detail = 'The lock did not hold on the other shard owners. The transaction was rolled back.',
+            hint = 'Use row locks or an advisory lock.';
+    end if;
+end
+$check$;
+
 -- Called by a router before the commit. `locks` is an array of [table name, {column: [values]}]: the locked rows are among those
 -- with these values. A null name stands for every table.
 create or replace function synapsedb.claim_row_locks(locks jsonb) returns void language plpgsql security definer
@@ -111,6 +135,9 @@ set search_path = pg_catalog, pg_temp as $claim$
 declare
     claimed record;
 begin
+    if locks @> '[[null]]' then
+        perform synapsedb.check_table_locks();
+    end if;
     if pg_current_xact_id_if_assigned() is null then
         return;
     end if;

@@ -24,6 +24,26 @@ end
 $view$;
 revoke all on procedure synapsedb.ensure_column(regclass, text, regtype), synapsedb.ensure_view(text, text) from public;
 
+-- Whether the xmin of a visible row is the current transaction or one of its subtransactions. A comparison of the IDs is not
+-- sufficient: a frozen row keeps its xmin, which can be any number after transaction ID wraparound.
+create or replace function synapsedb.is_own_xid(writer xid) returns boolean language plpgsql
+set search_path = pg_catalog, pg_temp as $own$
+declare
+    own constant bigint := pg_current_xact_id_if_assigned()::text::bigint;
+    distance constant bigint := (writer::text::bigint - own) & 4294967295;
+begin
+    if distance between 1 and 100000000 then
+        -- A visible row of a transaction in progress belongs to a subtransaction of this one.
+        begin
+            return pg_xact_status((own + distance)::text::xid8) = 'in progress';
+        exception when invalid_parameter_value then
+            return false;
+        end;
+    end if;
+    return coalesce(distance = 0, false);
+end
+$own$;
+
 create table if not exists synapsedb.node (
     only_row boolean primary key default true check (only_row),
     node integer not null,
@@ -73,8 +93,10 @@ create table if not exists synapsedb.probe (
 do $options$
 begin
     -- The lock would conflict with autovacuum.
-    if (select reloptions from pg_catalog.pg_class where oid = 'synapsedb.probe'::pg_catalog.regclass) is null then
-        alter table synapsedb.probe set (autovacuum_vacuum_threshold = 20, fillfactor = 50);
+    if (select reloptions[3] from pg_catalog.pg_class where oid = 'synapsedb.probe'::pg_catalog.regclass) is null then
+        -- ANALYZE takes a transaction ID, and would count as a user's write.
+        alter table synapsedb.probe
+            set (autovacuum_vacuum_threshold = 20, fillfactor = 50, autovacuum_analyze_threshold = 2000000000);
     end if;
 end
 $options$;
@@ -87,7 +109,9 @@ do $path$
 begin
     if exists (select from pg_catalog.pg_roles where rolname = 'synapsedb') and not exists (
         select from pg_catalog.pg_db_role_setting s join pg_catalog.pg_roles r on r.oid = s.setrole
-        where r.rolname = 'synapsedb' and pg_catalog.array_to_string(s.setconfig, ',') like '%search_path=%') then
+        where r.rolname = 'synapsedb' and pg_catalog.array_to_string(s.setconfig, ',') like '%search_path=%'
+            and (s.setdatabase = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
+                or s.setdatabase = 0 and 'search_path=public' <> all (s.setconfig))) then
         execute pg_catalog.format('alter role synapsedb in database %I set search_path = public',
             pg_catalog.current_database());
     end if;
@@ -199,9 +223,4 @@ $unmet$;
 grant execute on function synapsedb.unmet() to public;
 
 -- The owner of the database may look at what was settled and at what is kept back.
-do $grant$
-begin
-    execute (select pg_catalog.format('grant select on synapsedb.conflict, synapsedb.quarantine to %I',
-        pg_catalog.pg_get_userbyid(datdba)) from pg_catalog.pg_database where datname = pg_catalog.current_database());
-end
-$grant$;
+grant select on synapsedb.conflict, synapsedb.quarantine to pg_database_owner;

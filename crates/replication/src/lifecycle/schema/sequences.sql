@@ -6,8 +6,12 @@ call synapsedb.ensure_column('synapsedb.sequence', 'creator', 'integer');
 call synapsedb.ensure_column('synapsedb.sequence', 'low', 'bigint');
 call synapsedb.ensure_column('synapsedb.sequence', 'high', 'bigint');
 call synapsedb.ensure_column('synapsedb.sequence', 'watch', 'bigint');
+-- The schema and name under which this node's reservations are stored, and whether a distributed table has used the sequence.
+call synapsedb.ensure_column('synapsedb.sequence', 'reserved_as', 'text[]');
+call synapsedb.ensure_column('synapsedb.sequence', 'is_distributed', 'boolean');
 
--- What every node has told of the numbers that it takes. Replicated.
+-- The reservations of all nodes. Replicated. A multiple of 100000 is added to the node ID for each kind of reservation other than
+-- a run, so that earlier releases ignore those rows.
 create table if not exists synapsedb.sequence_taken (
     schema_name text not null,
     sequence_name text not null,
@@ -35,8 +39,11 @@ create or replace function synapsedb.own_block_above(s pg_catalog.pg_sequence, c
 returns bigint language plpgsql stable set search_path = pg_catalog, pg_temp as $above$
 declare
     me synapsedb.node := (select n from synapsedb.node n);
-    share constant integer := case when me.node = creator then 0 when me.node = me.sequence_stride then me.sequence_stride - creator
-        else me.sequence_stride - me.node end;
+    -- See NodeId::slot().
+    slot constant integer := (me.node - 1) % 16 + 1;
+    creator_slot constant integer := (creator - 1) % 16 + 1;
+    share constant integer := case slot when creator_slot then 0 when me.sequence_stride then me.sequence_stride - creator_slot
+        else me.sequence_stride - slot end;
     next numeric := floor(floor((above - s.seqstart) / s.seqincrement) / length) + 1;
     first numeric;
 begin
@@ -85,10 +92,12 @@ begin
     execute format('select last_value, is_called from %s', sequence::regclass) into at;
     select * into known from synapsedb.sequence k where k.sequence = s.seqrelid;
     if known.creator is not null and (known.anchor, known.increment) = (s.seqstart, s.seqincrement)
-        and at.last_value between least(known.low, known.high) and greatest(known.low, known.high) then
+        and at.last_value between least(known.low, known.high) and greatest(known.low, known.high)
+        and (at.is_called or at.last_value = known.low) then
         return;
     end if;
-    above := case when known.creator is null and not at.is_called then s.seqstart::numeric - s.seqincrement else at.last_value end;
+    above := case when known.creator is null and not at.is_called and at.last_value = s.seqstart
+        then s.seqstart::numeric - s.seqincrement else at.last_value end;
     -- What this node may have given already it does not give again, unless the sequence has become too short for more.
     first := coalesce(
         synapsedb.own_block_above(s, coalesce(known.creator, maker),
@@ -96,85 +105,170 @@ begin
         synapsedb.own_block_above(s, coalesce(known.creator, maker), above, length));
     if first is null then
         raise warning 'sequence % has no values left for this node', sequence::regclass;
+        first := setval(sequence::regclass, case when s.seqincrement > 0 then s.seqmax else s.seqmin end);
+        perform synapsedb.note_run(sequence, coalesce(known.creator, maker), first, first, first);
         return;
     end if;
     perform synapsedb.begin_block(s, coalesce(known.creator, maker), first, length);
 end
 $place$;
 
--- The sequences that have to be looked at, each in a transaction of its own: who looks at many at once has a lock on each,
--- and may be in the way of a user's transaction that alters two. One that is locked is left for the next time.
-create or replace procedure synapsedb.look_at_sequences(everything boolean, inout facts text)
+-- Reads the selected sequences, or all, each in a transaction of its own: holding the locks of several could deadlock with a
+-- user's transaction that alters two.
+create or replace procedure synapsedb.look_at_sequences(selected oid[], inout facts text)
 language plpgsql as $look$
 declare
     s record;
-    given bigint;
-    -- An array grows in place; a jsonb would be copied for each sequence.
-    found jsonb[] := '{}';
+    value bigint;
+    is_called boolean;
+    -- An array grows in place; a JSON value would be copied for each sequence.
+    sequences json[] := '{}';
+    locked bigint[] := '{}';
 begin
+    perform pg_catalog.set_config('plan_cache_mode', case when selected is null then 'auto' else 'force_custom_plan' end, true);
     for s in
-        select p.*, n.nspname, c.relname, k.creator, k.low, k.high, k.watch,
+        select p.*, n.nspname, c.relname, k.creator, k.low, k.high, k.is_distributed,
             (k.anchor, k.increment) is distinct from (p.seqstart, p.seqincrement) as is_altered
         from pg_catalog.pg_sequence p
         join pg_catalog.pg_class c on c.oid = p.seqrelid and c.relpersistence = 'p'
         join pg_catalog.pg_namespace n on n.oid = c.relnamespace and n.nspname not in ('synapsedb', 'pg_catalog')
         left join synapsedb.sequence k on k.sequence = p.seqrelid
-        where not p.seqcycle
+        where selected is null or p.seqrelid = any (selected)
     loop
         begin
-            given := pg_catalog.pg_sequence_last_value(s.seqrelid);
-            if everything or s.creator is null or s.is_altered and given is not null
-                or given not between least(s.low, s.watch) and greatest(s.low, s.watch) then
-                found := pg_catalog.array_append(found, pg_catalog.jsonb_build_object(
-                    'sequence', s.seqrelid::bigint, 'schema', s.nspname, 'name', s.relname,
-                    'start', s.seqstart, 'increment', s.seqincrement, 'min', s.seqmin, 'max', s.seqmax,
-                    'creator', s.creator, 'low', s.low, 'high', s.high, 'given', given,
-                    'watch', case when not s.is_altered then s.watch end));
+            value := pg_catalog.pg_sequence_last_value(s.seqrelid);
+            is_called := true;
+            if value is null then
+                execute pg_catalog.format('select last_value, is_called from %s', s.seqrelid::regclass)
+                    into value, is_called;
             end if;
-        exception when lock_not_available or deadlock_detected or undefined_table or undefined_object then
-            null;
+            sequences := pg_catalog.array_append(sequences, pg_catalog.json_build_object(
+                'oid', s.seqrelid::bigint, 'name', array[s.nspname, s.relname], 'start', s.seqstart, 'increment', s.seqincrement,
+                'min', s.seqmin, 'max', s.seqmax, 'cache', s.seqcache, 'cycle', s.seqcycle, 'creator', s.creator,
+                'run', case when s.low is not null then array[s.low, s.high] end, 'value', value, 'is_called', is_called,
+                'is_distributed', s.is_distributed is true, 'is_altered', s.is_altered));
+        -- A sequence that was just dropped raises one of the last four.
+        exception when lock_not_available or deadlock_detected or undefined_table or undefined_object or internal_error or syntax_error then
+            locked := pg_catalog.array_append(locked, s.seqrelid::bigint);
         end;
         commit;
     end loop;
-    facts := pg_catalog.to_json(found)::text;
+    facts := pg_catalog.json_build_object('sequences', sequences, 'locked', locked)::text;
 end
 $look$;
 
--- Does what was planned for a sequence.
-create or replace function synapsedb.place_sequence(sequence oid, creator integer, next bigint, low bigint, high bigint, watch bigint,
-    upto bigint, claimed boolean)
-returns void language plpgsql set search_path = pg_catalog, pg_temp as $plan$
+-- Executes a plan of core::sequence, unless the sequence has changed since the agent read it.
+create or replace function synapsedb.execute_sequence_plan(target oid, plan jsonb) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $plan$
 declare
-    s record;
+    names text[];
+    moved bigint;
 begin
-    select n.nspname, c.relname into s from pg_class c join pg_namespace n on n.oid = c.relnamespace
-        where c.oid = place_sequence.sequence;
-    if not found then
-        return;
+    if not exists (select from pg_sequence where seqrelid = target) then
+        return false;
     end if;
-    if next is not null then
-        perform setval(sequence::regclass, next, false);
-    elsif upto is null then
-        -- A mere note is made again after a crash. A migration would wait behind one flush for each of its sequences.
-        perform set_config('synchronous_commit', 'off', true);
+    -- This takes a lock that excludes ALTER SEQUENCE.
+    perform pg_sequence_last_value(target);
+    if (select low from synapsedb.sequence where sequence = target) is distinct from (plan #>> '{recorded,0}')::bigint then
+        return false;
     end if;
-    perform synapsedb.note_run(sequence, creator, low, high, watch);
-    if upto is not null then
-        insert into synapsedb.sequence_taken
-            values (s.nspname, s.relname, (select node from synapsedb.node), upto, claimed)
-            on conflict on constraint sequence_taken_pkey do update set upto = excluded.upto, claimed = excluded.claimed;
+    if plan ->> 'set' is not null then
+        execute format('select setval(tableoid, $1, $2) from %s where last_value between symmetric $3 and $4', target::regclass)
+            into moved using (plan #> '{set,0}')::bigint, (plan #> '{set,1}')::boolean,
+                (plan #> '{expected,0}')::bigint, (plan #> '{expected,1}')::bigint;
+        if moved is null then
+            return false;
+        end if;
     end if;
+    perform synapsedb.note_run(target, (plan -> 'creator')::integer, (plan #> '{run,0}')::bigint, (plan #> '{run,1}')::bigint,
+        (plan -> 'watch')::bigint);
+    if plan -> 'reservations' = '[]' then
+        return true;
+    end if;
+    update synapsedb.sequence
+        set reserved_as = coalesce(reserved_as, (pg_identify_object_as_address('pg_class'::regclass, target, 0)).object_names)
+        where sequence = target returning reserved_as into names;
+    update synapsedb.sequence_taken set claimed = false
+        where (schema_name, sequence_name) = (names[1], names[2]) and claimed
+            and ((plan ->> 'voids_before')::numeric - upto) * (select seqincrement from pg_sequence where seqrelid = target) > 0;
+    insert into synapsedb.sequence_taken
+        select names[1], names[2], (r -> 0)::integer, (r -> 1)::bigint, (r -> 2)::boolean
+        from jsonb_array_elements(plan -> 'reservations') r
+        on conflict on constraint sequence_taken_pkey do update set upto = excluded.upto, claimed = excluded.claimed;
+    return true;
 end
 $plan$;
 
--- What is known of sequences that are gone, or have another name now.
-create or replace function synapsedb.forget_sequences() returns void language sql set search_path = pg_catalog, pg_temp as $forget$
-    delete from synapsedb.sequence s where not exists (select from pg_sequence where seqrelid = s.sequence);
-    delete from synapsedb.sequence_taken t
-        where t.node = (select node from synapsedb.node) and not exists (
-            select from pg_class c join pg_namespace n on n.oid = c.relnamespace
-            where c.relkind = 'S' and (n.nspname, c.relname) = (t.schema_name, t.sequence_name));
-$forget$;
+-- Blocks nextval() until the end of the transaction. LOCK does not accept a sequence.
+create or replace function synapsedb.lock_sequence(target oid, out value bigint, out is_called boolean) language plpgsql
+set search_path = pg_catalog, pg_temp set session_replication_role = replica set lock_timeout = '100ms' as $lock$
+begin
+    execute (select format('alter sequence %s owner to %s', oid::regclass, relowner::regrole) from pg_class where oid = target);
+    execute format('select last_value, is_called from %s', target::regclass) into value, is_called;
+end
+$lock$;
+
+-- The identity columns and the column defaults that use each sequence.
+call synapsedb.ensure_view('synapsedb.sequence_column', $query$
+    select d.objid as sequence, d.refobjid as relation, d.refobjsubid as attnum from pg_catalog.pg_depend d
+    where d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass and d.refclassid = d.classid and d.deptype = 'i' and d.refobjsubid > 0
+    union all
+    select d.refobjid, a.adrelid, a.adnum from pg_catalog.pg_attrdef a
+    join pg_catalog.pg_depend d on (d.classid, d.objid) = ('pg_catalog.pg_attrdef'::pg_catalog.regclass, a.oid)
+    where d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass and d.deptype = 'n'
+$query$);
+
+-- Whether an indexed column that uses the sequence contains a value of the range.
+create or replace function synapsedb.has_sequence_values(target oid, low bigint, high bigint) returns boolean language plpgsql
+set search_path = pg_catalog, pg_temp as $values$
+declare
+    c record;
+    has_values boolean := false;
+begin
+    for c in
+        select a.attrelid::regclass as relation, a.attname from synapsedb.sequence_column s
+        join pg_attribute a on (a.attrelid, a.attnum) = (s.relation, s.attnum)
+        where s.sequence = target and a.atttypid = any ('{int2,int4,int8}'::regtype[])
+            and exists (select from pg_index i where i.indrelid = a.attrelid and i.indkey[0] = a.attnum and i.indpred is null)
+    loop
+        select r.result into has_values from synapsedb.as_owner(array[c.relation::text],
+            format('select exists (select from %s where %I between %s and %s)', c.relation, c.attname, least(low, high),
+                greatest(low, high)), 'result boolean', false, false, null) as r (result boolean);
+        exit when has_values;
+    end loop;
+    return has_values;
+end
+$values$;
+
+-- Follows sequences that were dropped or renamed, or whose tables were distributed.
+create or replace function synapsedb.track_sequences() returns void language plpgsql set search_path = pg_catalog, pg_temp as $track$
+declare
+    me constant integer := (select node from synapsedb.node);
+    renamed synapsedb.sequence_taken[];
+begin
+    with changed as (
+        select k.sequence, k.reserved_as, n.nspname::text, c.relname::text from synapsedb.sequence k
+        left join pg_class c on c.oid = k.sequence left join pg_namespace n on n.oid = c.relnamespace
+        where k.reserved_as <> array[n.nspname, c.relname]::text[] collate "default"),
+    noted as (update synapsedb.sequence k set reserved_as = array[c.nspname, c.relname] from changed c where c.sequence = k.sequence),
+    removed as (
+        delete from synapsedb.sequence_taken t using changed c
+        where t.node % 100000 = me and (t.schema_name, t.sequence_name) = (c.reserved_as[1], c.reserved_as[2])
+        returning c.nspname, c.relname, t.node, t.upto, t.claimed)
+    select array_agg(row(r.*)::synapsedb.sequence_taken) into renamed from removed r where r.relname is not null;
+    insert into synapsedb.sequence_taken select * from unnest(renamed) on conflict do nothing;
+    delete from synapsedb.sequence k where not exists (select from pg_sequence where seqrelid = k.sequence);
+    if found then
+        -- Earlier releases did not record reserved_as.
+        delete from synapsedb.sequence_taken t
+            where t.node = me and to_regclass(format('%I.%I', t.schema_name, t.sequence_name)) is null;
+    end if;
+    if exists (select from synapsedb.distribution) then
+        update synapsedb.sequence k set is_distributed = true where k.is_distributed is null and k.sequence in (
+            select s.sequence from synapsedb.sequence_column s join synapsedb.distribution d on d.relation = s.relation);
+    end if;
+end
+$track$;
 
 -- Up to 111f9a1's successors, sequences stepped by the number of nodes times their increment. They get back what was
 -- declared, and go on above all numbers that were given: two rounds of blocks higher, since a node that is not yet updated
@@ -227,11 +321,12 @@ begin
     end loop;
 end
 $declared$;
-drop procedure if exists synapsedb.realign_each();
+drop procedure if exists synapsedb.realign_each(), synapsedb.look_at_sequences(boolean, text);
 drop function if exists synapsedb.realign_sequences(), synapsedb.align_sequence(oid),
-    synapsedb.next_in_class(bigint, boolean, bigint, bigint);
+    synapsedb.next_in_class(bigint, boolean, bigint, bigint), synapsedb.forget_sequences(),
+    synapsedb.place_sequence(oid, integer, bigint, bigint, bigint, bigint, bigint, boolean);
 revoke all on function synapsedb.note_run(oid, integer, bigint, bigint, bigint),
     synapsedb.begin_block(pg_catalog.pg_sequence, integer, bigint, numeric), synapsedb.block_length(pg_catalog.pg_sequence, integer), synapsedb.place_sequence_of(oid, integer),
-    synapsedb.own_block_above(pg_catalog.pg_sequence, integer, numeric, numeric), synapsedb.forget_sequences(),
-    synapsedb.place_sequence(oid, integer, bigint, bigint, bigint, bigint, bigint, boolean) from public;
-revoke all on procedure synapsedb.look_at_sequences(boolean, text) from public;
+    synapsedb.own_block_above(pg_catalog.pg_sequence, integer, numeric, numeric), synapsedb.track_sequences(),
+    synapsedb.execute_sequence_plan(oid, jsonb), synapsedb.lock_sequence(oid), synapsedb.has_sequence_values(oid, bigint, bigint) from public;
+revoke all on procedure synapsedb.look_at_sequences(oid[], text) from public;

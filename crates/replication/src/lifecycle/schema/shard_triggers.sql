@@ -127,7 +127,7 @@ $note$;
 
 -- Creates or replaces an internal trigger, or removes it if `function` is null. CREATE TRIGGER would block the writers of every
 -- table of the database at once. Dumps omit internal triggers.
-create or replace function synapsedb.put_shard_trigger(relation regclass, name name, function regproc, type integer) returns void
+create or replace function synapsedb.put_internal_trigger(relation regclass, name name, function regproc, type integer) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $put$
 declare
     existing record;
@@ -227,9 +227,9 @@ begin
         order by c.oid
     loop
         -- The types are AFTER INSERT OR UPDATE OR DELETE FOR EACH ROW, BEFORE each of the four commands, and BEFORE TRUNCATE.
-        perform synapsedb.put_shard_trigger(t.oid, 'synapsedb_shard_row', case when t.is_checked and t.relkind = 'r'
+        perform synapsedb.put_internal_trigger(t.oid, 'synapsedb_shard_row', case when t.is_checked and t.relkind = 'r'
             then synapsedb.shard_trigger_function(synapsedb.shard_trigger_code(t.oid)) end, 29);
-        perform synapsedb.put_shard_trigger(t.oid, 'synapsedb_shard_statement',
+        perform synapsedb.put_internal_trigger(t.oid, 'synapsedb_shard_statement',
             case when t.key is not null then 'synapsedb.note_distributed_truncate'::regproc
                 when t.is_checked then 'synapsedb.note_undistributed_write'::regproc end,
             case when t.key is null then 62 else 34 end);
@@ -263,7 +263,7 @@ end
 $after$;
 
 revoke all on function synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate(), synapsedb.run_locally(text),
-    synapsedb.put_shard_trigger(regclass, name, regproc, integer), synapsedb.shard_trigger_function(text),
+    synapsedb.put_internal_trigger(regclass, name, regproc, integer), synapsedb.shard_trigger_function(text),
     synapsedb.refresh_shard_triggers(oid[]) from public;
 
 do $triggers$

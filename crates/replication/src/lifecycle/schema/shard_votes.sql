@@ -12,8 +12,12 @@ create unlogged table if not exists synapsedb.shard_map (
     owners integer[] not null,
     replicas integer[] not null
 );
-call synapsedb.ensure_view('synapsedb.shards',
-    'select shard, owners[shard + 1] as owner, replicas from synapsedb.shard_map, generate_series(0, 63) shard');
+-- For each element of `replicas`, the shards that the node stores, one bit each.
+call synapsedb.ensure_column('synapsedb.shard_map', 'stored', 'bigint[]');
+call synapsedb.ensure_view('synapsedb.shards', $query$
+    select shard, owners[shard + 1] as owner,
+        array(select node from unnest(replicas, stored) r (node, shards) where shards >> shard & 1 = 1) as replicas
+    from synapsedb.shard_map, generate_series(0, 63) shard $query$);
 grant select on synapsedb.shards to public;
 
 -- The remainder under PostgreSQL's hash partitioning with modulus 64. These functions are inlined.

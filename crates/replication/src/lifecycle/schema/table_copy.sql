@@ -1,4 +1,4 @@
--- Copies a table's rows to the other nodes when the replication stream has not delivered them: after ALTER TABLE … SET LOGGED,
+-- Copies a table's rows to the other nodes when the replication stream has not delivered them: after ALTER TABLE ... SET LOGGED,
 -- and for the tables of uncaptured.sql. The rows travel as INSERT statements of limited size in the current transaction, which
 -- must hold a lock that excludes writers.
 

@@ -48,6 +48,14 @@ begin
             execute function synapsedb.refresh_schema_tables();
         alter event trigger synapsedb_refresh_schema_tables enable always;
     end if;
+    if not exists (select from pg_event_trigger where evtname = 'synapsedb_large_objects') then
+        create event trigger synapsedb_large_objects on ddl_command_end
+            when tag in ('ALTER LARGE OBJECT', 'COMMENT', 'GRANT', 'REVOKE', 'DROP OWNED', 'CREATE EXTENSION')
+            execute function synapsedb.capture_large_object_ddl();
+        alter event trigger synapsedb_large_objects enable always;
+        create event trigger synapsedb_large_objects_start on ddl_command_start when tag in ('DROP OWNED')
+            execute function synapsedb.capture_large_object_ddl();
+    end if;
     -- Triggers fire in the order of their names: the DDL lock comes before any other lock, and draining after the capture.
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_acquire_ddl_lock') then
         create event trigger synapsedb_acquire_ddl_lock on ddl_command_start execute function synapsedb.start_ddl();

@@ -27,7 +27,7 @@ call synapsedb.ensure_view('synapsedb.uncaptured_relation', $query$
         and exists (select from synapsedb.probe)
 $query$);
 
--- Runs on the other nodes. A table that has lost its primary key through DROP … CASCADE exists there already, and keeps its rows.
+-- Runs on the other nodes. A table that has lost its primary key through DROP ... CASCADE exists there already, and keeps its rows.
 create or replace function synapsedb.adopt_relation(quoted text, owner regrole, path text, definition text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $adopt$
 begin
@@ -70,7 +70,7 @@ begin
         return;
     end if;
     if current_setting('transaction_isolation') <> 'read committed'
-        and (c.xmin::text::bigint >= pg_current_xact_id_if_assigned()::text::bigint % 4294967296) is not true
+        and not synapsedb.is_own_xid(c.xmin)
     then
         -- The snapshot may lack rows that other sessions have inserted.
         raise exception 'could not run DDL because relation % has not been replicated yet', relation

@@ -47,7 +47,8 @@ begin
             where a.attrelid = c.oid and a.attnum > 0 and a.atttypid >= 16384)))
         from pg_class c
         where c.oid = relation and c.relkind = 'r'
-            and not exists (select from pg_trigger where tgrelid = relation and tgenabled in ('R', 'A'))
+            and (c.relnamespace = 'synapsedb'::regnamespace
+                or not exists (select from pg_trigger where tgrelid = relation and tgenabled in ('R', 'A')))
             and not exists (select from pg_rewrite where ev_class = relation and ev_enabled in ('R', 'A'))
             and not exists (select from pg_attribute
                 where attrelid = relation and case when atttypid >= 16384 then not synapsedb.is_base_type(atttypid) end)

@@ -1,4 +1,4 @@
--- ALTER TABLE … ADD COLUMN id serial, or with a default such as random(), gives every row a value, and every node would give its
+-- ALTER TABLE ... ADD COLUMN id serial, or with a default such as random(), gives every row a value, and every node would give its
 -- own. The node where the statement runs tells its values behind it, and the others take them. A row is known by its primary
 -- key, or without one by all that it held before; equal rows by their number.
 
@@ -19,16 +19,14 @@ create or replace function synapsedb.tell_values(relation oid) returns void lang
 set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set timezone = utc set extra_float_digits = 3
 set bytea_output = hex as $tell$
 declare
-    -- What this transaction has changed of the catalogs; it may have begun with a savepoint.
-    since constant bigint := pg_current_xact_id()::text::bigint % 4294967296;
     given name[];
     known_by name[];
     rows text;
     query text;
     role constant oid := synapsedb.role_for(array[relation::regclass], false);
 begin
-    select array_agg(attname order by attnum) filter (where xmin::text::bigint >= since and attgenerated = ''),
-        array_agg(attname order by attnum) filter (where xmin::text::bigint < since and attgenerated = '')
+    select array_agg(attname order by attnum) filter (where synapsedb.is_own_xid(xmin) and attgenerated = ''),
+        array_agg(attname order by attnum) filter (where not synapsedb.is_own_xid(xmin) and attgenerated = '')
         into given, known_by
         from pg_attribute where attrelid = tell_values.relation and attnum > 0 and not attisdropped;
     known_by := coalesce((select array_agg(a.attname order by a.attnum) from pg_index i

@@ -1,4 +1,13 @@
 -- After pg_upgrade: a slot that came along stands in WAL that is gone, most objects have other numbers, and the planner knows nothing.
-select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where slot_name like 'synapsedb\_%';
+select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where slot_name like 'synapsedb\_%'
+    and coalesce(database = pg_catalog.current_database(), true);
 delete from synapsedb.owned;
+do $wrappers$
+begin
+    -- Clients can connect before the agent has installed its schema.
+    if pg_catalog.to_regproc('synapsedb.update_large_object_wrappers') is not null then
+        perform synapsedb.update_large_object_wrappers();
+    end if;
+end
+$wrappers$;
 analyze

@@ -5,11 +5,20 @@ do $pending$
 begin
     if pg_catalog.to_regclass('synapsedb.pending_ddl') is not null then
         perform pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_activity
-            where usename = current_user and application_name = 'synapsedb index build';
+            where usename = current_user and application_name = 'synapsedb index build' and datname = pg_catalog.current_database();
         perform synapsedb.end_pending_ddl(id, 'the node was removed from the cluster', null) from synapsedb.pending_ddl;
     end if;
 end
 $pending$;
+do $large_objects$
+begin
+    if pg_catalog.to_regproc('synapsedb.set_large_object_replication') is not null then
+        perform synapsedb.set_large_object_replication(false);
+    end if;
+end
+$large_objects$;
+drop event trigger if exists synapsedb_large_objects;
+drop event trigger if exists synapsedb_large_objects_start;
 drop event trigger if exists synapsedb_shards;
 drop event trigger if exists synapsedb_shards_drop;
 drop function if exists synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate() cascade;
@@ -17,6 +26,8 @@ drop event trigger if exists synapsedb_watch_start;
 drop event trigger if exists synapsedb_watch_end;
 drop event trigger if exists synapsedb_note_captured;
 drop event trigger if exists synapsedb_upkeep;
+drop event trigger if exists synapsedb_upkeep_publications;
+drop event trigger if exists synapsedb_upkeep_schedulers;
 drop event trigger if exists synapsedb_capture;
 drop event trigger if exists synapsedb_note_path;
 drop event trigger if exists synapsedb_note_start;

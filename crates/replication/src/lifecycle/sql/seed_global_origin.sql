@@ -2,5 +2,5 @@
 -- which is stored with the commit timestamps, and loses its position.
 with dropped as materialized (
     select roident, pg_catalog.pg_replication_origin_drop(roname)
-    from pg_catalog.pg_replication_origin where roname = 'synapsedb_global')
+    from pg_catalog.pg_replication_origin where roname = $2)
 insert into pg_catalog.pg_replication_origin (roident, roname) select roident, $1::text from dropped

@@ -5,7 +5,8 @@ do $reseat$
 declare
     me synapsedb.node := (select n from synapsedb.node n);
     copied integer := (select node from synapsedb.inherited order by before_xid desc limit 1);
-    told boolean := (select known or me.incarnation = 1 from pg_temp.seed_known);
+    -- A node with an ID above 16 has the share of a removed node.
+    told boolean := (select known or me.incarnation = 1 and me.node <= 16 from pg_temp.seed_known);
     s record;
     definition pg_catalog.pg_sequence;
     length numeric;

@@ -7,10 +7,10 @@ select (select pg_catalog.count(*) from (
         group by xid::text
         having pg_catalog.max(lsn) > $2::text::pg_lsn
             and not pg_catalog.bool_or(substr(data, 1, 1) = 'O' and substr(data, 10, 10) = 'synapsedb_'
-                and substr(data, 10, 17) <> 'synapsedb_global\000')
+                and substr(data, 10, 16) <> 'synapsedb_global')
             and pg_catalog.bool_or(substr(data, 1, 1) = 'T' or substr(data, 1, 1) in ('I', 'U', 'D') and substr(data, 2, 4) not in (
                 select pg_catalog.oidsend(oid) from pg_catalog.pg_class
                 where relnamespace = 'synapsedb'::pg_catalog.regnamespace
                     and relname not in ('ddl', 'policy', 'global_object', 'sequence_taken', 'orphan', 'orphan_statement',
-                        'migration')))) unpublished),
+                        'migration', 'large_object', 'large_object_attributes', 'large_object_page')))) unpublished),
     (select pg_catalog.count(*) from pg_catalog.pg_subscription)

@@ -3,6 +3,7 @@ with recursive queue (origin, pid) as (
     select pg_catalog.split_part(application_name, ' ', 3), pg_catalog.unnest(pg_catalog.pg_blocking_pids(pid))
     from pg_catalog.pg_stat_activity
     where application_name like 'synapsedb apply %' and usename = current_user and wait_event_type = 'Lock'
+        and datname = pg_catalog.current_database()
         and query_start < pg_catalog.clock_timestamp() - interval '1 s'
     union
     select origin, b.pid from queue, pg_catalog.unnest(pg_catalog.pg_blocking_pids(queue.pid)) b (pid)

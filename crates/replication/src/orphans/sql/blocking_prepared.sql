@@ -2,6 +2,7 @@
 with worker as (
     select pid, wait_event from pg_catalog.pg_stat_activity
     where application_name like 'synapsedb apply %' and usename = current_user and wait_event_type = 'Lock'
+        and datname = pg_catalog.current_database()
 ),
 -- Of the sessions that wait for one row, only the first waits for the row's holder.
 waiter as (

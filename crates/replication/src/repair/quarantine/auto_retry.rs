@@ -20,8 +20,11 @@ const BACKOFF: Duration = Duration::from_secs(10);
 /// The server cannot be reached.
 pub(crate) async fn run(recent: &RecentWrites) -> Result<()> {
     let client = recent.node.shared_sql().await?;
+    let mut writes = recent.node.writes.watch();
     loop {
+        writes.due().await;
         let rows = client.query_again(include_str!("sql/auto_retry.sql"), &[&UNANSWERED]).await?;
+        writes.repeat_if(!rows.is_empty());
         let mut pause = EVERY;
         for id in rows.iter().map(|row| row.get::<_, i64>(0)) {
             match retry(recent, id).await {

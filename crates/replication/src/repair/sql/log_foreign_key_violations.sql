@@ -2,7 +2,8 @@
 with found (content, written_at, roident, node, lsn, at, parent) as (
     {found}
 ), told as (
-    select found.*, case when roident = 0 or roident = pg_catalog.pg_replication_origin_oid('synapsedb_global') then {here} else (
+    select found.*, case when roident = 0 or roident in (
+        select roident from pg_catalog.pg_replication_origin where roname like 'synapsedb\_global%') then {here} else (
         select pg_catalog.split_part(o.roname, '_', 2)::integer from pg_catalog.pg_replication_origin o
         where o.roident = found.roident and o.roname like 'synapsedb\_%\_%') end as writer
     from found

@@ -165,7 +165,13 @@ async fn describe_all(
         let mut tables = Tables::new();
         for (node, described) in answers {
             for table in described {
-                tables.entry(table.table.clone()).or_default().insert(node, table);
+                let definitions = tables.entry(table.table.clone()).or_default();
+                // Every node has the relations of large objects, but lists them only if it has such objects.
+                if matches!(table.table.schema.as_str(), "pg_catalog" | "synapsedb") {
+                    definitions
+                        .extend(participants.nodes.iter().map(|node| (*node, table.clone())));
+                }
+                definitions.insert(node, table);
             }
         }
         let differ = |of: &BTreeMap<NodeId, TableDefinition>| {

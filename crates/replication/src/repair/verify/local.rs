@@ -188,7 +188,7 @@ impl VerifySession {
                 key: serde_json::from_str(row.get(3))?,
             };
             self.tables.insert(described.table.clone(), Statements::new(&described));
-            tables.push(described);
+            tables.extend(row.get::<_, bool>(4).then_some(described));
         }
         Ok(tables)
     }

@@ -1,9 +1,7 @@
 //! Overwrites local rows with those of another node. Repairs keep the original commit timestamps and are not
 //! replicated.
 
-use std::time::Duration;
-
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::client::Client;
@@ -15,10 +13,10 @@ use super::protocol::{SetOutcome, SetRow, TableName};
 use super::statements::Statements;
 use super::{Comparisons, local};
 use crate::repair::api::sql_words;
+use crate::this_node::origin;
 
-/// How often, and after which rest, the replication origin is asked for when another session has it.
-const ORIGIN_TRIES: u32 = 100;
-const ORIGIN_RETRY: Duration = Duration::from_millis(50);
+/// How often the replication origin is asked for when another session has it.
+const ORIGIN_TRIES: u32 = 250;
 
 /// Sets the rows, each in a transaction of its own; those that clash with each other in one.
 ///
@@ -70,15 +68,13 @@ pub(super) async fn set(
 async fn open(comparisons: &Comparisons) -> Result<Client> {
     let settings = [("session_replication_role", "replica"), ("lock_timeout", "10s")];
     let client = local::connect(comparisons, "repair", &settings).await?;
-    let mut tries = 0;
-    // Only one session may hold the origin: the one before may take a moment to end.
-    while let Err(error) = client.batch_execute(include_str!("sql/repair_session.sql")).await {
-        tries += 1;
-        if tries > ORIGIN_TRIES || client.is_closed() {
-            return Err(error).context("could not acquire replication origin synapsedb_settle");
-        }
-        tokio::time::sleep(ORIGIN_RETRY).await;
-    }
+    // Nothing that is written under this origin is published.
+    origin::create_and_take(
+        &client,
+        &comparisons.node.database().qualify("synapsedb_settle"),
+        ORIGIN_TRIES,
+    )
+    .await?;
     Ok(client)
 }
 

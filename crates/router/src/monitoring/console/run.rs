@@ -163,6 +163,7 @@ impl Console {
             | AdminCommand::Writing(_)
             | AdminCommand::Working(_)
             | AdminCommand::Lasting(_)
+            | AdminCommand::ShardUsers
             | AdminCommand::Reload => {}
         }
         self.overview.workers.order(&order).await;

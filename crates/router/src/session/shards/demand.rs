@@ -59,8 +59,6 @@ pub(crate) struct Demand {
     pub(crate) may_take_advisory_lock: bool,
     /// They use the time at which the transaction started.
     pub(crate) uses_start_time: bool,
-    /// The first of them reads a sequence value that it has not drawn itself.
-    pub(crate) uses_earlier_value: bool,
     /// The rows that they lock, as elements of the argument of `synapsedb.claim_row_locks()`.
     pub(crate) row_locks: BTreeSet<String>,
     /// A distributed table that they lock.
@@ -90,14 +88,8 @@ impl Demand {
                 let traits = Traits::of(statement).flags;
                 self.needs_primary |= !PORTABLE.contains(&verb)
                     || verb != "call" && traits.has(Flags::MAY_HOLD.with(Flags::CREATES));
-                let names_any =
-                    |any: &[&str]| names.iter().any(|name| any.contains(&name.as_str()));
-                self.uses_start_time |= names_any(&START_TIME);
-                self.uses_earlier_value |= !self.reads
-                    && names_any(&["currval", "lastval"])
-                    && !names_any(&["nextval"])
-                    && PORTABLE.contains(&verb)
-                    && advisory::calls(statement, &|name| matches!(name, "currval" | "lastval"));
+                self.uses_start_time |=
+                    names.iter().any(|name| START_TIME.contains(&name.as_str()));
                 let shard = self.add_statement(catalog, statement, parameters);
                 if !self.writes && self.shard.is_none() {
                     let mut digest = DefaultHasher::new();

@@ -66,6 +66,8 @@ pub(super) struct Message {
     pub(super) wraps_routine: bool,
     /// It waits for [`Session::place`] with this shard.
     pub(super) due: Option<Option<Shard>>,
+    /// It waits for the end of a move of shards, and is then examined again.
+    pub(super) awaits_move: bool,
     /// The statement that raises the error with which it fails.
     pub(super) refusal: Option<String>,
 }
@@ -99,9 +101,15 @@ impl Session {
         mut checkout: Checkout,
     ) -> Result<Option<Checkout>, Termination> {
         self.retry.forbid();
+        if std::mem::take(&mut self.shards.message.awaits_move) {
+            self.worker.routes.cluster.shard_pause.ended().await;
+            self.shards.transaction.has_caught_up = false;
+            self.inbox.set_fresh(true);
+            return Ok(Some(checkout));
+        }
         if let Some(shard) = shard {
             let Some(moved) = self.move_to_owner(shard, checkout).await? else {
-                (self.shards.transaction, self.shards.message) = Default::default();
+                self.reset_shard_state();
                 return Ok(None);
             };
             checkout = moved;
@@ -110,6 +118,23 @@ impl Session {
             self.shards.has_own_consistency || self.await_owners(checkout.server.node()).await;
         self.inbox.set_fresh(true);
         Ok(Some(checkout))
+    }
+
+    /// Whether a move of shards is in progress that does not wait for the transaction.
+    pub(super) fn is_held_by_move(&self) -> bool {
+        !self.entry.uses_shard_map.get() && self.worker.routes.cluster.shard_pause.is_on()
+    }
+
+    /// Makes moves of shards wait for the transaction. Returns false if the transaction must wait for a move instead.
+    pub(super) fn try_use_shard_map(&self) -> bool {
+        self.entry.uses_shard_map.set(!self.is_held_by_move());
+        self.entry.uses_shard_map.get()
+    }
+
+    /// Discards the state of a transaction that has ended.
+    pub(super) fn reset_shard_state(&mut self) {
+        (self.shards.transaction, self.shards.message) = Default::default();
+        self.entry.uses_shard_map.set(false);
     }
 
     /// Forgets the session's last node if the next transaction will wait for all owners anyway.
@@ -126,7 +151,7 @@ impl Session {
     pub(super) fn note_channels(&mut self, text: &[u8]) {
         let service = self.worker.routes.cluster.shards.as_ref();
         let Some(service) =
-            service.filter(|_| self.worker.markers.is_replicated(&self.account.database))
+            service.filter(|_| self.worker.routes.cluster.is_main(&self.account.database))
         else {
             return;
         };

@@ -4,7 +4,6 @@
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
@@ -92,7 +91,7 @@ pub(crate) enum Freshness {
 impl Catalog {
     pub(crate) fn fresh(&self, worker: &Worker) -> Freshness {
         let Some(known) = self.known.borrow().clone() else { return Freshness::No };
-        if known.definitions != worker.definitions.load(Ordering::Acquire) {
+        if known.definitions != worker.schema.routines() {
             return Freshness::No;
         }
         let age_max = Duration::from_millis(worker.config().split_names_max_age_ms);
@@ -143,7 +142,7 @@ impl Catalog {
         if matches!(self.fresh(&worker), Freshness::Yes(_)) {
             return;
         }
-        let definitions = worker.definitions.load(Ordering::Acquire);
+        let definitions = worker.schema.routines();
         let before = self.known();
         let names = match of.ask(&worker).await {
             Ok(names) => names,

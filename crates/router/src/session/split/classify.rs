@@ -439,7 +439,7 @@ mod tests {
         ] {
             assert_eq!(Hint::parse(text), expected, "{text}");
         }
-        for text in ["", "node", "node 0", "node 17", "node x", "2", "reads", "n\u{f6}de 1"] {
+        for text in ["", "node", "node 0", "node 10000", "node x", "2", "reads", "n\u{f6}de 1"] {
             assert!(Hint::parse(text).is_err(), "{text}");
         }
         assert!(Hint::Read.check_at(Endpoint::Write).is_err());

@@ -8,7 +8,6 @@ mod catalog;
 mod classify;
 
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::reads::touches_read_only;
@@ -386,6 +385,7 @@ impl Session {
     pub(super) fn run_again(&mut self, checkout: Checkout) {
         let mut inbox = self.retry.take();
         inbox.append(&mut self.inbox.take());
+        self.sequences.cancel();
         self.give_back(checkout);
         self.inbox.put_back(inbox);
         self.pacing = Pacing::default();
@@ -415,13 +415,6 @@ impl Session {
                 "Start the transaction with /* synapsedb.route=write */ BEGIN, or set synapsedb.route = write.",
             )
         })
-    }
-
-    /// A transaction has ended: one that may have changed what functions and views there are is told to all.
-    pub(super) fn note_definitions(&self) {
-        if self.traits.has(Flags::DEFINES) {
-            self.worker.definitions.fetch_add(1, Ordering::AcqRel);
-        }
     }
 }
 

@@ -163,9 +163,9 @@ impl Session {
         let opened = async {
             let pid = key.data.first_chunk().map_or(0, |pid| i32::from_be_bytes(*pid));
             let sql = OPEN_BRACKET.replace("pg_catalog.pg_backend_pid()", &pid.to_string());
-            let (baseline, keys) = (Baseline::plain(servers, &self.account), self.account.keys());
+            let baseline = Baseline::plain(servers, &self.account);
             let second =
-                connection::open(&key.address, &baseline.parameters, keys.as_ref(), servers);
+                connection::open_for(&self.account, &key.address, &baseline.parameters, servers);
             let mut second = second.await?.server;
             anyhow::Ok(second.ask(&sql).await?)
         };

@@ -6,8 +6,9 @@ use synapsedb_pg::sql::{advisory, statement};
 
 use super::{Forwarder, Step};
 use crate::config::Endpoint;
-use crate::session::advisory_locks::{LockAction, Obstacle};
+use crate::session::advisory_locks::LockAction;
 use crate::session::router_settings::raise;
+use crate::session::transaction_move::Obstacle;
 use crate::session::{Session, statements};
 use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
 

@@ -9,6 +9,8 @@ mod outcome_marker;
 mod placement;
 mod preamble;
 mod prepare;
+mod slot_requests;
+mod snapshot_imports;
 
 use std::rc::Rc;
 
@@ -20,6 +22,7 @@ use self::endpoint_marker::{Plan, prepared_shape, unknown_shape};
 pub(super) use self::preamble::PreambleState;
 use super::statements::{self, NAME_PREFIX, Statement};
 use super::{Session, router_settings};
+use crate::config::Endpoint;
 use crate::servers::account::add;
 use crate::servers::connection::Connection;
 use crate::wire::messages::{Failure, HEADER_BYTES, header, put_message, split_text, violation};
@@ -79,6 +82,7 @@ pub(super) fn take<'a>(
         match up.message(tag, length)? {
             Step::Next => {
                 up.session.scope.message_done();
+                up.session.databases.has_waited = false;
                 up.session.shards.message = Default::default();
             }
             Step::More => break,
@@ -136,6 +140,9 @@ impl<'a> Forwarder<'a, '_> {
         let ends = tag == b'S' || matches!(tag, b'Q' | b'F') && !in_batch;
         if ends && matches!(step, Step::Next) {
             self.session.sent_one();
+        } else if matches!((tag, &step), (b'Q' | b'F', Step::Next)) {
+            // An earlier wait for a probe must not hold back that Sync.
+            self.session.pacing.resume();
         }
         Ok(step)
     }
@@ -143,13 +150,16 @@ impl<'a> Forwarder<'a, '_> {
     fn pass_on(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
         if let Some(step) = self
             .place_message(tag, length)
+            .or_else(|| self.follow_batch_snapshot(tag))
+            .or_else(|| self.follow_batch_slots(tag))
             .or_else(|| self.route_message(tag, length))
+            .or_else(|| self.wait_for_database(tag, length))
             .or_else(|| self.precede_message(tag, length))
         {
             return Ok(step);
         }
         match tag {
-            b'Q' => self.query(length),
+            b'Q' => Ok(self.query(length)),
             b'P' => self.parse(length),
             b'B' => self.bind(length),
             b'D' | b'C' => self.describe_or_close(tag, length),
@@ -224,75 +234,110 @@ impl<'a> Forwarder<'a, '_> {
 
     /// A statement's text that is longer than what is looked at may do anything.
     fn too_long(&mut self) {
+        self.session.sequences.note_unknown();
         self.session.traits = self.session.traits.with(ANYTHING);
     }
 
-    fn query(&mut self, length: usize) -> Result<Step, Failure> {
+    fn query(&mut self, length: usize) -> Step {
         if length > self.session.worker.query_bytes_max() && !self.examines_long_query(length) {
-            if let Some(step) = self.route_query(self.received(self.at, length), ANYTHING, length) {
-                return Ok(step);
-            }
-            self.too_long();
-            if let Some(step) = self.intercept_query(None, ANYTHING, length) {
-                return Ok(step);
-            }
-            let head = &self.data[self.at + HEADER_BYTES..];
-            let plan = self.plan_query(&head[..head.len().min(length)], ANYTHING, true);
-            if plan == Plan::Wait {
-                return Ok(self.wait());
-            }
-            self.precede_query(plan, true);
-        } else {
-            let Some(body) = self.body(length) else { return Ok(Step::More) };
-            let text = body.strip_suffix(b"\0").unwrap_or(body);
-            let (seen, before) = (self.session.worker.traits(text), self.session.traits);
-            if let Some(step) = self.route_query(text, seen, length) {
-                return Ok(step);
-            }
-            // A hidden COMMIT must not make the transaction look as if it had run a utility statement.
-            let is_hidden = self.session.wrapper.is_ending();
-            self.session.note_text(text, if is_hidden { Flags::END } else { seen });
-            if let Some(sql) = self.session.refusal(|| text, seen) {
-                self.replace_query(&sql, length);
-                return Ok(Step::Next);
-            }
-            if seen.has(Flags::OWN) && self.own(text, length) {
-                return Ok(Step::Next);
-            }
-            self.session.pacing.note_deallocation(statements::may_drop(seen, || text));
-            if let Some(step) = self.deallocate(text, seen, length) {
-                return Ok(step);
-            }
-            let executed = self.executed(text, seen);
-            if executed.iter().any(|(_, name)| self.must_wait_for(name.as_bytes()))
-                || !self.plan_preamble(text, seen)
-            {
-                return Ok(self.wait());
-            }
-            let is_opaque = self.session.reads_differently(seen);
-            if let Some(step) = self.intercept_query((!is_opaque).then_some(text), seen, length) {
-                return Ok(step);
-            }
-            let plan = (!self.resolves_query(seen, before))
-                .then(|| self.plan_query(text, seen, is_opaque));
-            if plan == Some(Plan::Wait) {
-                return Ok(self.wait());
-            }
-            if !executed.is_empty() {
-                let text = self.with_server_names(text, &executed);
-                self.mark_query(seen, plan);
-                self.session.requests.query();
-                add(&self.session.account.counters.queries, 1);
-                self.replace_query(text, length);
-                return Ok(Step::Next);
-            }
-            self.mark_query(seen, plan);
+            return self.long_query(length);
         }
+        let Some(body) = self.body(length) else { return Step::More };
+        let text = body.strip_suffix(b"\0").unwrap_or(body);
+        let (seen, before) = (self.session.worker.traits(text), self.session.traits);
+        if let Some(step) = self
+            .follow_query_snapshot(text, seen, length)
+            .or_else(|| self.follow_query_slots(text, length))
+            .or_else(|| self.route_query(text, seen, length))
+        {
+            return step;
+        }
+        // A hidden COMMIT must not make the transaction look as if it had run a utility statement.
+        let is_hidden = self.session.wrapper.is_ending();
+        self.session.note_text(text, if is_hidden { Flags::END } else { seen });
+        if let Some(sql) = self.session.refusal(|| text, seen) {
+            self.replace_query(&sql, length);
+            return Step::Next;
+        }
+        if seen.has(Flags::OWN) && self.own(text, length) {
+            return Step::Next;
+        }
+        self.session.pacing.note_deallocation(statements::may_drop(seen, || text));
+        if let Some(step) = self.deallocate(text, seen, length) {
+            return step;
+        }
+        let rewritten = self.note_statement(text, seen);
+        let text = rewritten.as_deref().unwrap_or(text);
+        let executed = self.executed(text, seen);
+        if executed.iter().any(|(_, name)| self.must_wait_for(name.as_bytes()))
+            || !self.plan_preamble(text, seen)
+        {
+            return self.wait();
+        }
+        let is_opaque = self.session.reads_differently(seen);
+        if let Some(step) = self.intercept_query((!is_opaque).then_some(text), seen, length) {
+            return step;
+        }
+        let plan =
+            (!self.resolves_query(seen, before)).then(|| self.plan_query(text, seen, is_opaque));
+        if plan == Some(Plan::Wait) {
+            return self.wait();
+        }
+        if !executed.is_empty() || rewritten.is_some() {
+            let text = self.with_server_names(text, &executed);
+            self.mark_query(seen, plan);
+            self.session.requests.query();
+            add(&self.session.account.counters.queries, 1);
+            self.replace_query(text, length);
+            return Step::Next;
+        }
+        self.mark_query(seen, plan);
+        self.pass_query(length)
+    }
+
+    /// Forwards a Query that is too long to be examined.
+    fn long_query(&mut self, length: usize) -> Step {
+        if let Some(step) = self.route_query(self.received(self.at, length), ANYTHING, length) {
+            return step;
+        }
+        self.too_long();
+        if let Some(step) = self.intercept_query(None, ANYTHING, length) {
+            return step;
+        }
+        let head = &self.data[self.at + HEADER_BYTES..];
+        let plan = self.plan_query(&head[..head.len().min(length)], ANYTHING, true);
+        if plan == Plan::Wait {
+            return self.wait();
+        }
+        self.precede_query(plan, true);
+        self.pass_query(length)
+    }
+
+    fn pass_query(&mut self, length: usize) -> Step {
         self.fence();
         self.session.requests.query();
         self.session.query_sent(self.server);
         add(&self.session.account.counters.queries, 1);
-        Ok(self.pass(length))
+        self.pass(length)
+    }
+
+    /// Records the execution of a query string. Returns the string to execute instead, if any.
+    fn note_statement(&mut self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
+        // In the other cases, `lock_requests` and `placement` keep the history.
+        if self.session.entry.route.get().to == Endpoint::Write
+            && self.session.shards.catalog.is_none()
+        {
+            self.session.locks.history.note(text, traits);
+        }
+        self.session.note_sequences(text, traits, self.server)
+    }
+
+    /// Like [`note_statement`](Self::note_statement) for the current Bind, whose statement has this Parse body.
+    fn note_prepared(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Vec<u8>> {
+        let bind = self.received(self.at, length);
+        self.session.custom.guess_names(bind, traits);
+        let text = statements::text(parse);
+        Some([&self.note_statement(text, traits)?, &parse[text.len()..]].concat())
     }
 
     fn parse(&mut self, length: usize) -> Result<Step, Failure> {
@@ -373,6 +418,17 @@ impl<'a> Forwarder<'a, '_> {
         if name.is_empty() {
             return Ok(self.bind_unnamed(portal, length, there.len() - rest.len()));
         }
+        self.bind_named(portal, name, length, there.len() - rest.len())
+    }
+
+    /// Binds a named statement; the values start at this offset in the message's body.
+    fn bind_named(
+        &mut self,
+        portal: &[u8],
+        name: &[u8],
+        length: usize,
+        values: usize,
+    ) -> Result<Step, Failure> {
         if self.must_wait_for(name) {
             return Ok(self.wait());
         }
@@ -390,12 +446,15 @@ impl<'a> Forwarder<'a, '_> {
         let drops = statements::may_drop(statement.traits, || statements::text(&statement.body));
         self.session.pacing.note_deallocation(drops);
         let seen = self.note_use(statements::text(&statement.body), statement.traits);
-        let values = there.len() - rest.len();
         let own = statement.own.as_ref().and_then(|own| self.session.own_sql(own, self.server));
         let text = || statements::text(&statement.body);
         let refusal = || self.session.refusal(text, statement.traits);
         if let Some(sql) = own.or_else(refusal) {
             self.bind_own(portal, &sql, length, values);
+            return Ok(Step::Next);
+        }
+        if let Some(parse) = self.note_prepared(&statement.body, statement.traits, length) {
+            self.bind_other(portal, &parse, length, values);
             return Ok(Step::Next);
         }
         let statement = self.resolve(name, statement);
@@ -405,6 +464,7 @@ impl<'a> Forwarder<'a, '_> {
             statements::text(&statement.body),
             seen,
         );
+        let begin = self.at + HEADER_BYTES;
         let new_length = length - name.len() + statement.name.len();
         self.splice.drop(self.at, begin + values);
         let out = self.splice.output();
@@ -431,7 +491,7 @@ impl<'a> Forwarder<'a, '_> {
         let session = &mut *self.session;
         session.scope.note_text(text, traits);
         session.may_hide_scope |= super::scope_setters::hides_setter(text, traits);
-        let seen = traits.with(session.custom.note_calls(&session.worker, text));
+        let seen = traits.with(session.custom.note_calls(&session.worker, text, traits));
         session.traits = session.traits.with(seen);
         seen
     }
@@ -469,6 +529,11 @@ impl<'a> Forwarder<'a, '_> {
         let refusal = || session.refusal(|| session.unnamed.text(), traits);
         if let Some(sql) = own.or_else(refusal) {
             self.bind_own(portal, &sql, length, names);
+            return Step::Next;
+        }
+        let parse = self.session.unnamed.shared_body();
+        if let Some(parse) = self.note_prepared(&parse, traits, length) {
+            self.bind_other(portal, &parse, length, names);
             return Step::Next;
         }
         self.ensure_unnamed();

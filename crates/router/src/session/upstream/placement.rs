@@ -33,7 +33,7 @@ impl Session {
         let catalog = self.worker.routes.cluster.shards.as_ref()?.catalog()?;
         let may_write =
             !self.entry.route.get().guarded && self.baseline.dedicated != Some("replication");
-        (may_write && self.worker.markers.is_replicated(&self.account.database)).then_some(catalog)
+        (may_write && self.worker.routes.cluster.is_main(&self.account.database)).then_some(catalog)
     }
 }
 
@@ -83,10 +83,22 @@ impl Forwarder<'_, '_> {
             return false;
         }
         let transaction = &self.session.shards.transaction;
-        if transaction.is_bound && transaction.has_caught_up {
+        if transaction.is_bound
+            && transaction.has_caught_up
+            && self.session.entry.uses_shard_map.get()
+        {
             return false;
         }
         let demand = self.scan_request(catalog);
+        let awaits_move = match demand.shard.is_some() || !demand.row_locks.is_empty() {
+            true => !self.session.try_use_shard_map(),
+            false => self.server.status == b'I' && self.session.is_held_by_move(),
+        };
+        if awaits_move {
+            let message = &mut self.session.shards.message;
+            (message.awaits_move, message.due) = (true, Some(None));
+            return true;
+        }
         let (shard, shards) = (self.destination(&demand), &mut self.session.shards);
         let waits =
             demand.reads && !shards.transaction.has_caught_up && !shards.has_own_consistency;
@@ -188,8 +200,10 @@ impl Forwarder<'_, '_> {
         }
         let (takes_lock, may_write) = (!demand.row_locks.is_empty(), session.may_write(traits));
         session.shards.message.wraps_routine = takes_lock || !demand.commits;
-        demand.uses_earlier_value &= !session.marking.wrote && !session.keeps_server();
         session.marking.wrote |= takes_lock;
+        if takes_lock {
+            session.try_use_shard_map();
+        }
         let transaction = &mut session.shards.transaction;
         transaction.has_caught_up &=
             !takes_lock && !demand.may_take_advisory_lock && !traits.has(Flags::END);
@@ -204,14 +218,6 @@ impl Forwarder<'_, '_> {
     }
 
     fn placement_refusal(&self, demand: &Demand) -> Option<String> {
-        if demand.uses_earlier_value {
-            return Some(raise(
-                "55000",
-                "currval and lastval are not yet defined in this transaction",
-                "The database has distributed tables, so the previous transaction may have run on another node.",
-                "Use INSERT ... RETURNING, or draw the value in the same transaction.",
-            ));
-        }
         if let Some(table) = &demand.table_lock {
             let message = format!("cannot lock distributed table \"{table}\" against writes");
             return Some(raise(

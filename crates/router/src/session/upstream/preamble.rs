@@ -62,7 +62,7 @@ impl Session {
             return None;
         }
         let (cluster, route) = (&self.worker.routes.cluster, self.entry.route.get());
-        cluster.local.as_ref().filter(|local| local.control.database == self.account.database)?;
+        cluster.database_id(&self.account.database)?;
         if route.guarded || self.baseline.dedicated == Some("replication") {
             return None;
         }
@@ -147,6 +147,22 @@ impl Forwarder<'_, '_> {
             self.run_all(&preamble.statements, is_separate);
         }
         None
+    }
+
+    /// Makes a message wait for the replication of a database. Returns `None` if it continues as usual.
+    pub(super) fn wait_for_database(&mut self, tag: u8, length: usize) -> Option<Step> {
+        let text = match tag {
+            _ if self.session.databases.has_waited => return None,
+            b'Q' => self.body(length)?.strip_suffix(b"\0")?,
+            b'B' if self.session.traits.has(Flags::WRITES) || self.server.status == b'I' => {
+                self.session.prepared_text(second_text(self.received(self.at, length))?)?.0
+            }
+            b'F' => &[],
+            _ => return None,
+        };
+        let wait = self.session.database_wait(text)?;
+        self.session.databases.due = (!self.is_busy()).then_some(wait);
+        Some(self.wait())
     }
 
     fn run_all(&mut self, statements: &[String], is_separate: bool) {

@@ -1,29 +1,36 @@
 -- The application's logged tables, all or those of a name: columns in the order of their names, and the primary key.
+-- The relations of large objects are included. The last column is false for them if this node has no large objects.
+with large_objects (relation) as (
+    select pg_catalog.unnest('{pg_catalog.pg_largeobject, synapsedb.large_object, synapsedb.large_object_attributes,
+        synapsedb.large_object_metadata, synapsedb.large_object_page}'::pg_catalog.regclass[]))
 select n.nspname::text, c.relname::text,
     coalesce((
         select pg_catalog.json_agg(pg_catalog.json_build_object(
             'name', a.attname, 'type', pg_catalog.format_type(a.atttypid, a.atttypmod)) order by a.attname collate "C")
         from pg_catalog.pg_attribute a
-        where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = ''), '[]')::text,
+        where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = '' and a.attname <> 'xmin'),
+        '[]')::text,
     coalesce((
         select pg_catalog.json_agg(pg_catalog.json_build_object(
             'name', a.attname, 'type', pg_catalog.format_type(a.atttypid, a.atttypmod)) order by k.place)
         from pg_catalog.pg_index i
         cross join unnest(i.indkey::smallint[]) with ordinality as k(attnum, place)
         join pg_catalog.pg_attribute a on a.attrelid = i.indrelid and a.attnum = k.attnum
-        where i.indrelid = c.oid and i.indisprimary and k.place <= i.indnkeyatts), '[]')::text
+        where i.indrelid = c.oid and i.indisprimary and k.place <= i.indnkeyatts),
+        case c.relkind when 'v' then '[{"name": "loid", "type": "oid"}]' else '[]' end::json)::text,
+    c.oid not in (table large_objects) or exists (table pg_catalog.pg_largeobject_metadata) or exists (table synapsedb.large_object)
 from pg_catalog.pg_class c
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace
-where c.relkind = 'r' and c.relpersistence = 'p'
+where (c.oid in (table large_objects) or c.relkind = 'r' and c.relpersistence = 'p'
     and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'synapsedb')
     and not exists (
         select from pg_catalog.pg_depend d
-        where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e')
+        where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e'))
     and ($1::text is null or c.oid in (
         select tree.relid
         from pg_catalog.parse_ident($1) as p(parts)
         join pg_catalog.pg_class named on named.relname = p.parts[pg_catalog.cardinality(p.parts)]
-            and named.relkind in ('r', 'p')
+            and named.relkind in ('r', 'p', 'v')
         join pg_catalog.pg_namespace named_in on named_in.oid = named.relnamespace
             and (pg_catalog.cardinality(p.parts) = 1 or named_in.nspname = p.parts[1])
         cross join lateral (

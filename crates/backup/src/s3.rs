@@ -1,0 +1,76 @@
+//! The clients for an S3 bucket: credentials and timeouts.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use object_store::ClientConfigKey::{ReadTimeout, Timeout};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
+
+use super::config::Config;
+
+/// A download can take any time, as long as data keeps arriving.
+const DOWNLOAD_TIMEOUT: &str = "7days";
+const DOWNLOAD_IDLE_TIMEOUT: &str = "30s";
+/// An upload has no idle timeout, because the server sends nothing until it has received the entire request.
+const UPLOAD_TIMEOUT: &str = "20min";
+
+/// Returns a client for all requests except uploads, and a client for uploads. No request is sent yet.
+pub(super) fn clients(config: &Config, bucket: &str) -> Result<(AmazonS3, AmazonS3)> {
+    // Fails harmlessly if a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let mut builder =
+        AmazonS3Builder::from_env().with_bucket_name(bucket).with_region(config.s3_region.trim());
+    let endpoint = config.s3_endpoint.trim().trim_end_matches('/');
+    if !endpoint.is_empty() {
+        let url = reqwest::Url::parse(endpoint)
+            .ok()
+            .filter(|url| ["http", "https"].contains(&url.scheme()));
+        let url = url.with_context(|| {
+            format!("invalid S3 endpoint \"{endpoint}\"; specify a URL such as https://minio.example:9000")
+        })?;
+        builder = builder.with_endpoint(endpoint).with_allow_http(url.scheme() == "http");
+    }
+    if let Some(file) = &config.s3_key_file {
+        let text = std::fs::read_to_string(file)
+            .with_context(|| format!("could not read backup.s3_key_file {}", file.display()))?;
+        let mut lines = text
+            .trim_start_matches('\u{feff}')
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty());
+        let (Some(id), Some(secret)) = (lines.next(), lines.next()) else {
+            bail!(
+                "{} must contain the access key ID on the first line and the secret key on the second",
+                file.display()
+            );
+        };
+        builder = builder.with_access_key_id(id).with_secret_access_key(secret);
+    }
+    ensure!(
+        config.s3_instance_role || has_credentials(&builder),
+        "no credentials for bucket {bucket}: set backup.s3_key_file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY \
+         in the environment. To use the role of an EC2 instance, set backup.s3_instance_role, or specify \
+         --instance-role with --from"
+    );
+    let failed = || format!("could not open bucket {bucket}");
+    let general = builder
+        .clone()
+        .with_config(Setting::Client(Timeout), DOWNLOAD_TIMEOUT)
+        .with_config(Setting::Client(ReadTimeout), DOWNLOAD_IDLE_TIMEOUT)
+        .build()
+        .with_context(failed)?;
+    let uploads = builder
+        .with_credentials(general.credentials().clone())
+        .with_config(Setting::Client(Timeout), UPLOAD_TIMEOUT)
+        .build()
+        .with_context(failed)?;
+    Ok((general, uploads))
+}
+
+/// Without one of these combinations, the client falls back to the instance metadata service.
+fn has_credentials(builder: &AmazonS3Builder) -> bool {
+    let has = |setting| builder.get_config_value(&setting).is_some();
+    has(Setting::AccessKeyId)
+        || has(Setting::ContainerCredentialsRelativeUri)
+        || (has(Setting::WebIdentityTokenFile) && has(Setting::RoleArn))
+        || (has(Setting::ContainerCredentialsFullUri)
+            && has(Setting::ContainerAuthorizationTokenFile))
+}

@@ -1,0 +1,100 @@
+//! Limits the position that the agent reports as the server's synchronous standby.
+//!
+//! PostgreSQL has one such position per server. It must not pass a commit in an additional database until that
+//! database has released the commit, or its session has stopped waiting.
+
+use std::collections::BTreeMap;
+
+use crate::lsn::Lsn;
+
+/// A commit record in the WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommitRecord {
+    /// The OID of its database.
+    pub database: u32,
+    /// Its transaction ID; absent for `COMMIT PREPARED`.
+    pub xid: Option<u32>,
+    /// Where the record starts.
+    pub lsn: Lsn,
+}
+
+/// The positions that release waiting commits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Positions {
+    /// Releases `synchronous_commit = on` and `remote_write`; the server may remove the WAL before it.
+    pub flush: Lsn,
+    /// Releases `remote_apply`.
+    pub apply: Lsn,
+}
+
+/// The commits of additional databases for which a session may be waiting.
+#[derive(Debug, Default)]
+pub struct CommitLedger {
+    /// The end of the WAL that has been scanned; absent while the server has no additional database.
+    pub scanned: Option<Lsn>,
+    released: BTreeMap<u32, Positions>,
+    latest: BTreeMap<u32, Lsn>,
+    pending: Vec<CommitRecord>,
+}
+
+impl CommitLedger {
+    /// Sets the OIDs of the additional databases.
+    pub fn track(&mut self, databases: impl Iterator<Item = u32>) {
+        self.released = databases
+            .map(|oid| (oid, self.released.get(&oid).copied().unwrap_or_default()))
+            .collect();
+        self.pending.retain(|commit| self.released.contains_key(&commit.database));
+        self.scanned = (!self.released.is_empty()).then(|| self.scanned.unwrap_or_default());
+    }
+
+    /// Records a commit in any database.
+    pub fn committed(&mut self, commit: CommitRecord) {
+        let latest = self.latest.entry(commit.database).or_default();
+        *latest = commit.lsn.max(*latest);
+        if self.released.get(&commit.database).is_some_and(|released| released.apply <= commit.lsn)
+        {
+            self.pending.push(commit);
+        }
+    }
+
+    /// Releases the commits of a database before these positions. Returns whether any commit was pending.
+    pub fn release(&mut self, database: u32, positions: Positions) -> bool {
+        let was_pending = self.is_pending(database);
+        self.released.entry(database).and_modify(|released| *released = positions);
+        self.pending.retain(|commit| commit.database != database || positions.apply <= commit.lsn);
+        was_pending
+    }
+
+    /// Releases the commits before `lsn` whose transactions have ended. A waiting transaction is still running.
+    pub fn release_ended(&mut self, lsn: Lsn, is_running: impl Fn(u32) -> bool) {
+        self.pending.retain(|commit| commit.lsn >= lsn || commit.xid.is_none_or(&is_running));
+    }
+
+    /// Whether a session may be waiting in this database.
+    pub fn is_pending(&self, database: u32) -> bool {
+        self.pending.iter().any(|commit| commit.database == database)
+    }
+
+    /// Whether no commit is pending.
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Whether the database has a commit at or after `lsn`.
+    pub fn has_commit_since(&self, database: u32, lsn: Lsn) -> bool {
+        self.latest.get(&database).is_some_and(|latest| *latest >= lsn)
+    }
+
+    /// The highest positions that may be reported.
+    pub fn limit(&self) -> Positions {
+        let scanned = self.scanned.unwrap_or(Lsn(u64::MAX));
+        let is_unflushed = |commit: &&CommitRecord| {
+            self.released.get(&commit.database).is_some_and(|released| released.flush <= commit.lsn)
+        };
+        let earlier = |lsn: Lsn, commit: &CommitRecord| lsn.min(commit.lsn);
+        Positions {
+            flush: self.pending.iter().filter(is_unflushed).fold(scanned, earlier),
+            apply: self.pending.iter().fold(scanned, earlier),
+        }
+    }
+}

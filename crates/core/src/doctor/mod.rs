@@ -1,0 +1,9 @@
+//! Checks a cluster against the recommendations for production, and provides the remedy for each finding.
+//!
+//! **Layers:** `facts` ← `rules`
+
+mod facts;
+mod rules;
+
+pub use facts::{BackupFacts, ClusterFacts, NodeFacts, ServerFacts};
+pub use rules::{Finding, Severity, examine};

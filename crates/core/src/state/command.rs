@@ -1,0 +1,174 @@
+//! The commands in the Raft log, and their outcomes.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Addresses, Level, Maintenance, Refusal};
+use crate::configuration::Configuration;
+use crate::database::{self, DatabaseId, DatabasePositions};
+use crate::ids::{Epoch, Incarnation, NodeId};
+use crate::lsn::Lsn;
+use crate::shard;
+use crate::two_phase::Proposal;
+
+/// A change of the cluster's intent. Proposed through Raft, applied by [`super::ClusterState::apply`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// A node joins, or tells what has changed about it (it does so at every start).
+    RegisterMember {
+        /// Its number.
+        node: NodeId,
+        /// The identity of its data.
+        uuid: String,
+        /// The life of its data.
+        incarnation: Incarnation,
+        /// Where it listens.
+        addresses: Addresses,
+        /// PostgreSQL's identifier of its data directory; empty when not yet known.
+        system_identifier: String,
+        /// Its `server_version_num`; zero when not yet known.
+        postgres_version: u32,
+    },
+    /// A node's data is about to be copied: a new node under a number that was never used, or another life of a known
+    /// one.
+    AdmitMember {
+        /// Its number.
+        node: NodeId,
+        /// The identity of its data.
+        uuid: String,
+        /// The life that the copy begins.
+        incarnation: Incarnation,
+        /// Where it will listen.
+        addresses: Addresses,
+    },
+    /// A node is to be removed: it serves nobody from now on.
+    DismissMember {
+        /// Its number.
+        node: NodeId,
+    },
+    /// Ownership of the write endpoint goes to a node.
+    SetPrimary {
+        /// The new primary.
+        node: NodeId,
+        /// The epoch that the proposer decided upon; if it has passed, the decision is stale and is refused.
+        expected: Epoch,
+    },
+    /// A node leaves for good; its number is not given away again.
+    RemoveMember {
+        /// Its number.
+        node: NodeId,
+    },
+    /// All members have said that they can do so much; an agent that cannot is refused from now on.
+    RaiseLevel {
+        /// The new level.
+        level: Level,
+    },
+    /// Automatic failover is switched off or on.
+    Pause {
+        /// Off.
+        paused: bool,
+    },
+    /// A node is taken out of service, or put back.
+    SetMaintenance {
+        /// Its number.
+        node: NodeId,
+        /// How; `None` puts it back.
+        maintenance: Option<Maintenance>,
+    },
+    /// The primary begins to take writes, and ends the term of the previous primary.
+    BeginTerm {
+        /// The primary.
+        node: NodeId,
+        /// Its epoch; if that has passed, the command is refused.
+        epoch: Epoch,
+        /// Where the previous primary's term ends in that node's stream.
+        ends: BTreeMap<NodeId, Lsn>,
+        /// The same for each additional database.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        databases: DatabasePositions,
+    },
+    /// The global DDL lock goes to a node, unless another grant has come first.
+    GrantDdlLock {
+        /// The new holder.
+        node: NodeId,
+        /// The epoch of the grant that this one follows.
+        expected: Epoch,
+    },
+    /// Replaces the cluster configuration, unless another change has come first.
+    Configure {
+        /// The version that the proposer knew.
+        expected: u64,
+        /// The new configuration.
+        configuration: Configuration,
+    },
+    /// A node becomes the slot node, unless there is one.
+    ClaimSlots {
+        /// Its number.
+        node: NodeId,
+    },
+    /// A node has no slots of clients any more. If it is the slot node, the cluster has none afterwards.
+    ReleaseSlots {
+        /// Its number.
+        node: NodeId,
+    },
+    /// A term is no longer needed.
+    PruneTerm {
+        /// The term.
+        id: Epoch,
+        /// Its end as the proposer knew it; if the term has ended since, it is kept.
+        end: Option<Lsn>,
+    },
+    /// Changes the [`DecisionLog`](crate::two_phase::DecisionLog), which Raft stores separately from the cluster state.
+    Decide {
+        /// The changes, in order.
+        proposals: Vec<Proposal>,
+    },
+    /// Changes the [`JobTable`](crate::job::JobTable), which Raft stores separately from the cluster state.
+    Job(crate::job::Change),
+    /// Changes the owners of shards. A change that does not fit the state has no effect.
+    Shards {
+        /// The version of the map that the proposer knew.
+        expected: u64,
+        /// The change.
+        change: shard::Change,
+    },
+    /// Changes an additional database.
+    Database(DatabaseId, database::Change),
+}
+
+impl Command {
+    /// What an agent must be able to do to read it from the log.
+    pub fn level(&self) -> Level {
+        match self {
+            Self::RegisterMember { node, .. } | Self::AdmitMember { node, .. }
+                if node.get() > NodeId::SLOTS =>
+            {
+                Level::TERMS
+            }
+            Self::RegisterMember { .. }
+            | Self::AdmitMember { .. }
+            | Self::DismissMember { .. }
+            | Self::SetPrimary { .. }
+            | Self::RemoveMember { .. } => Level::FIRST,
+            Self::Pause { .. } | Self::SetMaintenance { .. } => Level::LEASES,
+            Self::BeginTerm { .. } | Self::PruneTerm { .. } | Self::Decide { .. } => Level::TERMS,
+            Self::ClaimSlots { .. } | Self::ReleaseSlots { .. } => Level::TERMS,
+            Self::RaiseLevel { level } => *level,
+            Self::Database(..) => Level::TERMS,
+            Self::GrantDdlLock { .. } | Self::Configure { .. } => Level::TERMS,
+            Self::Job(_) | Self::Shards { .. } => Level::TERMS,
+        }
+    }
+}
+
+/// What a command did.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// The state has changed.
+    Applied,
+    /// The state was already as the command wants it.
+    Unchanged,
+    /// The command is not allowed; the state has not changed.
+    Refused(Refusal),
+}

@@ -1,0 +1,361 @@
+//! Every database replicates: its creation, changes and removal reach all nodes, and it keeps the guarantees of the
+//! main database.
+
+use std::process::Command;
+
+use synapsedb_dev::client::Server;
+use synapsedb_dev::postgres::{Postgres, programs};
+use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
+
+use crate::failover::{self, make_primary, router, says};
+use crate::{NOTICED, drivers};
+
+const SHOP: &str = include_str!("databases/shop.sql");
+const ITEMS: &str = "select count(*) from item";
+const NAMES: &str =
+    "select datname from pg_database where oid >= 16384 and datname <> 'synapsedb' order by 1";
+
+/// Three nodes with a write endpoint each, which suspend an idle database soon. Failover is paused.
+async fn cluster() -> Cluster {
+    let cluster =
+        failover::cluster(|node| node.configure("replication.database_idle_ms", 2_000)).await;
+    failover::pause(&cluster).await;
+    cluster
+}
+
+/// Runs a program of PostgreSQL, which must succeed without a warning.
+fn run(program: &str, server: &Server, arguments: &[&str]) {
+    let output = Command::new(programs(None).unwrap().join(program))
+        .env("PGPASSWORD", &server.password)
+        .args(["-d", &server.url()])
+        .args(arguments)
+        .output()
+        .unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let is_expected = |line: &str| {
+        line.contains("role") && line.contains("already exists")
+            || !line.contains("WARNING") && !line.contains("ERROR")
+    };
+    assert!(output.status.success() && errors.lines().all(is_expected), "{arguments:?}: {errors}");
+}
+
+fn psql(server: &Server, sql: &str) {
+    run("psql", server, &["-Xc", sql]);
+}
+
+/// Creates the database `shop` with 100 items.
+pub async fn create_shop(cluster: &Cluster) {
+    psql(&cluster.write_endpoint(), "create database shop");
+    psql(&cluster.write_endpoint().in_database("shop"), SHOP);
+    all_show(cluster, "shop", ITEMS, &["100"]).await;
+}
+
+async fn all_show(cluster: &Cluster, database: &str, sql: &str, expected: &[&str]) {
+    for node in cluster.nodes() {
+        eventually(sql, NOTICED, async || {
+            node.server().in_database(database).shows(sql, expected).await
+        })
+        .await;
+    }
+}
+
+async fn await_state(node: &Node, name: &str, state: &str) {
+    eventually(&format!("{name} is {state}"), NOTICED, async || {
+        let body = node.http(HttpPort::Raft, "/databases").await;
+        let is_found = body["databases"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|one| one["name"] == name && one["state"] == state);
+        if is_found { Ok(()) } else { Err(body.to_string()) }
+    })
+    .await;
+}
+
+/// Every node can insert, and then all have the same definitions and rows.
+pub async fn assert_replicates(cluster: &Cluster, database: &str, items: usize) {
+    all_show(cluster, database, ITEMS, &[&items.to_string()]).await;
+    for node in cluster.nodes() {
+        node.server().in_database(database).sql("insert into item default values").await;
+    }
+    all_show(cluster, database, ITEMS, &[&(items + cluster.nodes().len()).to_string()]).await;
+    all_show(cluster, database, "select reason from synapsedb.quarantine", &[]).await;
+    cluster.command(&["verify", "--database", database]);
+    cluster.command(&["schema", "diff", "--database", database]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn database_commands_reach_all_nodes() {
+    let cluster = cluster().await;
+    let (write, third) = (router(&cluster, 2), cluster.node(3).server());
+    psql(&write, "create database shop");
+    assert_eq!(third.in_database("shop").rows(NAMES).await, ["shop"]);
+    let shop = write.in_database("shop");
+    psql(&shop, SHOP);
+    psql(&shop, "select synapsedb.set_policy('item', 'merge_columns')");
+    assert_eq!(shop.value("show synchronous_commit").await, "on");
+    assert_eq!(shop.sqlstate("select synapsedb.distribute('visit', 'day')").await, "0A000");
+    cluster
+        .node(1)
+        .agent_server()
+        .in_database("shop")
+        .sql("create role clerk; grant select on note to clerk")
+        .await;
+
+    psql(
+        &shop,
+        "create table t as select 1 n; create materialized view stale as table t; update t set n = 2",
+    );
+    psql(&write, "create database copy template shop");
+    all_show(&cluster, "copy", "table stale", &["2"]).await;
+    says(&cluster, &["txn", "ls", "--database", "nope"], "synapsedb: node ").await;
+    assert_eq!(third.in_database("copy").value("table total").await, "100");
+    assert_replicates(&cluster, "copy", 100).await;
+
+    // A refused command leaves replication running.
+    let session = cluster.node(1).server().in_database("shop").session().await;
+    assert_eq!(write.sqlstate("alter database shop rename to copy").await, "42P04");
+    session.rows("insert into item default values").await.unwrap();
+    all_show(&cluster, "shop", ITEMS, &["101"]).await;
+    drop(session);
+
+    let session = shop.session().await;
+    session.rows("set synapsedb.commit_scope = 'all'").await.unwrap();
+    session.rows("insert into item default values").await.unwrap();
+    session.rows("analyze visit_all").await.unwrap();
+    drop(session);
+    all_show(
+        &cluster,
+        "shop",
+        "select reltuples from pg_class where relname = 'visit_all'",
+        &["1"],
+    )
+    .await;
+    let file = cluster.data().join("001.sql");
+    std::fs::write(&file, "alter table item add price int").unwrap();
+    cluster.command(&["schema", "apply", file.to_str().unwrap(), "--database", "shop"]);
+
+    await_state(cluster.node(1), "copy", "suspended").await;
+    psql(&write, "alter database copy set work_mem = '7MB'");
+    all_show(&cluster, "copy", "show work_mem", &["7MB"]).await;
+    write.session().await.execute("alter database shop rename to store", &[]).await.unwrap();
+    psql(&write, "drop database copy");
+    assert_eq!(third.rows(NAMES).await, ["store"]);
+    assert_eq!(third.in_database("store").value("select count(price) from item").await, "0");
+    assert_replicates(&cluster, "store", 102).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_was_down_catches_up_and_local_databases_are_adopted() {
+    let cluster = cluster().await;
+    let write = router(&cluster, 1);
+    cluster.node(2).sql("create database direct").await;
+    cluster.node(2).server().in_database("direct").sql(SHOP).await;
+    all_show(&cluster, "direct", ITEMS, &["100"]).await;
+    psql(&write, "create database doomed");
+    cluster.node(3).stop();
+    for sql in [
+        "create database copy template direct",
+        "drop database doomed",
+        "alter database direct rename to doomed",
+    ] {
+        psql(&write, sql);
+    }
+    psql(&write.in_database("doomed"), "insert into item default values");
+    await_state(cluster.node(1), "doomed", "suspended").await;
+    cluster.node(3).start();
+    cluster.wait_ready().await;
+    cluster.all_show(NAMES, &["copy", "doomed"]).await;
+    all_show(&cluster, "copy", ITEMS, &["100"]).await;
+    assert_replicates(&cluster, "doomed", 101).await;
+
+    // Databases as an earlier release has left them.
+    for node in &cluster.nodes()[..2] {
+        crate::routed::create_local(node, "old", "oid 900000").await;
+        node.server()
+            .in_database("old")
+            .sql(&format!("create table t as select {}", node.number()))
+            .await;
+    }
+    says(&cluster, &["status"], "old (not replicated)").await;
+    cluster.command(&["database", "adopt", "old", "--from", "2", "--yes"]);
+    all_show(&cluster, "old", "table t", &["2"]).await;
+    assert_eq!(
+        cluster.node(1).server().in_database("old_local_900000").value("table t").await,
+        "1"
+    );
+    says(&cluster, &["database", "ls"], "old_local_900000").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn suspended_database_keeps_quorum_commits_and_survives_failover() {
+    let cluster = cluster().await;
+    let (first, write) = (cluster.node(1), router(&cluster, 2));
+    for name in ["busy", "idle"] {
+        psql(&write, &format!("create database {name}"));
+        psql(&write.in_database(name), SHOP);
+    }
+
+    suspended_slot_follows_the_wal(first).await;
+    let agent = first.agent_server();
+
+    // A commit waits for the stream of its own database, even though the main database's stream has passed it.
+    cluster.node(3).stop();
+    let other = cluster.node(2).agent_server();
+    let sessions = "select count(*) from pg_stat_activity where datname = 'idle'";
+    eventually("node 2 has left the database", NOTICED, async || {
+        other.shows(sessions, &["0"]).await
+    })
+    .await;
+    other.sql("alter database idle allow_connections false").await;
+    let session = first.server().in_database("idle").session().await;
+    let commit = tokio::spawn(async move {
+        session.rows("set synchronous_commit = on; insert into item default values").await
+    });
+    let waits = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' and now() - query_start > '3 s'";
+    eventually("the commit waits", NOTICED, async || agent.shows(waits, &["1"]).await).await;
+    other.sql("alter database idle allow_connections true").await;
+    commit.await.unwrap().unwrap();
+    cluster.start().await;
+    await_state(first, "idle", "suspended").await;
+    psql(&first.server().in_database("idle"), "alter table item add price int");
+    await_state(first, "idle", "suspended").await;
+
+    // The second row is acknowledged in class local and never sent, so it becomes an orphan.
+    let session = write.in_database("busy").session().await;
+    session.rows("insert into item (v) values ('quorum')").await.unwrap();
+    session.rows("set synchronous_commit = local").await.unwrap();
+    let sender =
+        agent.value("select active_pid from pg_replication_slots where database = 'busy'").await;
+    assert!(Command::new("kill").args(["-STOP", &sender]).status().unwrap().success());
+    session.rows("insert into item (v) values ('orphan')").await.unwrap();
+    first.kill_agent();
+    assert!(Command::new("kill").args(["-KILL", &sender]).status().unwrap().success());
+    failover::resume(&cluster).await;
+    eventually("node 1 is replaced", NOTICED, async || {
+        write.shows("select node <> 1 from synapsedb.node", &["t"]).await
+    })
+    .await;
+    assert_eq!(write.in_database("busy").value(ITEMS).await, "101");
+    psql(&write.in_database("busy"), "insert into item (v) values ('orphan')");
+    psql(&write.in_database("idle"), "insert into item default values");
+    first.start();
+    says(&cluster, &["orphans", "ls", "--database", "busy"], "discarded").await;
+    cluster.wait_ready().await;
+    let (idle, next) = (write.in_database("idle"), "select nextval('ticket')");
+    psql(&idle, "create sequence ticket maxvalue 100");
+    assert_eq!(idle.value(next).await, "1");
+    await_state(first, "idle", "suspended").await;
+    make_primary(&cluster, 1).await;
+    assert_eq!(idle.value(next).await, "2");
+    assert_replicates(&cluster, "busy", 102).await;
+    assert_replicates(&cluster, "idle", 102).await;
+}
+
+async fn suspended_slot_follows_the_wal(node: &Node) {
+    await_state(node, "idle", "suspended").await;
+    let agent = node.agent_server();
+    let before = agent.value("select pg_current_wal_lsn() + 16 * 1024 * 1024").await;
+    for _ in 0..6 {
+        agent.sql("select pg_logical_emit_message(false, 'test', ''), pg_switch_wal()").await;
+    }
+    let moved = format!(
+        "select restart_lsn > '{before}' from pg_replication_slots where database = 'idle'"
+    );
+    eventually("the slot has moved", NOTICED, async || agent.shows(&moved, &["t"]).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn join_and_restore_cover_all_databases() {
+    let mut cluster = crate::cluster(2).await;
+    let write = cluster.write_endpoint();
+    create_shop(&cluster).await;
+    psql(&write, "create database copy template shop");
+    cluster.join(None);
+    cluster.wait_ready().await;
+    assert_replicates(&cluster, "shop", 100).await;
+    cluster.command(&["backup", "now", "--node", "1"]);
+
+    // At the recovery target, the archiving node has one row only in its spool.
+    let locker = cluster.node(1).server().in_database("shop").session().await;
+    locker.rows("begin; lock table item in exclusive mode").await.unwrap();
+    let writer = cluster.node(2).server().in_database("shop");
+    writer.sql("insert into item default values").await;
+    let target = writer.value("select clock_timestamp()").await;
+    writer.sql("insert into item default values").await;
+    drop(locker);
+    all_show(&cluster, "shop", ITEMS, &["105"]).await;
+    cluster.command(&["restore", "latest", "--plan"]);
+    psql(&write, "drop database shop");
+    cluster.stop();
+    cluster.command(&["restore", &target, "--yes"]);
+    cluster.start().await;
+    assert_replicates(&cluster, "shop", 104).await;
+    assert_replicates(&cluster, "copy", 100).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pg_dumpall_and_django_run_through_the_write_endpoint() {
+    let cluster = cluster().await;
+    let plain = Postgres::start("plain", &programs(None).unwrap(), "", "secret").await.unwrap();
+    let source = plain.server();
+    for sql in [
+        "create role synapsedb login createdb",
+        "create role clerk",
+        "create database shop owner synapsedb",
+        "alter database shop set work_mem = '7MB'",
+        "create database latin owner clerk template template0 encoding 'LATIN1' locale 'C'",
+    ] {
+        source.sql(sql).await;
+    }
+    source
+        .in_database("shop")
+        .sql(&format!("set role synapsedb; {SHOP}; grant select on note to clerk"))
+        .await;
+    source
+        .in_database("latin")
+        .sql("create table t as select 'é'::text; grant select on t to public")
+        .await;
+    let file = cluster.data().join("all.sql").display().to_string();
+    run("pg_dumpall", source, &["--file", &file]);
+    let password = std::fs::read_to_string(cluster.node(1).folder().join("secrets/admin.password"))
+        .unwrap()
+        .trim()
+        .to_owned();
+    let admin = Server { user: "synapsedb_admin".to_owned(), password, ..router(&cluster, 2) };
+    run("psql", &admin.in_database("postgres"), &["-Xf", &file]);
+    all_show(&cluster, "latin", "select *, getdatabaseencoding() from t", &["é|LATIN1"]).await;
+    all_show(&cluster, "shop", "show work_mem", &["7MB"]).await;
+    assert_replicates(&cluster, "shop", 100).await;
+
+    let Some(python) = drivers::python("django, psycopg2") else {
+        return crate::skip("python3-django is not installed");
+    };
+    let output = Command::new(python)
+        .arg(drivers::script("django_parallel.py"))
+        .arg(router(&cluster, 2).url())
+        .output()
+        .unwrap();
+    let report = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && report.contains("Ran 2 tests"), "{report}");
+    assert_eq!(cluster.node(3).rows(NAMES).await, ["latin", "shop"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reseed_and_removal_cover_all_databases() {
+    let mut cluster = crate::binary().lay_out(3);
+    cluster.nodes().iter().for_each(|node| node.configure("replication.database_idle_ms", 2_000));
+    cluster.start().await;
+    create_shop(&cluster).await;
+    assert_replicates(&cluster, "shop", 100).await;
+    cluster.node(2).stop();
+    cluster.command(&["node", "reseed", "2", "--yes"]);
+    cluster.start().await;
+    assert_replicates(&cluster, "shop", 103).await;
+    await_state(cluster.node(3), "shop", "suspended").await;
+    cluster.node(3).server().in_database("shop").sql("insert into item default values").await;
+    cluster.command(&["node", "part", "3"]);
+    cluster.forget(3);
+    cluster.wait_ready().await;
+    assert_replicates(&cluster, "shop", 107).await;
+}

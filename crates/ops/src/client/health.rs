@@ -1,0 +1,75 @@
+//! Queries whether an agent runs and whether its node is ready.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use reqwest::Method;
+use serde_json::Value;
+use synapsedb_cluster::component::LAG_WARNING;
+
+use super::http::{Request, RequestError};
+use crate::layout::Node;
+
+/// The timeout of a query.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of a change, which needs a majority.
+const POST_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Whether the agent of a node answers, whatever it waits for.
+pub fn runs(node: &Node) -> bool {
+    matches!(get(node, node.ports.raft, "/health"), Ok((200, _)))
+}
+
+/// Whether a node is ready for clients, even if it lags.
+pub fn serves(node: &Node) -> bool {
+    matches!(get(node, node.ports.raft, "/ready"), Ok((200, _)))
+}
+
+/// Checks that a node is ready and has caught up with every running member; the error is what it waits for.
+pub fn ready(node: &Node) -> Result<()> {
+    match get(node, node.ports.raft, "/ready") {
+        Ok((200, body)) => lag_warning(&body).map_or(Ok(()), |warning| bail!(warning)),
+        Ok((_, body)) => bail!(reason(&body)),
+        Err(_) => bail!("its agent is not responding yet"),
+    }
+}
+
+/// What a node that is not ready says it waits for: the first check that fails; what follows rests on it.
+pub fn reason(body: &str) -> String {
+    let json: Value = serde_json::from_str(body).unwrap_or_default();
+    let failed = json.get("checks").and_then(Value::as_array).and_then(|checks| {
+        let check = checks.iter().find(|check| check.get("ready") == Some(&Value::Bool(false)))?;
+        let name = check.get("name")?.as_str()?;
+        Some(format!("{name}: {}", check.get("reason")?.as_str()?))
+    });
+    let told = || json.get("message")?.as_str().map(str::to_owned);
+    failed.or_else(told).unwrap_or_else(|| "it is not ready".to_owned())
+}
+
+/// The first warning about replication lag in a response from `/ready`.
+pub fn lag_warning(body: &str) -> Option<String> {
+    warnings(body).into_iter().find(|(name, _)| name == LAG_WARNING).map(|(_, text)| text)
+}
+
+/// The name and text of each warning in a response from `/ready`.
+pub fn warnings(body: &str) -> Vec<(String, String)> {
+    let json: Value = serde_json::from_str(body).unwrap_or_default();
+    let warnings = json.get("warnings").and_then(Value::as_array).into_iter().flatten();
+    let field = |warning: &Value, name| warning[name].as_str().unwrap_or_default().to_owned();
+    warnings.map(|warning| (field(warning, "name"), field(warning, "text"))).collect()
+}
+
+/// Posts JSON to a port of a node, and returns the status code and the body.
+pub fn post(
+    node: &Node,
+    port: u16,
+    path: &str,
+    body: &Value,
+) -> Result<(u16, String), RequestError> {
+    Request::new(Method::POST, node, port, path).json(body).send(POST_TIMEOUT)
+}
+
+/// Gets a route from a port of a node, and returns the status code and the body.
+pub fn get(node: &Node, port: u16, path: &str) -> Result<(u16, String), RequestError> {
+    Request::new(Method::GET, node, port, path).send(TIMEOUT)
+}

@@ -1,0 +1,9 @@
+//! The blocking client of the agents' HTTP API, for the command line and for operations on whole nodes.
+//!
+//! **Layers:** `http` · `progress` ← `api` · `health` ← `agents`
+
+pub mod agents;
+pub mod api;
+pub mod health;
+pub mod http;
+pub mod progress;

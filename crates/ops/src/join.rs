@@ -1,0 +1,218 @@
+//! Adds a node to a running cluster: on the cluster's only host, or on another host with a token.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::os::files::remove;
+use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::ClusterState;
+
+use crate::client::agents::Agents;
+use crate::client::progress::Progress;
+use crate::config::{AgentConfig, Inheritance};
+use crate::layout::{self, AcceptedToken, Cluster, Host, Node};
+use crate::operations::current_restore;
+use crate::seed_source::{Backup, Seeding, await_active};
+use crate::workspace::Workspace;
+use crate::{remote_seed, supervisor};
+
+/// How long the supervisor may take to start.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the source node may take to learn of the new member.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The options of a join.
+pub struct Join {
+    /// The store whose latest backup is copied instead of a running server.
+    pub store: Option<synapsedb_backup::Config>,
+    /// The timeout of each wait for other nodes.
+    pub timeout: Duration,
+}
+
+/// Creates the secret token with which `host` joins. The default source is the first node of this host.
+pub fn create_token(mut cluster: Cluster, host: Host, source: Option<NodeId>) -> Result<String> {
+    // A restore does not update a directory that only holds the certificate authority.
+    cluster.restored = current_restore(&cluster);
+    let state = Agents::new(&cluster).state()?;
+    let has_data = |node: &&Node| cluster.node_dir(node.id).join("secrets").is_dir();
+    let first = cluster.nodes.iter().find(has_data).map(|node| node.id);
+    let source =
+        source.or(first).context("no node of the cluster has its directory on this host")?;
+    layout::create_token(&cluster, host, source, &state)
+}
+
+impl Join {
+    /// Adds a node to a single-host cluster, or resumes an interrupted join. Describes the result.
+    pub fn on_this_host(
+        &self,
+        cluster: &Cluster,
+        source: Option<u16>,
+        progress: &mut dyn Progress,
+    ) -> Result<String> {
+        let agents = Agents::new(cluster);
+        self.await_earlier_join(cluster, source, progress)?;
+        let state = agents.state()?;
+        let id = unfinished_join(&state).map_or_else(|| unused_id(cluster, &state), Ok)?;
+        progress.report(&format!("Adding node {id}"));
+        let backup = self.backup(cluster, &state)?;
+        let source = backup.as_ref().map(|backup| backup.record.copy.node.get()).or(source);
+        let source = agents.source(&state, source, id, progress)?.id;
+        let grown = layout::prepare_node(cluster, id, source)?;
+        let node = grown.node(id.get())?;
+        let join = || {
+            // A node that is catching up has its data already.
+            if supervisor::running_agent(&grown, node).is_none() {
+                self.copy(&grown, node, source, backup, progress)?;
+            }
+            layout::save(&grown)?;
+            await_active(
+                &grown,
+                node,
+                supervisor::running(&grown).is_some(),
+                self.timeout,
+                progress,
+            )
+        };
+        join().with_context(|| {
+            format!(
+                "node {id} has not joined; the other nodes remain available and retain the changes that it needs. Run \
+                 `synapsedb node join` to retry, or `synapsedb node part {id}` to cancel the join"
+            )
+        })
+    }
+
+    /// Adds this host to the cluster of a token, and describes the result. `start` launches the supervisor.
+    pub fn with_token(
+        &self,
+        token: &AcceptedToken,
+        start: Option<impl FnOnce(&Cluster) -> Result<()>>,
+        progress: &mut dyn Progress,
+    ) -> Result<String> {
+        let (cluster, id) = (&token.cluster, token.node);
+        let (agents, node) = (Agents::new(cluster), cluster.node(id.get())?);
+        let is_seeded = AgentConfig::of_node(&cluster.node_dir(id))?.postgres.data_dir.exists();
+        ensure!(
+            is_seeded || layout::identity(cluster, id)?.restored == current_restore(cluster),
+            "cannot continue this join: the cluster has been restored in the meantime. The cluster is unchanged. \
+             Remove {}, and join with a new token",
+            cluster.data.display()
+        );
+        progress.report(&format!("Joining as node {id}"));
+        let join = || {
+            if !is_seeded {
+                let backup = self.backup(cluster, &agents.state()?)?;
+                let source = backup.as_ref().map_or(token.source, |backup| backup.record.copy.node);
+                self.copy(cluster, node, source, backup, progress)?;
+            }
+            if let Some(start) = start.filter(|_| supervisor::running(cluster).is_none()) {
+                start(cluster)?;
+                agents.wait(progress, "Starting the agent", START_TIMEOUT, |_| {
+                    supervisor::running(cluster)
+                        .map(drop)
+                        .context("the supervisor is not running yet")
+                })?;
+            }
+            await_active(
+                cluster,
+                node,
+                supervisor::running(cluster).is_some(),
+                self.timeout,
+                progress,
+            )
+        };
+        join().with_context(|| {
+            format!(
+                "node {id} has not joined; the other nodes remain available. Run the same command to retry, or \
+                 `synapsedb node part {id}` on another host to cancel the join"
+            )
+        })
+    }
+
+    /// Waits for a seeded node whose join this command is not meant to resume. Without a supervisor, the earlier
+    /// command has reported success before the node was active.
+    fn await_earlier_join(
+        &self,
+        cluster: &Cluster,
+        source: Option<u16>,
+        progress: &mut dyn Progress,
+    ) -> Result<()> {
+        let agents = Agents::new(cluster);
+        let is_seeded = |id: &NodeId| !cluster.is_spread() && cluster.node(id.get()).is_ok();
+        let Some(id) = unfinished_join(&agents.state()?).filter(is_seeded) else { return Ok(()) };
+        if supervisor::running(cluster).is_some() && source != Some(id.get()) {
+            return Ok(());
+        }
+        progress.report(&format!("Waiting for node {id}, which is still joining"));
+        await_active(cluster, cluster.node(id.get())?, true, self.timeout, progress).map(drop).with_context(|| {
+            format!("node {id} is still joining; nothing was changed. Start it, or run `synapsedb node part {id}`")
+        })
+    }
+
+    fn backup(&self, cluster: &Cluster, state: &ClusterState) -> Result<Option<Backup>> {
+        self.store.as_ref().map(|store| Backup::latest(store, cluster, state)).transpose()
+    }
+
+    /// Admits the node, and gives it the configuration and the data of its source.
+    fn copy(
+        &self,
+        cluster: &Cluster,
+        node: &Node,
+        source: NodeId,
+        backup: Option<Backup>,
+        progress: &mut dyn Progress,
+    ) -> Result<()> {
+        let (dir, identity) = (cluster.node_dir(node.id), &node.first_identity(cluster));
+        // The agent must not start on a partial copy.
+        let _lock = PidFile::acquire(&dir.join("agent.pid"))?;
+        Agents::new(cluster).admit(node, identity)?;
+        inheritance(cluster, identity, source, progress)?.install(&dir.join("agent.toml"))?;
+        Seeding { cluster, identity, source, backup, earlier: None, timeout: self.timeout }
+            .run(progress)
+            .map(drop)
+    }
+}
+
+fn unfinished_join(state: &ClusterState) -> Option<NodeId> {
+    state.present().find(|(_, member)| member.is_unfinished_join()).map(|(node, _)| node)
+}
+
+/// A restored cluster knows neither the removed nodes nor the unfinished joins, whose directories can still exist.
+fn unused_id(cluster: &Cluster, state: &ClusterState) -> Result<NodeId> {
+    let mut id = state.next_node_id(None)?;
+    loop {
+        let is_stale = layout::identity(cluster, id)
+            .is_ok_and(|identity| identity.restored != cluster.restored);
+        if is_stale {
+            let config = AgentConfig::of_node(&cluster.node_dir(id))?;
+            if !config.postgres.data_dir.exists() && !config.raft.dir.exists() {
+                Workspace::of(&config).remove()?;
+                return remove(&cluster.node_dir(id)).map(|()| id);
+            }
+        } else if cluster.node(id.get()).is_err() {
+            return Ok(id);
+        }
+        id = state.next_node_id(Some(id))?;
+    }
+}
+
+fn inheritance(
+    cluster: &Cluster,
+    identity: &Identity,
+    source: NodeId,
+    progress: &mut dyn Progress,
+) -> Result<Inheritance> {
+    if !cluster.is_spread() {
+        return Inheritance::of(&cluster.node_dir(source).join("agent.toml"));
+    }
+    let config = AgentConfig::of_node(&cluster.node_dir(identity.node))?;
+    let (remote, mut fetched) = (remote_seed::Source::open(&config, identity, source)?, None);
+    Agents::new(cluster).wait(progress, "Fetching the configuration", FETCH_TIMEOUT, |_| {
+        remote.inheritance().map(|inheritance| fetched = inheritance)
+    })?;
+    fetched.context(
+        "the source node runs an older version, which cannot pass on its settings and backup key: \
+         upgrade it",
+    )
+}

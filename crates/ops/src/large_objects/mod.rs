@@ -1,0 +1,19 @@
+//! Enables and disables the replication of large objects in an existing database.
+//!
+//! **Runs on:** every node runs single steps, which the command line directs. **Invariant:** every step can be
+//! repeated, and a node publishes an object only after it has applied the objects of the nodes that take precedence.
+//!
+//! **Layers:** `api` ← `rollout`
+
+mod api;
+mod rollout;
+
+use synapsedb_cluster::component::{Component, Port};
+use synapsedb_cluster::postgres;
+
+pub use rollout::{Clash, Rollout};
+
+/// Creates the component.
+pub fn new(postgres: &postgres::Handle) -> Component<()> {
+    Component::new(()).with_routes(Port::Raft, api::routes(postgres.clone()), api::document())
+}

@@ -1,0 +1,52 @@
+//! Starts the components that connect a node to the other members.
+
+use anyhow::Result;
+use synapsedb_cluster::component::Components;
+use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::{duplicate_agent, gossip, members, peers, raft, tls};
+
+use crate::config::AgentConfig;
+
+/// How a node takes part in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Participation {
+    /// It votes and sends heartbeats.
+    Full,
+    /// It votes but sends no heartbeats, because it serves no clients.
+    VoteOnly,
+}
+
+/// Starts the components that connect this node to the other members.
+pub async fn join_cluster(
+    config: &AgentConfig,
+    identity: &Identity,
+    participation: Participation,
+    agent: &mut Components,
+) -> Result<ClusterHandles> {
+    let addresses = config.peer_addresses();
+    let own = || (identity.clone(), addresses.clone());
+
+    let tls = tls::load(&config.tls, identity)?;
+    let authority = config.node.data_dir.with_file_name("ca");
+    agent.add(tls::renewal(&tls, config.tls.clone(), identity.clone(), authority));
+
+    let (me, all) = own();
+    let peers = agent.add(peers::new(config.peers.clone(), me, all, &tls)?);
+    agent.add(duplicate_agent::new(&peers, identity.node).await?);
+
+    // Gossip provides evidence; only Raft decides.
+    let (me, all) = own();
+    let gossip = gossip::new(config.gossip.clone(), me, all, &tls)?;
+    let gossip = match participation {
+        Participation::Full => agent.add(gossip),
+        Participation::VoteOnly => gossip.handle,
+    };
+    let (me, all) = own();
+    let raft = agent.add(raft::new(config.raft.clone(), me, all, peers.clone()).await?);
+
+    // Follows changes of the members' addresses.
+    agent.add(members::new(identity.node, addresses, &peers, &gossip, &raft));
+
+    Ok(ClusterHandles { identity: identity.clone(), tls, peers, gossip, raft })
+}

@@ -1,0 +1,74 @@
+//! Rolling updates, reseeds, restores and restore tests.
+//!
+//! An operation is a job that dispatches *tasks* to nodes. A node records its task in its directory, and a worker
+//! process runs it, because most tasks stop the agent. The agent resumes a task whose worker was killed.
+//!
+//! **Runs on:** every node. **Invariant:** a node has at most one task, its agent does not start while the task
+//! replaces its data, and no node discards its data for a restore before a majority has staged the restored data.
+//!
+//! **Layers:** `task` ← `context` · `process` · `report` · `request` ← `agent` · `local` · `stopped_node` ← `reseed` ·
+//! `restart` · `restore` · `restore_test` · `schedule` · `local_restore` ← `worker` · `coordinator` · `follower` ·
+//! `api` ← `launch`
+
+mod agent;
+pub mod api;
+mod context;
+mod coordinator;
+mod follower;
+pub mod launch;
+mod local;
+pub mod local_restore;
+mod process;
+mod report;
+mod request;
+mod reseed;
+mod restart;
+mod restore;
+mod restore_test;
+mod schedule;
+mod stopped_node;
+mod task;
+pub mod worker;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use synapsedb_cluster::component::{Component, Port};
+use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::postgres;
+use utoipa::OpenApi as _;
+
+pub use coordinator::start_backup;
+pub use follower::{await_task, fetch_task, is_agent_blocked};
+pub use local::LOCK_FILE;
+pub use process::{is_restart_requested, stop_agent};
+pub use report::current_restore;
+pub use task::Reseed;
+
+/// Creates the component. It reads backups, so it belongs on the data runtime.
+pub fn new(
+    node_dir: &Path,
+    cluster: &ClusterHandles,
+    postgres: &postgres::Handle,
+    jobs: &synapsedb_jobs::Handle,
+) -> Component<()> {
+    let (dir, cluster, postgres) = (node_dir.to_owned(), cluster.clone(), postgres.clone());
+    let agent = Arc::new(agent::Agent { dir, cluster, postgres, jobs: jobs.clone() });
+    for kind in request::KINDS {
+        let agent = agent.clone();
+        jobs.register(kind, move |step| coordinator::run(agent.clone(), step));
+    }
+    Component::new(())
+        .with_routes(Port::Raft, api::routes(agent.clone()), api::Document::openapi())
+        .with_routes(
+            Port::Backup,
+            api::backup_routes(agent.clone()),
+            api::BackupDocument::openapi(),
+        )
+        .with_task("operations", async move |stop| {
+            let both =
+                async { tokio::join!(follower::run(agent.clone()), schedule::run(agent.clone())) };
+            stop.run_until_cancelled(both).await;
+            Ok(())
+        })
+}

@@ -1,0 +1,109 @@
+//! Turns a backup into the data of one node. All nodes recover the same server to the same point in time, and each
+//! starts a new incarnation.
+
+use anyhow::{Context as _, Result, anyhow};
+use synapsedb_backup::record::Record;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::postgres::copy::{self, PrivateServer};
+use synapsedb_core::ids::Incarnation;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::{client, replication as walsender};
+use synapsedb_replication::seed::{self, SourceNode};
+
+use super::plan::Plan;
+use super::{recovery, unapplied};
+use crate::config::AgentConfig;
+use crate::workspace::Workspace;
+
+/// Creates the node's data directory and spools in the workspace. Returns the sequences that might repeat values.
+pub(crate) async fn prepare(
+    plan: &Plan,
+    config: &AgentConfig,
+    workspace: &Workspace,
+    identity: &Identity,
+    on_progress: impl FnMut(usize, usize),
+) -> Result<Vec<String>> {
+    let (private, spools, limits) =
+        (workspace.create(config)?, &workspace.spools, config.replication.spool);
+    let server = recovery::replay(plan, &private, on_progress).await?;
+    let mut applied = Vec::new();
+    for database in seed::ServerDatabase::all(server.target()).await? {
+        let positions = seed::positions(&database).await?;
+        applied.push((database, positions));
+    }
+    let (holds, used, timeline) = adopt(&server, plan, identity).await?;
+    server.stop().await;
+    let mut received = None;
+    for database in &applied {
+        received =
+            received.max(unapplied::lay_out(plan, database, identity, spools, limits).await?);
+    }
+    copy::begin_wal_after(&private, used.max(received.unwrap_or_default()), timeline)?;
+    let server = PrivateServer::start(private).await?;
+    let mut short = Vec::new();
+    let begun = async {
+        for (database, holds) in
+            seed::ServerDatabase::all(server.target()).await?.iter().zip(&holds)
+        {
+            // The copied node continues with its own ranges.
+            if plan.record.copy.node != identity.node {
+                // Transactions that remain to be applied can contain values that the copied node had not seen.
+                let given = received.is_none().then_some(&[][..]);
+                short.extend(seed::reseat_sequences(&database.config, given).await?);
+            }
+            seed::begin_wal(database, identity, spools, limits, holds).await?;
+        }
+        anyhow::Ok(())
+    };
+    let begun = begun.await;
+    server.stop().await;
+    begun.context("could not initialize replication on the restored server")?;
+    Ok(short)
+}
+
+/// Makes the replayed server this node's. Returns what each database holds, the highest WAL position of any node,
+/// and its timeline.
+async fn adopt(
+    server: &PrivateServer,
+    plan: &Plan,
+    identity: &Identity,
+) -> Result<(Vec<VersionVector>, Lsn, u32)> {
+    let target = server.target();
+    let mut holds = Vec::new();
+    for database in seed::ServerDatabase::all(target).await? {
+        let client = client::connect(&database.config.named("synapsedb restore")).await?;
+        let cluster = identity.cluster_id.to_string();
+        client
+            .execute("update synapsedb.node set cluster_id = $1::text::uuid", &[&cluster])
+            .await
+            .context("could not record the cluster ID")?;
+        let copied =
+            SourceNode { node: plan.record.copy.node, incarnation: plan.record.copy.incarnation };
+        holds.push(seed::adopt(&database, identity, copied).await?);
+    }
+    let end = seed::wal_end(target).await?;
+    let used = holds
+        .iter()
+        .flat_map(VersionVector::iter)
+        .map(|(_, lsn)| lsn)
+        .max()
+        .unwrap_or_default()
+        .max(end);
+    let timeline = walsender::identify(target).await?.timeline;
+    Ok((holds, used, timeline))
+}
+
+/// Returns a node's identity after this restore, with an incarnation later than any in the backup or the cluster.
+pub(crate) fn next_incarnation(
+    record: &Record,
+    identity: &Identity,
+    restore: uuid::Uuid,
+) -> Result<Identity> {
+    let known = record.incarnations.get(&identity.node).copied().unwrap_or(Incarnation(0));
+    let last = known.0.max(identity.incarnation.0);
+    let next = last.checked_add(1).ok_or_else(|| {
+        anyhow!("the incarnation number of node {} is out of range", identity.node)
+    })?;
+    Ok(Identity { incarnation: Incarnation(next), restored: Some(restore), ..identity.clone() })
+}

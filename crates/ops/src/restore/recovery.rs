@@ -1,0 +1,74 @@
+//! Fetches a backup and replays its WAL in a private server.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use synapsedb_cluster::postgres::copy::PrivateServer;
+use synapsedb_cluster::postgres::{self, OsUser, prepared};
+use synapsedb_pg::{client, quote};
+
+use super::plan::Plan;
+
+/// At worst, the replay of the WAL takes as long as writing it did.
+const REPLAY_TIMEOUT_MS: u64 = 30 * 24 * 3_600_000;
+
+/// Fetches a backup into a server's data directory, and replays it there. The agent's role has the password of `server`
+/// then.
+///
+/// # Errors
+/// The store, the disk or PostgreSQL refuses.
+pub(crate) async fn replay(
+    plan: &Plan,
+    server: &postgres::Config,
+    on_progress: impl FnMut(usize, usize),
+) -> Result<PrivateServer> {
+    let dir = server.data_dir.clone();
+    plan.check_host(server.bin_dir.as_deref(), &dir, 1)?;
+    plan.fetch(server.bin_dir.as_deref(), &dir, on_progress).await?;
+    // What the agents have set for their own node is not for this one, and would let the first commit wait for others.
+    std::fs::write(dir.join("postgresql.auto.conf"), "")?;
+    std::fs::write(dir.join("recovery.signal"), "")?;
+    if let Some(user) = OsUser::for_server(&server.os_user)? {
+        own_all(&user, &dir)?;
+    }
+    let mut replaying = server.clone();
+    let recovery = plan.settings().into_iter().map(|(name, value)| (name.to_owned(), value));
+    replaying.settings.extend(recovery);
+    replaying.start_timeout_ms = REPLAY_TIMEOUT_MS;
+    let replayed = PrivateServer::start_trusting(replaying).await.context(
+        "could not recover the backup; if the server reports that the recovery target was not reached, the archived \
+         WAL ends before the target",
+    )?;
+    // Their locks would block a dump or a restore test. A global transaction that had committed by the recovery target
+    // is applied from the archive of received transactions.
+    prepared::roll_back_all(replayed.target()).await?;
+    set_agent_password(&replayed).await?;
+    Ok(replayed)
+}
+
+/// Describes the progress of [`replay`].
+pub(crate) fn fetch_progress(done: usize, all: usize) -> String {
+    match done * 10 / all.max(1) * 10 {
+        100 => "Replaying the WAL".to_owned(),
+        percent => format!("Fetching the backup: {percent} %"),
+    }
+}
+
+/// Gives the agent's role on a copy the password of this node.
+pub(crate) async fn set_agent_password(server: &PrivateServer) -> Result<()> {
+    let (target, role) = (server.target(), &server.target().user);
+    let client = client::connect(&target.named("synapsedb restore")).await?;
+    let password = target.password.as_deref().context("the agent's role has no password")?;
+    let sql = format!("alter role {} password {}", quote::ident(role), quote::literal(password));
+    client.batch_execute(&sql).await.context("could not set the password of the agent's role")
+}
+
+fn own_all(user: &OsUser, path: &Path) -> Result<()> {
+    user.own(path)?;
+    if path.symlink_metadata()?.is_dir() {
+        for entry in std::fs::read_dir(path)? {
+            own_all(user, &entry?.path())?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,82 @@
+//! Recovers a backup in a temporary server, and runs PostgreSQL's client programs on it.
+
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_cluster::postgres::copy::PrivateServer;
+use synapsedb_cluster::postgres::{self, Binaries};
+
+use super::plan::Plan;
+use super::recovery;
+use crate::client::progress::Progress;
+use crate::config::AgentConfig;
+use crate::workspace::Workspace;
+
+/// How many dumps can run concurrently on one node.
+const DUMPS_MAX: usize = 16;
+
+/// A server that clients cannot reach. It stops when it is dropped.
+pub(crate) struct TemporaryServer {
+    pub(crate) server: PrivateServer,
+    config: postgres::Config,
+}
+
+impl TemporaryServer {
+    pub(crate) async fn start(
+        plan: &Plan,
+        config: postgres::Config,
+        progress: &mut dyn Progress,
+    ) -> Result<Self> {
+        let on_progress = |done, all| progress.report(&recovery::fetch_progress(done, all));
+        Ok(Self { server: recovery::replay(plan, &config, on_progress).await?, config })
+    }
+
+    /// Runs a client program. Its error contains the output that was not redirected.
+    pub(crate) fn run(&self, program: &str, arguments: &[String], stdout: Stdio) -> Result<()> {
+        let major = postgres::major_of(&self.config.data_dir)?;
+        let (binaries, target) =
+            (Binaries::find(self.config.bin_dir.as_deref(), Some(major))?, self.server.target());
+        let output = Command::new(binaries.program(program))
+            .env("PGDATABASE", &target.database)
+            .arg("--host")
+            .arg(&self.config.socket_dir)
+            .arg(format!("--port={}", target.port))
+            .arg(format!("--username={}", target.user))
+            .args(arguments)
+            .stdin(Stdio::null())
+            .stdout(stdout)
+            .output()
+            .with_context(|| format!("could not run {program}"))?;
+        let text = [output.stdout, output.stderr].concat();
+        ensure!(
+            output.status.success(),
+            "{program} failed: {}",
+            String::from_utf8_lossy(&text).trim()
+        );
+        Ok(())
+    }
+}
+
+/// Writes a dump of the recovered database to standard output. `options` are passed to `pg_dump`.
+pub async fn dump(
+    plan: &Plan,
+    config: &AgentConfig,
+    options: &[String],
+    progress: &mut dyn Progress,
+) -> Result<()> {
+    // The next dump reuses, and so removes, the workspace of one that was killed.
+    let lock = |name: String| {
+        Some((PidFile::acquire(&config.node.data_dir.join(format!("{name}.pid"))).ok()?, name))
+    };
+    let free = (1..=DUMPS_MAX).find_map(|number| lock(format!("dump-{number}")));
+    let (_lock, name) =
+        free.with_context(|| format!("cannot run more than {DUMPS_MAX} dumps concurrently"))?;
+    let workspace = Workspace::named(config, &name);
+    let excluded = ["--exclude-schema=synapsedb", "--exclude-schema=pglogical"].map(String::from);
+    let server = TemporaryServer::start(plan, workspace.create(config)?, progress).await;
+    progress.report("Dumping");
+    let dumped = server
+        .and_then(|server| server.run("pg_dump", &[&excluded, options].concat(), Stdio::inherit()));
+    dumped.and(workspace.remove())
+}

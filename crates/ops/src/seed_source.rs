@@ -1,0 +1,213 @@
+//! Connects a joining or reseeded node to its source, which is a node on any host or that node's backup.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::json;
+use synapsedb_backup::record::{self, Record};
+use synapsedb_backup::store::Store;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::postgres::copy::SourceServer;
+use synapsedb_cluster::postgres::{self, Mode};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::{ClusterState, MemberStatus};
+use synapsedb_replication::seed::SourceNode;
+use tokio::runtime::Runtime;
+
+use crate::client::agents::Agents;
+use crate::client::progress::Progress;
+use crate::client::{api, health};
+use crate::config::AgentConfig;
+use crate::layout::{Cluster, Node};
+use crate::remote_seed::{self, SourceDetails};
+use crate::restore::{Plan, Target};
+use crate::seed::{self, CopySource, EarlierIncarnations};
+use crate::workspace::Workspace;
+
+/// The copy of a node that the cluster has admitted. The caller holds the lock of the node's agent.
+pub struct Seeding<'a> {
+    /// The cluster, including the node.
+    pub cluster: &'a Cluster,
+    /// The node's new identity.
+    pub identity: &'a Identity,
+    /// The node that is copied.
+    pub source: NodeId,
+    /// The backup that is read instead of the source's server.
+    pub backup: Option<Backup>,
+    /// Absent for a new node.
+    pub earlier: Option<EarlierIncarnations>,
+    /// The timeout of each wait for other nodes.
+    pub timeout: Duration,
+}
+
+/// A backup whose node still archives its WAL.
+pub struct Backup {
+    store: Store,
+    /// Its description.
+    pub record: Record,
+}
+
+impl Seeding<'_> {
+    /// Copies the source once all members retain what the node will miss. Returns the sequences that might repeat
+    /// values of an earlier incarnation.
+    pub fn run(&self, progress: &mut dyn Progress) -> Result<Vec<String>> {
+        let Self { cluster, identity, source, timeout, .. } = *self;
+        let (agents, id) = (Agents::new(cluster), identity.node);
+        agents.wait(progress, "Notifying all members", timeout, |agents| {
+            agents.all_know(id, MemberStatus::Joining, id)
+        })?;
+        let (config, state) = (AgentConfig::of_node(&cluster.node_dir(id))?, agents.state()?);
+        let member = state.active(source).context("the source node is no longer active")?;
+        let (link, workspace) = (Link::open(self, &config)?, Workspace::of(&config));
+        let details = link.details(self, &config)?;
+        let stored = self
+            .backup
+            .as_ref()
+            .map(|backup| backup.until_now(cluster, timeout, progress))
+            .transpose()?;
+        let (role, major) =
+            (postgres::target(&config.postgres)?.user, member.postgres_version / 10_000);
+        let server =
+            SourceServer { port: link.port(), role, password: details.password.clone(), major };
+        let departed =
+            state.members.iter().filter(|(_, member)| member.status == MemberStatus::Removed);
+        let plan = seed::Plan {
+            config: &config,
+            workspace: &workspace,
+            identity,
+            from: stored.as_ref().map_or(CopySource::Server(server), CopySource::Store),
+            copied: SourceNode { node: source, incarnation: member.incarnation },
+            spools: &|| link.spools(&workspace),
+            used_wal: self.earlier.map_or(Lsn::ZERO, |earlier| earlier.through),
+            last_commit: details.last_commit(),
+            departed: departed.map(|(node, _)| *node).collect(),
+            await_spooled: &|lsn| agents.await_spooled(source, lsn, timeout),
+        };
+        let seeded = Runtime::new()?.block_on(seed::run(&plan, |text| progress.report(text)));
+        let removed = workspace.remove();
+        seeded.and_then(|short| removed.map(|()| short))
+    }
+}
+
+/// The access to the source's server and spools.
+enum Link {
+    Local(Box<AgentConfig>),
+    Remote(remote_seed::Source),
+}
+
+impl Link {
+    fn open(seeding: &Seeding<'_>, config: &AgentConfig) -> Result<Self> {
+        if !seeding.cluster.is_spread() {
+            let source = AgentConfig::of_node(&seeding.cluster.node_dir(seeding.source))?;
+            if source.postgres.mode == Mode::Managed {
+                return Ok(Self::Local(Box::new(source)));
+            }
+        }
+        // The source may have joined after the node's configuration was written.
+        let mut config = config.clone();
+        if let Ok(source) = seeding.cluster.node(seeding.source.get()) {
+            let (id, peers) = (source.id.get(), source.addresses().peers);
+            config.member.retain(|member| member.id != id);
+            config.member.push(crate::config::Member { id, peers, ..Default::default() });
+        }
+        remote_seed::Source::open(&config, seeding.identity, seeding.source).map(Self::Remote)
+    }
+
+    fn port(&self) -> u16 {
+        match self {
+            Self::Local(source) => source.postgres.port,
+            Self::Remote(source) => source.port(),
+        }
+    }
+
+    fn details(&self, seeding: &Seeding<'_>, config: &AgentConfig) -> Result<SourceDetails> {
+        let earlier = seeding.earlier.map(|earlier| (seeding.identity.node, earlier.last));
+        match (self, earlier) {
+            (Self::Local(source), _) => SourceDetails::read(source, earlier),
+            (Self::Remote(source), Some((_, incarnation))) => source.details(incarnation),
+            // The token has given a new node the source's password.
+            (Self::Remote(_), None) => SourceDetails::read(config, None),
+        }
+    }
+
+    fn spools(&self, workspace: &Workspace) -> Result<std::path::PathBuf> {
+        match self {
+            Self::Local(source) => Ok(source.replication.spool_dir.clone()),
+            Self::Remote(source) => {
+                source.fetch_spools(&workspace.spools).map(|()| workspace.spools.clone())
+            }
+        }
+    }
+}
+
+impl Backup {
+    /// The latest backup of the cluster in a store.
+    pub fn latest(
+        config: &synapsedb_backup::Config,
+        cluster: &Cluster,
+        state: &ClusterState,
+    ) -> Result<Self> {
+        let store = Store::open(config)?.below(&cluster.cluster_id.to_string());
+        let record =
+            Runtime::new()?.block_on(record::pick(&store, None)).context("nothing was changed")?;
+        let copy = &record.copy;
+        ensure!(
+            state.active(copy.node).is_some_and(|node| node.incarnation == copy.incarnation),
+            "cannot use the newest backup: node {} is no longer active with the data that was backed up; nothing was \
+             changed. `synapsedb backup now` takes a new backup",
+            copy.node
+        );
+        Ok(Self { store, record })
+    }
+
+    /// The backup with the WAL up to the present.
+    fn until_now(
+        &self,
+        cluster: &Cluster,
+        timeout: Duration,
+        progress: &mut dyn Progress,
+    ) -> Result<Plan> {
+        let (agents, node) = (Agents::new(cluster), cluster.node(self.record.copy.node.get())?);
+        let now = agents.published(node.id).unwrap_or(Lsn::ZERO);
+        agents.wait(progress, "Archiving the WAL", timeout, |_| {
+            let archive = api::post(node, "/backup/archive", &json!({}))?;
+            let archived = archive["archived_lsn"].as_str().and_then(|lsn| lsn.parse().ok());
+            ensure!(
+                archived >= Some(now),
+                "node {} has not archived it; `synapsedb status` shows why",
+                node.id
+            );
+            Ok(())
+        })?;
+        Runtime::new()?.block_on(Plan::new(self.store.clone(), self.record.clone(), Target::Latest))
+    }
+}
+
+/// Waits until a seeded node has caught up, if its agent will start, and describes the result.
+pub fn await_active(
+    cluster: &Cluster,
+    node: &Node,
+    has_agent: bool,
+    timeout: Duration,
+    progress: &mut dyn Progress,
+) -> Result<String> {
+    let id = node.id;
+    if !has_agent {
+        return Ok(format!(
+            "Node {id} has been seeded. Start its agent so that the node catches up: synapsedb agent --config {}",
+            cluster.node_dir(id).join("agent.toml").display()
+        ));
+    }
+    Agents::new(cluster).wait(progress, "Catching up", timeout, |agents| {
+        if agents.state_now().context("no agent has a Raft leader")?.active(id).is_some() {
+            return Ok(());
+        }
+        health::ready(node)?;
+        bail!("the node is ready, but the cluster has not activated it yet")
+    })?;
+    Ok(format!(
+        "Node {id} is active: PostgreSQL on port {}, HTTP on {}.",
+        node.ports.postgres, node.ports.raft
+    ))
+}

@@ -1,0 +1,214 @@
+//! Accompanies a client's `CREATE`, `ALTER` or `DROP DATABASE`. The server runs the statement with its own checks and
+//! errors, and the reconciliation loop finds the result.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+use synapsedb_cluster::peers::CallError;
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_core::database::DatabaseId;
+use synapsedb_core::database::reconcile::Phase;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::{ClusterState, Level};
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client;
+use tokio::time::{sleep, timeout};
+
+use super::instances::{Manager, POLL, WAIT_MAX};
+
+const SERVICE: &str = "databases.command";
+/// How long a statement waits for a node to create, rename or drop the database.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long it waits for the contents to be published, and again for them to be applied.
+const CONTENTS_TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Closes the agent's sessions in a database, after catching up if it is about to be copied.
+    Hold { role: String, name: String, is_template: bool },
+    /// Ends a hold, and waits until the running nodes agree about these names.
+    Complete { names: Vec<String>, held: Option<String> },
+    /// Waits until a name denotes this database, or none, and the database has reached `target`.
+    Await { name: String, id: Option<DatabaseId>, target: VersionVector },
+}
+
+pub(super) fn serve(manager: &Arc<Manager>) {
+    manager.cluster.peers.serve_json(SERVICE, manager, async |manager, _, request| {
+        respond(&manager, request).await.map_err(|error| format!("{error:#}"))
+    });
+}
+
+pub(super) async fn call(manager: &Manager, node: NodeId, request: Request) -> Result<()> {
+    if node == manager.here() {
+        return respond(manager, request).await;
+    }
+    manager.cluster.peers.call_json(node, SERVICE, &request, 2 * (TIMEOUT + CONTENTS_TIMEOUT)).await
+}
+
+async fn respond(manager: &Manager, request: Request) -> Result<()> {
+    match request {
+        Request::Hold { role, name, is_template } => hold(manager, &role, &name, is_template).await,
+        Request::Complete { names, held } => {
+            let survey = manager.fresh_survey().await?;
+            // After a rename, the held database has the last of the names.
+            let found =
+                held.and_then(|held| survey.named(&held).or_else(|| survey.named(names.last()?)));
+            if let Some(id) = found.and_then(|found| found.local.id) {
+                manager.entry(id).state.lock().holds.pop();
+            }
+            for name in names {
+                complete(manager, name).await?;
+            }
+            Ok(())
+        }
+        Request::Await { name, id, target } => {
+            await_agreement(manager, &name, |state| state.databases.find(&name) == id).await?;
+            let Some(id) = id else { return Ok(()) };
+            manager.reach(manager.here(), &[(id, target)].into(), CONTENTS_TIMEOUT).await?;
+            let client = client::connect(&manager.database(id, &name).config).await?;
+            client
+                .batch_execute(
+                    "set lock_timeout = '5s'; select synapsedb.settle_globals(false, true)",
+                )
+                .await?;
+            let is_quarantined: bool = client
+                .query_one("select exists (select from synapsedb.quarantine)", &[])
+                .await?
+                .get(0);
+            ensure!(!is_quarantined, "changes are in quarantine");
+            Ok(())
+        }
+    }
+}
+
+async fn hold(manager: &Manager, role: &str, name: &str, is_template: bool) -> Result<()> {
+    if manager
+        .node()
+        .shared_sql()
+        .await?
+        .query(include_str!("sql/may_command.sql"), &[&role, &name])
+        .await?
+        .is_empty()
+    {
+        return Ok(());
+    }
+    let Some(id) = await_agreement(manager, name, |_| true).await? else { return Ok(()) };
+    let (entry, started) = (manager.entry(id), Instant::now());
+    if is_template && entry.state.lock().holds.is_empty() {
+        manager.catch_up(Some(id), TIMEOUT).await?;
+    }
+    entry.state.lock().holds.push(Instant::now());
+    manager.fresh_survey().await?;
+    while entry.instance().is_some() || entry.state.lock().is_changing {
+        ensure!(
+            started.elapsed() < TIMEOUT && !entry.state.lock().holds.is_empty(),
+            "its replication has not stopped"
+        );
+        sleep(POLL).await;
+    }
+    Ok(())
+}
+
+async fn complete(manager: &Manager, name: String) -> Result<()> {
+    let (id, here) = (await_agreement(manager, &name, |_| true).await?, manager.here());
+    let mut target = VersionVector::new();
+    match id {
+        Some(id) => {
+            // Publishing starts only once a majority has created the database.
+            let started = Instant::now();
+            while manager.open(id).await.is_err()
+                && started.elapsed() < TIMEOUT - 2 * WAIT_MAX
+                && manager.state().databases.existing.contains_key(&id)
+            {}
+            target.advance(here, await_published(manager, id).await?);
+        }
+        None if manager.state().level < Level::TERMS
+            || manager.last_survey().named(&name).is_some() =>
+        {
+            ensure!(
+                manager.last_survey().named(&name).is_none(),
+                "database \"{name}\" exists only on node {here}"
+            );
+            return Ok(());
+        }
+        None => {}
+    }
+    let request = Request::Await { name, id, target };
+    for node in manager.running_peers() {
+        let mut call = std::pin::pin!(manager.cluster.peers.call_json::<()>(
+            node,
+            SERVICE,
+            &request,
+            CONTENTS_TIMEOUT
+        ));
+        // A node that fails meanwhile catches up when it returns.
+        while manager.node().is_up(node) {
+            match timeout(10 * POLL, &mut call).await {
+                Ok(Err(error))
+                    if matches!(
+                        error.downcast_ref(),
+                        Some(CallError::Remote { .. } | CallError::Timeout { .. })
+                    ) =>
+                {
+                    return Err(error);
+                }
+                Ok(_) => break,
+                Err(_) => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the local commits of a database, which can include its entire contents, are in its spool.
+async fn await_published(manager: &Manager, id: DatabaseId) -> Result<Lsn> {
+    let started = Instant::now();
+    loop {
+        let (instance, _in_use) = manager.open(id).await?;
+        match instance.replication.position_of(manager.here(), TIMEOUT).await {
+            Err(_) if started.elapsed() < CONTENTS_TIMEOUT => sleep(POLL).await,
+            position => return Ok(position?.published),
+        }
+    }
+}
+
+/// Waits until the cluster state `is_current`, and this node agrees with it about a name. Returns that database.
+async fn await_agreement(
+    manager: &Manager,
+    name: &str,
+    is_current: impl Fn(&ClusterState) -> bool,
+) -> Result<Option<DatabaseId>> {
+    let started = Instant::now();
+    let mut survey = manager.fresh_survey().await?;
+    loop {
+        let state = manager.state();
+        let related: Vec<_> = survey
+            .databases
+            .iter()
+            .filter(|found| found.name() == name || found.local.recorded_name == name)
+            .collect();
+        let pending = related
+            .iter()
+            .filter_map(|found| found.local.id)
+            .chain(state.databases.find(name))
+            .find(|id| survey.next_step(*id, &state).is_some());
+        if pending.is_none()
+            && related.iter().all(|found| found.local.phase != Phase::Unknown)
+            && is_current(&state)
+        {
+            return Ok(state.databases.find(name));
+        }
+        if let Some(problem) = pending.and_then(|id| manager.entry(id).problem()) {
+            bail!(problem);
+        }
+        ensure!(
+            started.elapsed() < TIMEOUT,
+            "the database is still being copied, or its slot waits for a long transaction"
+        );
+        sleep(POLL).await;
+        survey = manager.last_survey();
+    }
+}

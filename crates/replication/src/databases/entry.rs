@@ -1,0 +1,132 @@
+//! What the agent keeps in memory about one additional database.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use parking_lot::Mutex;
+use synapsedb_cluster::component::{ApiSurface, LAG_WARNING};
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_core::database::DatabaseId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use crate::monitoring;
+use crate::this_node::ThisNode;
+
+/// The running components of a database.
+pub(super) struct Instance {
+    pub(super) replication: monitoring::Handle,
+    pub(super) surface: ApiSurface,
+    pub(super) stop: Shutdown,
+    pub(super) task: Mutex<Option<JoinHandle<Result<()>>>>,
+    pub(super) started: Instant,
+    /// How many transactions other than probes it had published at the last check.
+    pub(super) published: AtomicU64,
+}
+
+impl Instance {
+    pub(super) fn node(&self) -> &ThisNode {
+        &self.replication.parts.recent.node
+    }
+
+    /// Why the node must not serve clients.
+    pub(super) fn defect(&self) -> Option<String> {
+        let lost = || self.node().activity.has_lost_slot().then(|| self.replication.not_ready())?;
+        self.replication.parts.recent.terms.own_orphans().or_else(lost)
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        // Lag is measured by probes, which stop before a suspension.
+        let sources = self.surface.warnings.iter().filter(|(name, _)| *name != LAG_WARNING);
+        let blocked =
+            self.replication.status().lanes.into_iter().filter(|lane| lane.state == "blocked");
+        let blocked = blocked.map(|lane| {
+            format!(
+                "replication from node {} is blocked: {}",
+                lane.origin,
+                lane.detail.unwrap_or_default()
+            )
+        });
+        sources.flat_map(|(_, source)| source()).chain(blocked).collect()
+    }
+}
+
+/// An additional database.
+#[derive(Default)]
+pub(super) struct Entry {
+    pub(super) id: DatabaseId,
+    pub(super) instance: watch::Sender<Option<Arc<Instance>>>,
+    /// Whether its replication runs on enough nodes for clients to write without delay.
+    pub(super) is_ready: AtomicBool,
+    /// The ends of its spools while no instance has them open; absent until they have been read.
+    pub(super) tails: Mutex<Option<VersionVector>>,
+    pub(super) state: Mutex<EntryState>,
+}
+
+#[derive(Default)]
+pub(super) struct EntryState {
+    pub(super) used: Option<Instant>,
+    /// The number of [`InUse`] guards.
+    users: usize,
+    /// When each of the commands began that need the agent's sessions closed.
+    pub(super) holds: Vec<Instant>,
+    /// Whether an operation of the agent is in progress.
+    pub(super) is_changing: bool,
+    /// Whether this process has installed the internal schema.
+    pub(super) is_installed: bool,
+    /// Whether the slot has been checked since the instance or the previous agent stopped.
+    pub(super) is_parked: bool,
+    /// When the slot was last advanced or replaced, or an attempt was made.
+    pub(super) slot_moved: Option<Instant>,
+    pub(super) stopped_ms: Option<u64>,
+    /// The last instance found no orphans in the node's own stream up to here.
+    pub(super) orphans_checked: Lsn,
+    /// The number of consecutive failures, and the last error.
+    pub(super) failure: Option<(u32, String)>,
+    /// The warnings of the last instance.
+    pub(super) warnings: Vec<String>,
+}
+
+/// Keeps a database from being suspended until it is dropped.
+pub struct InUse(Arc<Entry>);
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        self.0.state.lock().users -= 1;
+    }
+}
+
+impl Entry {
+    pub(super) fn instance(&self) -> Option<Arc<Instance>> {
+        self.instance.borrow().clone()
+    }
+
+    pub(super) fn touch(&self) {
+        self.state.lock().used = Some(Instant::now());
+    }
+
+    pub(super) fn begin_use(self: &Arc<Self>) -> InUse {
+        self.state.lock().users += 1;
+        InUse(self.clone())
+    }
+
+    pub(super) fn is_used_within(&self, period: Duration) -> bool {
+        let state = self.state.lock();
+        state.users > 0 || state.used.is_some_and(|used| used.elapsed() < period)
+    }
+
+    /// The error of an operation that keeps failing.
+    pub(super) fn problem(&self) -> Option<String> {
+        const REPORTED_FAILURES: u32 = 4;
+        self.state
+            .lock()
+            .failure
+            .clone()
+            .filter(|(count, _)| *count >= REPORTED_FAILURES)
+            .map(|(_, error)| error)
+    }
+}

@@ -1,0 +1,286 @@
+//! The interface of the component.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use futures_util::future::BoxFuture;
+use synapsedb_cluster::database_service::{AdditionalDatabase, DatabaseService};
+use synapsedb_cluster::peers::CallError;
+use synapsedb_cluster::replication_service::{
+    OutcomeQuery, Position, PositionError, ReplicationService,
+};
+use synapsedb_cluster::transaction_service::TransactionService;
+use synapsedb_core::database::reconcile::Phase;
+use synapsedb_core::database::{Change, DatabaseId, DatabasePositions};
+use synapsedb_core::ids::{Epoch, NodeId};
+use synapsedb_core::outcome::CommitStatus;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::sql::statement::DatabaseCommand;
+use tokio::time::sleep;
+
+use super::archive_hold::ArchiveHold;
+use super::commands;
+use super::commands::Request;
+use super::entry::{Entry, InUse};
+use super::instances::{ComponentFactory, Manager, POLL, WAIT_MAX};
+use crate::monitoring;
+
+/// Queries and resumes the additional databases. Without any, all methods return immediately.
+#[derive(Clone)]
+pub struct Handle(pub(super) Arc<Manager>);
+
+impl Handle {
+    /// Sets what runs for each active database in addition to replication.
+    pub fn set_components(&self, factory: ComponentFactory) {
+        *self.0.factory.lock() = Some(factory);
+    }
+
+    /// See [`monitoring::Handle::set_permit`].
+    pub fn set_permit(&self, epoch: Epoch, until_ms: u64) {
+        let mut permit = self.0.permit.lock();
+        *permit = (epoch, until_ms);
+        self.active().iter().for_each(|replication| replication.set_permit(epoch, until_ms));
+    }
+
+    /// The replication of each database that is active on this node.
+    pub fn active(&self) -> Vec<monitoring::Handle> {
+        self.0.active()
+    }
+
+    /// See [`ArchiveHold`].
+    pub fn hold_for_archive(&self) -> ArchiveHold {
+        ArchiveHold::new(self.0.clone())
+    }
+
+    /// What a member has of each origin. Its server need not run.
+    pub async fn received(&self, node: NodeId, limit: Duration) -> Result<DatabasePositions> {
+        self.0.positions(node, false, limit).await
+    }
+
+    /// Like [`Self::received`], including all that the member has committed before this call.
+    pub async fn committed(&self, node: NodeId, limit: Duration) -> Result<DatabasePositions> {
+        self.0.positions(node, true, limit).await
+    }
+
+    /// Waits until a member has applied `target`.
+    pub async fn wait_for(
+        &self,
+        node: NodeId,
+        target: &DatabasePositions,
+        limit: Duration,
+    ) -> Result<()> {
+        self.0.reach(node, target, limit).await
+    }
+
+    /// Waits until this node has applied what the running members have, in one database or in all.
+    pub async fn catch_up(&self, only: Option<DatabaseId>, limit: Duration) -> Result<()> {
+        self.0.catch_up(only, limit).await.map(drop)
+    }
+
+    /// Has the replication of a database resumed, without waiting.
+    pub fn request(&self, id: DatabaseId) {
+        let entry = self.0.entry(id);
+        entry.touch();
+        self.0.wake_unless_running(&entry);
+    }
+
+    /// Resumes the replication of a database. Returns how the agent connects to the database.
+    pub async fn open(&self, id: DatabaseId) -> Result<(synapsedb_pg::Config, InUse)> {
+        let (instance, in_use) = self.0.open(id).await?;
+        Ok((instance.node().postgres.local(), in_use))
+    }
+
+    /// Verifies that no database contains orphans of this node's earlier terms.
+    pub async fn check_no_orphans(&self, limit: Duration) -> Result<()> {
+        let (state, here) = (self.0.state(), self.0.here());
+        let mut concerned: Vec<_> = state.databases.existing.iter().collect();
+        concerned.retain(|(_, database)| database.terms.ended().any(|term| term.node == here));
+        if concerned.is_empty() {
+            return Ok(());
+        }
+        self.committed(here, limit).await?;
+        for (id, _) in concerned {
+            if self.0.may_have_orphans(&self.0.entry(*id)) {
+                self.0.open(*id).await?.0.replication.check_no_orphans(limit).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn command(&self, node: NodeId, request: Request) -> BoxFuture<'static, Result<()>> {
+        let manager = self.0.clone();
+        let task =
+            self.0.runtime.spawn(async move { commands::call(&manager, node, request).await });
+        Box::pin(async { task.await? })
+    }
+}
+
+impl DatabaseService for Handle {
+    fn find(&self, name: &str) -> Option<Arc<dyn AdditionalDatabase>> {
+        let entry = self.0.entry(self.0.state().databases.find(name)?);
+        Some(Arc::new(Database { manager: self.0.clone(), entry }))
+    }
+
+    fn is_local(&self, name: &str) -> bool {
+        matches!(name, "postgres" | "template1")
+            || self
+                .0
+                .last_survey()
+                .named(name)
+                .is_some_and(|found| found.local.phase == Phase::Local)
+    }
+
+    fn prepare(
+        &self,
+        node: NodeId,
+        role: &str,
+        command: &DatabaseCommand,
+    ) -> BoxFuture<'_, Result<()>> {
+        let Some(name) = command.exclusive.clone() else { return Box::pin(async { Ok(()) }) };
+        self.command(
+            node,
+            Request::Hold {
+                role: role.to_owned(),
+                is_template: !command.names.contains(&name),
+                name,
+            },
+        )
+    }
+
+    fn complete(&self, node: NodeId, command: DatabaseCommand) -> BoxFuture<'_, Result<()>> {
+        self.command(node, Request::Complete { names: command.names, held: command.exclusive })
+    }
+}
+
+/// One database, whether or not it is suspended.
+#[derive(Clone)]
+struct Database {
+    manager: Arc<Manager>,
+    entry: Arc<Entry>,
+}
+
+impl Database {
+    fn is_ready(&self) -> bool {
+        self.entry.is_ready.load(Ordering::Relaxed)
+            && !self.manager.state().awaits_sequences(self.entry.id)
+    }
+
+    async fn await_ready(self) {
+        let (Self { manager, entry }, started) = (&self, Instant::now());
+        let is_suspended = || !manager.state().databases.active().any(|id| id == entry.id);
+        // Idle databases are suspended first.
+        while is_suspended() && manager.is_crowded() && started.elapsed() < WAIT_MAX / 2 {
+            sleep(POLL).await;
+        }
+        entry.touch();
+        let _in_use = entry.begin_use();
+        // The reconciliation loop does not run while the local server is down.
+        if is_suspended() && manager.propose(entry.id, Change::Resume).await.is_err() {
+            return;
+        }
+        while !self.is_ready() && !is_suspended() && started.elapsed() < 2 * WAIT_MAX {
+            sleep(POLL).await;
+        }
+    }
+
+    async fn replication(&self) -> Result<monitoring::Handle> {
+        if self.note_use() && !self.entry.is_ready.load(Ordering::Relaxed) {
+            self.resume().await;
+        }
+        let instance =
+            self.entry.instance().context("the replication of the database is not running")?;
+        Ok(instance.replication.clone())
+    }
+
+    /// A rule for markers. Without an instance, the cautious value applies.
+    fn rule(&self, rule: fn(&monitoring::Handle) -> bool) -> bool {
+        let instance =
+            self.entry.instance().filter(|instance| instance.node().activity.is_prepared());
+        instance.is_none_or(|instance| rule(&instance.replication))
+    }
+}
+
+impl AdditionalDatabase for Database {
+    fn id(&self) -> DatabaseId {
+        self.entry.id
+    }
+
+    fn note_use(&self) -> bool {
+        let is_ready = self.is_ready();
+        if is_ready {
+            self.entry.touch();
+        }
+        !is_ready
+    }
+
+    fn resume(&self) -> BoxFuture<'_, ()> {
+        let task = self.manager.runtime.spawn(self.clone().await_ready());
+        Box::pin(async { task.await.unwrap_or(()) })
+    }
+
+    fn transactions(&self) -> BoxFuture<'_, Option<Arc<dyn TransactionService>>> {
+        Box::pin(async { Some(self.replication().await.ok()?.transactions()) })
+    }
+}
+
+impl ReplicationService for Database {
+    fn position_of(
+        &self,
+        node: NodeId,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<Position, PositionError>> {
+        Box::pin(async move {
+            self.replication().await.map_err(PositionError::Server)?.position_of(node, limit).await
+        })
+    }
+
+    fn wait_for_position(
+        &self,
+        node: NodeId,
+        target: VersionVector,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<(), PositionError>> {
+        Box::pin(async move {
+            self.replication()
+                .await
+                .map_err(PositionError::Server)?
+                .wait_for_position(node, target, limit)
+                .await
+        })
+    }
+
+    fn outcome<'a>(
+        &'a self,
+        node: NodeId,
+        query: &'a OutcomeQuery,
+    ) -> BoxFuture<'a, Result<CommitStatus, CallError>> {
+        Box::pin(async move {
+            match self.replication().await {
+                Ok(replication) => replication.outcome(node, query).await,
+                Err(_) => Ok(CommitStatus::Unknown),
+            }
+        })
+    }
+
+    fn endpoint_synchronous_commit(&self) -> Option<&'static str> {
+        self.manager.main.endpoint_synchronous_commit()
+    }
+
+    fn may_write_markers(&self) -> bool {
+        self.rule(ReplicationService::may_write_markers)
+    }
+
+    fn may_queries_write(&self) -> bool {
+        self.rule(ReplicationService::may_queries_write)
+    }
+
+    fn may_set_scope_indirectly(&self) -> bool {
+        self.rule(ReplicationService::may_set_scope_indirectly)
+    }
+
+    fn is_scope_mentioned(&self) -> bool {
+        self.rule(ReplicationService::is_scope_mentioned)
+    }
+}

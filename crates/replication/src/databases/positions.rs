@@ -1,0 +1,133 @@
+//! Queries and awaits the positions of all additional databases. Only a database that is behind is resumed for this.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_core::database::{DatabaseId, DatabasePositions};
+use synapsedb_core::ids::NodeId;
+use tokio::time::{sleep, timeout};
+
+use super::instances::{Manager, POLL, WAIT_MAX};
+use super::survey::Observed;
+
+const POSITIONS: &str = "databases.positions";
+const REACH: &str = "databases.reach";
+
+pub(super) fn serve(manager: &Arc<Manager>) {
+    let peers = &manager.cluster.peers;
+    peers.serve_json(POSITIONS, manager, async |manager, _, publishes: bool| {
+        manager.own_positions(publishes).await.map_err(|error| format!("{error:#}"))
+    });
+    peers.serve_json(
+        REACH,
+        manager,
+        async |manager, _, (target, limit): (DatabasePositions, Duration)| {
+            manager.reach_here(&target, limit).await.map_err(|error| format!("{error:#}"))
+        },
+    );
+}
+
+impl Manager {
+    /// What a member has of each origin. If `publishes`, that includes all its commits before this call.
+    pub(super) async fn positions(
+        &self,
+        node: NodeId,
+        publishes: bool,
+        limit: Duration,
+    ) -> Result<DatabasePositions> {
+        if self.state().databases.existing.is_empty() {
+            Ok(DatabasePositions::new())
+        } else if node == self.here() {
+            timeout(limit, self.own_positions(publishes))
+                .await
+                .context("an additional database has not published its commits")?
+        } else {
+            self.cluster.peers.call_json(node, POSITIONS, &publishes, limit).await
+        }
+    }
+
+    /// Waits until a member has applied `target`.
+    pub(super) async fn reach(
+        &self,
+        node: NodeId,
+        target: &DatabasePositions,
+        limit: Duration,
+    ) -> Result<()> {
+        if node == self.here() || target.is_empty() {
+            return self.reach_here(target, limit).await;
+        }
+        self.cluster.peers.call_json(node, REACH, &(target, limit), limit).await
+    }
+
+    /// Applies what the running members have committed or received, in one database or in all. Returns those positions.
+    pub(super) async fn catch_up(
+        &self,
+        only: Option<DatabaseId>,
+        limit: Duration,
+    ) -> Result<DatabasePositions> {
+        let mut target = DatabasePositions::new();
+        for node in self.running_peers().into_iter().chain([self.here()]) {
+            for (id, positions) in self.positions(node, true, 2 * WAIT_MAX).await? {
+                target.entry(id).or_default().merge(&positions);
+            }
+        }
+        target.retain(|id, _| only.is_none_or(|only| only == *id));
+        self.reach_here(&target, limit).await?;
+        Ok(target)
+    }
+
+    async fn own_positions(&self, publishes: bool) -> Result<DatabasePositions> {
+        if publishes {
+            self.publish().await?;
+        }
+        let (survey, mut all) = (self.last_survey(), DatabasePositions::new());
+        for id in self.state().databases.existing.keys() {
+            let mut positions = self.received(&self.entry(*id))?;
+            if let Some(found) = survey.get(*id) {
+                positions.merge(&found.applied);
+            }
+            all.insert(*id, positions);
+        }
+        Ok(all)
+    }
+
+    /// Waits until the local commits of all databases are in their spools.
+    async fn publish(&self) -> Result<()> {
+        let (survey, state) = (self.fresh_survey().await?, self.state());
+        if !survey.databases.iter().any(Observed::is_replicated) {
+            return Ok(());
+        }
+        self.scan_wal().await?;
+        for id in state.databases.existing.keys() {
+            if survey
+                .get(*id)
+                .is_some_and(|found| found.is_replicated() && self.has_unread_commits(found))
+            {
+                self.open(*id).await?.0.replication.position_of(self.here(), WAIT_MAX).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn reach_here(&self, target: &DatabasePositions, limit: Duration) -> Result<()> {
+        let started = Instant::now();
+        for (id, positions) in target {
+            let entry = self.entry(*id);
+            let _in_use = entry.begin_use();
+            while self.lacks(*id, positions) && !self.state().databases.dropped.contains(id) {
+                let problem =
+                    entry.problem().map(|problem| format!(": {problem}")).unwrap_or_default();
+                ensure!(
+                    started.elapsed() < limit,
+                    "database \"{}\" has not caught up{problem}",
+                    self.name_of(*id)
+                );
+                self.wake_unless_running(&entry);
+                sleep(POLL).await;
+            }
+        }
+        Ok(())
+    }
+}

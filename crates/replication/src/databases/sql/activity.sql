@@ -1,0 +1,15 @@
+-- For each additional database: the position of its slot, whether a replacement slot is left over, whether a client is
+-- writing or waits for the DDL lock, and the version of its rows in the shared catalogs if that has changed.
+with slot as materialized (select * from pg_catalog.pg_replication_slots where wal_status <> 'lost')
+select r.oid, s.confirmed_flush_lsn::text as confirmed,
+    $1 || '_d' || r.id || '_next' in (select slot_name from slot) as has_next_slot,
+    r.oid in (
+        select datid from pg_catalog.pg_stat_get_activity(null)
+        where backend_type = 'client backend' and (backend_xid is not null or wait_event = 'PgSleep')
+            and application_name not like 'synapsedb %'
+        union all select dbid from pg_catalog.pg_prepared_xact()) is true as is_written,
+    nullif(pg_catalog.concat_ws(' ', d.xmin,
+        (select pg_catalog.sum(xmin::text::bigint) from pg_catalog.pg_db_role_setting where setdatabase = r.oid),
+        (select pg_catalog.sum(xmin::text::bigint) from pg_catalog.pg_shdescription where objoid = r.oid)), r.shared_version) as version
+from synapsedb.database r join pg_catalog.pg_database d using (oid) left join slot s on s.slot_name = $1 || '_d' || r.id
+where r.id is not null

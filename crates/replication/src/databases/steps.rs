@@ -1,0 +1,240 @@
+//! Carries out the steps of [`reconcile`](synapsedb_core::database::reconcile). Each can be repeated after a crash.
+
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use synapsedb_cluster::os::files;
+use synapsedb_cluster::postgres;
+use synapsedb_cluster::postgres::prepared;
+use synapsedb_core::database::reconcile::{Phase, Step};
+use synapsedb_core::database::{Change, DatabaseId};
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client::Client;
+use synapsedb_pg::{client, quote};
+use tokio::time::{sleep, timeout};
+
+use super::instances::{Manager, POLL, WAIT_MAX};
+use super::survey::{Limit, Observed, Survey};
+use super::{contents, wal_watch};
+use crate::lifecycle::catalog::ServerDatabase;
+use crate::lifecycle::{bootstrap, removal, seed};
+
+/// Starts the name of a database that is being created or renamed.
+pub(super) const TEMPORARY_PREFIX: &str = "synapsedb_pending_";
+const RECORD: &str = include_str!("sql/record.sql");
+const FORGET: &str = include_str!("sql/forget.sql");
+pub(super) const DROP_SLOT: &str = include_str!("../lifecycle/sql/drop_slot.sql");
+
+/// Records that a local database is to be adopted, or is not replicated.
+pub(super) async fn record_new(client: &Client, name: &str, adopts: bool) -> Result<()> {
+    let (id, phase) =
+        if adopts { (Some(rand::random::<u32>().max(1)), "adopting") } else { (None, "local") };
+    client.execute(RECORD, &[&name, &id, &phase]).await?;
+    Ok(())
+}
+
+/// The database has no instance during a step.
+pub(super) async fn run(
+    manager: &Manager,
+    id: DatabaseId,
+    step: Step,
+    survey: &Survey,
+) -> Result<()> {
+    let client = &manager.node().sql("databases").await?;
+    let (Some(found), false) = (survey.get(id), step == Step::Create) else {
+        return create(manager, client, id).await;
+    };
+    let (name, database) = (found.name(), &manager.database(id, found.name()));
+    match step {
+        Step::Adopt => {
+            adopt(manager, database).await?;
+            client.execute(RECORD, &[&name, &id.0, &"replicated"]).await?;
+        }
+        Step::Register => {
+            let options =
+                client.query_one(include_str!("sql/options.sql"), &[&found.oid]).await?.get(0);
+            manager.propose(id, Change::Register { name: name.to_owned(), options }).await?;
+            ensure!(
+                manager.state().databases.existing.contains_key(&id),
+                "another database has this name"
+            );
+            tracing::info!("database \"{name}\" is now replicated");
+        }
+        Step::Disown => {
+            removal::uninstall(manager.node(), database).await?;
+            record_new(client, name, false).await?;
+            forget(manager, client, id).await?;
+        }
+        Step::PublishDrop => {
+            manager.propose(id, Change::Drop).await?;
+        }
+        Step::PublishName => {
+            // The previous owner of the name may have been dropped or renamed here at the same time.
+            let state = manager.state();
+            let rival = state.databases.find(name).filter(|rival| *rival != id);
+            if let Some(rival) = rival
+                && matches!(
+                    survey.next_step(rival, &state),
+                    Some(Step::PublishDrop | Step::PublishName)
+                )
+            {
+                manager.propose(id, Change::Rename(format!("{TEMPORARY_PREFIX}{id}"))).await?;
+                bail!("another database has this name");
+            }
+            manager.propose(id, Change::Rename(name.to_owned())).await?;
+            client.execute(RECORD, &[&name, &id.0, &"replicated"]).await?;
+        }
+        Step::Drop => {
+            let sql = "select datname::text from pg_database where oid = $1";
+            if let Some(row) = client.query_opt(sql, &[&found.oid]).await? {
+                manager.terminate(found.oid, true).await?;
+                drop_database(client, row.get(0)).await?;
+            }
+            forget(manager, client, id).await?;
+            tracing::info!("dropped database \"{name}\"");
+        }
+        Step::Rename(wanted) => take_name(manager, client, found, &wanted, survey).await?,
+        Step::Create => {}
+    }
+    Ok(())
+}
+
+async fn adopt(manager: &Manager, database: &ServerDatabase) -> Result<()> {
+    let (client, started) = (set_up(manager, database).await?, Instant::now());
+    let mut older: Option<Vec<String>> = None;
+    while older.as_ref().is_none_or(|older| !older.is_empty()) {
+        ensure!(started.elapsed() < WAIT_MAX, "a transaction in the database has not ended");
+        if older.is_some() {
+            sleep(POLL).await;
+        }
+        let running: Vec<String> =
+            client.query_one(include_str!("sql/older_writers.sql"), &[]).await?.get(0);
+        older.get_or_insert_with(|| running.clone()).retain(|xid| running.contains(xid));
+    }
+    contents::publish(manager, database, &client).await
+}
+
+/// Creates an empty database under a temporary name, so that no client writes before its slot exists.
+async fn create(manager: &Manager, client: &Client, id: DatabaseId) -> Result<()> {
+    let (state, name) = (manager.state(), format!("{TEMPORARY_PREFIX}{id}"));
+    let options =
+        &state.databases.existing.get(&id).context("the database has been dropped")?.options;
+    drop_database(client, &name).await?;
+    forget(manager, client, id).await?;
+    client
+        .batch_execute(&format!(
+            "create database {name} template template0 connection limit 0 {options}"
+        ))
+        .await?;
+    client.execute(RECORD, &[&name, &id.0, &"creating"]).await?;
+    set_up(manager, &manager.database(id, &name))
+        .await?
+        .batch_execute(include_str!("sql/expect_contents.sql"))
+        .await?;
+    client.execute(RECORD, &[&name, &id.0, &"replicated"]).await?;
+    Ok(())
+}
+
+/// Creates the slot, the internal schema and the spool, which starts after the installation.
+async fn set_up(manager: &Manager, database: &ServerDatabase) -> Result<Client> {
+    let (node, id) = (manager.node(), database.id);
+    let client = client::connect(&database.config).await?;
+    client.query(DROP_SLOT, &[&manager.slot(id)]).await?;
+    if let Some(shortage) = Limit::read_all(node)
+        .await?
+        .iter()
+        .filter(|limit| limit.is_permanent)
+        .find_map(|limit| limit.shortage(1))
+    {
+        bail!(shortage);
+    }
+    // Without this stream, no commit on the server would be acknowledged.
+    wal_watch::connect(node, None).await?;
+    files::remove(&manager.spool_dir(id))?;
+    seed::begin_wal(
+        database,
+        &node.identity,
+        &node.config.spool_dir,
+        node.config.spool,
+        &VersionVector::new(),
+    )
+    .await?;
+    client.batch_execute(include_str!("sql/begin_install.sql")).await?;
+    bootstrap::install(&client, node, id).await?;
+    client
+        .batch_execute(&quote::fill(
+            include_str!("sql/end_install.sql"),
+            &[("id", &id.to_string())],
+        ))
+        .await?;
+    let installed = client.query_one(postgres::FLUSH_WAL, &[]).await?.get::<_, &str>(0).parse()?;
+    let mut spool = manager.own_spool(id)?;
+    spool.checkpoint(installed, &VersionVector::new())?;
+    spool.sync().await?;
+    manager.entry(id).state.lock().is_installed = true;
+    Ok(client)
+}
+
+async fn drop_database(client: &Client, name: &str) -> Result<()> {
+    prepared::roll_back(client.config(), |transaction| transaction.database == name).await?;
+    client.execute(include_str!("sql/unset_template.sql"), &[&name]).await?;
+    Ok(client
+        .batch_execute(&format!("drop database if exists {} with (force)", quote::ident(name)))
+        .await?)
+}
+
+async fn forget(manager: &Manager, client: &Client, id: DatabaseId) -> Result<()> {
+    files::remove(&manager.spool_dir(id))?;
+    client.query(FORGET, &[&id.0]).await?;
+    Ok(())
+}
+
+/// Renames a database. An unreplicated database of that name is kept under another name.
+async fn take_name(
+    manager: &Manager,
+    client: &Client,
+    found: &Observed,
+    wanted: &str,
+    survey: &Survey,
+) -> Result<()> {
+    match survey.named(wanted) {
+        None => {}
+        Some(other) if other.local.phase == Phase::Local => {
+            let stem: String = wanted
+                .char_indices()
+                .take_while(|(at, _)| *at < 40)
+                .map(|(_, character)| character)
+                .collect();
+            let aside = format!("{stem}_local_{}", other.oid);
+            rename(manager, client, other, &aside).await?;
+            tracing::warn!("renamed the unreplicated database \"{wanted}\" to \"{aside}\"");
+        }
+        Some(_) if found.name().starts_with(TEMPORARY_PREFIX) => {
+            bail!("another database still has this name")
+        }
+        // Two databases may have exchanged their names.
+        Some(_) => {
+            return rename(manager, client, found, &format!("{TEMPORARY_PREFIX}{}", found.oid))
+                .await;
+        }
+    }
+    rename(manager, client, found, wanted).await
+}
+
+async fn rename(manager: &Manager, client: &Client, found: &Observed, name: &str) -> Result<()> {
+    client.batch_execute("begin").await?;
+    client
+        .execute("update synapsedb.database set name = $2 where oid = $1", &[&found.oid, &name])
+        .await?;
+    let sql =
+        format!("alter database {} rename to {}", quote::ident(found.name()), quote::ident(name));
+    // The statement blocks new sessions while it waits for the existing ones.
+    let mut renamed = std::pin::pin!(client.batch_execute(&sql));
+    loop {
+        match timeout(POLL, &mut renamed).await {
+            Ok(result) => break result?,
+            Err(_) => manager.terminate(found.oid, true).await?,
+        }
+    }
+    Ok(client.batch_execute("commit").await?)
+}

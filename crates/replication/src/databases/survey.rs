@@ -1,0 +1,173 @@
+//! Reads the state of the server's databases and limits.
+
+use std::time::Instant;
+
+use anyhow::Result;
+use synapsedb_core::database::reconcile::{LocalDatabase, Phase, Step};
+use synapsedb_core::database::{DatabaseId, reconcile};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::ClusterState;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client::Client;
+
+use crate::this_node::ThisNode;
+use crate::this_node::origin::{origin_name, parse_origin_name};
+
+/// A database of the local server.
+#[derive(Clone, Debug)]
+pub(super) struct Observed {
+    pub(super) oid: u32,
+    pub(super) local: LocalDatabase,
+    /// The position of its slot; absent if the slot is missing or lost.
+    pub(super) confirmed: Option<Lsn>,
+    pub(super) has_next_slot: bool,
+    pub(super) is_written: bool,
+    /// Present if its owner, privileges, settings or comment may have changed.
+    pub(super) new_version: Option<String>,
+    pub(super) applied: VersionVector,
+}
+
+impl Observed {
+    pub(super) fn name(&self) -> &str {
+        self.local.name.as_deref().unwrap_or(&self.local.recorded_name)
+    }
+
+    pub(super) fn is_replicated(&self) -> bool {
+        self.local.phase == Phase::Replicated && self.local.name.is_some()
+    }
+}
+
+/// The databases of the local server at one time.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// Absent before the first survey.
+    pub(super) started: Option<Instant>,
+    pub(super) databases: Vec<Observed>,
+    /// The end of the WAL, if there is an additional database.
+    pub(super) wal: Lsn,
+}
+
+impl Survey {
+    pub(super) async fn read(node: &ThisNode, client: &Client) -> Result<Self> {
+        let mut survey = Self { started: Some(Instant::now()), ..Self::default() };
+        for row in client.query_again(include_str!("sql/survey.sql"), &[]).await? {
+            let phase = match row.get::<_, Option<&str>>("phase") {
+                None => Phase::Unknown,
+                Some("adopting") => Phase::Adopting,
+                Some("creating") => Phase::Creating,
+                Some("replicated") => Phase::Replicated,
+                Some(_) => Phase::Local,
+            };
+            let local = LocalDatabase {
+                id: row.get::<_, Option<u32>>("id").map(DatabaseId),
+                phase,
+                name: row.get("name"),
+                recorded_name: row.get::<_, Option<String>>("recorded_name").unwrap_or_default(),
+            };
+            survey.databases.push(Observed {
+                oid: row.get("oid"),
+                local,
+                confirmed: None,
+                has_next_slot: false,
+                is_written: false,
+                new_version: None,
+                applied: VersionVector::new(),
+            });
+        }
+        if survey.databases.iter().any(Observed::is_replicated) {
+            survey.read_activity(node, client).await?;
+        }
+        Ok(survey)
+    }
+
+    async fn read_activity(&mut self, node: &ThisNode, client: &Client) -> Result<()> {
+        let slot = origin_name(DatabaseId::MAIN, node.identity.node, node.identity.incarnation);
+        for row in client.query_again(include_str!("sql/activity.sql"), &[&slot]).await? {
+            let oid: u32 = row.get("oid");
+            let Some(found) = self.databases.iter_mut().find(|found| found.oid == oid) else {
+                continue;
+            };
+            found.confirmed =
+                row.get::<_, Option<&str>>("confirmed").map(str::parse).transpose()?;
+            (found.has_next_slot, found.is_written, found.new_version) =
+                (row.get("has_next_slot"), row.get("is_written"), row.get("version"));
+        }
+        for row in
+            client.query_again(include_str!("../this_node/sql/durable_progress.sql"), &[]).await?
+        {
+            self.wal = row.get::<_, &str>(3).parse()?;
+            let name = row.get::<_, Option<&str>>(0).unwrap_or_default();
+            let id = Some(DatabaseId::split(name).1);
+            if let Some((origin, _)) = parse_origin_name(name)
+                && let Some(found) = self.databases.iter_mut().find(|found| found.local.id == id)
+            {
+                found.applied.advance(origin, row.get::<_, &str>(1).parse()?);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn get(&self, id: DatabaseId) -> Option<&Observed> {
+        self.databases.iter().find(|found| found.local.id == Some(id))
+    }
+
+    pub(super) fn named(&self, name: &str) -> Option<&Observed> {
+        self.databases.iter().find(|found| found.local.name.as_deref() == Some(name))
+    }
+
+    /// What remains to be done until this node agrees with the cluster about a database.
+    pub(super) fn next_step(&self, id: DatabaseId, state: &ClusterState) -> Option<Step> {
+        let local = self.get(id).map(|found| &found.local);
+        let had_name = |rival| {
+            self.get(rival).is_some_and(|rival| {
+                Some(&rival.local.recorded_name) == local.and_then(|local| local.name.as_ref())
+            })
+        };
+        reconcile::next_step(id, local, &state.databases, had_name)
+    }
+}
+
+/// A limit of the server.
+pub(super) struct Limit {
+    name: String,
+    value: i64,
+    used: i64,
+    /// What one more database needs.
+    needed: i64,
+    /// Whether a suspended database needs it too.
+    pub(super) is_permanent: bool,
+}
+
+impl Limit {
+    pub(super) async fn read_all(node: &ThisNode) -> Result<Vec<Self>> {
+        let others = i64::try_from(node.other_members().len())?;
+        let rows = node
+            .shared_sql()
+            .await?
+            .query_again(include_str!("sql/limits.sql"), &[&others])
+            .await?;
+        Ok(rows
+            .iter()
+            .map(|row| Self {
+                name: row.get(0),
+                value: row.get(1),
+                used: row.get(2),
+                needed: row.get(3),
+                is_permanent: row.get(4),
+            })
+            .collect())
+    }
+
+    /// Describes the limit if it leaves no room for this many more databases.
+    pub(super) fn shortage(&self, databases: i64) -> Option<String> {
+        let Self { name, value, used, needed, .. } = self;
+        let need = format!("another database needs {needed}");
+        (used + databases * needed > *value)
+            .then(|| format!("{name} is {value}, {used} are in use, and {need}: raise it"))
+    }
+
+    /// How many databases use half of the limit.
+    pub(super) fn half(&self) -> usize {
+        usize::try_from(self.value / 2 / self.needed).unwrap_or(0)
+    }
+}

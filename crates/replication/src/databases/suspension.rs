@@ -1,0 +1,156 @@
+//! Starts and stops the instance of a database, and keeps the slot of a suspended database from retaining WAL.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
+use synapsedb_cluster::component::Components;
+use synapsedb_cluster::postgres;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::tick;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::client;
+use tokio::time::sleep;
+
+use super::entry::{Entry, Instance};
+use super::instances::{Manager, POLL, WAIT_MAX};
+use super::roles;
+use super::steps::DROP_SLOT;
+use super::survey::Observed;
+use crate::config::Config;
+use crate::this_node::scope::Scope;
+
+pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observed) -> Result<()> {
+    let (main, id) = (manager.node(), entry.id);
+    let client = client::connect(&manager.database(id, found.name()).config).await?;
+    let (cluster, postgres) =
+        (manager.cluster.of_database(id), main.postgres.of_database(found.name()));
+    let (is_installed, stopped_ms) = {
+        let state = entry.state.lock();
+        (state.is_installed, state.stopped_ms)
+    };
+    let scope = Scope {
+        database: id,
+        oid: found.oid,
+        server: main.scope.server.clone(),
+        roles: Some(roles::barrier(manager, id)),
+        previous_stop_ms: stopped_ms.unwrap_or(main.scope.previous_stop_ms),
+        ..Scope::default()
+    };
+    let config = Config { spool_dir: manager.spool_dir(id), ..main.config.clone() };
+    let component = crate::instance::create(
+        config,
+        &cluster,
+        postgres.clone(),
+        scope,
+        main.writes.of_database(found.name()),
+    )?;
+    let recent = component.handle.parts.recent.clone();
+    if is_installed {
+        recent.marking.check(&client).await?;
+        recent.node.activity.installed();
+    }
+    let stop = Shutdown::new();
+    let mut components = Components::new(stop.clone());
+    let replication = components.add(component);
+    manager.factory.lock().as_ref().context("the agent is starting or stopping")?(
+        &mut components,
+        &cluster,
+        &postgres,
+        &replication,
+    );
+    let surface = components.take_api_surface();
+    let task = Mutex::new(Some(tokio::spawn(components.run(WAIT_MAX / 5))));
+    let permit = manager.permit.lock();
+    replication.set_permit(permit.0, permit.1);
+    entry.instance.send_replace(Some(Arc::new(Instance {
+        replication,
+        surface,
+        stop,
+        task,
+        started: Instant::now(),
+        published: AtomicU64::new(0),
+    })));
+    Ok(())
+}
+
+/// Stops the instance, if there is one, and closes its sessions. Returns the error with which it had failed.
+pub(super) async fn stop(manager: &Manager, entry: &Entry) -> Result<()> {
+    let Some(instance) = entry.instance() else { return Ok(()) };
+    let (has_failed, task, warnings) =
+        (instance.stop.is_cancelled(), instance.task.lock().take(), instance.warnings());
+    entry.is_ready.store(false, Ordering::Relaxed);
+    instance.stop.cancel();
+    let result = match task {
+        Some(task) => task.await.unwrap_or_else(|panic| Err(panic.into())),
+        None => Ok(()),
+    };
+    instance.node().peers.withdraw();
+    let published = manager.received(entry)?.get(manager.here());
+    let is_clean =
+        instance.replication.parts.recent.terms.is_checked() && instance.defect().is_none();
+    {
+        let mut state = entry.state.lock();
+        if is_clean {
+            state.orphans_checked = published;
+        }
+        (state.warnings, state.stopped_ms) = (warnings, Some(tick::lease_clock_ms()));
+        (state.is_installed, state.is_parked) = (instance.node().activity.is_installed(), false);
+    }
+    entry.instance.send_replace(None);
+    let oid = instance.node().scope.oid;
+    drop(instance);
+    // The server logs each session that has not ended by itself.
+    sleep(5 * POLL).await;
+    manager.terminate(oid, false).await?;
+    if has_failed { result } else { Ok(()) }
+}
+
+/// Advances the slot past the agent's own last commits, unless a change follows the end of the spool.
+pub(super) async fn park(manager: &Manager, entry: &Entry, found: &Observed) -> Result<()> {
+    const ADVANCE: &str = include_str!("../lifecycle/sql/advance_slot.sql");
+    let client = client::connect(&manager.database(entry.id, found.name()).config).await?;
+    let (slot, mut spool) = (manager.slot(entry.id), manager.own_spool(entry.id)?);
+    let (tail, end) = (spool.tail(), manager.scan_wal().await?);
+    client.query(ADVANCE, &[&slot, &tail.end_lsn.to_string()]).await?;
+    if !client
+        .query_one(include_str!("sql/has_changes.sql"), &[&slot, &end.to_string()])
+        .await?
+        .get::<_, bool>(0)
+    {
+        spool.checkpoint(end, &tail.vector)?;
+        spool.sync().await?;
+        client.query(ADVANCE, &[&slot, &end.to_string()]).await?;
+    }
+    Ok(())
+}
+
+/// Replaces the slot of a database without new commits by a new slot. Advancing it would read all WAL in between.
+pub(super) async fn replace_slot(manager: &Manager, entry: &Entry, found: &Observed) -> Result<()> {
+    let config = postgres::settings::with(
+        &manager.database(entry.id, found.name()).config,
+        &[("statement_timeout", "1s")],
+    );
+    let (client, slot) = (client::connect(&config).await?, manager.slot(entry.id));
+    let next = format!("{slot}_next");
+    if !found.has_next_slot {
+        let create = "select lsn::text from pg_create_logical_replication_slot($1, 'pgoutput')";
+        let start: Lsn = match client.query_one(create, &[&next]).await {
+            // A long transaction delays the creation, and would keep any slot from advancing.
+            Err(error) if error.code().is_some_and(|code| code.code() == "57014") => return Ok(()),
+            row => row?.get::<_, &str>(0).parse()?,
+        };
+        manager.scan_wal().await?;
+        if !manager.has_unread_commits(found) {
+            let mut spool = manager.own_spool(entry.id)?;
+            spool.checkpoint(start, &spool.tail().vector)?;
+            spool.sync().await?;
+            client.query(DROP_SLOT, &[&slot]).await?;
+        }
+    }
+    client.query(include_str!("sql/restore_slot.sql"), &[&slot, &next]).await?;
+    client.query(DROP_SLOT, &[&next]).await?;
+    Ok(())
+}

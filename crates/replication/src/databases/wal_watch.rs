@@ -1,0 +1,89 @@
+//! Finds the commits of all additional databases in one physical WAL stream, so that an idle database needs no logical
+//! decoding. The commits go into the [ledger](synapsedb_core::database::commits).
+
+use std::time::Duration;
+
+use anyhow::Result;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::base_backup::Wal;
+use synapsedb_pg::replication;
+use tokio::time::sleep;
+
+use super::instances::Manager;
+use super::survey::Survey;
+use crate::this_node::ThisNode;
+use crate::wal_scanner::{PAGE, WalScanner};
+
+/// How long a commit for which no session waits can delay the commits of other databases.
+const PENDING_CHECK: Duration = Duration::from_millis(10);
+/// A server that shuts down waits for a status update.
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Never returns.
+pub(super) async fn run(manager: &Manager) {
+    let mut surveys = manager.survey.subscribe();
+    let start = |survey: &Survey| {
+        let replicated = survey.databases.iter().filter(|found| found.is_replicated());
+        replicated.map(|found| found.confirmed.unwrap_or(survey.wal)).min()
+    };
+    loop {
+        let from = start(&surveys.borrow_and_update());
+        let Some(from) = from else {
+            drop(surveys.changed().await);
+            continue;
+        };
+        let is_outdated = async {
+            surveys.wait_for(|survey| start(survey).is_none_or(|start| start < from)).await.is_ok()
+        };
+        tokio::select! {
+            Err(error) = scan(manager, from) => {
+                tracing::warn!("could not scan the WAL for the commits of additional databases, retrying: {error:#}");
+                sleep(STATUS_INTERVAL).await;
+                drop(surveys.changed().await);
+            }
+            _ = is_outdated => {}
+        }
+    }
+}
+
+/// Opens a physical stream at the page of `from`.
+pub(super) async fn connect(node: &ThisNode, from: Option<Lsn>) -> Result<(Wal, Lsn)> {
+    let config = node.postgres.local().named("synapsedb commit scanner");
+    let server = replication::identify(&config).await?;
+    let page = Lsn(from.unwrap_or(server.lsn).min(server.lsn).0 / PAGE * PAGE);
+    Ok((Wal::start(&config, None, page, server.timeline).await?, page))
+}
+
+async fn scan(manager: &Manager, from: Lsn) -> Result<()> {
+    let (client, server) =
+        (manager.node().sql("commit scanner").await?, &manager.node().scope.server);
+    let size =
+        client.query_one("select pg_size_bytes(current_setting('wal_segment_size'))", &[]).await?;
+    let (mut stream, mut end) = connect(manager.node(), Some(from)).await?;
+    let mut scanner = WalScanner::after(end, size.get::<_, i64>(0).unsigned_abs());
+    let (mut status, mut check) =
+        (tokio::time::interval(STATUS_INTERVAL), tokio::time::interval(PENDING_CHECK));
+    loop {
+        let is_pending = !server.ledger.lock().is_empty();
+        tokio::select! {
+            chunk = stream.next() => {
+                let (start, bytes) = chunk?;
+                scanner.commits = Some(Vec::new());
+                scanner.feed(start, &bytes)?;
+                end = Lsn(start.0 + bytes.len() as u64);
+                let mut ledger = server.ledger.lock();
+                scanner.commits.iter().flatten().for_each(|commit| ledger.committed(*commit));
+                ledger.scanned = ledger.scanned.map(|_| end);
+            }
+            _ = status.tick() => stream.confirm(end).await?,
+            _ = check.tick(), if is_pending => {
+                check.reset();
+                let rows = client.query_again(include_str!("sql/running.sql"), &[]).await?;
+                let (next, running): (u32, Vec<u32>) = (rows[0].get(0), rows[0].get(1));
+                let is_running = |xid: u32| xid.wrapping_sub(next).cast_signed() >= 0 || running.contains(&xid);
+                server.ledger.lock().release_ended(end, is_running);
+            }
+        }
+        server.changed.notify_one();
+    }
+}

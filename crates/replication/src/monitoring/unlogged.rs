@@ -1,0 +1,51 @@
+//! Empties the unlogged tables of all replicated databases, as crash recovery would.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use synapsedb_cluster::postgres::settings;
+use synapsedb_pg::client;
+use tokio::time::timeout;
+
+use super::Handle;
+
+const SESSION_NAME: &str = "synapsedb unlogged tables";
+/// How long a client may block the removal of rows before its session is terminated.
+const BLOCKED_MAX: Duration = Duration::from_millis(200);
+const CONCURRENT_DATABASES_MAX: usize = 4;
+
+impl Handle {
+    /// Returns a message for each table that could not be emptied.
+    ///
+    /// # Errors
+    /// A database cannot be reached. The call can be repeated.
+    pub async fn empty_unlogged_tables(&self) -> Result<Vec<String>> {
+        let rows = self.shared_sql().await?.query(include_str!("sql/databases.sql"), &[]).await?;
+        let databases: Vec<_> = rows.iter().map(|row| self.empty_database(row.get(0))).collect();
+        stream::iter(databases).buffer_unordered(CONCURRENT_DATABASES_MAX).try_concat().await
+    }
+
+    async fn empty_database(&self, database: String) -> Result<Vec<String>> {
+        let local = self.parts.recent.node.postgres.local().named(SESSION_NAME);
+        let mut config = settings::with(&local, &[("session_replication_role", "replica")]);
+        config.database.clone_from(&database);
+        let client = client::connect(&config).await?;
+        let found = client.query_one(include_str!("sql/has_unlogged_tables.sql"), &[]).await?;
+        if !found.get::<_, bool>(0) {
+            return Ok(Vec::new());
+        }
+        let mut emptied =
+            std::pin::pin!(client.query("select synapsedb.empty_unlogged_tables()", &[]));
+        let rows = loop {
+            match timeout(BLOCKED_MAX, &mut emptied).await {
+                Ok(rows) => break rows?,
+                Err(_) => self.end_blockers_of(SESSION_NAME).await,
+            }
+        };
+        Ok(rows
+            .iter()
+            .map(|row| format!("database {database}, {}", row.get::<_, &str>(0)))
+            .collect())
+    }
+}

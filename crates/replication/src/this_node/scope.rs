@@ -1,0 +1,101 @@
+//! The database that an instance of replication serves, and what the instances of one server share.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use synapsedb_cluster::runtime::tick::lease_clock_ms;
+use synapsedb_core::database::DatabaseId;
+use synapsedb_core::database::commits::{CommitLedger, Positions};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use tokio::sync::Notify;
+
+/// The subdirectory of the spool directory with one directory for each additional database.
+pub(crate) const DATABASES_DIR: &str = "databases";
+
+/// The state that all databases of the server share.
+#[derive(Default)]
+pub(crate) struct SharedServer {
+    pub(crate) ledger: Mutex<CommitLedger>,
+    /// Notifies the main database's publisher when the ledger's limit or `awaited` has changed.
+    pub(crate) changed: Notify,
+    /// The end of the latest commit in an additional database whose session is expected to wait.
+    pub(crate) awaited: AtomicU64,
+    /// Whether an additional database has orphans or has lost its slot, so that the node must not serve clients.
+    pub(crate) is_unfit: AtomicBool,
+}
+
+/// Waits until the roles that a transaction of an origin may name exist here.
+pub(crate) type RoleBarrier = Box<dyn Fn(NodeId, Lsn) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// See the [module](self).
+#[derive(Default)]
+pub(crate) struct Scope {
+    pub(crate) database: DatabaseId,
+    /// The OID of an additional database.
+    pub(crate) oid: u32,
+    pub(crate) server: Arc<SharedServer>,
+    /// Only the stream of the main database carries roles.
+    pub(crate) roles: Option<RoleBarrier>,
+    /// No probes are written, so that the streams can come to rest before a suspension.
+    pub(crate) is_quiet: AtomicBool,
+    /// How many probes have been written or are being written.
+    pub(crate) probes: AtomicU64,
+    /// By when, on the lease clock, the previous instance for this database had stopped.
+    pub(crate) previous_stop_ms: u64,
+}
+
+impl Scope {
+    pub(crate) fn main(spool_dir: &Path) -> Self {
+        let scope = Self { previous_stop_ms: lease_clock_ms(), ..Self::default() };
+        // Sessions in additional databases may have been waiting since before the agent started.
+        scope.server.ledger.lock().scanned =
+            spool_dir.join(DATABASES_DIR).exists().then_some(Lsn::ZERO);
+        scope
+    }
+
+    /// Counts a probe, unless none may be written.
+    pub(crate) fn begin_probe(&self) -> bool {
+        let may_write = !self.is_quiet.load(Ordering::Relaxed);
+        self.probes.fetch_add(u64::from(may_write), Ordering::SeqCst);
+        may_write
+    }
+
+    /// Waits for the roles that a transaction of `origin` may name.
+    pub(crate) async fn await_roles(&self, origin: NodeId, lsn: Lsn) {
+        if let Some(roles) = &self.roles {
+            roles(origin, lsn).await;
+        }
+    }
+
+    /// Releases the commits of an additional database.
+    pub(crate) fn release(&self, positions: Positions) {
+        if self.server.ledger.lock().release(self.oid, positions) {
+            self.server.changed.notify_one();
+        }
+    }
+
+    /// A session is expected to wait for the commit that ends at `end`.
+    pub(crate) fn expect_waiting(&self, end: Lsn) {
+        if !self.database.is_main() {
+            self.server.awaited.fetch_max(end.0, Ordering::Relaxed);
+            self.server.changed.notify_one();
+        }
+    }
+
+    /// Whether a session in an additional database waits for the main database's spool to pass `lsn`.
+    pub(crate) fn is_awaited_beyond(&self, lsn: Lsn) -> bool {
+        self.database.is_main() && self.server.awaited.load(Ordering::Relaxed) > lsn.0
+    }
+}
+
+/// The spool directory of a database.
+pub(crate) fn spool_dir(main: &Path, database: DatabaseId) -> PathBuf {
+    match database {
+        DatabaseId::MAIN => main.to_owned(),
+        id => main.join(DATABASES_DIR).join(id.to_string()),
+    }
+}

@@ -1,0 +1,251 @@
+//! Makes `currval` and `lastval` follow the client.
+//!
+//! After a transaction that may have advanced a sequence, the router reads the values and discards them on the server.
+//! A backend's values cannot be set, so later calls are rewritten to functions that fall back on the saved values. A
+//! value that the router could not read is undefined; it is never an older value or that of another client.
+
+use std::rc::Rc;
+
+use synapsedb_pg::quote;
+use synapsedb_pg::sql::sequence_use::{self, Use};
+use synapsedb_pg::sql::traits::Flags;
+
+use super::Session;
+use super::sequence_reach::{Draws, ReachCache};
+use crate::servers::connection::Connection;
+use crate::servers::pool::Pool;
+use crate::servers::sequence_state::{LAST, Residue, Values};
+use crate::wire::messages::error_field;
+
+/// How many values a session keeps.
+const SAVED_MAX: usize = 10_000;
+
+/// A session's sequence values.
+pub(super) struct SequenceValues {
+    pub(super) saved: Values,
+    draws: Option<Box<Draws>>,
+    cache: Rc<ReachCache>,
+    /// Shared with the connection on which the session's latest values remain, if any.
+    owner: Rc<()>,
+}
+
+impl SequenceValues {
+    pub(super) fn new(cache: Rc<ReachCache>) -> Self {
+        Self { saved: Values::new(), draws: None, cache, owner: Rc::default() }
+    }
+
+    /// Whether the server connection may have values that are not saved.
+    pub(super) fn is_pending(&self) -> bool {
+        self.draws.is_some()
+    }
+
+    /// Records a statement whose text is unknown.
+    pub(super) fn note_unknown(&mut self) {
+        self.draws.get_or_insert_default().reach.add_all();
+    }
+
+    pub(super) fn note_error(&mut self, body: &[u8]) {
+        if let Some(draws) = &mut self.draws {
+            draws.lacks_object |=
+                matches!(error_field(body, b'C'), Some("42883" | "42P01" | "3F000"));
+        }
+    }
+
+    pub(super) fn transaction_ended(&mut self) {
+        if let Some(draws) = &mut self.draws {
+            draws.needs_full_search |= std::mem::replace(&mut draws.has_ended, true);
+        }
+    }
+
+    /// The recorded statements were not executed.
+    pub(super) fn cancel(&mut self) {
+        self.draws = None;
+    }
+
+    /// The server connection was closed, possibly with newer values than the saved ones.
+    pub(super) fn lose(&mut self) {
+        if self.draws.take().is_some() {
+            (self.saved, self.owner) = Default::default();
+        }
+    }
+
+    /// Asks a pool for the connection on which the values remain.
+    pub(super) fn prefer_own(&self, pool: &Pool) {
+        if Rc::strong_count(&self.owner) > 1 {
+            pool.prefer(&self.owner);
+        }
+    }
+
+    /// The values on a connection that are not the session's current ones.
+    fn inherited<'a>(&self, server: &'a Connection) -> Option<&'a Residue> {
+        server.residue.as_ref().filter(|residue| !Rc::ptr_eq(&residue.owner, &self.owner))
+    }
+
+    /// Takes the result of `synapsedb.take_sequence_values()`, and updates `residue` with it.
+    fn save(&mut self, words: &str, residue: &mut Residue, is_inherited: bool) {
+        if words.contains("incomplete") || self.saved.len() >= SAVED_MAX {
+            self.saved.clear();
+        }
+        residue.has_cache |= words.contains("cached");
+        let pairs = || {
+            let pairs = words.split(' ').filter_map(|word| word.split_once('='));
+            pairs.map(|(key, value)| (key, value.parse::<i64>().ok()))
+        };
+        let is_new = |key: &str, value| !is_inherited || residue.values.get(key).copied() != value;
+        for (key, value) in pairs() {
+            // Two sequences can return the same number.
+            let is_own = is_new(key, value)
+                || key == LAST && pairs().any(|(key, same)| same == value && is_new(key, same));
+            match value {
+                Some(value) if is_own => _ = self.saved.insert(key.to_owned(), value),
+                Some(value) if self.saved.get(key) == Some(&value) => {}
+                Some(_) | None => _ = self.saved.remove(key),
+            }
+        }
+        residue.values.extend(pairs().filter_map(|(key, value)| Some((key.to_owned(), value?))));
+    }
+}
+
+impl Session {
+    /// Whether a statement with these traits may use a sequence on a pooled connection.
+    fn may_use_sequences(&self, traits: Flags) -> bool {
+        self.baseline.dedicated.is_none()
+            && (traits.has(Flags::WRITES.with(Flags::CALLS))
+                || self.custom.may_views_draw()
+                || self.worker.markers.may_queries_write(&self.account.database))
+    }
+
+    /// Records the execution of a query string. Returns the string to execute instead, if it reads saved values.
+    pub(super) fn note_sequences(
+        &mut self,
+        text: &[u8],
+        traits: Flags,
+        server: &Connection,
+    ) -> Option<Vec<u8>> {
+        if !self.may_use_sequences(traits) {
+            return None;
+        }
+        let (mut draws, mut calls) = (self.sequences.draws.take().unwrap_or_default(), Vec::new());
+        self.sequences.cache.with(server.node(), self.worker.schema.relations(), |resolved| {
+            sequence_use::scan(text, &mut |found| {
+                draws.note(&found, traits.has(Flags::WRITES), resolved);
+                if let Use::Currval(range) | Use::Lastval(range) = &found {
+                    calls.push((range.clone(), matches!(found, Use::Lastval(_))));
+                }
+            });
+        });
+        self.sequences.draws =
+            Some(draws).filter(|draws| draws.reach.may_draw || !draws.unresolved.is_empty());
+        if calls.is_empty() {
+            return None;
+        }
+        self.account.reads_sequence_values.set(true);
+        let inherited = self.sequences.inherited(server).map(|residue| &residue.values);
+        if self.sequences.saved.is_empty() && inherited.is_none()
+            || server.sequence_functions.is_none()
+            || self.reads_differently(traits)
+        {
+            return None;
+        }
+        let (mut rewritten, mut from) = (Vec::new(), 0);
+        for (range, is_lastval) in calls {
+            rewritten.extend(&text[from..range.start]);
+            rewritten
+                .extend(self.replacement(is_lastval, inherited.unwrap_or(&Values::new())).bytes());
+            from = range.end;
+        }
+        rewritten.extend(&text[from..]);
+        Some(rewritten)
+    }
+
+    /// The start of the call that replaces `lastval(` or `currval(`.
+    fn replacement(&self, is_lastval: bool, inherited: &Values) -> String {
+        let saved = &self.sequences.saved;
+        if is_lastval {
+            // After a write, a value that equals the inherited one may be new.
+            let is_ambiguous = !inherited.is_empty() && self.traits.has(Flags::WRITES);
+            let [saved, inherited] =
+                [saved.get(LAST).filter(|_| !is_ambiguous), inherited.get(LAST)]
+                    .map(|value| value.map_or("null".to_owned(), i64::to_string));
+            return format!(" synapsedb.lastval({saved}, {inherited}");
+        }
+        let [saved, inherited] =
+            [saved, inherited].map(|values| quote::literal(&serde_json::json!(values).to_string()));
+        format!(" synapsedb.currval({saved}, {inherited}, ")
+    }
+
+    /// Whether a connection's values must be discarded before the session uses it. Preallocated values are not wasted
+    /// as long as nothing reads the values.
+    pub(super) fn must_discard_sequences(&self, server: &Connection) -> bool {
+        self.sequences.inherited(server).is_some_and(|residue| {
+            !residue.has_cache
+                || self.account.reads_sequence_values.get()
+                || self.custom.has_value_readers()
+        })
+    }
+
+    /// Resolves the new names in the transaction's statements. Returns those that belong to routines.
+    pub(super) async fn resolve_names(&mut self, server: &mut Connection) -> Vec<String> {
+        let SequenceValues { draws: Some(draws), cache, .. } = &mut self.sequences else {
+            return Vec::new();
+        };
+        let (version, functions) =
+            (self.worker.schema.relations(), server.find_sequence_functions().await);
+        if draws.unresolved.is_empty() {
+            return Vec::new();
+        }
+        if let Some(functions) = functions
+            && let Ok(routines) =
+                draws.resolve(server, functions.reachable_sequences, cache, version).await
+        {
+            return routines;
+        }
+        draws.reach.add_all();
+        Vec::new()
+    }
+
+    /// Saves the values of a connection that is about to be released.
+    pub(super) async fn save_sequence_values(&mut self, server: &mut Connection) {
+        let Some(draws) = self.sequences.draws.take().filter(|draws| draws.reach.may_draw) else {
+            return;
+        };
+        let is_inherited = self.sequences.inherited(server).is_some();
+        let mut residue = server.residue.take().unwrap_or_default();
+        // Calls in stored code are not rewritten, and succeed only on this connection.
+        let mut keeps = residue.has_cache || self.custom.has_value_readers();
+        if let Some(words) = take_values(server, &draws, residue.values.get(LAST), keeps).await {
+            self.sequences.save(&words, &mut residue, is_inherited);
+        } else {
+            self.sequences.saved.clear();
+            (server.sequence_functions, residue.has_cache, keeps) = (None, false, true);
+        }
+        self.sequences.owner = Rc::default();
+        if keeps || residue.has_cache {
+            residue.owner =
+                if is_inherited { Rc::default() } else { Rc::clone(&self.sequences.owner) };
+            server.residue = Some(residue);
+        }
+    }
+}
+
+/// Calls `synapsedb.take_sequence_values()`; `None` if the database lacks the function or the call fails.
+async fn take_values(
+    server: &mut Connection,
+    draws: &Draws,
+    last: Option<&i64>,
+    keeps: bool,
+) -> Option<String> {
+    let oids: Vec<_> = draws.reach.sequences.iter().map(u32::to_string).collect();
+    let (candidates, last) = (format!("{{{}}}", oids.join(",")), last.map(i64::to_string));
+    let flag = |value| Some(if value { "t" } else { "f" });
+    let arguments = [
+        Some(&*candidates),
+        flag(draws.reach.is_dynamic),
+        flag(!draws.needs_full_search),
+        last.as_deref(),
+        flag(keeps),
+    ];
+    let function = server.sequence_functions?.take_sequence_values;
+    let words = server.call(function, &arguments.map(|value| value.map(str::as_bytes))).await;
+    words.inspect_err(|error| tracing::debug!("could not read sequence values: {error}")).ok()
+}
