@@ -132,6 +132,7 @@ fn begin(context: &Arc<BackupContext>, trigger: Trigger) -> Result<String> {
     if let Some(reason) = context.postgres.health().borrow().not_ready() {
         bail!("{reason}");
     }
+    context.replication.check_recovered()?;
     // Such a node would count as a lost archiver, so each of its backups would cause the next.
     if trigger == Trigger::Automatic && !context.can_archive(context.source()) {
         bail!("node {} is not ready", context.identity.node);

@@ -488,12 +488,12 @@ async fn progress(recent: &RecentWrites) -> Result<()> {
 
 fn publish_facts(recent: &RecentWrites, wal_lsn: Lsn) {
     let node = &recent.node;
+    let server = &node.scope.server;
+    let is_unfit = server.is_unfit.load(Ordering::Relaxed) || server.check_recovered().is_err();
     // What is written to a server whose WAL nobody can read any more reaches nobody.
     let ready = node.activity.is_prepared() && !node.activity.has_lost_slot();
-    let ready = ready
-        && recent.terms.own_orphans().is_none()
-        && !(recent.node.database().is_main()
-            && recent.node.scope.server.is_unfit.load(Ordering::Relaxed));
+    let ready =
+        ready && recent.terms.own_orphans().is_none() && !(node.database().is_main() && is_unfit);
     let received = recent.spools.tails();
     node.gossip
         .publish(Facts { received, ..lag::facts(recent, ready, node.applied.durable(), wal_lsn) });

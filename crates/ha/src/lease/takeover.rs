@@ -31,6 +31,10 @@ const GLOBAL_TRANSACTIONS_MISSING: &str =
 
 /// Returns when this node may take the writes of its epoch, with a sentence for the history if that is news.
 pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
+    while let Err(reason) = member.replication.check_recovered() {
+        member.held_up.send_replace(Some(format!("{NO_WRITES_YET}: {reason}")));
+        sleep(5 * PAUSE).await;
+    }
     let patience = Duration::from_millis(member.config.catch_up_ms);
     // A standby cancels conflicting queries in the same way.
     let end_blockers = async {

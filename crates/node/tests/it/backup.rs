@@ -16,6 +16,7 @@ use crate::{NOTICED, cluster, skip};
 mod archive;
 mod bucket;
 mod copied_store;
+mod pending_transactions;
 
 /// Runs a command that must succeed; answers what it prints.
 pub(crate) fn done(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> String {

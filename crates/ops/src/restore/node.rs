@@ -34,11 +34,7 @@ pub(crate) async fn prepare(
     }
     let (holds, used, timeline) = adopt(&server, plan, identity).await?;
     server.stop().await;
-    let mut received = None;
-    for database in &applied {
-        received =
-            received.max(unapplied::lay_out(plan, database, identity, spools, limits).await?);
-    }
+    let received = unapplied::lay_out(plan, &applied, identity, spools, limits).await?;
     copy::begin_wal_after(&private, used.max(received.unwrap_or_default()), timeline)?;
     let server = PrivateServer::start(private).await?;
     let mut short = Vec::new();

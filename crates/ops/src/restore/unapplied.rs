@@ -5,10 +5,11 @@
 //! timestamp therefore merges the transactions of all nodes into one stream, which continues after the source node's
 //! own transactions.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use synapsedb_backup::spool_archive::{self, INVERSION_US, NodeIncarnation};
+use synapsedb_backup::spool_archive::{self, INVERSION_US, NodeIncarnation, Object, StreamId};
 use synapsedb_backup::timestamps::to_postgres;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files::remove;
@@ -23,24 +24,42 @@ use super::plan::{Plan, Target};
 /// Between two positions of the stream.
 const STEP: u64 = 8;
 
-/// Writes the spool below `spools`, of what the copied node had not `applied`; answers its last position, if there is
-/// anything.
+/// Writes a spool below `spools` for each database in which transactions follow the `applied` positions. Returns the
+/// highest position in these spools.
 ///
 /// # Errors
-/// The store does not answer, something in it is damaged, or the disk refuses.
+/// The store cannot be read, an object is damaged, or a spool cannot be written.
 pub(super) async fn lay_out(
     plan: &Plan,
-    (database, applied): &(ServerDatabase, VersionVector),
+    applied: &[(ServerDatabase, VersionVector)],
     identity: &Identity,
     spools: &Path,
     limits: spool::Config,
 ) -> Result<Option<Lsn>> {
     let until = match &plan.target {
-        // A restore point is made when the copied node has applied everything.
+        // A restore point is created when the copied node has applied everything.
         Target::Backup | Target::Point(_) | Target::Before(_) => return Ok(None),
         Target::Time(at) => Some(to_postgres(*at)),
         Target::Latest => None,
     };
+    let archived = spool_archive::list(&plan.store, plan.record.copy.source()).await?;
+    let mut last = None;
+    for database in applied {
+        last = last
+            .max(write_spool(plan, &archived, until, database, identity, spools, limits).await?);
+    }
+    Ok(last)
+}
+
+async fn write_spool(
+    plan: &Plan,
+    archived: &BTreeMap<StreamId, Vec<Object>>,
+    until: Option<Timestamp>,
+    (database, applied): &(ServerDatabase, VersionVector),
+    identity: &Identity,
+    spools: &Path,
+    limits: spool::Config,
+) -> Result<Option<Lsn>> {
     let copied = plan.record.copy.source();
     let scratch = spools.with_extension("received");
     remove(&scratch)?;
@@ -50,15 +69,12 @@ pub(super) async fn lay_out(
         incarnation,
     };
     let mut streams = Vec::new();
-    let mut archived = spool_archive::list(&plan.store, copied).await?;
-    archived.retain(|(id, _), _| *id == database.id);
-    for ((_, life), mut objects) in archived {
+    for (&(_, life), objects) in archived.iter().filter(|((id, _), _)| *id == database.id) {
         let folder = scratch.join(format!("{}-{}", life.0, life.1));
         let (writer, spool) = spool::open(&folder, id(life), limits)?;
         let mut filter =
             TransactionFilter { writer, after: applied.get(life.0), until, is_past_target: false };
-        objects.retain(|object| object.last > applied.get(life.0));
-        for object in objects {
+        for object in objects.iter().filter(|object| object.last > applied.get(life.0)) {
             for frame in object.frames(&plan.store).await? {
                 filter.take(&frame)?;
             }

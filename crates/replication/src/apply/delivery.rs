@@ -127,6 +127,10 @@ impl ApplyWorker<'_> {
         header: &Header,
         replaces: WriteScope,
     ) -> Timestamp {
+        if self.source.is_restored {
+            // The stream is in the order of the commit times, and the history does not cover the restored rows.
+            return header.commit_time.plus_us(-1);
+        }
         let (here, origin) = (self.recent.node.identity.node, self.source.origin);
         let mut bound = history.bound(here, origin, &header.vector, header.commit_time, replaces);
         if replaces == WriteScope::Part

@@ -9,12 +9,6 @@ const RESERVE: i64 = 2;
 
 /// Why the node must not serve clients.
 pub(super) fn not_ready(manager: &Manager) -> Option<String> {
-    // After a restore, the cluster state does not list the databases yet.
-    let survey = manager.last_survey();
-    let mut local = survey.databases.iter().filter_map(|found| found.local.id);
-    if let Some(id) = local.find(|id| manager.is_recovering(*id)) {
-        return Some(about(manager, id, "it has not reached the recovery target yet"));
-    }
     manager.state().databases.existing.keys().find_map(|id| {
         let entry = manager.entry(*id);
         let reason = match entry.instance() {

@@ -22,9 +22,7 @@ use crate::spool::{self, SpoolError, SpoolId};
 use crate::this_node::origin::{GLOBAL_ORIGIN, origin_name, parse_origin_in};
 
 pub use super::catalog::ServerDatabase;
-
-/// Where, in the folder of the spools, lies what a restore has left to apply.
-pub const RESTORED: &str = "restored";
+pub use crate::this_node::scope::{RESTORED, Recovering};
 
 /// How often a spool is copied that is written at the same time.
 const COPIES_MAX: u32 = 5;

@@ -83,6 +83,14 @@ impl Handle {
             .or(unchecked.map(str::to_owned))
     }
 
+    /// Checks that all databases have reached the target of the last restore.
+    ///
+    /// # Errors
+    /// Transactions from the archive are still being applied.
+    pub fn check_recovered(&self) -> Result<(), crate::this_node::scope::Recovering> {
+        self.parts.recent.node.scope.server.check_recovered()
+    }
+
     /// The running members that this node has not caught up with, a sentence each.
     pub fn lag_warnings(&self) -> Vec<String> {
         status::lag_warnings(&self.parts)

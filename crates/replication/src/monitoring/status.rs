@@ -152,6 +152,9 @@ pub(crate) fn not_ready(parts: &Subsystems) -> Option<String> {
         let why = inner.publish_error.as_deref().unwrap_or("the server is not prepared yet");
         return Some(format!("replication has not started: {why}"));
     }
+    if let Err(recovering) = this.scope.server.check_recovered() {
+        return Some(recovering.to_string());
+    }
     if !inner.publishing {
         let why = inner.publish_error.as_deref().unwrap_or("starting");
         return Some(format!("the local WAL is not being read: {why}"));

@@ -16,6 +16,9 @@ use tokio::sync::Notify;
 /// The subdirectory of the spool directory with one directory for each additional database.
 pub(crate) const DATABASES_DIR: &str = "databases";
 
+/// The subdirectory of a database's spool directory with the transactions that a restore has left to apply.
+pub const RESTORED: &str = "restored";
+
 /// The state that all databases of the server share.
 #[derive(Default)]
 pub(crate) struct SharedServer {
@@ -26,6 +29,21 @@ pub(crate) struct SharedServer {
     pub(crate) awaited: AtomicU64,
     /// Whether an additional database has orphans or has lost its slot, so that the node must not serve clients.
     pub(crate) is_unfit: AtomicBool,
+    /// The [`RESTORED`] directories of all databases. Each is removed once its transactions are applied.
+    restored: Mutex<Vec<PathBuf>>,
+}
+
+/// Why a node must not serve, compare or back up its data yet.
+#[derive(Debug, thiserror::Error)]
+#[error("the restore has not reached the recovery target yet")]
+pub struct Recovering;
+
+impl SharedServer {
+    pub(crate) fn check_recovered(&self) -> Result<(), Recovering> {
+        let mut restored = self.restored.lock();
+        restored.retain(|dir| dir.exists());
+        if restored.is_empty() { Ok(()) } else { Err(Recovering) }
+    }
 }
 
 /// Waits until the roles that a transaction of an origin may name exist here.
@@ -54,6 +72,9 @@ impl Scope {
         // Sessions in additional databases may have been waiting since before the agent started.
         scope.server.ledger.lock().scanned =
             spool_dir.join(DATABASES_DIR).exists().then_some(Lsn::ZERO);
+        let additional = spool_dir.join(DATABASES_DIR).read_dir().into_iter().flatten().flatten();
+        let dirs = additional.map(|entry| entry.path()).chain([spool_dir.to_owned()]);
+        *scope.server.restored.lock() = dirs.map(|dir| dir.join(RESTORED)).collect();
         scope
     }
 

@@ -88,6 +88,7 @@ async fn with_session(
 }
 
 async fn open(comparisons: &Comparisons, asked_by: NodeId, job: Uuid) -> Result<VerifySession> {
+    comparisons.node.scope.server.check_recovered()?;
     let client = connect(comparisons, "verify", &[]).await?;
     let mut session = VerifySession {
         job,
