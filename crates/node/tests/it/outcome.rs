@@ -12,7 +12,7 @@ use postgres_protocol::message::frontend;
 use rustix::process::Signal;
 use synapsedb_dev::client::{Server, Session, words};
 use synapsedb_dev::shared::Borrowed;
-use synapsedb_dev::{Cluster, Node, Shared, eventually, process};
+use synapsedb_dev::{Cluster, HttpPort, Node, Shared, eventually, process};
 use tokio::sync::Mutex;
 
 use crate::router_transparency::wire::Wire;
@@ -20,9 +20,6 @@ use crate::{NOTICED, agent, binary};
 
 static CLUSTER: Shared = Shared::new();
 static TURN: Mutex<()> = Mutex::const_new(());
-
-/// Answers of which nothing is known, of all those to interrupted writes: as few as this.
-const UNKNOWN_OF_HUNDRED_MAX: usize = 20;
 
 /// The cluster of these tests. On a machine that is busy with other tests a server comes back late.
 async fn shared() -> Borrowed {
@@ -106,8 +103,12 @@ async fn what_is_told_of_an_interrupted_commit_is_the_truth() {
     let ways =
         [Way::Block, Way::Block, Way::Batch, Way::Batch, Way::Single, Way::Single, Way::Query];
     let before = all_outcomes(&cluster).await;
+    let epoch = async || {
+        let status = cluster.node(1).http(HttpPort::Raft, "/raft/status").await;
+        status["state"]["epoch"].as_u64().unwrap() as usize
+    };
+    let first_epoch = epoch().await;
     let load = Load::start(&cluster.write_endpoint(), "told", &ways);
-    // Until a router has loaded the functions that change settings, losing a server can lose a session's state.
     let running = format!(
         "select count(distinct id / {KEYS_OF_ONE}) from told where id % {KEYS_OF_ONE} > 10"
     );
@@ -141,10 +142,38 @@ async fn what_is_told_of_an_interrupted_commit_is_the_truth() {
     assert!(committed + aborted > 0.0, "nothing was interrupted, so that nothing is shown");
     // A write by Query carries no marker.
     let marked = told.count(|way, told| way != Way::Query && told == Told::Unknown);
-    let most = (committed + aborted + unknown) as usize * UNKNOWN_OF_HUNDRED_MAX / 100;
-    assert!(marked <= most.max(1), "{marked} of {committed} + {aborted} + {unknown} are unknown");
+    // Only a transaction's own node can rule out its commit, and the router stops waiting for it at a failover.
+    let failovers = epoch().await - first_epoch;
+    let writers = ways.iter().filter(|way| **way != Way::Query).count();
+    assert!(
+        marked <= failovers * writers,
+        "{marked} outcomes are unknown after {failovers} failovers"
+    );
     let lost = told.count(|_, told| told == Told::Lost);
     assert_eq!(lost, 0, "no agent was killed, and a connection of a client was lost: {counts}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_lost_during_a_catalog_refresh_ends_only_sessions_with_state() {
+    let _turn = TURN.lock().await;
+    let cluster = shared().await;
+    let server = agent(primary(&cluster).await);
+    for (sql, survives) in [("select 1", true), ("set work_mem = '5MB'", false)] {
+        let (session, blocker) = (cluster.write_endpoint().session().await, server.session().await);
+        let pid = session.rows("begin; select pg_backend_pid()").await.unwrap().concat();
+        cluster
+            .write_endpoint()
+            .sql("create or replace function refreshed() returns int return 1")
+            .await;
+        blocker.rows("begin; lock pg_language").await.unwrap();
+        session.rows(&format!("{sql}; commit")).await.unwrap();
+        blocker
+            .rows(&format!("select pg_terminate_backend({pid}, 30000); rollback"))
+            .await
+            .unwrap();
+        let next = session.rows("select 1").await;
+        assert_eq!(next.is_ok(), survives, "{sql}: {next:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

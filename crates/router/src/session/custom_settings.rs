@@ -37,6 +37,8 @@ pub(super) struct CustomSettings {
     has_general: bool,
     /// The transaction has run while the functions were unknown.
     is_unverified: bool,
+    /// A statement of the transaction changes settings or names something that may do so.
+    has_setter: bool,
     setters: Rc<SetterCache>,
     /// The functions on the node of the current transaction.
     node: Rc<NodeSetters>,
@@ -85,6 +87,13 @@ struct SetterSnapshot {
 }
 
 impl SetterSnapshot {
+    /// Whether a statement names something that changes settings.
+    fn is_named_in(&self, text: &[u8]) -> bool {
+        self.names
+            .as_ref()
+            .is_some_and(|names| names.writing_in(&String::from_utf8_lossy(text)).is_some())
+    }
+
     fn read(rows: &[Vec<Option<String>>], definitions: u64) -> Self {
         let of = |wanted: &'static str| {
             rows.iter().filter_map(move |row| match &row[..] {
@@ -145,14 +154,28 @@ impl NodeSetters {
 impl CustomSettings {
     pub(super) fn new(setters: Rc<SetterCache>) -> Self {
         let (names, guessed, has_unknown, has_general, is_unverified, node) = Default::default();
-        Self { names, guessed, has_unknown, has_general, is_unverified, setters, node }
+        Self {
+            names,
+            guessed,
+            has_unknown,
+            has_general,
+            is_unverified,
+            has_setter: false,
+            setters,
+            node,
+        }
     }
 
     /// The session has been assigned a connection to `node`.
     pub(super) fn assign(&mut self, node: NodeId) {
         self.node = Rc::clone(self.setters.nodes.borrow_mut().entry(node).or_default());
-        self.has_general = false;
+        (self.has_general, self.has_setter) = (false, false);
         self.guessed.clear();
+    }
+
+    /// Whether the transaction's statements suggest a changed setting. Otherwise an inspection is only a precaution.
+    pub(super) fn has_setter(&self) -> bool {
+        self.has_setter
     }
 
     /// Whether settings other than [`names`](Self::names) may have been changed on the current connection.
@@ -211,6 +234,7 @@ impl CustomSettings {
     /// Records the settings that a statement with these `traits` may change, and returns the traits of its functions.
     pub(super) fn note_calls(&mut self, worker: &Worker, text: &[u8], traits: Flags) -> Flags {
         self.has_general |= traits.has(Flags::MAY_SET) && !session_scope::sets_only_custom(text);
+        self.has_setter |= traits.has(Flags::MAY_SET);
         // ALTER ROLE and its like name parameters of other sessions.
         if traits.has(Flags::SETS_UNNAMED)
             && (traits.has(Flags::MAY_HOLD) || !traits.has(Flags::UTILITY))
@@ -220,15 +244,21 @@ impl CustomSettings {
         let unnamed = Flags::MAY_SET.with(Flags::SETS_UNNAMED);
         let Some(known) = self.node.fresh(worker) else {
             self.is_unverified = true;
+            self.has_setter |= traits.has(Flags::CALLS)
+                || self
+                    .setters
+                    .latest
+                    .borrow()
+                    .as_ref()
+                    .is_some_and(|known| known.is_named_in(text));
             return unnamed.with(self.scope_calls(text));
         };
-        let Some(names) = &known.names else { return Flags::default() };
-        let text = String::from_utf8_lossy(text);
-        if names.writing_in(&text).is_none() {
+        if !known.is_named_in(text) {
             return Flags::default();
         }
+        self.has_setter = true;
         self.names.extend(known.settings.iter().cloned());
-        if known.general.writing_in(&text).is_none() {
+        if known.general.writing_in(&String::from_utf8_lossy(text)).is_none() {
             return Flags::MAY_SET;
         }
         self.has_general = true;
@@ -239,10 +269,7 @@ impl CustomSettings {
     /// Returns `SETS_SCOPE` if a statement may call a function that changes the commit scope, as last loaded.
     pub(super) fn scope_calls(&self, text: &[u8]) -> Flags {
         let known = self.setters.latest.borrow();
-        let names = known.as_ref().filter(|known| known.sets_scope);
-        let names = names.and_then(|known| known.names.as_ref());
-        let calls =
-            names.is_some_and(|names| names.writing_in(&String::from_utf8_lossy(text)).is_some());
+        let calls = known.as_ref().is_some_and(|known| known.sets_scope && known.is_named_in(text));
         if calls { Flags::SETS_SCOPE } else { Flags::default() }
     }
 
@@ -272,6 +299,7 @@ impl CustomSettings {
         server: &mut Connection,
         routines: &[String],
     ) -> Flags {
+        self.has_setter |= !routines.is_empty();
         let version = worker.schema.routines();
         let covers = |known: &SetterSnapshot| {
             known.definitions >= version

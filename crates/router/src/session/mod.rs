@@ -61,7 +61,7 @@ use crate::metrics::EndedBy;
 use crate::route::token::ReadState;
 use crate::servers::account::{Account, add};
 use crate::servers::baseline::Baseline;
-use crate::servers::connection::Connection;
+use crate::servers::connection::{Connection, QueryError};
 use crate::servers::pool::Pool;
 use crate::servers::session_entry::{
     Activity, EndRequest, Route, SessionEntry, Termination, draining, killed,
@@ -519,12 +519,14 @@ impl Session {
         is_saved
     }
 
-    /// Queries the entire session state, and pins the session if necessary. Returns `None` if the session ends.
+    /// Queries the entire session state, and pins the session if necessary. Returns `None` if the connection is closed.
     async fn inspect_session(&mut self, mut checkout: Checkout) -> Option<Checkout> {
         let names = self.custom_names(&checkout.server);
         let interner = &self.worker.servers.settings;
         let found =
             session_state::look(&mut checkout.server, &self.account.user, &names, interner).await;
+        let may_have_state =
+            self.keeps_server() || self.custom.has_setter() || self.traits.has(Flags::MAY_HOLD);
         self.traits = Flags::default();
         self.parse_state.end_transaction();
         self.active = false;
@@ -554,6 +556,10 @@ impl Session {
                         return None;
                     }
                 }
+            }
+            Err(QueryError::Broken(_)) if !may_have_state => {
+                self.close_checkout(checkout);
+                return None;
             }
             // Whatever is there, it stays with the client.
             Err(error) => {
