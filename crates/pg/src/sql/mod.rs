@@ -19,6 +19,7 @@ mod keyword;
 mod lexer;
 pub mod maintenance;
 pub mod parse_settings;
+pub mod prepared_names;
 pub mod reads;
 pub mod schema_lock;
 pub mod script;

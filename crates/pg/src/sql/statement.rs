@@ -1,7 +1,5 @@
 //! Token-based parsing of the few statements that a proxy must handle itself or track.
 
-use std::ops::Range;
-
 use super::lexer::{Kind, Lexer, Token};
 
 /// The longest name that PostgreSQL keeps, in bytes; what is longer is cut (`NAMEDATALEN - 1`).
@@ -61,15 +59,6 @@ pub enum OwnStatement {
     Reset(OwnSetting),
     /// One that a server would take and that would have no effect; what to tell the client.
     Refused(OwnSetting, &'static str),
-}
-
-/// What a DEALLOCATE takes away.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Deallocate {
-    /// One prepared statement.
-    Name(String),
-    /// All of them.
-    All,
 }
 
 /// What a transaction block asks to be allowed.
@@ -157,40 +146,6 @@ pub fn own(text: &[u8]) -> Option<OwnStatement> {
     })
 }
 
-/// Reads a text that is one DEALLOCATE.
-pub fn deallocate(text: &[u8]) -> Option<Deallocate> {
-    let mut reader = Reader::new(text);
-    if !reader.word("deallocate") {
-        return None;
-    }
-    let after_verb = reader.clone();
-    if reader.word("prepare") && reader.is_over() {
-        // The name of a statement.
-        reader = after_verb;
-    }
-    let which = match reader.word("all") {
-        true => Deallocate::All,
-        false => Deallocate::Name(reader.name()?),
-    };
-    reader.is_over().then_some(which)
-}
-
-/// The prepared statements that a text names behind EXECUTE, each with the place of its name.
-pub fn executed(text: &[u8]) -> Vec<(Range<usize>, String)> {
-    let mut names = Vec::new();
-    let mut reader = Reader::new(text);
-    loop {
-        if reader.word("execute") {
-            let token = reader.tokens.clone().next();
-            names.extend(
-                token.zip(reader.name()).map(|(token, name)| (token.start..token.end, name)),
-            );
-        } else if reader.tokens.next().is_none() {
-            return names;
-        }
-    }
-}
-
 /// A `CREATE`, `ALTER` or `DROP DATABASE` that creates, removes or renames a database, or needs it to be unused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DatabaseCommand {
@@ -276,13 +231,13 @@ enum Value {
 
 /// Reads a text word by word; what does not match stays unread.
 #[derive(Clone)]
-struct Reader<'a> {
+pub(super) struct Reader<'a> {
     text: &'a [u8],
-    tokens: Lexer<'a>,
+    pub(super) tokens: Lexer<'a>,
 }
 
 impl<'a> Reader<'a> {
-    fn new(text: &'a [u8]) -> Self {
+    pub(super) fn new(text: &'a [u8]) -> Self {
         Self { text, tokens: Lexer::new(text) }
     }
 
@@ -300,11 +255,11 @@ impl<'a> Reader<'a> {
         is_next
     }
 
-    fn word(&mut self, word: &str) -> bool {
+    pub(super) fn word(&mut self, word: &str) -> bool {
         self.take(|kind, piece| kind == Kind::Word && piece.eq_ignore_ascii_case(word.as_bytes()))
     }
 
-    fn symbol(&mut self, symbol: u8) -> bool {
+    pub(super) fn symbol(&mut self, symbol: u8) -> bool {
         self.take(|kind, _| kind == Kind::Symbol(symbol))
     }
 
@@ -313,12 +268,12 @@ impl<'a> Reader<'a> {
         self.tokens.clone().all(|token| token.kind == Kind::Symbol(b';'))
     }
 
-    fn is_statement_over(&self) -> bool {
+    pub(super) fn is_statement_over(&self) -> bool {
         self.tokens.clone().next().is_none_or(|token| token.kind == Kind::Symbol(b';'))
     }
 
     /// Takes a name, as PostgreSQL folds and cuts it.
-    fn name(&mut self) -> Option<String> {
+    pub(super) fn name(&mut self) -> Option<String> {
         let mut ahead = self.tokens.clone();
         let token = ahead.next()?;
         let piece = std::str::from_utf8(self.piece(token)).ok()?;
@@ -420,14 +375,6 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn statements_are_named_behind_execute() {
-        let text = "begin; execute Q; EXPLAIN execute \"Sum\" (1); select 'execute no', execute_at -- execute none";
-        let named: Vec<_> =
-            executed(text.as_bytes()).into_iter().map(|(at, name)| (&text[at], name)).collect();
-        assert_eq!(named, [("Q", "q".to_owned()), ("\"Sum\"", "Sum".to_owned())]);
-    }
-
-    #[test]
     fn own_statements() {
         use OwnSetting::{Consistency, LastRoute, Route, Token};
         let set = |setting, value: &str| Some(OwnStatement::Set(setting, value.to_owned()));
@@ -506,35 +453,6 @@ mod tests {
     }
 
     #[test]
-    fn deallocates() {
-        let name = |name: &str| Some(Deallocate::Name(name.to_owned()));
-        let long = "x".repeat(70);
-        for (text, expected) in [
-            ("DEALLOCATE a", name("a")),
-            ("deallocate prepare B ;", name("b")),
-            ("DEALLOCATE \"B\"\"c\"", name("B\"c")),
-            ("DEALLOCATE prepare", name("prepare")),
-            ("DEALLOCATE PREPARE prepare", name("prepare")),
-            ("DEALLOCATE ALL", Some(Deallocate::All)),
-            ("DEALLOCATE PREPARE all;;", Some(Deallocate::All)),
-            ("DEALLOCATE \"all\"", name("all")),
-            (&format!("DEALLOCATE {long}"), name(&long[..63])),
-            (
-                &format!("DEALLOCATE x{}", "\u{e4}".repeat(40)),
-                name(&format!("x{}", "\u{e4}".repeat(31))),
-            ),
-            ("DEALLOCATE a; SELECT 1", None),
-            ("DEALLOCATE a b", None),
-            ("DEALLOCATE 'a'", None),
-            ("DEALLOCATE U&\"\\0061\"", None),
-            ("DEALLOCATE", None),
-            ("SELECT 1; DEALLOCATE a", None),
-        ] {
-            assert_eq!(deallocate(text.as_bytes()), expected, "{text}");
-        }
-    }
-
-    #[test]
     fn drops() {
         for (text, expected) in [
             ("DROP DATABASE a", Some("a")),
@@ -583,7 +501,7 @@ mod tests {
             bytes: Vec<u8>, text in "(SET|BEGIN|set_config|DROP DATABASE|DEALLOCATE|SHOW)[ a.'\"$(;=ä]{0,30}",
         ) {
             for text in [&bytes[..], text.as_bytes()] {
-                let _ = (own(text), deallocate(text), drop_database(text), custom_names(text));
+                let _ = (own(text), super::super::prepared_names::references(text), drop_database(text), custom_names(text));
                 let _ = begin(text);
             }
         }

@@ -16,8 +16,8 @@ pub(super) struct ClientStatements {
     /// What has changed since the last ReadyForQuery, in order; the first `done` of it are done.
     changes: VecDeque<Change>,
     done: usize,
-    /// The name that a DEALLOCATE takes away which is under way.
-    deallocating: Option<Name>,
+    /// The names of the DEALLOCATE statements that have not completed, in order.
+    deallocating: VecDeque<Name>,
     /// Names that it wants to give anew although they are taken: the next error about a name is about the first.
     taken: VecDeque<(Name, Rc<Statement>)>,
     /// What was taken back, while an error may still tell of it.
@@ -84,12 +84,12 @@ impl ClientStatements {
 
     /// A DEALLOCATE was sent. Nothing else is under way until it is answered.
     pub(super) fn deallocate(&mut self, name: &[u8]) {
-        self.deallocating = Some(name.into());
+        self.deallocating.push_back(name.into());
     }
 
     /// It is done.
     pub(super) fn deallocated(&mut self) {
-        if let Some(name) = self.deallocating.take() {
+        if let Some(name) = self.deallocating.pop_front() {
             self.known.remove(&name);
         }
     }
@@ -101,7 +101,7 @@ impl ClientStatements {
 
     /// A ReadyForQuery came: what is done stays so.
     pub(super) fn settle(&mut self) {
-        self.deallocating = None;
+        self.deallocating.clear();
         self.changes.drain(..self.done);
         self.done = 0;
     }

@@ -11,7 +11,9 @@ use synapsedb_pg::wire::backend;
 
 use super::input_buffer::InputBuffer;
 use super::marker_sql::{ENDPOINT_MARKER, GUARD};
+use super::statements::NAME_PREFIX;
 use crate::servers::connection::Connection;
+use crate::servers::pending_responses::StatementId;
 use crate::wire::messages::put_message;
 
 /// The statements that end a hidden block.
@@ -29,6 +31,8 @@ pub(super) struct Wrapper {
     phase: Phase,
     /// How the block ends if the request succeeds.
     commit: End,
+    /// The endpoint marker as a prepared statement. Planning the marker costs more than a small write.
+    pub(super) prepared_marker: Option<StatementId>,
     /// The end of the block does not wait for the response to the request.
     is_pipelined: bool,
     /// The end of the block, until it can be sent.
@@ -164,8 +168,10 @@ impl Wrapper {
             inbox.push_front(query);
         }
         if let Some(end) = self.unsent_end.take_if(|_| !inbox.is_passing()) {
+            let prepared = self.prepared_marker.take().filter(|id| server.prepared.is_known(*id));
+            let execute = prepared.map(|id| format!("execute {NAME_PREFIX}{id}"));
             let (check, sql) = match end {
-                End::MarkAndCommit => (ENDPOINT_MARKER, ";commit"),
+                End::MarkAndCommit => (execute.as_deref().unwrap_or(ENDPOINT_MARKER), ";commit"),
                 End::GuardAndCommit => (GUARD, ";commit"),
                 End::Rollback => ("", "rollback"),
             };

@@ -82,7 +82,7 @@ async fn prepared_statements_outlive_transactions() {
         assert_eq!(b.query_one(&other, &[&1]).await.unwrap().get::<_, i32>(0), 3);
         assert!(b.query_opt(&same, &[&2]).await.unwrap().is_none());
     }
-    assert_eq!(value(&a, "select count(*) from pg_prepared_statements").await, "2");
+    assert_eq!(value(&a, "select count(*) from pg_prepared_statement()").await, "2");
     // A server connection that breaks takes nothing with it.
     server::kill_softly(&server, backend_pid(&a).await).await;
     assert_eq!(a.query_one(&statement, &[&1]).await.unwrap().get::<_, i32>(0), 1);

@@ -26,7 +26,7 @@ async fn in_session_mode_nothing_is_left_to_the_next_client() {
     for _ in 0..3 {
         let (mut wire, _) = Wire::login(&server, &[]).await;
         let fresh = "select current_setting('search_path'), to_regclass('mine') is null,
-            (select count(*) from pg_prepared_statements)";
+            (select count(*) from pg_prepared_statement())";
         assert_eq!(wire.query(fresh).await[1], "D public|t|0");
         // The lock of the one before is let go, if its process is not gone yet.
         let said = wire.query("select pg_advisory_lock(1)").await;

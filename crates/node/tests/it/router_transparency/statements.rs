@@ -158,7 +158,6 @@ async fn sql_executes_what_the_protocol_has_prepared() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "not transparent by transaction: docs/compatibility.md lists the differences"]
 async fn sql_and_protocol_share_one_name_space() {
     same(
         "name_space",
@@ -183,7 +182,6 @@ async fn sql_and_protocol_share_one_name_space() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "not transparent by transaction: docs/compatibility.md lists the differences"]
 async fn deallocate_is_seen_among_other_statements() {
     same(
         "among_others",
@@ -193,6 +191,13 @@ async fn deallocate_is_seen_among_other_statements() {
             q("begin; deallocate s; rollback"),
             run("s", &[]),
             run("t", &[]).shows(&["D t"]),
+            q("select 1/0; deallocate t"),
+            run("t", &[]).shows(&["D t"]),
+            x([parse("u", "select 'u'"), parse("v", "select 'v'"), sync()]),
+            q("deallocate u; prepare u as select 'new'; execute u; deallocate u; select 1/0; deallocate v")
+                .shows(&["D new"]),
+            run("u", &[]),
+            run("v", &[]).shows(&["D v"]),
             q("begin; deallocate all; select 1/0; commit"),
             q("rollback"),
             run("t", &[]),
@@ -202,7 +207,6 @@ async fn deallocate_is_seen_among_other_statements() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "not transparent by transaction: docs/compatibility.md lists the differences"]
 async fn the_view_of_prepared_statements_is_the_clients_own() {
     same(
         "view",

@@ -138,7 +138,7 @@ async fn new_clients_see_new_columns(cluster: &Cluster) {
         }
     }
     // No router sees this statement. Only an execution would reveal that the shared statement is stale.
-    let newest = "select max(prepare_time) from pg_prepared_statements where statement = 'select * from items'";
+    let newest = "select max(prepare_time) from pg_prepared_statement() where statement = 'select * from items'";
     let before = old[5].value(newest).await;
     direct.sql("alter table items add b int default 3").await;
     eventually("the statement is prepared again", NOTICED, async || {

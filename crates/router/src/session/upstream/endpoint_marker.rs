@@ -16,6 +16,7 @@ use super::outcome_marker::WROTE;
 use crate::config::Endpoint;
 use crate::servers::baseline::Baseline;
 use crate::servers::connection::{self, Connection};
+use crate::servers::pending_responses::StatementId;
 use crate::session::Session;
 use crate::session::marker_sql::{ENDPOINT_MARKER, GUARD};
 use crate::wire::messages::{Failure, put_message};
@@ -261,13 +262,14 @@ impl Forwarder<'_, '_> {
             Plan::Nothing | Plan::Wait => {}
             Plan::Marker(traits) => {
                 self.mark_before(traits);
-                put_message(self.splice.output(), b'S', &[]);
-                self.server.expected.hidden_sync();
+                self.hidden_sync();
             }
             Plan::Wrapper { copies_in } => {
+                let marks = self.session.marks_endpoint();
+                self.session.wrapper.prepared_marker =
+                    marks.then(|| self.prepare_marker()).flatten();
                 self.prelude("begin");
                 // The commit of an endpoint transaction waits, because the write permit may expire meanwhile.
-                let marks = self.session.marks_endpoint();
                 self.session.wrapper.start(marks, !marks && !copies_in);
             }
             Plan::Bracket if !self.session.marks_endpoint() => {}
@@ -373,6 +375,19 @@ impl Forwarder<'_, '_> {
         };
         self.ensure(&statement);
         self.run(&statement.name);
+    }
+
+    /// Prepares the endpoint marker for the end of a wrapper, unless the Query may use or drop prepared statements.
+    fn prepare_marker(&mut self) -> Option<StatementId> {
+        if self.session.keeps_server()
+            || self.session.traits.has(Flags::UTILITY.with(Flags::MAY_RELEASE))
+        {
+            return None;
+        }
+        let statement =
+            self.session.worker.markers.endpoint_statement(&self.session.worker.statements);
+        self.ensure_for_query(&statement);
+        Some(statement.id)
     }
 
     /// Inserts the markers that precede a statement with these traits, which ends the transaction.

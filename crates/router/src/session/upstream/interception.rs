@@ -270,8 +270,8 @@ impl Forwarder<'_, '_> {
         resubmission: Resubmission,
         length: usize,
     ) -> Step {
-        let executed = self.executed(text, seen);
-        let text = self.with_server_names(text, &executed);
+        let references = self.references(text, seen);
+        let text = self.with_server_names(text, &references);
         if resubmission.is_hidden_block {
             self.prelude("begin");
         }

@@ -2,7 +2,7 @@
 //! the session has moved to the primary (see `advisory_locks`), or is replaced with an error.
 
 use synapsedb_pg::sql::traits::Flags;
-use synapsedb_pg::sql::{advisory, statement};
+use synapsedb_pg::sql::{advisory, prepared_names};
 
 use super::{Forwarder, Step};
 use crate::config::Endpoint;
@@ -38,7 +38,7 @@ impl Session {
             traits.has(Flags::UTILITY) && traits.has(Flags::WRITES) && !self.prepared.is_empty();
         functions.takes_lock(text, traits)
             || may_execute
-                && statement::executed(text).iter().any(|(_, name)| {
+                && prepared_names::executed(text).iter().any(|name| {
                     let known = self.prepared_text(name.as_bytes());
                     known.is_some_and(|(text, traits)| functions.takes_lock(text, traits))
                 })

@@ -11,6 +11,7 @@ mod preamble;
 mod prepare;
 mod slot_requests;
 mod snapshot_imports;
+mod statement_names;
 
 use std::rc::Rc;
 
@@ -263,13 +264,10 @@ impl<'a> Forwarder<'a, '_> {
             return Step::Next;
         }
         self.session.pacing.note_deallocation(statements::may_drop(seen, || text));
-        if let Some(step) = self.deallocate(text, seen, length) {
-            return step;
-        }
         let rewritten = self.note_statement(text, seen);
         let text = rewritten.as_deref().unwrap_or(text);
-        let executed = self.executed(text, seen);
-        if executed.iter().any(|(_, name)| self.must_wait_for(name.as_bytes()))
+        let references = self.references(text, seen);
+        if references.iter().any(|reference| self.is_premature(reference))
             || !self.plan_preamble(text, seen)
         {
             return self.wait();
@@ -283,8 +281,8 @@ impl<'a> Forwarder<'a, '_> {
         if plan == Some(Plan::Wait) {
             return self.wait();
         }
-        if !executed.is_empty() || rewritten.is_some() {
-            let text = self.with_server_names(text, &executed);
+        if !references.is_empty() || rewritten.is_some() {
+            let text = self.with_server_names(text, &references);
             self.mark_query(seen, plan);
             self.session.requests.query();
             add(&self.session.account.counters.queries, 1);
@@ -329,7 +327,8 @@ impl<'a> Forwarder<'a, '_> {
         {
             self.session.locks.history.note(text, traits);
         }
-        self.session.note_sequences(text, traits, self.server)
+        let rewritten = self.session.note_sequences(text, traits, self.server);
+        self.with_own_view(rewritten.as_deref().unwrap_or(text), traits).or(rewritten)
     }
 
     /// Like [`note_statement`](Self::note_statement) for the current Bind, whose statement has this Parse body.

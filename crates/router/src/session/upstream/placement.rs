@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use synapsedb_cluster::shard_service::Catalog;
 use synapsedb_core::shard::Shard;
-use synapsedb_pg::sql::statement;
+use synapsedb_pg::sql::prepared_names;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::interception::QUERY_BYTES_MAX;
@@ -188,7 +188,7 @@ impl Forwarder<'_, '_> {
         {
             session.shards.prepared_locks.extend(demand.row_locks.iter().cloned());
         }
-        for (_, name) in if demand.needs_primary { statement::executed(&text) } else { Vec::new() }
+        for name in if demand.needs_primary { prepared_names::executed(&text) } else { Vec::new() }
         {
             match session.prepared_text(name.as_bytes()) {
                 Some((text, _)) => demand.add(catalog, text, &Parameters::default()),

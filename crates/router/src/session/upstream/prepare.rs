@@ -1,10 +1,8 @@
 //! Prepares a client's statements on server connections that lack them, and preserves the order of messages that may
 //! fail.
 
-use std::ops::Range;
 use std::rc::Rc;
 
-use synapsedb_pg::sql::statement::{self, Deallocate};
 use synapsedb_pg::sql::traits::Flags;
 
 use super::{Forwarder, NOBODY, Step};
@@ -12,86 +10,13 @@ use crate::servers::account::add;
 use crate::servers::pending_responses::PendingResponses;
 use crate::servers::prepared::PrepareAction;
 use crate::session::statements::{self, Statement};
-use crate::wire::messages::{HEADER_BYTES, put_message};
+use crate::wire::messages::put_message;
 
 /// A statement that is prepared for its answer only.
 const TRIED_OUT: &[u8] = b"__synapsedb_tried_out";
 const ROLLBACK: &[u8] = b"ROLLBACK";
 
 impl Forwarder<'_, '_> {
-    /// `DEALLOCATE name` of a statement that the client prepared by Parse, which the server knows by another name.
-    pub(super) fn deallocate(&mut self, text: &[u8], seen: Flags, length: usize) -> Option<Step> {
-        if !seen.has(Flags::MAY_RELEASE) || self.session.inbox.is_batch_open() {
-            return None;
-        }
-        let Some(Deallocate::Name(name)) = statement::deallocate(text) else { return None };
-        let name = name.as_bytes();
-        let is_known = self.session.prepared.contains_key(name);
-        if self.must_wait_for(name) || is_known && self.is_busy() {
-            return Some(self.wait());
-        }
-        if !is_known {
-            return None;
-        }
-        self.session.prepared.deallocate(name);
-        // The server says what it would have said, about a statement made for this.
-        let sql = b"PREPARE \"__synapsedb_gone\" AS SELECT; DEALLOCATE \"__synapsedb_gone\"\0";
-        // Its first answer, that of PREPARE, is kept from the client.
-        self.session.hides_next_tag = true;
-        self.splice.drop(self.at, self.at + HEADER_BYTES + length);
-        put_message(self.splice.output(), b'Q', &[sql]);
-        self.at += HEADER_BYTES + length;
-        self.server.expected.query();
-        Some(Step::Next)
-    }
-
-    /// Whether a text names statements behind EXECUTE that the client has prepared by Parse, and which.
-    pub(super) fn executed(&self, text: &[u8], seen: Flags) -> Vec<(Range<usize>, String)> {
-        // EXPLAIN EXECUTE does nothing.
-        let explains = || matches!(text.trim_ascii_start().first(), Some(b'e' | b'E'));
-        let has_names = !self.session.prepared.is_empty()
-            && (seen.has(Flags::WRITES) || explains())
-            && !self.session.inbox.is_batch_open()
-            && text.windows(7).any(|word| word.eq_ignore_ascii_case(b"execute"));
-        let mut executed = if has_names { statement::executed(text) } else { Vec::new() };
-        executed.retain(|(_, name)| self.session.prepared.contains_key(name.as_bytes()));
-        executed
-    }
-
-    /// The text with the names that the server knows these statements by. What it lacks is prepared.
-    pub(super) fn with_server_names(
-        &mut self,
-        text: &[u8],
-        executed: &[(Range<usize>, String)],
-    ) -> Vec<u8> {
-        let (mut renamed, mut from, mut is_prepared) = (Vec::new(), 0, true);
-        for (place, name) in executed {
-            let name = name.as_bytes();
-            let Some(statement) = self.session.prepared.get(name).cloned() else { continue };
-            let seen = self.note_use(statements::text(&statement.body), statement.traits);
-            let statement = self.resolve(name, statement);
-            if self.prepare(&statement) {
-                self.server.expected.injected(Some(statement.id));
-                is_prepared = false;
-            }
-            self.session.parse_state.note_change(
-                &self.session.worker.statements,
-                statements::text(&statement.body),
-                seen,
-            );
-            renamed.extend(&text[from..place.start]);
-            renamed.extend(&*statement.name);
-            from = place.end;
-        }
-        if !is_prepared {
-            // If it fails, the Query is answered nevertheless.
-            put_message(self.splice.output_at(self.at), b'S', &[]);
-            self.server.expected.hidden_sync();
-        }
-        renamed.extend(&text[from..]);
-        renamed
-    }
-
     /// A Query comes: if extended messages stand in front of it without a Sync, it is parted from them.
     pub(crate) fn fence(&mut self) {
         if self.session.inbox.is_batch_open() {
@@ -121,12 +46,17 @@ impl Forwarder<'_, '_> {
     pub(super) fn give_name(&mut self, name: &[u8], rest: &[u8], statement: Rc<Statement>) {
         if let Some(known) = self.session.prepared.get(name).cloned() {
             // The server refuses a name that is taken, if there is nothing else to say of the text.
-            self.try_out(&[b"\0", rest], PendingResponses::answer);
+            self.try_out(TRIED_OUT, &[b"\0", rest], PendingResponses::answer);
             self.session.prepared.refuse(name, Rc::clone(&known));
             self.ensure(&known);
             put_message(self.splice.output(), b'P', &[&known.name, b"\0", rest]);
             self.server.expected.taken();
             return;
+        }
+        let may_be_taken = self.session.keeps_server() || self.session.traits.has(Flags::MAY_HOLD);
+        if may_be_taken && !name.starts_with(statements::NAME_PREFIX.as_bytes()) {
+            // The server reports an error if PREPARE has used the name.
+            self.try_out(name, &[b"\0\0\0\0"], PendingResponses::answer);
         }
         if self.prepare(&statement) {
             self.server.expected.parse(statement.id);
@@ -136,17 +66,22 @@ impl Forwarder<'_, '_> {
             let first = text.get(..ROLLBACK.len()).unwrap_or_default();
             let ends = statement.traits.has(Flags::END) || first.eq_ignore_ascii_case(ROLLBACK);
             let text = if ends { ROLLBACK } else { b"SELECT" };
-            self.try_out(&[b"\0", text, b"\0\0\0"], PendingResponses::faked);
+            self.try_out(TRIED_OUT, &[b"\0", text, b"\0\0\0"], PendingResponses::faked);
         }
         let request = self.server.expected.request();
         self.session.prepared.change(name, Some(statement), request);
     }
 
     /// Has a statement prepared for the answer only.
-    fn try_out(&mut self, rest: &[&[u8]], answered: impl FnOnce(&mut PendingResponses)) {
+    fn try_out(
+        &mut self,
+        name: &[u8],
+        rest: &[&[u8]],
+        answered: impl FnOnce(&mut PendingResponses),
+    ) {
         let out = self.splice.output();
-        put_message(out, b'P', &[&[TRIED_OUT], rest].concat());
-        put_message(out, b'C', &[b"S", TRIED_OUT, b"\0"]);
+        put_message(out, b'P', &[&[name], rest].concat());
+        put_message(out, b'C', &[b"S", name, b"\0"]);
         answered(&mut self.server.expected);
         self.server.expected.answer();
     }
@@ -156,6 +91,20 @@ impl Forwarder<'_, '_> {
         if self.prepare(statement) {
             self.server.expected.injected(Some(statement.id));
         }
+    }
+
+    /// Like [`ensure`](Self::ensure) before a Query, which must run even if the Parse fails.
+    pub(super) fn ensure_for_query(&mut self, statement: &Rc<Statement>) {
+        if self.prepare(statement) {
+            self.server.expected.injected(Some(statement.id));
+            self.hidden_sync();
+        }
+    }
+
+    /// Ends the router's own messages with a Sync whose response is hidden.
+    pub(super) fn hidden_sync(&mut self) {
+        put_message(self.splice.output_at(self.at), b'S', &[]);
+        self.server.expected.hidden_sync();
     }
 
     /// Has the server prepare the client's unnamed statement if it is not there.

@@ -1,0 +1,108 @@
+//! Lets SQL refer to the statements that a client has prepared by Parse, which the server knows by other names.
+
+use std::collections::HashSet;
+use std::rc::Rc;
+
+use synapsedb_pg::sql::prepared_names::{self, Command, Reference};
+use synapsedb_pg::sql::traits::Flags;
+
+use super::Forwarder;
+use crate::session::statements::{self, NAME_PREFIX, Statement};
+use crate::wire::messages::put_message;
+
+impl Forwarder<'_, '_> {
+    /// The references of a Query to prepared statements, unless none of them can concern a Parse.
+    pub(super) fn references(&self, text: &[u8], seen: Flags) -> Vec<Reference> {
+        // EXPLAIN EXECUTE does not write.
+        let explains = || matches!(text.trim_ascii_start().first(), Some(b'e' | b'E'));
+        let may_refer = seen.has(Flags::MAY_HOLD.with(Flags::MAY_RELEASE))
+            || !self.session.prepared.is_empty()
+                && (seen.has(Flags::WRITES) || explains())
+                && text.windows(7).any(|word| word.eq_ignore_ascii_case(b"execute"));
+        if !may_refer || self.session.inbox.is_batch_open() {
+            return Vec::new();
+        }
+        let found = prepared_names::references(text);
+        let mut names = found.iter().map(|reference| reference.name.as_bytes());
+        let is_relevant =
+            names.any(|name| self.session.prepared.contains_key(name) || self.must_wait_for(name));
+        if is_relevant { found } else { Vec::new() }
+    }
+
+    /// Whether a Query with this reference must wait for the responses to earlier requests.
+    pub(super) fn is_premature(&self, reference: &Reference) -> bool {
+        self.must_wait_for(reference.name.as_bytes())
+            || reference.command != Command::Execute && self.is_busy()
+    }
+
+    /// Returns the query string with the server's names, and prepares the statements that the server lacks.
+    pub(super) fn with_server_names(&mut self, text: &[u8], references: &[Reference]) -> Vec<u8> {
+        let (mut renamed, mut from, mut deallocated) = (Vec::new(), 0, HashSet::new());
+        for Reference { command, place, name } in references {
+            let name = name.as_bytes();
+            let statement =
+                self.session.prepared.get(name).filter(|_| !deallocated.contains(name)).cloned();
+            let server_name = match command {
+                Command::Deallocate => {
+                    deallocated.insert(name);
+                    self.session.prepared.deallocate(name);
+                    statement.map(|_| self.placeholder(deallocated.len()))
+                }
+                Command::Execute | Command::Prepare => {
+                    statement.map(|statement| self.provide(name, statement))
+                }
+            };
+            renamed.extend(&text[from..place.start]);
+            renamed.extend(server_name.as_deref().unwrap_or(&text[place.clone()]));
+            from = place.end;
+        }
+        renamed.extend(&text[from..]);
+        renamed
+    }
+
+    /// Makes a statement available to the current Query, and returns its name on the server.
+    fn provide(&mut self, name: &[u8], statement: Rc<Statement>) -> Vec<u8> {
+        let seen = self.note_use(statements::text(&statement.body), statement.traits);
+        let statement = self.resolve(name, statement);
+        self.ensure_for_query(&statement);
+        let session = &mut *self.session;
+        session.parse_state.note_change(
+            &session.worker.statements,
+            statements::text(&statement.body),
+            seen,
+        );
+        statement.name.to_vec()
+    }
+
+    /// Prepares an empty statement for DEALLOCATE to remove, because other clients may use the real one. This succeeds
+    /// even in a failed transaction.
+    fn placeholder(&mut self, number: usize) -> Vec<u8> {
+        let name = format!("{NAME_PREFIX}placeholder_{number}").into_bytes();
+        let out = self.splice.output_at(self.at);
+        put_message(out, b'C', &[b"S", &name, b"\0"]);
+        put_message(out, b'P', &[&name, &[0; 4]]);
+        self.server.expected.answer();
+        self.server.expected.answer();
+        self.hidden_sync();
+        name
+    }
+
+    /// Rewrites a query of `pg_prepared_statements`, so that it returns the client's statements.
+    pub(super) fn with_own_view(&self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
+        let places = prepared_names::view_references(text);
+        if places.is_empty() || self.session.reads_differently(traits) {
+            return None;
+        }
+        let rows = self.session.prepared.iter().map(|(name, statement)| {
+            [&statement.name, name, statements::text(&statement.said)].map(hex::encode)
+        });
+        let rows = serde_json::json!(rows.collect::<Vec<_>>()).to_string();
+        let query = include_str!("../prepared_statements.sql").replace("$1", &rows);
+        let mut rewritten = text.to_vec();
+        for (place, has_alias) in places.into_iter().rev() {
+            let alias = if has_alias { "" } else { "pg_prepared_statements " };
+            rewritten.splice(place, format!("({query}) {alias}").bytes());
+        }
+        Some(rewritten)
+    }
+}
