@@ -53,6 +53,7 @@ const SCHEMA: &[(&str, &str)] = &[
     ("the records of orphans", include_str!("../orphans/sql/schema.sql")),
     ("the records of global transactions", include_str!("schema/global.sql")),
     ("the sequence values of pooled sessions", include_str!("schema/sequence_values.sql")),
+    ("the positions of undivided sequences", include_str!("schema/undivided_sequences.sql")),
     ("the history of migrations", include_str!("schema/migrations.sql")),
     ("the votes of shard owners", include_str!("schema/shard_votes.sql")),
     ("the triggers of distributed tables", include_str!("schema/shard_triggers.sql")),

@@ -103,6 +103,11 @@ impl Allocator {
         let Scan { sequences, locked } = server.scan(None).await?;
         let scan_time = started.elapsed();
         let changed = self.check(&sequences, primary, None).await?;
+        let undivided: Vec<_> =
+            sequences.iter().filter(|sequence| sequence.layout(&self.node).is_none()).collect();
+        if primary == Some(self.node.identity.node) && !undivided.is_empty() {
+            server.record_undivided(&undivided).await?;
+        }
         let is_busy = |sequence: &&Sequence| {
             let earlier = self.positions.get(&sequence.oid);
             sequence.is_called

@@ -120,6 +120,9 @@ pub(super) async fn take_over(allocator: &mut Allocator, epoch: Epoch) -> Result
     for sequence in sequences {
         match transfers.remove(&sequence.name) {
             Some(transfer) if accept(&server, &view, &sequence, transfer).await? => {}
+            None if view.allocation(&sequence).is_none() => {
+                server.continue_undivided(&sequence).await?
+            }
             _ => remaining.push(sequence),
         }
     }

@@ -217,6 +217,23 @@ impl Server {
         unless_refused(result).map(drop)
     }
 
+    /// Replicates the positions of sequences that are not divided among the nodes.
+    pub(super) async fn record_undivided(&self, sequences: &[&Sequence]) -> Result<()> {
+        let positions =
+            sequences.iter().map(|Sequence { name, start, value, is_called, .. }| {
+                (name, (*is_called || value != start).then_some(value), is_called)
+            });
+        let positions = serde_json::to_string(&positions.collect::<Vec<_>>())?;
+        let sql = "select synapsedb.record_undivided_sequences($1::text::jsonb)";
+        unless_refused(self.0.query_again(sql, &[&positions]).await).map(drop)
+    }
+
+    /// Moves such a sequence past the values that a failed primary may have used.
+    pub(super) async fn continue_undivided(&self, sequence: &Sequence) -> Result<()> {
+        let sql = "select synapsedb.continue_undivided_sequence($1)";
+        unless_refused(self.0.query_again(sql, &[&sequence.oid]).await).map(drop)
+    }
+
     pub(super) async fn flush(&self) -> Result<()> {
         Ok(self.0.batch_execute(synapsedb_cluster::postgres::FLUSH_WAL).await?)
     }
