@@ -53,14 +53,7 @@ pub(super) async fn run(
                     tracing::info!("{news}");
                     failover.note(news);
                 }
-                for problem in unlogged.prepare(&member, state.epoch).await {
-                    let text = format!(
-                        "node {} could not empty an unlogged table ({problem}); its rows are stale, so truncate it",
-                        member.me
-                    );
-                    tracing::error!("{text}");
-                    failover.note(text);
-                }
+                unlogged.prepare(&member, state.epoch).await;
                 for replication in member.replications() {
                     replication.expect_stragglers(state.epoch);
                 }

@@ -6,7 +6,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Result;
 use synapsedb_cluster::os::files::write_atomic;
 use synapsedb_core::ids::Epoch;
 
@@ -34,29 +33,21 @@ impl UnloggedTables {
         }
     }
 
-    /// Returns once the tables are valid in `epoch`, with a message for each table that could not be emptied.
-    pub(super) async fn prepare(&mut self, member: &Member, epoch: Epoch) -> Vec<String> {
-        loop {
-            match self.try_prepare(member, epoch).await {
-                Ok(problems) => return problems,
-                Err(error) => member.held_up.send_replace(Some(format!(
-                    "this node is the primary but could not empty its unlogged tables yet: {error:#}"
-                ))),
-            };
+    /// Returns once the tables are valid in `epoch`.
+    pub(super) async fn prepare(&mut self, member: &Member, epoch: Epoch) {
+        // The primary can succeed itself, as it does after the loss of a shard owner.
+        let is_stale = self.valid_in.is_some_and(|valid_in| {
+            valid_in != epoch && (valid_in == Epoch(0) || valid_in.0 + 1 != epoch.0)
+        });
+        while is_stale && let Err(error) = member.replication.empty_unlogged_tables().await {
+            member.held_up.send_replace(Some(format!(
+                "this node is the primary but could not empty its unlogged tables yet: {error:#}"
+            )));
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-    }
-
-    async fn try_prepare(&mut self, member: &Member, epoch: Epoch) -> Result<Vec<String>> {
-        let problems = match self.valid_in {
-            Some(valid_in) if valid_in == epoch => return Ok(Vec::new()),
-            // The primary has succeeded itself, as it does after the loss of a shard owner.
-            Some(valid_in) if valid_in != Epoch(0) && valid_in.0 + 1 == epoch.0 => Vec::new(),
-            Some(_) => member.replication.empty_unlogged_tables().await?,
-            None => Vec::new(),
-        };
-        self.record(epoch);
-        Ok(problems)
+        if self.valid_in != Some(epoch) {
+            self.record(epoch);
+        }
     }
 
     fn record(&mut self, epoch: Epoch) {

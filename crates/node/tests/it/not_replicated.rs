@@ -30,6 +30,11 @@ async fn unlogged_tables_are_empty_on_a_new_primary_but_survive_a_restart() {
     let count = "select (select count(*) from cart) + (select count(*) from item)";
     endpoint.sql("create unlogged table cart (id int primary key)").await;
     endpoint.sql("create unlogged table item (cart int references cart)").await;
+    let trigger =
+        "create function keep() returns trigger language plpgsql as 'begin return null; end';
+        create trigger keep before delete on cart for each row execute function keep();
+        alter table cart enable always trigger keep";
+    endpoint.sql(trigger).await;
     endpoint.sql(fill).await;
     make_primary(&bank, 2).await;
     endpoint.sql(fill).await;
@@ -43,11 +48,19 @@ async fn unlogged_tables_are_empty_on_a_new_primary_but_survive_a_restart() {
     Cluster::start(&bank).await;
     assert_eq!(endpoint.value(count).await, "2");
 
-    bank.node(3).sql(fill).await;
+    for node in &bank.nodes()[1..] {
+        node.sql("insert into cart values (2)").await;
+        node.sql("begin; select from cart for update; prepare transaction 'cart'").await;
+    }
     first.kill_agent();
     bank.fail_over(first, bank.node(3)).await;
+    assert!(endpoint.try_rows(count).await.is_err());
+    for node in &bank.nodes()[1..] {
+        node.sql("rollback prepared 'cart'").await;
+    }
     bank.primary(bank.node(3)).await;
     assert_eq!(endpoint.value(count).await, "0");
+    assert_eq!(endpoint.value("select tgenabled from pg_trigger where tgname = 'keep'").await, "A");
 }
 
 #[tokio::test(flavor = "multi_thread")]

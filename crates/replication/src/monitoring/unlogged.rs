@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use synapsedb_cluster::postgres::settings;
 use synapsedb_pg::client;
@@ -16,14 +16,21 @@ const BLOCKED_MAX: Duration = Duration::from_millis(200);
 const CONCURRENT_DATABASES_MAX: usize = 4;
 
 impl Handle {
-    /// Returns a message for each table that could not be emptied.
+    /// Empties the tables.
     ///
     /// # Errors
-    /// A database cannot be reached. The call can be repeated.
-    pub async fn empty_unlogged_tables(&self) -> Result<Vec<String>> {
+    /// A database cannot be reached, or a prepared transaction has locked a table. The call can be repeated.
+    pub async fn empty_unlogged_tables(&self) -> Result<()> {
         let rows = self.shared_sql().await?.query(include_str!("sql/databases.sql"), &[]).await?;
         let databases: Vec<_> = rows.iter().map(|row| self.empty_database(row.get(0))).collect();
-        stream::iter(databases).buffer_unordered(CONCURRENT_DATABASES_MAX).try_concat().await
+        let problems =
+            stream::iter(databases).buffer_unordered(CONCURRENT_DATABASES_MAX).try_concat().await?;
+        ensure!(
+            problems.is_empty(),
+            "{}. Finish the prepared transactions that use them (see `synapsedb txn ls`), or switch over",
+            problems.join("; ")
+        );
+        Ok(())
     }
 
     async fn empty_database(&self, database: String) -> Result<Vec<String>> {

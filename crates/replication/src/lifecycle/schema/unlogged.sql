@@ -5,18 +5,31 @@ declare
     relation regclass;
     attempt record;
     problem text;
+    disable text;
+    enable text;
 begin
     for relation in
         select oid from pg_class
         where relpersistence = 'u' and relkind = 'r' and relnamespace <> 'synapsedb'::regnamespace order by oid
     loop
+        -- Crash recovery fires no trigger or rule. The session's replication role suppresses the others.
+        select concat(string_agg(format('alter table only %s disable %s;', relation, object), '')),
+            concat(string_agg(format('alter table only %s enable %s %s;', relation,
+                case mode when 'A' then 'always' else 'replica' end, object), ''))
+        into disable, enable from (
+            select format('trigger %I', tgname), tgenabled from pg_trigger where tgrelid = relation
+            union all
+            select format('rule %I', rulename), ev_enabled from pg_rewrite where ev_class = relation) o (object, mode)
+        where mode in ('A', 'R');
         -- Readers and foreign keys prevent TRUNCATE but not DELETE. The agent terminates the sessions that block DELETE.
         for attempt in select * from (values ('truncate only ', '1ms'), ('delete from only ', '5s')) a (command, timeout) loop
             begin
                 perform set_config('lock_timeout', attempt.timeout, true);
                 if pg_relation_size(relation) > 0 then
+                    execute disable;
                     perform from synapsedb.as_owner(array[relation::text], attempt.command || relation, null, false, false, null)
                         as r (n bigint);
+                    execute enable;
                 end if;
                 problem := null;
                 exit;
