@@ -26,7 +26,7 @@ use synapsedb_cluster::gossip::{MemberState, View};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_cluster::{gossip, peers, raft};
-use synapsedb_core::ids::NodeId;
+use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::state::{Command, Outcome};
 use synapsedb_replication as replication;
 use synapsedb_router as router;
@@ -52,6 +52,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The waits above double after every second attempt, up to this factor: commits that wait for a quorum one after the
 /// other need longer than the first attempts allow.
 const PATIENCE_MAX: u32 = 4;
+/// How long a switchover waits for the new primary to accept writes.
+const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long it is tried.
 const TRIED_FOR: Duration = Duration::from_secs(15);
 
@@ -272,6 +274,7 @@ impl Switchover {
             }
             return match done {
                 Ok(Outcome::Applied | Outcome::Unchanged) => {
+                    self.await_takeover(Epoch(state.epoch.0 + 1)).await;
                     let waited = held.map_or(Duration::ZERO, |(_, since)| since.elapsed());
                     tracing::info!(primary = %to, ms = waited.as_millis(), "switchover completed");
                     self.failover
@@ -281,6 +284,14 @@ impl Switchover {
                 Ok(Outcome::Refused(refusal)) => Err(SwitchoverError::Failed(refusal.to_string())),
                 Err(error) => Err(SwitchoverError::Failed(error.to_string())),
             };
+        }
+    }
+
+    /// Waits until the new primary accepts writes, which ends the pause. The status explains a takeover that is stuck.
+    async fn await_takeover(&self, epoch: Epoch) {
+        let started = Instant::now();
+        while !self.replication.is_taken_over(epoch) && started.elapsed() < TAKEOVER_WAIT_MAX {
+            tokio::time::sleep(LOOKED_EVERY).await;
         }
     }
 
