@@ -82,7 +82,8 @@ pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Resu
         used = used.max(spool.sync().await?.end_lsn);
         let slot = origin_name(database.id, identity.node, identity.incarnation);
         let client = client::connect(&database.config.named("synapsedb upgrade")).await?;
-        client.query(include_str!("sql/upgrade_slot.sql"), &[&slot, &end]).await?;
+        // From PostgreSQL 17 on, pg_upgrade requires that a slot has consumed all WAL.
+        client.query(include_str!("sql/advance_slot.sql"), &[&slot, &end]).await?;
     }
     Ok(UpgradeState { commit_times: kept.get(0), used, origins: kept.get(1), applied })
 }
