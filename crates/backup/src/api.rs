@@ -10,7 +10,7 @@ use axum::{Json, Router};
 use serde::Deserialize;
 use synapsedb_cluster::http::api::ErrorBody;
 use synapsedb_core::ids::NodeId;
-use utoipa::{IntoParams, OpenApi};
+use utoipa::{IntoParams, OpenApi, ToSchema};
 
 use super::body::{
     ArchiveBody, CancelledBody, CensusBody, CreatedBody, ListBody, PointBody, PointsBody,
@@ -25,6 +25,13 @@ use super::{create, peer_calls, points, restore_test};
 struct CreateQuery {
     /// The node to copy; without it, one that is not the primary if there is one.
     node: Option<u16>,
+}
+
+/// The body of `POST /backup/census`.
+#[derive(Clone, Debug, Deserialize, ToSchema)]
+struct CensusRequest {
+    /// The database whose rows are counted. The default is the main database.
+    database: Option<String>,
 }
 
 /// The query of `POST /backup/points`.
@@ -146,9 +153,15 @@ async fn census(State(context): State<Arc<BackupContext>>) -> Json<CensusBody> {
 }
 
 /// Begins to count the rows of this node, for a drill to compare with.
-#[utoipa::path(post, path = "/backup/census", tag = "backup", responses((status = 202, body = CensusBody)))]
-async fn begin_census(State(context): State<Arc<BackupContext>>) -> (StatusCode, Json<CensusBody>) {
-    context.clone().begin_census();
+#[utoipa::path(post, path = "/backup/census", tag = "backup", request_body = CensusRequest,
+    responses((status = 202, body = CensusBody)))]
+async fn begin_census(
+    State(context): State<Arc<BackupContext>>,
+    body: bytes::Bytes,
+) -> (StatusCode, Json<CensusBody>) {
+    // Clients of earlier releases can send any body.
+    let request = serde_json::from_slice::<CensusRequest>(&body).ok();
+    context.clone().begin_census(request.and_then(|request| request.database));
     (StatusCode::ACCEPTED, census(State(context)).await)
 }
 

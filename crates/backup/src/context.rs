@@ -278,7 +278,7 @@ impl BackupContext {
     }
 
     /// Begins a census of this node's rows, unless one is under way.
-    pub(super) fn begin_census(self: Arc<Self>) {
+    pub(super) fn begin_census(self: Arc<Self>, database: Option<String>) {
         let counting = |tables, of_tables| CensusBody::Counting { tables, of_tables };
         if let CensusBody::Counting { .. } = self.census.send_replace(counting(0, 0)) {
             return;
@@ -288,7 +288,8 @@ impl BackupContext {
             let taken = async {
                 self.archived.borrow().context("the WAL of the node is not being archived")?;
                 let progress = |done, all| drop(self.census.send_replace(counting(done, all)));
-                let census = TableChecksums::of_running(&local, progress).await?;
+                let counted = local.in_database(database.as_ref().unwrap_or(&local.database));
+                let census = TableChecksums::of_running(&counted, progress).await?;
                 self.archive_through(written(&local).await?).await?;
                 anyhow::Ok(CensusBody::Done(census))
             };

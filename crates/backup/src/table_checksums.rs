@@ -29,6 +29,8 @@ const SETTINGS: [(&str, &str); 5] = [
 pub struct TableChecksums {
     /// What was committed before this position is counted.
     pub lsn: String,
+    /// The database of the tables. Absent in earlier releases, which count the main database.
+    pub database: Option<String>,
     /// By their names; null for one that was locked, altered or dropped before its turn.
     #[schema(value_type = BTreeMap<String, TableChecksum>)]
     pub tables: BTreeMap<String, Option<TableChecksum>>,
@@ -73,7 +75,11 @@ impl TableChecksums {
         let (client, lsn) = begun.context(
             "could not take a snapshot, which waits for running write transactions to end",
         )?;
-        Ok(Self { lsn: lsn.to_string(), tables: count(&client, progress).await? })
+        Ok(Self {
+            lsn: lsn.to_string(),
+            database: Some(server.database.clone()),
+            tables: count(&client, progress).await?,
+        })
     }
 
     /// Compares it with a server that was restored to its position.
@@ -85,7 +91,8 @@ impl TableChecksums {
         restored: &PgConfig,
         progress: impl FnMut(usize, usize),
     ) -> Result<ComparisonSummary> {
-        let client = client::connect(&session(restored)).await?;
+        let restored = restored.in_database(self.database.as_ref().unwrap_or(&restored.database));
+        let client = client::connect(&session(&restored)).await?;
         client.batch_execute("begin").await?;
         let mut restored = count(&client, progress).await?;
         let (mut compared, mut differing) = (ComparisonSummary::default(), Vec::new());

@@ -48,7 +48,7 @@ pub(super) enum Command {
     Points(ListArguments),
     /// Test a restore: restore a backup into a temporary server, check every table and index, and compare the rows with
     /// the source node
-    Drill(BackupIdArguments),
+    Drill(DrillArguments),
     /// Dump a backup, or some of its tables, as SQL
     Dump(DumpArguments),
     /// Extract the data directory of a standalone PostgreSQL server, which replays its WAL at startup
@@ -116,9 +116,12 @@ pub(super) struct ListArguments {
 }
 
 #[derive(clap::Args)]
-pub(super) struct BackupIdArguments {
+pub(super) struct DrillArguments {
     #[command(flatten)]
     data: DataDir,
+    /// Database whose rows are compared [default: the main database]
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
     /// Backup ID [default: the newest]
     id: Option<String>,
 }
@@ -137,6 +140,9 @@ pub(super) struct DumpArguments {
     data: DataDir,
     /// Recovery target: a backup, a restore point, a point in time, or `latest`, as for `restore`
     what: String,
+    /// Database [default: the main database]
+    #[arg(long, value_name = "NAME")]
+    database: Option<String>,
     /// Dump only tables that match this pg_dump pattern; can be repeated
     #[arg(long, short, value_name = "TABLE")]
     table: Vec<String>,

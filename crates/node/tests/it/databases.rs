@@ -275,6 +275,11 @@ async fn join_and_restore_cover_all_databases() {
     cluster.wait_ready().await;
     assert_replicates(&cluster, "shop", 100).await;
     cluster.command(&["backup", "now", "--node", "1"]);
+    let tested = crate::backup::done(&cluster, &["backup", "drill"], &["--database", "shop"]);
+    assert!(tested.contains("same rows as node 1: 107 in 4 tables"), "{tested}");
+    let dump =
+        crate::backup::done(&cluster, &["backup", "dump"], &["latest", "--database", "shop"]);
+    assert!(dump.contains("COPY public.item"), "{dump}");
 
     // At the recovery target, the archiving node has one row only in its spool.
     let locker = cluster.node(1).server().in_database("shop").session().await;

@@ -68,6 +68,8 @@ pub struct RestoreBody {
 pub struct RestoreTestBody {
     /// The backup. The default is the latest.
     pub backup: Option<String>,
+    /// The database whose rows are compared. The default is the main database.
+    pub database: Option<String>,
 }
 
 /// An operation that has started.
@@ -212,7 +214,7 @@ async fn restore_test(
 ) -> Response {
     let operation = async {
         let backup = record::pick(&agent.store()?, body.backup.as_deref()).await?;
-        schedule::test_of(&agent, backup).await
+        schedule::test_of(&agent, backup, body.database).await
     };
     start(&agent, operation.await).await
 }

@@ -51,8 +51,8 @@ pub(super) async fn run(agent: Arc<Agent>, step: Assignment) -> Result<String, S
             let silence_max = Duration::from_secs(options.timeout_s).max(SILENCE_MAX);
             (node, Task::Reseed(options), silence_max)
         }
-        Operation::RestoreTest { node, backup } => {
-            (node, Task::RestoreTest { backup }, SILENCE_MAX)
+        Operation::RestoreTest { node, backup, database } => {
+            (node, Task::RestoreTest { backup, database }, SILENCE_MAX)
         }
         Operation::Restore { target } => return coordinator.restore(&target).await,
         Operation::FinishRestore { nodes, summary, .. } => {

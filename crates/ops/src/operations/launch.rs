@@ -118,18 +118,19 @@ pub fn restore(
 pub fn restore_test(
     cluster: &Cluster,
     backup: String,
+    database: Option<String>,
     progress: &mut dyn Progress,
 ) -> Result<Launched> {
     if let Some(agent) = coordinator(cluster) {
         return submit(
             agent,
             "/operations/restore-test",
-            &RestoreTestBody { backup: Some(backup) },
+            &RestoreTestBody { backup: Some(backup), database },
         );
     }
     let node = cluster.first_here()?.id;
     Dispatcher::new(cluster)?
-        .run_on(node, Task::RestoreTest { backup }, progress)
+        .run_on(node, Task::RestoreTest { backup, database }, progress)
         .map(Launched::Done)
 }
 

@@ -39,6 +39,7 @@ pub(super) enum Operation {
     RestoreTest {
         node: NodeId,
         backup: String,
+        database: Option<String>,
     },
 }
 

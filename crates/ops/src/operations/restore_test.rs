@@ -26,7 +26,12 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for notifying a node of the result.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn run(local: &LocalNode, journal: &mut Journal, backup: &str) -> Result<String> {
+pub(super) fn run(
+    local: &LocalNode,
+    journal: &mut Journal,
+    backup: &str,
+    database: Option<&str>,
+) -> Result<String> {
     let (store, runtime) = (local.config.backup_store()?, &local.runtime);
     let record = runtime.block_on(record::pick(&store, Some(backup)))?;
     let lock = runtime.block_on(RetentionLock::acquire(&store, backup));
@@ -40,7 +45,13 @@ pub(super) fn run(local: &LocalNode, journal: &mut Journal, backup: &str) -> Res
             is_ready,
         );
     }
-    let census = census(&local.cluster, &record, journal);
+    let census = census(&local.cluster, &record, database, journal);
+    if let (Some(database), Err(reason)) = (database, &census) {
+        runtime.block_on(lock.release());
+        bail!(
+            "cannot compare the rows of database \"{database}\": {reason:#}. The backup was not tested"
+        );
+    }
     let tested = runtime.block_on(test(local, journal, &record, census.as_ref().ok()));
     runtime.block_on(lock.release());
     let failure = tested.as_ref().err().map(|error| format!("{error:#}"));
@@ -91,6 +102,7 @@ async fn test(
     journal.report("Checking every table and index");
     temporary.run(
         "pg_amcheck",
+        None,
         &["--all", "--install-missing", "--jobs=2"].map(String::from),
         Stdio::piped(),
     )?;
@@ -101,14 +113,23 @@ async fn test(
 }
 
 /// Has the node of a backup count its rows.
-fn census(cluster: &Cluster, record: &Record, progress: &mut Journal) -> Result<TableChecksums> {
+fn census(
+    cluster: &Cluster,
+    record: &Record,
+    database: Option<&str>,
+    progress: &mut Journal,
+) -> Result<TableChecksums> {
     let node = cluster.node(record.copy.node.get())?;
     let newest = api::get(node, "/backup/list", &[])?["backups"][0]["id"].clone();
     ensure!(newest == record.id, "only the newest backup can be replayed to the present");
-    api::post(node, "/backup/census", &json!({}))?;
+    api::post(node, "/backup/census", &json!({"database": database}))?;
     loop {
         match serde_json::from_value(api::get(node, "/backup/census", &[])?)? {
-            CensusBody::Done(census) => return Ok(census),
+            CensusBody::Done(census) => {
+                let is_wanted = database.is_none() || census.database.as_deref() == database;
+                ensure!(is_wanted, "node {} was counting the rows of another database", node.id);
+                return Ok(census);
+            }
             CensusBody::Failed { reason } => {
                 bail!("node {} could not count its rows: {reason}", node.id)
             }

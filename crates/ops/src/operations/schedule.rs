@@ -31,12 +31,16 @@ pub(super) async fn run(agent: Arc<Agent>) {
 }
 
 /// The test of a backup. It runs on the node that took the backup, which is rarely the primary, or else on this node.
-pub(super) async fn test_of(agent: &Agent, backup: record::Record) -> Result<Operation> {
+pub(super) async fn test_of(
+    agent: &Agent,
+    backup: record::Record,
+    database: Option<String>,
+) -> Result<Operation> {
     let (layout, source) = (agent.layout()?, backup.copy.node);
     let is_ready =
         blocking(move || Ok(layout.node(source.get()).is_ok_and(health::serves))).await?;
     let node = if is_ready { source } else { agent.cluster.identity.node };
-    Ok(Operation::RestoreTest { node, backup: backup.id })
+    Ok(Operation::RestoreTest { node, backup: backup.id, database })
 }
 
 async fn submit_if_due(agent: &Agent) -> Result<()> {
@@ -55,7 +59,7 @@ async fn submit_if_due(agent: &Agent) -> Result<()> {
         .await?
         .is_none_or(|last| (now - last.at).whole_hours().unsigned_abs() >= hours);
     if is_due && let Some(backup) = record::all(&store).await?.into_iter().next() {
-        agent.submit(&test_of(agent, backup).await?).await?;
+        agent.submit(&test_of(agent, backup, None).await?).await?;
     }
     Ok(())
 }

@@ -29,6 +29,7 @@ pub(super) enum Task {
     InstallRestore(Box<RestoreOrder>),
     RestoreTest {
         backup: String,
+        database: Option<String>,
     },
     /// Removes the workspace of an abandoned task.
     CleanUp,

@@ -52,7 +52,9 @@ fn perform(task: &Task, journal: &mut Journal) -> Result<String> {
             failed => failed,
         },
         Task::InstallRestore(order) => Ok(restore::install(local, journal, order)),
-        Task::RestoreTest { backup } => restore_test::run(local, journal, backup),
+        Task::RestoreTest { backup, database } => {
+            restore_test::run(local, journal, backup, database.as_deref())
+        }
         Task::CleanUp => Ok(String::new()),
     };
     if let Err(error) = Workspace::of(&local.config).remove() {

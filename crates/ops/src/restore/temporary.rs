@@ -33,12 +33,18 @@ impl TemporaryServer {
     }
 
     /// Runs a client program. Its error contains the output that was not redirected.
-    pub(crate) fn run(&self, program: &str, arguments: &[String], stdout: Stdio) -> Result<()> {
+    pub(crate) fn run(
+        &self,
+        program: &str,
+        database: Option<&str>,
+        arguments: &[String],
+        stdout: Stdio,
+    ) -> Result<()> {
         let major = postgres::major_of(&self.config.data_dir)?;
         let (binaries, target) =
             (Binaries::find(self.config.bin_dir.as_deref(), Some(major))?, self.server.target());
         let output = Command::new(binaries.program(program))
-            .env("PGDATABASE", &target.database)
+            .env("PGDATABASE", database.unwrap_or(&target.database))
             .arg("--host")
             .arg(&self.config.socket_dir)
             .arg(format!("--port={}", target.port))
@@ -62,6 +68,7 @@ impl TemporaryServer {
 pub async fn dump(
     plan: &Plan,
     config: &AgentConfig,
+    database: Option<&str>,
     options: &[String],
     progress: &mut dyn Progress,
 ) -> Result<()> {
@@ -76,7 +83,8 @@ pub async fn dump(
     let excluded = ["--exclude-schema=synapsedb", "--exclude-schema=pglogical"].map(String::from);
     let server = TemporaryServer::start(plan, workspace.create(config)?, progress).await;
     progress.report("Dumping");
-    let dumped = server
-        .and_then(|server| server.run("pg_dump", &[&excluded, options].concat(), Stdio::inherit()));
+    let dumped = server.and_then(|server| {
+        server.run("pg_dump", database, &[&excluded, options].concat(), Stdio::inherit())
+    });
     dumped.and(workspace.remove())
 }

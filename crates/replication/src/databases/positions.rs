@@ -67,9 +67,18 @@ impl Manager {
         only: Option<DatabaseId>,
         limit: Duration,
     ) -> Result<DatabasePositions> {
-        let mut target = DatabasePositions::new();
+        let (mut target, started) = (DatabasePositions::new(), Instant::now());
         for node in self.running_peers().into_iter().chain([self.here()]) {
-            for (id, positions) in self.positions(node, true, 2 * WAIT_MAX).await? {
+            // Publishing a large transaction, such as the copy of a template, can outlast several requests.
+            let committed = loop {
+                match self.positions(node, true, 2 * WAIT_MAX).await {
+                    Err(_) if started.elapsed() < limit && self.node().is_up(node) => {
+                        sleep(10 * POLL).await
+                    }
+                    result => break result?,
+                }
+            };
+            for (id, positions) in committed {
                 target.entry(id).or_default().merge(&positions);
             }
         }

@@ -7,17 +7,17 @@ use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::operations::launch;
 use synapsedb_ops::restore::{target, temporary};
 
-use super::{BackupIdArguments, DumpArguments};
+use super::{DrillArguments, DumpArguments};
 use crate::cli::progress::Progress;
 use crate::cli::{job, runtime};
 
-pub(super) fn drill(which: &BackupIdArguments) -> Result<()> {
+pub(super) fn drill(which: &DrillArguments) -> Result<()> {
     let cluster = which.data.cluster()?;
     let store = AgentConfig::of_host(&cluster)?.backup_store()?;
     let record = runtime()?.block_on(record::pick(&store, which.id.as_deref()))?;
     let launched =
         Progress::during(&format!("Testing a restore of backup {}", record.id), |progress| {
-            launch::restore_test(&cluster, record.id, progress)
+            launch::restore_test(&cluster, record.id, which.database.clone(), progress)
         })?;
     job::complete(&cluster, launched).map(drop)
 }
@@ -31,6 +31,12 @@ pub(super) fn dump(arguments: &DumpArguments) -> Result<()> {
     Progress::during("Restoring into a temporary server", |progress| {
         Agents::new(&cluster).archive_now();
         let plan = runtime.block_on(target::select(config.backup_store()?, &arguments.what))?;
-        runtime.block_on(temporary::dump(&plan, &config, &options, progress))
+        runtime.block_on(temporary::dump(
+            &plan,
+            &config,
+            arguments.database.as_deref(),
+            &options,
+            progress,
+        ))
     })
 }
