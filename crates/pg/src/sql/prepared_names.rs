@@ -71,7 +71,7 @@ pub fn executed(text: &[u8]) -> Vec<String> {
     all.filter(|found| found.command == Command::Execute).map(|found| found.name).collect()
 }
 
-/// The positions of `pg_prepared_statements` after `FROM` or `JOIN`, up to the first statement that may store a query.
+/// The positions of `pg_prepared_statements` as a table of a query, up to the first statement that may store a query.
 /// Each comes with whether an alias follows.
 pub fn view_references(text: &[u8]) -> Vec<(Range<usize>, bool)> {
     let (mut reader, mut found) = (Reader::new(text), Vec::new());
@@ -82,13 +82,16 @@ pub fn view_references(text: &[u8]) -> Vec<(Range<usize>, bool)> {
         return found;
     }
     while !reader.word("create") && !reader.word("prepare") {
-        if reader.word("from") || reader.word("join") {
+        if ["from", "join"].iter().any(|word| reader.word(word)) || reader.symbol(b',') {
             let (first, mut qualified) = (reader.tokens.clone().next(), reader.clone());
             if qualified.name().as_deref() == Some("pg_catalog") && qualified.symbol(b'.') {
                 reader = qualified;
             }
-            let last =
-                reader.tokens.clone().next().filter(|_| reader.name().as_deref() == Some(VIEW));
+            let last = reader
+                .tokens
+                .clone()
+                .next()
+                .filter(|_| reader.name().as_deref() == Some(VIEW) && !reader.symbol(b'.'));
             let has_alias = reader.clone().name().is_some()
                 && !CLAUSES.split(' ').any(|word| reader.clone().word(word));
             found.extend(first.zip(last).map(|(first, last)| (first.start..last.end, has_alias)));
@@ -128,7 +131,7 @@ mod tests {
 
     #[test]
     fn the_view_is_found_only_as_a_source_of_a_query() {
-        let text = "select pg_prepared_statements.name from PG_prepared_statements
+        let text = "select 1, pg_prepared_statements.name from t, PG_prepared_statements
             join pg_catalog.pg_prepared_statements p using (name) join own.pg_prepared_statements o using (name);
             create view v as select from pg_prepared_statements";
         let found: Vec<_> = view_references(text.as_bytes())

@@ -25,6 +25,8 @@ enum PendingResponse {
     Plain,
     /// CloseComplete that the client waits for, which takes a name from a statement.
     Closed,
+    /// ParseComplete of the placeholder for a prepared DEALLOCATE, which takes a name from a statement.
+    Deallocated,
     /// CloseComplete of a statement that the router dropped.
     Evicted(StatementId),
     /// CloseComplete between extended messages and a Query that no Sync parts.
@@ -129,6 +131,11 @@ impl PendingResponses {
     /// A Close that takes a name from a statement was sent.
     pub(crate) fn closed(&mut self) {
         self.due.push_back(PendingResponse::Closed);
+    }
+
+    /// The Parse of the placeholder for a prepared DEALLOCATE was sent.
+    pub(crate) fn deallocated(&mut self) {
+        self.due.push_back(PendingResponse::Deallocated);
     }
 
     /// A Close of one of the router's statements was sent.
@@ -283,6 +290,7 @@ impl PendingResponses {
             PendingResponse::Evicted(id) => {
                 Completion { statement: Some((id, false)), ..done(Verdict::Swallow) }
             }
+            PendingResponse::Deallocated => Completion { is_name: true, ..done(Verdict::Swallow) },
             PendingResponse::Answer | PendingResponse::Fence => done(Verdict::Swallow),
             PendingResponse::Marker => {
                 self.marking = true;
@@ -325,6 +333,7 @@ impl PendingResponses {
                 | PendingResponse::Plain
                 | PendingResponse::Taken
                 | PendingResponse::Closed
+                | PendingResponse::Deallocated
                 | PendingResponse::Evicted(_)
                 | PendingResponse::Fence
                 | PendingResponse::Marker
@@ -362,7 +371,9 @@ impl PendingResponses {
                     lost(SkippedMessage::Name);
                     lost(SkippedMessage::Statement(id));
                 }
-                PendingResponse::Faked | PendingResponse::Closed => lost(SkippedMessage::Name),
+                PendingResponse::Faked | PendingResponse::Closed | PendingResponse::Deallocated => {
+                    lost(SkippedMessage::Name)
+                }
                 PendingResponse::Taken => lost(SkippedMessage::Taken),
                 PendingResponse::Unnamed | PendingResponse::Injected(None) => {
                     self.unnamed -= 1;

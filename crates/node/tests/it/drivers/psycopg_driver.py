@@ -1,5 +1,6 @@
 """What users of psycopg 3 do. The place comes from libpq's variables; each check prints its name when it holds."""
 
+import contextlib
 import signal
 import threading
 import time
@@ -18,6 +19,13 @@ def prepared(conn):
         assert row == (n + 1, "one"), row
     with conn.transaction():
         assert conn.execute("select %s::int + 1, v from items where id = %s", (7, 1), prepare=True).fetchone()[0] == 8
+    # The driver evicts a statement with a DEALLOCATE in the extended protocol.
+    conn.prepared_max = 2
+    for first, context in enumerate((contextlib.nullcontext, conn.transaction, conn.pipeline)):
+        with context():
+            for n in range(first * 10, first * 10 + 10):
+                assert conn.execute(f"select {n}", prepare=True).fetchone() == (n,)
+    assert conn.execute("select count(*) from pg_prepared_statements where statement = 'select 0'").fetchone() == (0,)
 
 
 def copy(conn):

@@ -336,7 +336,13 @@ impl<'a> Forwarder<'a, '_> {
         let bind = self.received(self.at, length);
         self.session.custom.guess_names(bind, traits);
         let text = statements::text(parse);
-        Some([&self.note_statement(text, traits)?, &parse[text.len()..]].concat())
+        let mut rewritten = self.note_statement(text, traits);
+        let current = rewritten.as_deref().unwrap_or(text);
+        let references = self.references(current, traits);
+        if !references.is_empty() {
+            rewritten = Some(self.with_server_names(current, &references));
+        }
+        Some([&rewritten?, &parse[text.len()..]].concat())
     }
 
     fn parse(&mut self, length: usize) -> Result<Step, Failure> {

@@ -11,7 +11,7 @@ use crate::session::statements::{self, NAME_PREFIX, Statement};
 use crate::wire::messages::put_message;
 
 impl Forwarder<'_, '_> {
-    /// The references of a Query to prepared statements, unless none of them can concern a Parse.
+    /// The references of a query string to prepared statements, unless none of them can concern a Parse.
     pub(super) fn references(&self, text: &[u8], seen: Flags) -> Vec<Reference> {
         // EXPLAIN EXECUTE does not write.
         let explains = || matches!(text.trim_ascii_start().first(), Some(b'e' | b'E'));
@@ -19,7 +19,7 @@ impl Forwarder<'_, '_> {
             || !self.session.prepared.is_empty()
                 && (seen.has(Flags::WRITES) || explains())
                 && text.windows(7).any(|word| word.eq_ignore_ascii_case(b"execute"));
-        if !may_refer || self.session.inbox.is_batch_open() {
+        if !may_refer {
             return Vec::new();
         }
         let found = prepared_names::references(text);
@@ -45,8 +45,10 @@ impl Forwarder<'_, '_> {
             let server_name = match command {
                 Command::Deallocate => {
                     deallocated.insert(name);
-                    self.session.prepared.deallocate(name);
-                    statement.map(|_| self.placeholder(deallocated.len()))
+                    if !self.session.inbox.is_batch_open() {
+                        self.session.prepared.deallocate(name);
+                    }
+                    statement.map(|_| self.placeholder(name, deallocated.len()))
                 }
                 Command::Execute | Command::Prepare => {
                     statement.map(|statement| self.provide(name, statement))
@@ -60,11 +62,14 @@ impl Forwarder<'_, '_> {
         renamed
     }
 
-    /// Makes a statement available to the current Query, and returns its name on the server.
+    /// Makes a statement available to the current message, and returns its name on the server.
     fn provide(&mut self, name: &[u8], statement: Rc<Statement>) -> Vec<u8> {
         let seen = self.note_use(statements::text(&statement.body), statement.traits);
         let statement = self.resolve(name, statement);
-        self.ensure_for_query(&statement);
+        match self.session.inbox.is_batch_open() {
+            true => self.ensure(&statement),
+            false => self.ensure_for_query(&statement),
+        }
         let session = &mut *self.session;
         session.parse_state.note_change(
             &session.worker.statements,
@@ -74,17 +79,24 @@ impl Forwarder<'_, '_> {
         statement.name.to_vec()
     }
 
-    /// Prepares an empty statement for DEALLOCATE to remove, because other clients may use the real one. This succeeds
-    /// even in a failed transaction.
-    fn placeholder(&mut self, number: usize) -> Vec<u8> {
-        let name = format!("{NAME_PREFIX}placeholder_{number}").into_bytes();
+    /// Prepares a statement for DEALLOCATE to remove, because other clients may use the real one. Returns its name.
+    fn placeholder(&mut self, name: &[u8], number: usize) -> Vec<u8> {
+        let placeholder = format!("{NAME_PREFIX}placeholder_{number}").into_bytes();
         let out = self.splice.output_at(self.at);
-        put_message(out, b'C', &[b"S", &name, b"\0"]);
-        put_message(out, b'P', &[&name, &[0; 4]]);
+        put_message(out, b'C', &[b"S", &placeholder, b"\0"]);
         self.server.expected.answer();
-        self.server.expected.answer();
-        self.hidden_sync();
-        name
+        if self.session.inbox.is_batch_open() {
+            // This Parse fails or is skipped exactly if the DEALLOCATE would, and takes no snapshot.
+            put_message(out, b'P', &[&placeholder, b"\0show port\0\0\0"]);
+            self.server.expected.deallocated();
+            self.session.prepared.change(name, None, self.server.expected.request());
+        } else {
+            // An empty statement is accepted in a failed transaction, which the query string may end first.
+            put_message(out, b'P', &[&placeholder, &[0; 4]]);
+            self.server.expected.answer();
+            self.hidden_sync();
+        }
+        placeholder
     }
 
     /// Rewrites a query of `pg_prepared_statements`, so that it returns the client's statements.
