@@ -16,6 +16,23 @@ language sql set search_path = pg_catalog, pg_temp as $record$
     on conflict on constraint sequence_taken_pkey do update set upto = excluded.upto, claimed = excluded.claimed
 $record$;
 
+-- On the other nodes, advances the sequences to their recorded positions, which dumps and backups then contain.
+create or replace function synapsedb.follow_undivided_sequences(targets oid[]) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $follow$
+declare
+    s record;
+begin
+    for s in
+        select * from synapsedb.sequence_taken
+        join pg_sequence on seqrelid = to_regclass(format('%I.%I', schema_name, sequence_name))
+        where node > 300000 and seqrelid = any (targets) and upto between seqmin and seqmax
+    loop
+        execute format('select setval(tableoid, $1, $2) from %s where (last_value * $3, is_called) < ($1 * $3, $2)',
+            s.seqrelid::regclass) using s.upto, s.claimed, s.seqincrement::numeric;
+    end loop;
+end
+$follow$;
+
 -- Continues a sequence whose former primary could not hand it over, and may have drawn values since its last record.
 create or replace function synapsedb.continue_undivided_sequence(target oid) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $continue$
@@ -57,4 +74,5 @@ begin
 end
 $continue$;
 
-revoke all on function synapsedb.record_undivided_sequences(jsonb), synapsedb.continue_undivided_sequence(oid) from public;
+revoke all on function synapsedb.record_undivided_sequences(jsonb), synapsedb.follow_undivided_sequences(oid[]),
+    synapsedb.continue_undivided_sequence(oid) from public;

@@ -105,8 +105,12 @@ impl Allocator {
         let changed = self.check(&sequences, primary, None).await?;
         let undivided: Vec<_> =
             sequences.iter().filter(|sequence| sequence.layout(&self.node).is_none()).collect();
-        if primary == Some(self.node.identity.node) && !undivided.is_empty() {
-            server.record_undivided(&undivided).await?;
+        match primary.filter(|_| !undivided.is_empty()) {
+            Some(node) if node == self.node.identity.node => {
+                server.record_undivided(&undivided).await?
+            }
+            Some(_) => server.follow_undivided(&undivided).await?,
+            None => {}
         }
         let is_busy = |sequence: &&Sequence| {
             let earlier = self.positions.get(&sequence.oid);

@@ -228,6 +228,13 @@ impl Server {
         unless_refused(self.0.query_again(sql, &[&positions]).await).map(drop)
     }
 
+    /// Advances such sequences to the positions that the primary has replicated.
+    pub(super) async fn follow_undivided(&self, sequences: &[&Sequence]) -> Result<()> {
+        let oids: Vec<_> = sequences.iter().map(|sequence| sequence.oid).collect();
+        let sql = "select synapsedb.follow_undivided_sequences($1)";
+        unless_refused(self.0.query_again(sql, &[&oids]).await).map(drop)
+    }
+
     /// Moves such a sequence past the values that a failed primary may have used.
     pub(super) async fn continue_undivided(&self, sequence: &Sequence) -> Result<()> {
         let sql = "select synapsedb.continue_undivided_sequence($1)";
