@@ -1,6 +1,6 @@
 //! Collects the inputs of the failover decision from the gossip view and the cluster state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use synapsedb_cluster::gossip::{Facts, Fault, MemberState, MemberView, View};
 use synapsedb_core::failover::{Agent, NodeFacts};
@@ -11,6 +11,8 @@ use synapsedb_core::state::ClusterState;
 #[derive(Debug, Default)]
 pub(super) struct Observer {
     since: BTreeMap<NodeId, (NodeCondition, u64)>,
+    /// The nodes that have been seen to accept writes or to report a fault.
+    started: BTreeSet<NodeId>,
     epoch: Option<Epoch>,
     changed_ms: Option<u64>,
     /// What has changed since it was taken last, a sentence each.
@@ -58,6 +60,7 @@ impl Observer {
                 *since = (seen, now_ms);
             }
             let NodeCondition { reachable, agent, takes_writes, fault } = seen;
+            self.started.extend((takes_writes && reachable || fault.is_some()).then_some(node));
             let short_of_space = member.facts.as_ref().is_some_and(|facts| facts.short_of_space);
             let applied =
                 member.facts.as_ref().map(|facts| facts.applied.clone()).unwrap_or_default();
@@ -79,6 +82,11 @@ impl Observer {
     /// What has changed since this was called last, a sentence each.
     pub(super) fn take_news(&mut self) -> Vec<String> {
         std::mem::take(&mut self.news)
+    }
+
+    /// Whether a node may still be starting together with this one.
+    pub(super) fn may_be_starting(&self, node: NodeId) -> bool {
+        !self.started.contains(&node)
     }
 
     /// When the primary changed last, if it did while this agent looked.

@@ -20,6 +20,9 @@ use super::{Config, Environment, api, registration};
 /// A committed registration becomes visible here within this time, or it is looked at again.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 
+/// For how many periods of `settle_ms` a leader that has just started waits for a primary that is starting too.
+const STARTUP_PERIODS: u64 = 8;
+
 /// The running component.
 pub struct Task {
     config: Config,
@@ -133,7 +136,17 @@ impl Task {
             node == self.identity.node || member.is_some_and(|member| member.facts.is_some())
         };
         let knows_all = state.active_nodes().all(is_heard);
-        if state.primary.is_some() && now_ms < self.config.settle_ms && !knows_all {
+        // A restart of the whole cluster keeps its primary, and with it the unlogged rows and the sequence positions.
+        let is_starting = |primary| {
+            observer.may_be_starting(primary)
+                && nodes.get(&primary).is_some_and(|facts| facts.agent == Agent::Alive)
+                && now_ms / STARTUP_PERIODS < self.config.settle_ms
+        };
+        let is_early = now_ms < self.config.settle_ms && !knows_all;
+        if state
+            .primary
+            .is_some_and(|primary| is_early || is_heard(primary) && is_starting(primary))
+        {
             return self.decided(true, false);
         }
         // A leader that is cut off misses one node after the other, perhaps the primary first. What it proposed then

@@ -4,6 +4,9 @@ use synapsedb_dev::{Cluster, HttpPort, eventually};
 
 use crate::{NOTICED, cluster};
 
+/// Two rounds of the blocks of a `smallserial`. Depending on its creator, a node's first free block is in the second.
+const TWO_ROUNDS: i64 = 2 * 16 * 511;
+
 async fn primary(cluster: &Cluster) -> u16 {
     cluster.write_endpoint().value("select node from synapsedb.node").await.parse().unwrap()
 }
@@ -29,6 +32,35 @@ async fn values_stay_unique_and_rise_across_primaries() {
     an_overrun_is_reported(&cluster).await;
     failover_and_switchover_while_a_node_is_down(&cluster).await;
     a_distributed_table_rises_on_each_node(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_of_the_cluster_keeps_the_primary_and_skips_no_value() {
+    let cluster = crate::binary().lay_out(3);
+    for node in cluster.nodes() {
+        // A busy machine must not cause a failover either.
+        for key in ["settle_ms", "reachable_age_ms"] {
+            node.configure(&format!("failover.{key}"), 60_000);
+        }
+    }
+    cluster.start().await;
+    let tables = "create table small (id smallserial); create table cycling (id int generated always as identity (cycle))";
+    cluster.write_endpoint().sql(tables).await;
+    let first = primary(&cluster).await;
+    for round in 1..=3 {
+        assert_eq!(
+            (insert(&cluster, "small").await, insert(&cluster, "cycling").await),
+            (round, round)
+        );
+        cluster
+            .all_show("select last_value, is_called from cycling_id_seq", &[&format!("{round}|t")])
+            .await;
+        for offset in 0..3 {
+            cluster.node((first + offset) % 3 + 1).stop();
+        }
+        cluster.start().await;
+        assert_eq!(primary(&cluster).await, first);
+    }
 }
 
 async fn imports_directly_before_a_switchover(cluster: &Cluster) {
@@ -98,7 +130,9 @@ async fn fifty_switchovers(cluster: &Cluster) {
             cluster.write_endpoint().sql("alter sequence small_id_seq rename to renamed").await;
         }
     }
-    cluster.all_show("select count(*), max(id) < 10000 from small", &["100|t"]).await;
+    cluster
+        .all_show(&format!("select count(*), max(id) <= {TWO_ROUNDS} from small"), &["100|t"])
+        .await;
 }
 
 async fn an_overrun_is_reported(cluster: &Cluster) {
@@ -121,13 +155,7 @@ async fn failover_and_switchover_while_a_node_is_down(cluster: &Cluster) {
     let before = (insert(cluster, "small").await, insert(cluster, "wide").await);
     let cycling = "create sequence ticket cycle increment -2; select nextval('ticket') from generate_series(1, 500)";
     cluster.write_endpoint().sql(cycling).await;
-    let recorded = "select upto from synapsedb.sequence_taken where sequence_name = 'ticket'";
-    for node in cluster.nodes() {
-        eventually("the position arrives", NOTICED, async || {
-            node.agent_server().shows(recorded, &["-999"]).await
-        })
-        .await;
-    }
+    cluster.all_show("select last_value from ticket", &["-999"]).await;
     let failed = cluster.node(primary(cluster).await);
     let unrecorded = "insert into tiny select from generate_series(1, 9); select nextval('ticket')";
     cluster.write_endpoint().sql(unrecorded).await;
@@ -160,7 +188,7 @@ async fn a_distributed_table_rises_on_each_node(cluster: &Cluster) {
         for (node, last) in cluster.nodes().iter().zip(&mut last) {
             let id: i64 = node.value("select nextval('spread_id_seq')").await.parse().unwrap();
             assert!(
-                id > std::mem::replace(last, id) && id < 10_000,
+                id > std::mem::replace(last, id) && id <= TWO_ROUNDS,
                 "{id} on node {}",
                 node.number()
             );
