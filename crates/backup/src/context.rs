@@ -288,6 +288,10 @@ impl BackupContext {
             let taken = async {
                 self.archived.borrow().context("the WAL of the node is not being archived")?;
                 let progress = |done, all| drop(self.census.send_replace(counting(done, all)));
+                if let Some(name) = database.as_ref().filter(|name| **name != local.database) {
+                    let found = self.raft.state().databases.find(name);
+                    found.context("the database does not exist or is not replicated")?;
+                }
                 let counted = local.in_database(database.as_ref().unwrap_or(&local.database));
                 let census = TableChecksums::of_running(&counted, progress).await?;
                 self.archive_through(written(&local).await?).await?;

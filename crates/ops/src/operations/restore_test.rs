@@ -70,8 +70,10 @@ pub(super) fn run(
     );
     if let Some(ComparisonSummary { tables, rows, left_out }) = compared {
         let node = record.copy.node;
+        let of_database =
+            database.map(|name| format!(" of database \"{name}\"")).unwrap_or_default();
         text += &format!(
-            "\nAfter WAL replay, the backup has the same rows as node {node}: {rows} in {tables} tables."
+            "\nAfter WAL replay, the backup has the same rows as node {node}: {rows} in {tables} tables{of_database}."
         );
         if !left_out.is_empty() {
             text += "\nTables that were not compared because they were locked or altered concurrently: ";
