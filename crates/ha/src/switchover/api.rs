@@ -64,6 +64,8 @@ pub struct SwitchedBody {
     pub before: Option<u16>,
     /// How long writes have waited.
     pub waited_ms: u64,
+    /// False if writes are still waiting for the new primary. `/status` has the reason.
+    pub accepts_writes: bool,
     /// What a forced switchover has left for the operator to do, or null.
     pub warning: Option<String>,
 }
@@ -108,6 +110,7 @@ async fn switchover(
             primary: done.to.get(),
             before: done.from.map(NodeId::get),
             waited_ms: u64::try_from(done.waited.as_millis()).unwrap_or(u64::MAX),
+            accepts_writes: done.accepts_writes,
             warning: match done.from.filter(|_| body.force) {
                 Some(from) => component.warning_about(from).await,
                 None => None,

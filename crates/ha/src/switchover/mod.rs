@@ -97,6 +97,8 @@ struct SwitchoverSummary {
     to: NodeId,
     /// How long writes have waited.
     waited: Duration,
+    /// False if they are still waiting.
+    accepts_writes: bool,
 }
 
 /// Why a switchover did not take place.
@@ -274,12 +276,12 @@ impl Switchover {
             }
             return match done {
                 Ok(Outcome::Applied | Outcome::Unchanged) => {
-                    self.await_takeover(Epoch(state.epoch.0 + 1)).await;
+                    let accepts_writes = self.await_takeover(Epoch(state.epoch.0 + 1)).await;
                     let waited = held.map_or(Duration::ZERO, |(_, since)| since.elapsed());
                     tracing::info!(primary = %to, ms = waited.as_millis(), "switchover completed");
                     self.failover
                         .note(format!("node {to} became the primary through a switchover"));
-                    Ok(SwitchoverSummary { from, to, waited })
+                    Ok(SwitchoverSummary { from, to, waited, accepts_writes })
                 }
                 Ok(Outcome::Refused(refusal)) => Err(SwitchoverError::Failed(refusal.to_string())),
                 Err(error) => Err(SwitchoverError::Failed(error.to_string())),
@@ -287,12 +289,14 @@ impl Switchover {
         }
     }
 
-    /// Waits until the new primary accepts writes, which ends the pause. The status explains a takeover that is stuck.
-    async fn await_takeover(&self, epoch: Epoch) {
-        let started = Instant::now();
-        while !self.replication.is_taken_over(epoch) && started.elapsed() < TAKEOVER_WAIT_MAX {
-            tokio::time::sleep(LOOKED_EVERY).await;
-        }
+    /// Waits until the new primary accepts writes, which ends the pause. Returns false after a timeout.
+    async fn await_takeover(&self, epoch: Epoch) -> bool {
+        let taken_over = async {
+            while !self.replication.is_taken_over(epoch) {
+                tokio::time::sleep(LOOKED_EVERY).await;
+            }
+        };
+        tokio::time::timeout(TAKEOVER_WAIT_MAX, taken_over).await.is_ok()
     }
 
     /// Lets writes wait until the next primary may take them; answers by what and since when. If it fails, they go on.

@@ -29,6 +29,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let done = api::post_to_any(&cluster, "/switchover", &body)?;
     match arguments.format.get() {
         Output::Json => print_line(serde_json::to_string_pretty(&done)?),
+        Output::Table if done["accepts_writes"] == false => print_line(format_args!(
+            "Node {} is the primary now, but does not accept writes yet. Run `synapsedb status` for the reason.",
+            done["primary"]
+        )),
         Output::Table => print_line(format_args!(
             "Node {} is the primary now. Writes were paused for {} ms.",
             done["primary"], done["waited_ms"]
