@@ -1,15 +1,17 @@
 //! The two loops: registering this node, and, on the leader, appointing the primary.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
+use synapsedb_cluster::gossip::View;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::backoff::Backoff;
 use synapsedb_core::failover::{Agent, Decision, Facts, NodeFacts, decide};
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::state::{Command, Outcome, Refusal};
+use synapsedb_core::state::{ClusterState, Command, Outcome, Refusal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -131,22 +133,7 @@ impl Task {
             }
             return self.decided(false, false);
         }
-        let is_heard = |node: NodeId| {
-            let member = view.members.get(&node);
-            node == self.identity.node || member.is_some_and(|member| member.facts.is_some())
-        };
-        let knows_all = state.active_nodes().all(is_heard);
-        // A restart of the whole cluster keeps its primary, and with it the unlogged rows and the sequence positions.
-        let is_starting = |primary| {
-            observer.may_be_starting(primary)
-                && nodes.get(&primary).is_some_and(|facts| facts.agent == Agent::Alive)
-                && now_ms / STARTUP_PERIODS < self.config.settle_ms
-        };
-        let is_early = now_ms < self.config.settle_ms && !knows_all;
-        if state
-            .primary
-            .is_some_and(|primary| is_early || is_heard(primary) && is_starting(primary))
-        {
+        if self.awaits_startup(&state, &view, &nodes, observer, now_ms) {
             return self.decided(true, false);
         }
         // A leader that is cut off misses one node after the other, perhaps the primary first. What it proposed then
@@ -183,6 +170,30 @@ impl Task {
                     .await;
             }
         }
+    }
+
+    /// Whether this agent has started too recently to replace the primary.
+    fn awaits_startup(
+        &self,
+        state: &ClusterState,
+        view: &View,
+        nodes: &BTreeMap<NodeId, NodeFacts>,
+        observer: &Observer,
+        now_ms: u64,
+    ) -> bool {
+        let is_heard = |node: NodeId| {
+            let member = view.members.get(&node);
+            node == self.identity.node || member.is_some_and(|member| member.facts.is_some())
+        };
+        let knows_all = state.active_nodes().all(is_heard);
+        // A restart of the whole cluster keeps its primary, and with it the unlogged rows and the sequence positions.
+        let is_starting = |primary| {
+            observer.may_be_starting(primary)
+                && nodes.get(&primary).is_some_and(|facts| facts.agent == Agent::Alive)
+                && now_ms / STARTUP_PERIODS < self.config.settle_ms
+        };
+        let is_early = now_ms < self.config.settle_ms && !knows_all;
+        state.primary.is_some_and(|primary| is_early || is_heard(primary) && is_starting(primary))
     }
 
     async fn evict(&self, owner: NodeId, expected: u64) {

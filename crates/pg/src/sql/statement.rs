@@ -501,7 +501,8 @@ mod tests {
             bytes: Vec<u8>, text in "(SET|BEGIN|set_config|DROP DATABASE|DEALLOCATE|SHOW)[ a.'\"$(;=ä]{0,30}",
         ) {
             for text in [&bytes[..], text.as_bytes()] {
-                let _ = (own(text), super::super::prepared_names::references(text), drop_database(text), custom_names(text));
+                let _ = (own(text), drop_database(text), custom_names(text));
+                let _ = crate::sql::prepared_names::references(text);
                 let _ = begin(text);
             }
         }

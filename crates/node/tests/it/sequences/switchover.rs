@@ -44,7 +44,8 @@ async fn a_restart_of_the_cluster_keeps_the_primary_and_skips_no_value() {
         }
     }
     cluster.start().await;
-    let tables = "create table small (id smallserial); create table cycling (id int generated always as identity (cycle))";
+    let tables = "create table small (id smallserial);
+        create table cycling (id int generated always as identity (cycle))";
     cluster.write_endpoint().sql(tables).await;
     let first = primary(&cluster).await;
     for round in 1..=3 {
