@@ -19,9 +19,12 @@ def database_and_large_object_replicate():
         session.run("create database documents")
         [oid] = query(url(WRITE, "documents"), "select lo_from_bytea(0, 'text')")
 
+        # lo_get alone would raise an error on a node that has not applied the transaction yet.
+        content = f"select encode(lo_get(oid), 'escape') from pg_largeobject_metadata where oid = {oid}"
+
         def all_servers_have_it():
             for port in SERVERS:
-                assert query(url(port, "documents"), f"select encode(lo_get({oid}), 'escape')") == ["text"]
+                assert query(url(port, "documents"), content) == ["text"]
 
         eventually(all_servers_have_it)
         session.run("drop database documents with (force)")
