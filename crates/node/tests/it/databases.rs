@@ -107,6 +107,9 @@ async fn database_commands_reach_all_nodes() {
         "create table t as select 1 n; create materialized view stale as table t; update t set n = 2",
     );
     psql(&write, "create database copy template shop");
+    all_show(&cluster, "copy", "table stale", &["1"]).await;
+    assert_eq!(third.in_database("copy").sqlstate("insert into stale values (3)").await, "42809");
+    write.in_database("copy").sql("refresh materialized view stale").await;
     all_show(&cluster, "copy", "table stale", &["2"]).await;
     says(&cluster, &["txn", "ls", "--database", "nope"], "synapsedb: node ").await;
     assert_eq!(third.in_database("copy").value("table total").await, "100");

@@ -111,6 +111,8 @@ impl SchemaCopy<'_> {
             (_, "ALTER TABLE") if text.ends_with(" REPLICA IDENTITY FULL") => {
                 self.deferred.push((tag, text))
             }
+            // The rows of materialized views are copied.
+            _ if tag.starts_with("REFRESH") => {}
             // Event triggers are replicated with the properties of the database.
             _ if tag.ends_with("EVENT TRIGGER") || text.starts_with("COMMENT ON EVENT TRIGGER") => {
             }

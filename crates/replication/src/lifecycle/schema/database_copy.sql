@@ -44,22 +44,21 @@ returns void language plpgsql set search_path = pg_catalog, pg_temp as $statemen
 begin
     role := coalesce((select pg_get_userbyid(extowner) from pg_extension where extname = extension), role, current_user);
     perform synapsedb.tell_ddl(json_build_object('tag', tag, 'query', statement, 'ordinal', 1, 'whole', true, 'role', role,
-        'search_path', case when tag ~ '^REFRESH|INDEX$' then 'pg_catalog, public, pg_temp' else 'pg_catalog, pg_temp' end,
+        'search_path', case when tag ~ 'INDEX$' then 'pg_catalog, public, pg_temp' else 'pg_catalog, pg_temp' end,
         'settings', settings || jsonb_build_object('synapsedb.creator', (select node::text from synapsedb.node),
             'synapsedb.ordinary_role', (not pg_has_role(role::name, 10::oid, 'usage'))::text))::text);
-    -- The rows of a materialized view cannot be copied, so this node recomputes them too. REFRESH runs as the view's owner.
-    if tag ~ '^REFRESH' then
-        begin
-            set local search_path = pg_catalog, public, pg_temp;
-            execute statement;
-        exception
-            when lock_not_available then raise;
-            -- The other nodes quarantine the statement, which is reported.
-            when others then null;
-        end;
-    end if;
 end
 $statement$;
+
+-- Runs on the other nodes. A refresh could give other rows than the original has, and a materialized view rejects INSERT.
+-- It therefore counts as a table while it is filled, within the transaction that has created it.
+create or replace function synapsedb.set_view_writable(relation regclass, is_writable boolean) returns void language sql
+set search_path = pg_catalog, pg_temp as $writable$
+    update pg_class
+    set relkind = case when is_writable then 'r' else 'm' end::"char", relhasrules = not is_writable, relispopulated = true
+    where oid = relation and relkind = case when is_writable then 'm' else 'r' end::"char"
+        and exists (select from pg_rewrite where ev_class = relation and ev_type = '1')
+$writable$;
 
 create or replace function synapsedb.copy_database_rows() returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $rows$
@@ -73,6 +72,13 @@ begin
             perform synapsedb.publish_discard(relation);
         end if;
         perform synapsedb.publish_rows(relation, null);
+    end loop;
+    for relation in select oid from synapsedb.copied_relations('m') r join pg_class on oid = r
+        where relispopulated and not exists (select from pg_depend where (classid, objid, deptype) = ('pg_class'::regclass, r, 'e'))
+    loop
+        perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.set_view_writable(%L, true)', relation), current_user);
+        perform synapsedb.publish_rows(relation, null);
+        perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.set_view_writable(%L, false)', relation), current_user);
     end loop;
     for relation in select synapsedb.copied_relations('S') loop
         execute format('select last_value, is_called from %s', relation) into state;
@@ -103,6 +109,6 @@ begin
 end
 $end$;
 
-revoke all on function synapsedb.set_database_owner(name),
+revoke all on function synapsedb.set_database_owner(name), synapsedb.set_view_writable(regclass, boolean),
     synapsedb.begin_database_copy(), synapsedb.copy_statement(text, text, text, text, jsonb),
     synapsedb.copy_database_rows(), synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;

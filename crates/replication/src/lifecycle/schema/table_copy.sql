@@ -40,7 +40,8 @@ declare
     -- The parse tree of a statement grows with the number of its values.
     bytes_max constant integer := 1024 * 1024;
     values_max constant integer := 20000;
-    role constant oid := synapsedb.role_for(array[relation], false);
+    -- LOCK TABLE rejects a materialized view, which is therefore always read as its owner.
+    role constant oid := synapsedb.role_for(array[relation], (select relkind = 'm' from pg_class where oid = relation));
     columns text;
     literals text;
     width integer;
