@@ -219,8 +219,9 @@ call synapsedb.ensure_view('synapsedb.sequence_column', $query$
 $query$);
 
 -- Whether an indexed column that uses the sequence contains a value of the range.
-create or replace function synapsedb.has_sequence_values(target oid, low bigint, high bigint) returns boolean language plpgsql
-set search_path = pg_catalog, pg_temp as $values$
+-- A column without an index counts if its table is smaller than `scanned_bytes`.
+create or replace function synapsedb.has_sequence_values(target oid, low bigint, high bigint, scanned_bytes bigint default 0)
+returns boolean language plpgsql set search_path = pg_catalog, pg_temp as $values$
 declare
     c record;
     has_values boolean := false;
@@ -229,7 +230,8 @@ begin
         select a.attrelid::regclass as relation, a.attname from synapsedb.sequence_column s
         join pg_attribute a on (a.attrelid, a.attnum) = (s.relation, s.attnum)
         where s.sequence = target and a.atttypid = any ('{int2,int4,int8}'::regtype[])
-            and exists (select from pg_index i where i.indrelid = a.attrelid and i.indkey[0] = a.attnum and i.indpred is null)
+            and (exists (select from pg_index i where i.indrelid = a.attrelid and i.indkey[0] = a.attnum and i.indpred is null)
+                or (select not relhassubclass and relpages * 8192::bigint < scanned_bytes from pg_class where oid = a.attrelid))
     loop
         select r.result into has_values from synapsedb.as_owner(array[c.relation::text],
             format('select exists (select from %s where %I between %s and %s)', c.relation, c.attname, least(low, high),
@@ -328,5 +330,6 @@ drop function if exists synapsedb.realign_sequences(), synapsedb.align_sequence(
 revoke all on function synapsedb.note_run(oid, integer, bigint, bigint, bigint),
     synapsedb.begin_block(pg_catalog.pg_sequence, integer, bigint, numeric), synapsedb.block_length(pg_catalog.pg_sequence, integer), synapsedb.place_sequence_of(oid, integer),
     synapsedb.own_block_above(pg_catalog.pg_sequence, integer, numeric, numeric), synapsedb.track_sequences(),
-    synapsedb.execute_sequence_plan(oid, jsonb), synapsedb.lock_sequence(oid), synapsedb.has_sequence_values(oid, bigint, bigint) from public;
+    synapsedb.execute_sequence_plan(oid, jsonb), synapsedb.lock_sequence(oid),
+    synapsedb.has_sequence_values(oid, bigint, bigint, bigint) from public;
 revoke all on procedure synapsedb.look_at_sequences(oid[], text) from public;

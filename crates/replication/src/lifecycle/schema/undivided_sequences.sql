@@ -41,6 +41,8 @@ declare
     names constant text[] := (pg_identify_object_as_address('pg_class'::regclass, target, 0)).object_names;
     first constant numeric := case when s.seqincrement > 0 then s.seqmin else s.seqmax end;
     last constant bigint := case when s.seqincrement > 0 then s.seqmax else s.seqmin end;
+    -- The new primary accepts no writes meanwhile.
+    scanned_bytes constant bigint := 4 * 1024 * 1024;
     recorded record;
     own numeric;
     is_current boolean;
@@ -57,11 +59,11 @@ begin
     used := case when is_current then own else coalesce(recorded.used, own) end;
     if not s.seqcycle then
         while (last - used) / s.seqincrement between 1 and 65536
-            and synapsedb.has_sequence_values(target, (used + s.seqincrement)::bigint, last)
+            and synapsedb.has_sequence_values(target, (used + s.seqincrement)::bigint, last, scanned_bytes)
         loop
             used := used + s.seqincrement;
         end loop;
-    elsif not is_current and (found or synapsedb.has_sequence_values(target, s.seqmin, s.seqmax)) then
+    elsif not is_current and (found or synapsedb.has_sequence_values(target, s.seqmin, s.seqmax, scanned_bytes)) then
         -- Rows of earlier cycles hide the position, so a sixteenth of the cycle is skipped, up to about a million values.
         used := used + least(div(last - first, 16.0 * s.seqincrement), 1048576) * s.seqincrement;
         if (used - last) * s.seqincrement > 0 then
