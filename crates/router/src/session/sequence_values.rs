@@ -23,6 +23,8 @@ const SAVED_MAX: usize = 10_000;
 /// A session's sequence values.
 pub(super) struct SequenceValues {
     pub(super) saved: Values,
+    /// The version of the schema in which the sequence of `lastval` is known to exist.
+    last_version: Option<u64>,
     draws: Option<Box<Draws>>,
     cache: Rc<ReachCache>,
     /// Shared with the connection on which the session's latest values remain, if any.
@@ -31,7 +33,7 @@ pub(super) struct SequenceValues {
 
 impl SequenceValues {
     pub(super) fn new(cache: Rc<ReachCache>) -> Self {
-        Self { saved: Values::new(), draws: None, cache, owner: Rc::default() }
+        Self { saved: Values::new(), last_version: None, draws: None, cache, owner: Rc::default() }
     }
 
     /// Whether the server connection may have values that are not saved.
@@ -164,10 +166,18 @@ impl Session {
         if is_lastval {
             // After a write, a value that equals the inherited one may be new.
             let is_ambiguous = !inherited.is_empty() && self.traits.has(Flags::WRITES);
+            let may_be_dropped = self.traits.has(Flags::UTILITY)
+                || self.sequences.last_version != Some(self.worker.schema.relations());
+            let sources = saved.iter().filter(|(key, value)| {
+                may_be_dropped && *key != LAST && saved.get(LAST) == Some(value)
+            });
+            let sources = quote::literal(
+                &serde_json::json!(Vec::from_iter(sources.map(|(key, _)| key))).to_string(),
+            );
             let [saved, inherited] =
                 [saved.get(LAST).filter(|_| !is_ambiguous), inherited.get(LAST)]
                     .map(|value| value.map_or("null".to_owned(), i64::to_string));
-            return format!(" synapsedb.lastval({saved}, {inherited}");
+            return format!(" synapsedb.lastval({saved}, {inherited}, {sources}");
         }
         let [saved, inherited] =
             [saved, inherited].map(|values| quote::literal(&serde_json::json!(values).to_string()));
@@ -210,11 +220,13 @@ impl Session {
             return;
         };
         let is_inherited = self.sequences.inherited(server).is_some();
+        let version = self.worker.schema.relations();
         let mut residue = server.residue.take().unwrap_or_default();
         // Calls in stored code are not rewritten, and succeed only on this connection.
         let mut keeps = residue.has_cache || self.custom.has_value_readers();
         if let Some(words) = take_values(server, &draws, residue.values.get(LAST), keeps).await {
             self.sequences.save(&words, &mut residue, is_inherited);
+            self.sequences.last_version = words.starts_with(LAST).then_some(version);
         } else {
             self.sequences.saved.clear();
             (server.sequence_functions, residue.has_cache, keeps) = (None, false, true);

@@ -109,6 +109,13 @@ async fn sequence_values_follow_the_client([mut a, mut b]: [Wire; 2]) {
     assert_eq!(a.value("select nextval('free') = lastval()").await, "t");
     a.value("discard sequences").await;
     assert_undefined(&mut a, "select lastval()").await;
+
+    a.value("create sequence dropped").await;
+    let own = a.value("select nextval('dropped')").await;
+    b.value("create sequence unrelated; drop sequence unrelated").await;
+    assert_eq!(a.value("select lastval()").await, own);
+    b.value("drop sequence dropped").await;
+    assert_undefined(&mut a, "select lastval()").await;
 }
 
 async fn stored_code_never_reads_foreign_values([mut a, mut b]: [Wire; 2]) {

@@ -194,9 +194,13 @@ begin
 end
 $currval$;
 
-create or replace function synapsedb.lastval(saved bigint, inherited bigint) returns bigint
+-- After a schema change, `sources` lists the keys of the sequences that may have returned the saved value.
+create or replace function synapsedb.lastval(saved bigint, inherited bigint, sources jsonb) returns bigint
 language plpgsql set search_path = pg_catalog, pg_temp as $lastval$
 begin
+    if sources <> '[]' then
+        saved := (select saved from pg_sequence where sources ? synapsedb.sequence_key(seqrelid) limit 1);
+    end if;
     begin
         saved := coalesce(nullif(lastval(), inherited), saved);
     exception when object_not_in_prerequisite_state then null;
