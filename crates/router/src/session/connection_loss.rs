@@ -205,6 +205,16 @@ impl LostConnection {
     }
 }
 
+pub(super) fn settings_lost() -> Failure {
+    Failure {
+        sqlstate: "08006",
+        message: "the server connection was lost after a transaction that may have changed settings; the current \
+                  request was not executed"
+            .to_owned(),
+        hint: "Reconnect and retry.".to_owned(),
+    }
+}
+
 fn rolled_back(why: &str) -> Failure {
     Failure {
         sqlstate: "40001",

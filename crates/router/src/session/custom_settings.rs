@@ -25,6 +25,8 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 const AGAIN: Duration = Duration::from_secs(5);
 /// The maximum number of custom settings that are tracked for one client.
 const NAMES_MAX: usize = 1_000;
+/// A transaction with more text than this is assumed to change settings while the functions are unknown.
+const UNVERIFIED_BYTES_MAX: usize = 64 << 10;
 
 /// The custom settings (those with two-part names) that a session may have changed.
 pub(super) struct CustomSettings {
@@ -37,6 +39,10 @@ pub(super) struct CustomSettings {
     has_general: bool,
     /// The transaction has run while the functions were unknown.
     is_unverified: bool,
+    /// The statements that it has run meanwhile.
+    unverified_text: Vec<u8>,
+    /// Such statements of a transaction whose connection was lost before its settings were read.
+    lost_text: Vec<u8>,
     /// A statement of the transaction changes settings or names something that may do so.
     has_setter: bool,
     setters: Rc<SetterCache>,
@@ -160,6 +166,8 @@ impl CustomSettings {
             has_unknown,
             has_general,
             is_unverified,
+            unverified_text: Vec::new(),
+            lost_text: Vec::new(),
             has_setter: false,
             setters,
             node,
@@ -171,6 +179,30 @@ impl CustomSettings {
         self.node = Rc::clone(self.setters.nodes.borrow_mut().entry(node).or_default());
         (self.has_general, self.has_setter) = (false, false);
         self.guessed.clear();
+        self.unverified_text = Vec::new();
+    }
+
+    /// The connection was lost after the transaction. The next one must show whether settings were lost with it.
+    pub(super) fn defer_verification(&mut self) {
+        self.lost_text.append(&mut self.unverified_text);
+    }
+
+    pub(super) fn is_verification_deferred(&self) -> bool {
+        !self.lost_text.is_empty()
+    }
+
+    /// Whether the transaction on the lost connection named something that changes settings.
+    pub(super) async fn has_lost_settings(
+        &mut self,
+        worker: &Worker,
+        server: &mut Connection,
+    ) -> bool {
+        let version = worker.schema.routines();
+        let known = self.node.load(worker, server, |known| known.definitions >= version).await;
+        known.is_some_and(|known| {
+            self.setters.latest.replace(Some(Rc::clone(&known)));
+            known.is_named_in(&std::mem::take(&mut self.lost_text))
+        })
     }
 
     /// Whether the transaction's statements suggest a changed setting. Otherwise an inspection is only a precaution.
@@ -244,6 +276,11 @@ impl CustomSettings {
         let unnamed = Flags::MAY_SET.with(Flags::SETS_UNNAMED);
         let Some(known) = self.node.fresh(worker) else {
             self.is_unverified = true;
+            if self.unverified_text.len() + text.len() < UNVERIFIED_BYTES_MAX {
+                self.unverified_text.extend(text.iter().chain(b"\n;"));
+            } else {
+                self.has_setter = true;
+            }
             self.has_setter |= traits.has(Flags::CALLS)
                 || self
                     .setters

@@ -317,8 +317,8 @@ impl Session {
                 }
             };
             self.entry.activity.set(Activity::Active);
-            if self.must_take_channels() {
-                checkout = match Box::pin(self.take_channels(checkout)).await {
+            if self.must_take_channels() || self.custom.is_verification_deferred() {
+                checkout = match Box::pin(self.resume_state(checkout)).await {
                     Ok(checkout) => checkout,
                     Err(ended) => return ended,
                 };
@@ -351,6 +351,22 @@ impl Session {
                 },
             };
         }
+    }
+
+    /// Checks that the session has lost no settings, and transfers its channels to the connection.
+    async fn resume_state(&mut self, mut checkout: Checkout) -> Result<Checkout, Termination> {
+        if self.custom.is_verification_deferred()
+            && self.is_between_requests(&checkout.server)
+            && checkout.server.is_quiet()
+            && self.custom.has_lost_settings(&self.worker, &mut checkout.server).await
+        {
+            self.close_checkout(checkout);
+            return Err(Termination::telling(
+                EndedBy::ServerLost,
+                &connection_loss::settings_lost(),
+            ));
+        }
+        if self.must_take_channels() { self.take_channels(checkout).await } else { Ok(checkout) }
     }
 
     /// The last messages of the login.
@@ -558,6 +574,7 @@ impl Session {
                 }
             }
             Err(QueryError::Broken(_)) if !may_have_state => {
+                self.custom.defer_verification();
                 self.close_checkout(checkout);
                 return None;
             }

@@ -267,7 +267,7 @@ impl Forwarder<'_, '_> {
             Plan::Wrapper { copies_in } => {
                 let marks = self.session.marks_endpoint();
                 self.session.wrapper.prepared_marker =
-                    marks.then(|| self.prepare_marker()).flatten();
+                    marks.then(|| self.provide_marker()).flatten();
                 self.prelude("begin");
                 // The commit of an endpoint transaction waits, because the write permit may expire meanwhile.
                 self.session.wrapper.start(marks, !marks && !copies_in);
@@ -378,7 +378,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// Prepares the endpoint marker for the end of a wrapper, unless the Query may use or drop prepared statements.
-    fn prepare_marker(&mut self) -> Option<StatementId> {
+    fn provide_marker(&mut self) -> Option<StatementId> {
         if self.session.keeps_server()
             || self.session.traits.has(Flags::UTILITY.with(Flags::MAY_RELEASE))
         {

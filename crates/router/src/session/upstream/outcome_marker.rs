@@ -44,8 +44,7 @@ impl Forwarder<'_, '_> {
         if plan.is_none() {
             self.mark(CommitKind::CommitByQuery { chains: seen.has(Flags::BEGIN) });
             // What fails here must not keep the server from the Query.
-            self.splice.output().put_slice(b"S\0\0\0\x04");
-            self.server.expected.hidden_sync();
+            self.hidden_sync();
         }
     }
 
