@@ -1,5 +1,7 @@
 //! Starts the components that connect a node to the other members.
 
+use std::path::Path;
+
 use anyhow::Result;
 use synapsedb_cluster::component::Components;
 use synapsedb_cluster::handles::ClusterHandles;
@@ -48,5 +50,23 @@ pub async fn join_cluster(
     // Follows changes of the members' addresses.
     agent.add(members::new(identity.node, addresses, &peers, &gossip, &raft));
 
+    Ok(ClusterHandles { identity: identity.clone(), tls, peers, gossip, raft })
+}
+
+/// Creates the handles of a node that has no peers, with its own certificate authority and Raft store in `dir`. The
+/// components do not run, so their loopback sockets are closed immediately.
+pub(crate) async fn isolated(identity: &Identity, dir: &Path) -> Result<ClusterHandles> {
+    let (authority, certificates, listen) =
+        (dir.join("ca"), dir.join("tls"), "127.0.0.1:0".to_owned());
+    tls::authority::create_ca(&authority, "isolated", identity.cluster_id)?;
+    tls::authority::issue(&authority, &certificates, identity.cluster_id, identity.node, &[], 1)?;
+    let tls = tls::load(&tls::Config::in_directory(&certificates), identity)?;
+    let members = vec![peers::PeerAddress { node: identity.node, address: listen.clone() }];
+    let peers = peers::Config { listen, ..peers::Config::default() };
+    let peers = peers::new(peers, identity.clone(), members.clone(), &tls)?.handle;
+    let gossip =
+        gossip::new(gossip::Config::default(), identity.clone(), members.clone(), &tls)?.handle;
+    let raft = raft::Config { dir: dir.join("raft"), ..raft::Config::default() };
+    let raft = raft::new(raft, identity.clone(), members, peers.clone()).await?.handle;
     Ok(ClusterHandles { identity: identity.clone(), tls, peers, gossip, raft })
 }

@@ -1,7 +1,7 @@
 //! The directory in which an operation prepares a copy of a server, while the node's own server may be running.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -36,6 +36,12 @@ impl Workspace {
             (Mode::Attached, None) => config.node.data_dir.join(name),
         };
         Self { dir, spools: config.replication.spool_dir.with_extension(name) }
+    }
+
+    /// A workspace in a data directory that does not belong to a node.
+    pub(crate) fn inside(data_dir: &Path) -> Self {
+        let dir = data_dir.join("pgsql_tmp.recovery");
+        Self { spools: dir.join("spool"), dir }
     }
 
     /// Empties the workspace, and returns the configuration of a private server in it.

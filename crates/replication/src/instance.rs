@@ -35,7 +35,6 @@ pub(crate) fn create(
     scope: Scope,
     writes: UserWrites,
 ) -> Result<Component<Handle>> {
-    let ClusterHandles { identity, peers, gossip, raft, .. } = cluster.clone();
     let without_effect = config.without_effect();
     if !without_effect.is_empty() && scope.database.is_main() {
         tracing::warn!(
@@ -44,30 +43,8 @@ pub(crate) fn create(
         );
     }
     let mut registry = Registry::default();
-    let spools = Arc::new(Spools::new(&config.spool_dir, config.spool, &identity)?);
-    let node = Arc::new(ThisNode {
-        shared_session: tokio::sync::Mutex::default(),
-        stragglers: tokio::sync::watch::Sender::default(),
-        late_rows: tokio::sync::watch::Sender::default(),
-        config,
-        identity,
-        peers,
-        gossip,
-        raft,
-        postgres,
-        applied: AppliedPositions::default(),
-        writes,
-        clock: OwnClock::new(&mut registry),
-        space: DiskSpace::new(spools.folder()),
-        activity: ActivityTracker::default(),
-        background_ddl: BackgroundDdl::default(),
-        metrics: Metrics::register(&mut registry),
-        boot: uuid::Uuid::new_v4(),
-        scope,
-    });
-    let me = node.identity.node;
-    node.applied.last_ddl.committed(me, spools.tails().get(me));
-    let recent = Arc::new(RecentWrites::new(node.clone(), spools.clone()));
+    let recent = open(config, cluster, postgres, scope, writes, &mut registry)?;
+    let (node, spools) = (recent.node.clone(), recent.spools.clone());
     let parts = Arc::new(Subsystems {
         two_phase: Arc::new(TwoPhase::new(recent.clone(), &mut registry)),
         sequences: repair::sequences::Sequences::new(recent.clone()),
@@ -91,4 +68,40 @@ pub(crate) fn create(
         .with_readiness_check("replication", move || needed.not_ready())
         .with_warnings("replication", move || warned.warnings())
         .with_warnings(LAG_WARNING, move || lagging.lag_warnings()))
+}
+
+/// Opens the spools, and creates the state that all tasks share.
+pub(crate) fn open(
+    config: Config,
+    cluster: &ClusterHandles,
+    postgres: postgres::Handle,
+    scope: Scope,
+    writes: UserWrites,
+    registry: &mut Registry,
+) -> Result<Arc<RecentWrites>> {
+    let ClusterHandles { identity, peers, gossip, raft, .. } = cluster.clone();
+    let spools = Arc::new(Spools::new(&config.spool_dir, config.spool, &identity)?);
+    let node = Arc::new(ThisNode {
+        shared_session: tokio::sync::Mutex::default(),
+        stragglers: tokio::sync::watch::Sender::default(),
+        late_rows: tokio::sync::watch::Sender::default(),
+        config,
+        identity,
+        peers,
+        gossip,
+        raft,
+        postgres,
+        applied: AppliedPositions::default(),
+        writes,
+        clock: OwnClock::new(registry),
+        space: DiskSpace::new(spools.folder()),
+        activity: ActivityTracker::default(),
+        background_ddl: BackgroundDdl::default(),
+        metrics: Metrics::register(registry),
+        boot: uuid::Uuid::new_v4(),
+        scope,
+    });
+    let me = node.identity.node;
+    node.applied.last_ddl.committed(me, spools.tails().get(me));
+    Ok(Arc::new(RecentWrites::new(node, spools)))
 }

@@ -10,7 +10,7 @@
 //! **Layers:** `spool` · `user_message` ← `config` ←
 //! `ddl` · `this_node` ← `global` ← `terms` ← `recent` ← `durability` ← `lifecycle` ←
 //! `publish` · `stream` · `apply` ← `repair` · `replay` ← `two_phase` ← `monitoring` ← `orphans` ← `task` ←
-//! `instance` · `wal_scanner` ← `databases`
+//! `instance` · `wal_scanner` ← `databases` · `offline`
 
 mod apply;
 mod config;
@@ -21,6 +21,7 @@ mod global;
 mod instance;
 mod lifecycle;
 mod monitoring;
+pub mod offline;
 mod orphans;
 mod publish;
 mod recent;

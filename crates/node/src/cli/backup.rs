@@ -51,7 +51,7 @@ pub(super) enum Command {
     Drill(DrillArguments),
     /// Dump a backup, or some of its tables, as SQL
     Dump(DumpArguments),
-    /// Extract the data directory of a standalone PostgreSQL server, which replays its WAL at startup
+    /// Extract the data directory of a standalone PostgreSQL server
     Extract(ExtractArguments),
     /// Print the secret keys of a key file as an identity file for the age tool
     AgeIdentity {
@@ -382,21 +382,32 @@ fn remove(arguments: &ExpireArguments) -> Result<()> {
 
 fn extract(arguments: &ExtractArguments) -> Result<()> {
     let dir = std::path::absolute(&arguments.into)?;
-    let mut progress = Progress::start(&format!("Extracting backup {}", arguments.id));
-    let done = super::runtime()?.block_on(async {
-        let plan =
-            target::select(arguments.location.open(&arguments.id).await?, &arguments.id).await?;
-        restore::extract(&plan, &dir, |part, parts| {
-            progress.set_message(&format!("Extracted {part} of {parts} parts"));
-        })
-        .await
-        .map(|()| plan.target_time())
-    });
-    progress.clear();
-    let target_time = done?;
+    let (location, runtime) = (&arguments.location, super::runtime()?);
+    let config = match location.store.from {
+        Some(_) => AgentConfig::default(),
+        None => AgentConfig::of_host(&location.data.cluster()?)?,
+    };
+    let (recovery, time) =
+        Progress::during(&format!("Extracting backup {}", arguments.id), |progress| {
+            runtime.block_on(async {
+                let plan =
+                    target::select(location.open(&arguments.id).await?, &arguments.id).await?;
+                anyhow::Ok((
+                    restore::extract(&plan, &config, &dir, progress).await?,
+                    plan.target_time(),
+                ))
+            })
+        })?;
+    let state = match recovery {
+        restore::Recovery::AtStartup => {
+            format!(
+                "The files are owned by the current user. The server replays its WAL up to {time} at startup"
+            )
+        }
+        restore::Recovery::Complete => format!("It has been recovered to {time}"),
+    };
     print_line(format_args!(
-        "{} is the data directory of a PostgreSQL server. The files are owned by the current user. The server replays \
-         its WAL up to {target_time} at startup.",
+        "{} is the data directory of a PostgreSQL server. {state}.",
         dir.display()
     ));
     Ok(())

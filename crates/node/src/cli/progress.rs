@@ -59,4 +59,9 @@ impl synapsedb_ops::client::progress::Progress for Progress {
     fn report(&mut self, activity: &str) {
         self.set_message(activity);
     }
+
+    fn warn(&mut self, message: &str) {
+        let print = || super::eprint_line(format_args!("warning: {message}"));
+        self.bar.as_ref().map_or_else(print, |bar| bar.suspend(print));
+    }
 }

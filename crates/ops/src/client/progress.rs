@@ -9,6 +9,11 @@ const QUIET_PERIOD: Duration = Duration::from_secs(15);
 pub trait Progress {
     /// Replaces the description of the current activity.
     fn report(&mut self, activity: &str);
+
+    /// Reports something that must remain visible after the operation.
+    fn warn(&mut self, message: &str) {
+        tracing::warn!("{message}");
+    }
 }
 
 /// Describes a wait, and adds its reason once it takes unusually long.

@@ -12,4 +12,4 @@ mod unapplied;
 
 pub use plan::{Plan, Target};
 pub(crate) use recovery::{fetch_progress, replay, set_agent_password};
-pub use standalone::extract;
+pub use standalone::{Recovery, extract};

@@ -27,11 +27,7 @@ pub(crate) async fn prepare(
     let (private, spools, limits) =
         (workspace.create(config)?, &workspace.spools, config.replication.spool);
     let server = recovery::replay(plan, &private, on_progress).await?;
-    let mut applied = Vec::new();
-    for database in seed::ServerDatabase::all(server.target()).await? {
-        let positions = seed::positions(&database).await?;
-        applied.push((database, positions));
-    }
+    let applied = unapplied::positions(server.target()).await?;
     let (holds, used, timeline) = adopt(&server, plan, identity).await?;
     server.stop().await;
     let received = unapplied::lay_out(plan, &applied, identity, spools, limits).await?;

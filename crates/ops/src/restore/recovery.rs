@@ -22,14 +22,24 @@ pub(crate) async fn replay(
     server: &postgres::Config,
     on_progress: impl FnMut(usize, usize),
 ) -> Result<PrivateServer> {
-    let dir = server.data_dir.clone();
-    plan.check_host(server.bin_dir.as_deref(), &dir, 1)?;
-    plan.fetch(server.bin_dir.as_deref(), &dir, on_progress).await?;
+    plan.check_host(server.bin_dir.as_deref(), &server.data_dir, 1)?;
+    plan.fetch(server.bin_dir.as_deref(), &server.data_dir, on_progress).await?;
+    let replayed = replay_fetched(plan, server).await?;
+    set_agent_password(&replayed).await?;
+    Ok(replayed)
+}
+
+/// Replays the WAL in a data directory that [`Plan::fetch`] has written.
+pub(super) async fn replay_fetched(
+    plan: &Plan,
+    server: &postgres::Config,
+) -> Result<PrivateServer> {
+    let dir = &server.data_dir;
     // What the agents have set for their own node is not for this one, and would let the first commit wait for others.
     std::fs::write(dir.join("postgresql.auto.conf"), "")?;
     std::fs::write(dir.join("recovery.signal"), "")?;
     if let Some(user) = OsUser::for_server(&server.os_user)? {
-        own_all(&user, &dir)?;
+        own_all(&user, dir)?;
     }
     let mut replaying = server.clone();
     let recovery = plan.settings().into_iter().map(|(name, value)| (name.to_owned(), value));
@@ -42,7 +52,6 @@ pub(crate) async fn replay(
     // Their locks would block a dump or a restore test. A global transaction that had committed by the recovery target
     // is applied from the archive of received transactions.
     prepared::roll_back_all(replayed.target()).await?;
-    set_agent_password(&replayed).await?;
     Ok(replayed)
 }
 

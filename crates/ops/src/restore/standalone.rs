@@ -5,8 +5,13 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use synapsedb_cluster::os::files::remove;
+use synapsedb_cluster::postgres;
 
 use super::plan::Plan;
+use super::{recovery, unapplied};
+use crate::client::progress::Progress;
+use crate::config::AgentConfig;
+use crate::workspace::Workspace;
 
 /// The prefixes of the settings that refer to the source host or to its cluster.
 const HOST_SETTINGS: [&str; 11] = [
@@ -35,21 +40,54 @@ const ATTACHED_SETTINGS: [(&str, &str); 3] = [
     ("max_replication_slots", "512"),
     ("track_commit_timestamp", "on"),
 ];
+/// The files that a private server rewrites.
+const GENERATED_FILES: [&str; 4] =
+    ["postgresql.conf", "postgresql.auto.conf", "synapsedb.conf", "synapsedb_hba.conf"];
 
-/// Writes a data directory that PostgreSQL recovers to the target of the plan at startup.
+/// When an extracted server reaches the recovery target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recovery {
+    /// PostgreSQL replays the WAL when it starts.
+    AtStartup,
+    /// The target needs transactions that are not in the WAL, so a private server has recovered the directory.
+    Complete,
+}
+
+/// Writes a data directory for the target of the plan.
 ///
 /// # Errors
-/// The directory is not empty, or the backup cannot be read or written. No files are left behind.
-pub async fn extract(plan: &Plan, dir: &Path, on_progress: impl FnMut(usize, usize)) -> Result<()> {
+/// The directory is not empty, or the backup cannot be read, written or recovered. No files are left behind.
+pub async fn extract(
+    plan: &Plan,
+    config: &AgentConfig,
+    dir: &Path,
+    progress: &mut dyn Progress,
+) -> Result<Recovery> {
     ensure!(
         !dir.exists() || dir.read_dir()?.next().is_none(),
         "{} is not empty; nothing was changed",
         dir.display()
     );
-    let extracted = plan.fetch(None, dir, on_progress).await.and_then(|()| {
+    let bin_dir = config.postgres.bin_dir.as_deref();
+    let recovery =
+        if unapplied::may_exist(plan).await? { Recovery::Complete } else { Recovery::AtStartup };
+    if recovery == Recovery::Complete {
+        plan.check_host(bin_dir, dir, 1)?;
+    }
+    let extracted = async {
+        plan.fetch(bin_dir, dir, |done, all| {
+            progress.report(&format!("Extracted {done} of {all} parts"))
+        })
+        .await?;
         configure(plan, dir)
-            .with_context(|| format!("could not write the configuration in {}", dir.display()))
-    });
+            .with_context(|| format!("could not write the configuration in {}", dir.display()))?;
+        if recovery == Recovery::Complete {
+            progress.report("Recovering to the target");
+            recover(plan, config, dir, progress).await?;
+        }
+        Ok(recovery)
+    };
+    let extracted = extracted.await;
     if extracted.is_err() {
         for entry in dir.read_dir().into_iter().flatten().flatten() {
             // The first error is the one to report.
@@ -57,6 +95,38 @@ pub async fn extract(plan: &Plan, dir: &Path, on_progress: impl FnMut(usize, usi
         }
     }
     extracted
+}
+
+/// Recovers the directory in a private server, and then restores its configuration files.
+async fn recover(
+    plan: &Plan,
+    config: &AgentConfig,
+    dir: &Path,
+    progress: &mut dyn Progress,
+) -> Result<()> {
+    let saved = GENERATED_FILES.map(|name| (dir.join(name), std::fs::read(dir.join(name)).ok()));
+    let workspace = Workspace::inside(dir);
+    let mut private = postgres::Config {
+        data_dir: dir.to_owned(),
+        log_file: workspace.path("server.log"),
+        ..workspace.create(config)?
+    };
+    private.settings.remove("data_directory");
+    private.tls.required = false;
+    let recovered = async {
+        let server = recovery::replay_fetched(plan, &private).await?;
+        unapplied::apply(plan, config, &workspace, &private, progress).await?;
+        server.stop().await;
+        anyhow::Ok(())
+    };
+    recovered.await.and(workspace.remove())?;
+    for (file, contents) in saved {
+        match contents {
+            Some(contents) => std::fs::write(file, contents)?,
+            None => remove(&file)?,
+        }
+    }
+    Ok(())
 }
 
 fn configure(plan: &Plan, dir: &Path) -> Result<()> {

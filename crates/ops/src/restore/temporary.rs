@@ -6,9 +6,10 @@ use anyhow::{Context as _, Result, ensure};
 use synapsedb_cluster::os::pid_file::PidFile;
 use synapsedb_cluster::postgres::copy::PrivateServer;
 use synapsedb_cluster::postgres::{self, Binaries};
+use synapsedb_pg::client;
 
 use super::plan::Plan;
-use super::recovery;
+use super::{recovery, unapplied};
 use crate::client::progress::Progress;
 use crate::config::AgentConfig;
 use crate::workspace::Workspace;
@@ -81,10 +82,21 @@ pub async fn dump(
         free.with_context(|| format!("cannot run more than {DUMPS_MAX} dumps concurrently"))?;
     let workspace = Workspace::named(config, &name);
     let excluded = ["--exclude-schema=synapsedb", "--exclude-schema=pglogical"].map(String::from);
-    let server = TemporaryServer::start(plan, workspace.create(config)?, progress).await;
-    progress.report("Dumping");
-    let dumped = server.and_then(|server| {
+    let dumped = async {
+        let server = TemporaryServer::start(plan, workspace.create(config)?, progress).await?;
+        if let Some(name) = database {
+            let client = client::connect(server.server.target()).await?;
+            let found =
+                client.query("select from pg_database where datname = $1", &[&name]).await?;
+            ensure!(
+                !found.is_empty(),
+                "database \"{name}\" did not exist at {}",
+                plan.target_time()
+            );
+        }
+        unapplied::apply(plan, config, &workspace, &server.config, progress).await?;
+        progress.report("Dumping");
         server.run("pg_dump", database, &[&excluded, options].concat(), Stdio::inherit())
-    });
-    dumped.and(workspace.remove())
+    };
+    dumped.await.and(workspace.remove())
 }

@@ -63,7 +63,11 @@ pub(super) async fn version_check(
     let origins = session.query(include_str!("sql/origins.sql")).await?;
     let mut check =
         VersionCheck::new(source.origin, recent.node.identity.node, inherited(session).await?);
+    let own = origin_name(recent.node.database(), source.origin, source.incarnation);
     for row in &origins {
+        if source.is_restored && text(row, 1)? == own {
+            check.restored = Some(text(row, 0)?.parse()?);
+        }
         if let Some((node, _)) = parse_origin_name(text(row, 1)?) {
             check.origins.push((text(row, 0)?.parse()?, node));
         }

@@ -94,7 +94,11 @@ impl ApplyWorker<'_> {
         let mut history = self.recent.history();
         for Statement { plan, change } in statements {
             let Plan { keys, foreign, is_policy, exact, .. } = &self.plans[*plan];
-            if *is_policy || exact.is_some() || self.plans[*plan].renumbers(change) {
+            if *is_policy
+                || self.lacks_history(*plan)
+                || exact.is_some()
+                || self.plans[*plan].renumbers(change)
+            {
                 return None;
             }
             if let Some(keys) = keys

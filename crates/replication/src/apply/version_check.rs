@@ -19,12 +19,15 @@ pub(crate) struct VersionCheck {
     pub(crate) origins: Vec<(u32, NodeId)>,
     /// Rows without an origin that are not this node's own.
     pub(crate) inherited: InheritedRows,
+    /// The replication origin of a restored stream. Such a stream continues that of the backed-up node, but contains
+    /// the transactions of the other nodes, which may not have seen that node's own writes.
+    pub(crate) restored: Option<u32>,
 }
 
 impl VersionCheck {
     /// Before the origins are known.
     pub(crate) fn new(origin: NodeId, here: NodeId, inherited: InheritedRows) -> Self {
-        Self { origin, here, origins: Vec::new(), inherited }
+        Self { origin, here, origins: Vec::new(), inherited, restored: None }
     }
 
     /// SQL that is true when the transaction has certainly seen the writer of the row `target` of `table` (quoted): it
@@ -33,7 +36,9 @@ impl VersionCheck {
     pub(super) fn seen(&self, table: &str, target: &str, bound: &str) -> String {
         let writer = format!("(pg_catalog.pg_xact_commit_timestamp_origin({target}.xmin)).roident");
         // Of a node that was re-seeded there is one origin for each life.
-        let mine = self.origins.iter().filter(|(_, node)| *node == self.origin);
+        let mine = self.origins.iter().filter(|(identifier, node)| {
+            *node == self.origin && self.restored.is_none_or(|own| own == *identifier)
+        });
         let mine: Vec<_> = mine.map(|(identifier, _)| identifier.to_string()).collect();
         // The time alone costs least, and is enough for most rows.
         let mut sql = format!("(pg_catalog.pg_xact_commit_timestamp({target}.xmin) <= {bound}");
@@ -42,7 +47,7 @@ impl VersionCheck {
             [only] => drop(write!(sql, " or {writer} = {only}")),
             many => drop(write!(sql, " or {writer} in ({})", many.join(", "))),
         }
-        if self.inherited.may_be(self.origin) {
+        if self.restored.is_none() && self.inherited.may_be(self.origin) {
             let node = self.without_origin(target);
             let _ = write!(sql, " or ({writer} = 0 and {node} = {})", self.origin);
         }

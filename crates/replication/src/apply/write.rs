@@ -134,6 +134,9 @@ impl ApplyWorker<'_> {
         if *is_policy {
             return Err(self.refuse("the transaction changes a conflict policy".to_owned()));
         }
+        if self.lacks_history(plan) {
+            return Err(self.refuse("the table has a conflict policy, but no history".to_owned()));
+        }
         if self.plans[plan].exact.is_some() {
             return Err(self.refuse("the table has a deferrable primary key".to_owned()));
         }

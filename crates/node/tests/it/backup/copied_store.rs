@@ -125,7 +125,7 @@ async fn a_copied_store_is_checked_and_recovers_to_a_time_on_another_host() {
 }
 
 /// Starts an extracted server while the directory of its stopped source node is absent, and writes to it.
-fn query_standalone(source: &Node, dir: &Path) -> Vec<u8> {
+pub(super) fn query_standalone(source: &Node, dir: &Path) -> Vec<u8> {
     give_to_server(source, dir);
     let away = source.folder().with_extension("away");
     fs::rename(source.folder(), &away).unwrap();

@@ -22,7 +22,7 @@ use crate::apply::worker::ApplyWorker;
 use crate::spool::LARGE_BYTES;
 
 /// A row in the order of the plan; nothing where there is none.
-type Row = Option<Vec<ColumnValue>>;
+pub(super) type Row = Option<Vec<ColumnValue>>;
 
 /// An argument or the result of a merge function.
 enum MergeValue {
@@ -141,11 +141,22 @@ impl ApplyWorker<'_> {
         table: &TablePolicy,
         (latest, updates): (RowVersion, &[RowVersion]),
     ) -> ChangeResult<Row> {
-        let Some(mut sum) = self.row_images(plan, row, latest)?.new else { return Ok(None) };
+        let Some(sum) = self.row_images(plan, row, latest)?.new else { return Ok(None) };
         let mut contents = Vec::with_capacity(updates.len());
         for update in updates {
             contents.push(self.row_images(plan, row, *update)?);
         }
+        self.add_differences(plan, table, sum, &contents).await
+    }
+
+    /// Adds new − old of each of `contents` to the delta columns of `sum`.
+    pub(super) async fn add_differences(
+        &mut self,
+        plan: usize,
+        table: &TablePolicy,
+        mut sum: Vec<ColumnValue>,
+        contents: &[RowImages],
+    ) -> ChangeResult<Row> {
         let mut places = Vec::new();
         let mut sums = Vec::new();
         let mut texts: Vec<Bytes> = Vec::new();
@@ -188,7 +199,7 @@ impl ApplyWorker<'_> {
     }
 
     /// The user's function over rows. Whatever it says, the row keeps its key.
-    async fn folded(
+    pub(super) async fn folded(
         &mut self,
         plan: usize,
         table: &TablePolicy,

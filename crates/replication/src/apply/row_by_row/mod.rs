@@ -19,6 +19,7 @@ mod policy;
 mod quarantine;
 mod recheck;
 mod replay;
+mod restored;
 mod retry;
 mod row;
 mod row_images;

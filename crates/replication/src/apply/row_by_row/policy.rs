@@ -194,7 +194,7 @@ impl ApplyWorker<'_> {
     /// Writes or deletes a row as its policy has ruled; only a later claim on one of its unique values keeps it away.
     /// What it ruled counts only for the row that was here then, or none: what a local session has put where none was
     /// is decided upon when it is decoded.
-    async fn write_ruled(
+    pub(super) async fn write_ruled(
         &mut self,
         plan: usize,
         (row, key, decider): (Digest, &[Value<'_>], RowVersion),

@@ -98,7 +98,12 @@ impl ApplyWorker<'_> {
         let Some(keys) = &self.plans[plan].keys else {
             return self.keyless(plan, change).await;
         };
-        if keys.policy().is_some() {
+        if self.source.is_restored {
+            let policy = keys.policy().cloned().unwrap_or_default();
+            if Box::pin(self.resolve_restored(plan, &policy, change)).await? {
+                return Ok(());
+            }
+        } else if keys.policy().is_some() {
             return self.apply_with_policy(plan, change).await;
         }
         if self.plans[plan].exact.is_some() && self.repeat_exactly(plan, change).await? {
@@ -214,9 +219,12 @@ impl ApplyWorker<'_> {
         let is_own = roident == 0 || writer.is_none();
         let writer = writer.unwrap_or(here);
         let commit_time = Timestamp::from_unix_us(unix_us);
-        if writer == incoming.origin {
+        let restored = self.plans[plan].check.restored;
+        if writer == incoming.origin || restored.is_some() {
             let version = RowVersion { commit_time, origin: writer, lsn: Lsn::ZERO };
-            return Ok((Some(version), false, false));
+            let is_unseen = restored.is_some_and(|own| i64::from(own) != roident)
+                && commit_time > incoming.commit_time;
+            return Ok((Some(version), is_unseen, false));
         }
         let Some(header) = self.cursor.header() else { return Ok((None, false, false)) };
         // What an earlier life of this node wrote has come back with a copy, under another transaction id.
@@ -317,7 +325,11 @@ impl ApplyWorker<'_> {
             facts.deleted = facts.deleted.max(self.truncated_write(plan, row).await?);
             let unseen_delete = self.is_unseen(facts.deleted);
             let met = met(verb, here.as_ref(), unseen_delete);
-            let decision = conflict::decide(facts, incoming);
+            // In a restored stream, only a later write counts as concurrent, and it may appear to have the same origin.
+            let decision = match facts.present {
+                Some(_) if self.source.is_restored => Decision::Keep,
+                _ => conflict::decide(facts, incoming),
+            };
             if decision != Decision::Keep
                 && self.defend(plan, new, here.as_ref(), unseen_delete).await?
             {

@@ -59,7 +59,8 @@ impl ApplyWorker<'_> {
             return Ok(Attribution::Right);
         };
         let (is_rewritten, has_wrapped) = (column(row, 5)? == "true", column(row, 6)? == "true");
-        if !has_wrapped || is_rewritten || self.row_by_row.replay.is_pruned() {
+        let lacks_history = self.source.is_restored || self.row_by_row.replay.is_pruned();
+        if !has_wrapped || is_rewritten || lacks_history {
             return Ok(Attribution::Right);
         }
         let is_local = origin == self.recent.node.identity.node;
