@@ -611,3 +611,18 @@ async fn backups_lie_in_a_bucket() {
     let error = refused(&cluster, &["backup", "ls"], &[]);
     assert!(error.contains("s3://backups/of/ours"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_wal_was_ahead_of_the_source_replicates_after_a_restore() {
+    let cluster = cluster(2).await;
+    let writer = cluster.node(2);
+    writer.sql("create table ahead (id int primary key)").await;
+    for id in 1..=8 {
+        writer.agent_server().sql("select pg_switch_wal()").await;
+        writer.sql(&format!("insert into ahead values ({id})")).await;
+    }
+    done(&cluster, &["backup", "now"], &["--node", "1"]);
+    restore(&cluster, &names(&cluster).remove(0)).await;
+    writer.sql("insert into ahead values (9)").await;
+    cluster.all_show("select count(*) from ahead", &["9"]).await;
+}

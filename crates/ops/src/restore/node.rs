@@ -28,7 +28,13 @@ pub(crate) async fn prepare(
         (workspace.create(config)?, &workspace.spools, config.replication.spool);
     let server = recovery::replay(plan, &private, on_progress).await?;
     let applied = unapplied::positions(server.target()).await?;
-    let (holds, used, timeline) = adopt(&server, plan, identity).await?;
+    let (holds, end, timeline) = adopt(&server, plan, identity).await?;
+    // This includes the node's own earlier incarnation: its peers take any lower position for already applied.
+    let used = applied
+        .iter()
+        .flat_map(|(_, positions)| positions.iter())
+        .map(|(_, lsn)| lsn)
+        .fold(end, Lsn::max);
     server.stop().await;
     let received = unapplied::lay_out(plan, &applied, identity, spools, limits).await?;
     copy::begin_wal_after(&private, used.max(received.unwrap_or_default()), timeline)?;
@@ -54,8 +60,7 @@ pub(crate) async fn prepare(
     Ok(short)
 }
 
-/// Makes the replayed server this node's. Returns what each database holds, the highest WAL position of any node,
-/// and its timeline.
+/// Makes the replayed server this node's. Returns what each database holds, the end of its WAL, and its timeline.
 async fn adopt(
     server: &PrivateServer,
     plan: &Plan,
@@ -75,15 +80,8 @@ async fn adopt(
         holds.push(seed::adopt(&database, identity, copied).await?);
     }
     let end = seed::wal_end(target).await?;
-    let used = holds
-        .iter()
-        .flat_map(VersionVector::iter)
-        .map(|(_, lsn)| lsn)
-        .max()
-        .unwrap_or_default()
-        .max(end);
     let timeline = walsender::identify(target).await?.timeline;
-    Ok((holds, used, timeline))
+    Ok((holds, end, timeline))
 }
 
 /// Returns a node's identity after this restore, with an incarnation later than any in the backup or the cluster.
