@@ -30,7 +30,7 @@ impl ApplyWorker<'_> {
     ) -> ChangeResult<bool> {
         let (old, new) = change.rows();
         let new = new.map(|new| completed(old, new));
-        let Some(key) = old.map(|old| &old_values(old)[..]).or(new.as_deref()) else {
+        let Some(key) = old.map(old_values).or(new.as_deref()) else {
             return Ok(false);
         };
         let (is_update, is_default) =
