@@ -172,24 +172,27 @@ async fn an_invalid_index_can_be_altered_but_not_attached() {
     node.sql(
         "create table unbuilt (a int primary key, b int) partition by range (a);
          create table unbuilt_0 partition of unbuilt for values from (0) to (10);
+         create function unbuilt_ratio(int, int) returns int immutable return $1 / $2;
          insert into unbuilt values (1, 0)",
     )
     .await;
     let server = node.server();
-    let build = "create index concurrently unbuilt_first on unbuilt_0 ((a / b))";
+    let build = "create index concurrently unbuilt_first on unbuilt_0 (unbuilt_ratio(a, b))";
     assert_eq!(server.sqlstate(build).await, "22012");
-    assert_eq!(server.sqlstate("create index on unbuilt ((a / b))").await, "55000");
+    assert_eq!(server.sqlstate("create index on unbuilt (unbuilt_ratio(a, b))").await, "55000");
     node.sql("create table copy_of_unbuilt (like unbuilt_0 including all)").await;
     cluster
         .all_show("select count(*) from pg_indexes where tablename = 'copy_of_unbuilt'", &["2"])
         .await;
-    node.sql("create index unbuilt_all on only unbuilt ((a / b))").await;
+    node.sql("create index unbuilt_all on only unbuilt (unbuilt_ratio(a, b))").await;
     node.sql("alter index unbuilt_first rename to unbuilt_leaf; comment on index unbuilt_leaf is 'ratio'")
         .await;
     let attach = "alter index unbuilt_all attach partition unbuilt_leaf";
     assert_eq!(server.sqlstate(attach).await, "55000");
 
-    node.sql("delete from unbuilt").await;
+    // Deleting the row would not suffice, because REINDEX also reads the rows that an open snapshot can see.
+    node.sql("create or replace function unbuilt_ratio(int, int) returns int immutable return $1")
+        .await;
     node.sql("reindex index unbuilt_leaf").await;
     node.sql(attach).await;
     let indexes = "select indexrelid::regclass, indisvalid, obj_description(indexrelid, 'pg_class') from pg_index
