@@ -649,3 +649,19 @@ async fn rows_that_were_written_behind_a_savepoint_have_the_writer_of_their_tran
     drop(holder);
     cluster.all_show("select id || v from nested order by id", &["2y", "9held"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bulk_load_that_follows_conflicts_is_not_applied_row_by_row() {
+    let (cluster, _turn) = cluster().await;
+    cluster.node(1).sql("create table loaded (id int primary key)").await;
+    cluster.all_show("select count(*) from loaded", &["0"]).await;
+    let statements = [
+        (1, "insert into loaded values (-1)"),
+        (1, "insert into loaded values (-2)"),
+        (1, "insert into loaded select generate_series(1, 100000)"),
+        (2, "insert into loaded values (-1), (-2)"),
+    ];
+    concurrently(&cluster, &statements).await;
+    // Row by row, each change has its own subtransaction.
+    cluster.all_show("select count(distinct xmin::text) from loaded where id > 0", &["1"]).await;
+}

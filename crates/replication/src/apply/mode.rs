@@ -74,10 +74,10 @@ impl ApplyMode {
         }
     }
 
-    /// Whether the next transaction goes row by row at once: another way would most likely fail, and that costs more
-    /// than it saves.
-    pub(super) fn is_row_by_row(&self) -> bool {
-        self.late_triggers || self.conflicting >= CONFLICTING_MIN
+    /// Whether the next transaction skips the fast path. Earlier conflicts count only for a small transaction: a failed
+    /// attempt would double its cost, whereas a large one takes many times longer row by row.
+    pub(super) fn is_row_by_row(&self, is_small: bool) -> bool {
+        self.late_triggers || is_small && self.conflicting >= CONFLICTING_MIN
     }
 
     /// After a change of the catalogs, the triggers are asked for some time later: all are looked at, which would be
@@ -121,15 +121,15 @@ mod tests {
     fn conflicts_in_a_row_lead_to_the_slow_way_and_one_without_leads_back() {
         let mut mode = ApplyMode::default();
         for _ in 0..CONFLICTING_MIN {
-            assert!(!mode.is_row_by_row());
+            assert!(!mode.is_row_by_row(true));
             let before = mode.begin_attempt();
             mode.met_conflict();
             mode.met_conflict();
             mode.end_attempt(before);
         }
-        assert!(mode.is_row_by_row());
+        assert!(mode.is_row_by_row(true) && !mode.is_row_by_row(false));
         let before = mode.begin_attempt();
         mode.end_attempt(before);
-        assert!(!mode.is_row_by_row());
+        assert!(!mode.is_row_by_row(true));
     }
 }

@@ -242,7 +242,10 @@ impl<'a> ApplyWorker<'a> {
         }
         self.notice_catalog().await?;
         self.check_deferred_triggers().await?;
-        if self.mode.is_row_by_row() && frame.is_first() && self.cursor.is_between_transactions() {
+        if self.mode.is_row_by_row(frame.is_last())
+            && frame.is_first()
+            && self.cursor.is_between_transactions()
+        {
             self.send_run().await?;
             self.drain_pipeline().await?;
             if self.feed.is_open()?

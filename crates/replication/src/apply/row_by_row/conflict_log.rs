@@ -81,6 +81,12 @@ impl ApplyWorker<'_> {
             // It holds the passwords' verifiers, and who may read the log may not read those.
             return Ok(());
         }
+        if self.source.is_restored
+            && matches!(&*table, "synapsedb.probe" | "synapsedb.sequence_taken")
+        {
+            // The agent writes its own rows anew while their archived versions are still being applied.
+            return Ok(());
+        }
         let entry = self.entry(plan, &conflict)?;
         self.session.expect_owner_code();
         self.query(&entry.sql, &entry.parameters()).await?;
