@@ -51,7 +51,7 @@ pub(super) async fn check(
         Probe::Busy => {
             Err(vec!["the server has no free connection slots; raise max_connections".to_owned()])
         }
-        Probe::Starting(why) | Probe::Failed(why) => {
+        Probe::Starting(why) | Probe::Failed(why) | Probe::Rejected(why) => {
             Err(problems.into_iter().chain([why]).collect())
         }
     }

@@ -185,6 +185,11 @@ pub struct PrivateServer {
     target: synapsedb_pg::Config,
 }
 
+/// A private server has started, but the agent cannot log in.
+#[derive(Debug, thiserror::Error)]
+#[error("could not log in to the server on the copy: {0}")]
+pub struct LoginRejected(String);
+
 impl PrivateServer {
     /// Starts the server and waits until it takes sessions, its recovery included.
     ///
@@ -233,6 +238,7 @@ impl PrivateServer {
                     Probe::Alive(_) => return Ok(private),
                     Probe::Busy => "no free connection slots".to_owned(),
                     Probe::Starting(why) | Probe::Failed(why) => why,
+                    Probe::Rejected(why) => return Err(LoginRejected(why).into()),
                 }
             };
             if Instant::now() > deadline {

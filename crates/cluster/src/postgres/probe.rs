@@ -8,6 +8,8 @@ use synapsedb_pg::conn::Connection;
 const CANNOT_CONNECT_NOW: &str = "57P03";
 /// All sessions are in use: busy, but alive.
 const TOO_MANY_CONNECTIONS: &str = "53300";
+const INVALID_AUTHORIZATION: &str = "28000";
+const INVALID_CATALOG_NAME: &str = "3D000";
 
 /// The version and identity that the server reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +33,8 @@ pub(super) enum Probe {
     Starting(String),
     /// It did not answer, or refused: the sentence says why.
     Failed(String),
+    /// The server runs, but lacks the role or the database, or does not admit the role.
+    Rejected(String),
 }
 
 /// How long one session is asked before the server has to take a new one: a login costs it some fifty times as much as
@@ -114,6 +118,7 @@ async fn login(target: &synapsedb_pg::Config) -> Result<Connection, Probe> {
     Connection::connect(target, false).await.map_err(|error| match error.sqlstate() {
         Some(CANNOT_CONNECT_NOW) => Probe::Starting(error.to_string()),
         Some(TOO_MANY_CONNECTIONS) => Probe::Busy,
+        Some(INVALID_AUTHORIZATION | INVALID_CATALOG_NAME) => Probe::Rejected(error.to_string()),
         _ => Probe::Failed(error.to_string()),
     })
 }

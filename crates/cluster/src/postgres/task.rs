@@ -146,7 +146,7 @@ impl Task {
                 }
                 Probe::Busy => failures = 0,
                 Probe::Starting(_) if ready_since.is_none() => self.still_starting(born),
-                Probe::Starting(why) | Probe::Failed(why) => {
+                Probe::Starting(why) | Probe::Failed(why) | Probe::Rejected(why) => {
                     failures += 1;
                     if ready_since.is_some() {
                         self.failed_probe(failures, why);
@@ -239,7 +239,7 @@ impl Task {
                     wait = Duration::ZERO;
                 }
                 Probe::Busy => failures = 0,
-                Probe::Starting(why) | Probe::Failed(why) => {
+                Probe::Starting(why) | Probe::Failed(why) | Probe::Rejected(why) => {
                     failures += 1;
                     self.failed_probe(failures, why);
                 }

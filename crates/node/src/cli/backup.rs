@@ -175,6 +175,12 @@ pub(super) struct ExtractArguments {
     /// Target directory, which must be empty or not exist
     #[arg(value_name = "DIR")]
     into: PathBuf,
+    /// The agent's role in the backed-up cluster [default: synapsedb_agent]
+    #[arg(long, value_name = "ROLE", requires = "from")]
+    agent_role: Option<String>,
+    /// The main database of the backed-up cluster [default: synapsedb]
+    #[arg(long, value_name = "NAME", requires = "from")]
+    main_database: Option<String>,
 }
 
 pub(super) fn run(command: &Command) -> Result<ExitCode> {
@@ -383,10 +389,12 @@ fn remove(arguments: &ExpireArguments) -> Result<()> {
 fn extract(arguments: &ExtractArguments) -> Result<()> {
     let dir = std::path::absolute(&arguments.into)?;
     let (location, runtime) = (&arguments.location, super::runtime()?);
-    let config = match location.store.from {
+    let mut config = match location.store.from {
         Some(_) => AgentConfig::default(),
         None => AgentConfig::of_host(&location.data.cluster()?)?,
     };
+    config.postgres.agent_role = arguments.agent_role.clone().unwrap_or(config.postgres.agent_role);
+    config.postgres.database = arguments.main_database.clone().unwrap_or(config.postgres.database);
     let (recovery, time) =
         Progress::during(&format!("Extracting backup {}", arguments.id), |progress| {
             runtime.block_on(async {

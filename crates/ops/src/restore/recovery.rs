@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use synapsedb_cluster::postgres::copy::PrivateServer;
+use synapsedb_cluster::postgres::copy::{LoginRejected, PrivateServer};
 use synapsedb_cluster::postgres::{self, OsUser, prepared};
 use synapsedb_pg::{client, quote};
 
@@ -45,10 +45,15 @@ pub(super) async fn replay_fetched(
     let recovery = plan.settings().into_iter().map(|(name, value)| (name.to_owned(), value));
     replaying.settings.extend(recovery);
     replaying.start_timeout_ms = REPLAY_TIMEOUT_MS;
-    let replayed = PrivateServer::start_trusting(replaying).await.context(
-        "could not recover the backup; if the server reports that the recovery target was not reached, the archived \
-         WAL ends before the target",
-    )?;
+    let replayed = PrivateServer::start_trusting(replaying).await.map_err(|error| {
+        let hint = if error.is::<LoginRejected>() {
+            "its cluster had another agent role or main database (`backup extract` takes them as --agent-role and \
+             --main-database)"
+        } else {
+            "if the server reports that the recovery target was not reached, the archived WAL ends before the target"
+        };
+        error.context(format!("could not recover the backup; {hint}"))
+    })?;
     // Their locks would block a dump or a restore test. A global transaction that had committed by the recovery target
     // is applied from the archive of received transactions.
     prepared::roll_back_all(replayed.target()).await?;

@@ -115,7 +115,7 @@ async fn recover(
     private.tls.required = false;
     let recovered = async {
         let server = recovery::replay_fetched(plan, &private).await?;
-        unapplied::apply(plan, config, &workspace, &private, progress).await?;
+        unapplied::apply(plan, config, &workspace, &private, |_| true, progress).await?;
         server.stop().await;
         anyhow::Ok(())
     };

@@ -94,7 +94,15 @@ pub async fn dump(
                 plan.target_time()
             );
         }
-        unapplied::apply(plan, config, &workspace, &server.config, progress).await?;
+        unapplied::apply(
+            plan,
+            config,
+            &workspace,
+            &server.config,
+            |name| Some(name) == database,
+            progress,
+        )
+        .await?;
         progress.report("Dumping");
         server.run("pg_dump", database, &[&excluded, options].concat(), Stdio::inherit())
     };

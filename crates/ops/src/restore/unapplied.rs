@@ -50,12 +50,13 @@ pub(super) async fn positions(
     Ok(applied)
 }
 
-/// Applies the transactions to a private server that has replayed the WAL.
+/// Applies the transactions of the main database and the wanted ones to a private server that has replayed the WAL.
 pub(super) async fn apply(
     plan: &Plan,
     config: &AgentConfig,
     workspace: &Workspace,
     server: &postgres::Config,
+    is_wanted: impl Fn(&str) -> bool,
     progress: &mut dyn Progress,
 ) -> Result<()> {
     let identity = Identity {
@@ -66,8 +67,10 @@ pub(super) async fn apply(
         restored: None,
     };
     let postgres = postgres::new(server.clone())?.handle;
-    let (applied, mut config) = (positions(&postgres.local()).await?, config.replication.clone());
+    let (mut applied, mut config) =
+        (positions(&postgres.local()).await?, config.replication.clone());
     config.spool_dir = workspace.path("spool");
+    applied.retain(|(database, _)| database.id.is_main() || is_wanted(&database.config.database));
     if lay_out(plan, &applied, &identity, &config.spool_dir, config.spool).await?.is_none() {
         return Ok(());
     }

@@ -96,6 +96,12 @@ async fn write_while_blocked(cluster: &Cluster) -> String {
         writer.sql(&format!("update {table} set a = a + 10")).await;
     }
     drop(writer_blocker);
+    let now = writer.value("select now()").await;
+    let probed = format!("select written_at > '{now}' from synapsedb.probe where node = 2");
+    eventually("a probe is pending too", NOTICED, async || {
+        writer.agent_server().shows(&probed, &["t"]).await
+    })
+    .await;
     writer.sql("create table created as select 'fresh' as word").await;
     writer.sql("create index concurrently built on created (word)").await;
     let target = writer.value("select now()").await;
@@ -126,11 +132,13 @@ async fn dump_extract_and_restore_include_unapplied_transactions() {
 
     let [dir, store] = ["standalone", "backups"].map(|name| cluster.data().join(name));
     cluster.stop();
-    done(
-        &cluster,
-        &["backup", "extract"],
-        &[&target, dir.to_str().unwrap(), "--from", store.to_str().unwrap()],
-    );
+    let extract =
+        ["backup", "extract", &target, dir.to_str().unwrap(), "--from", store.to_str().unwrap()];
+    for option in ["--agent-role", "--main-database"] {
+        let error = refused(&cluster, &extract, &[option, "absent"]);
+        assert!(error.contains("\"absent\" does not exist"), "{error}");
+    }
+    done(&cluster, &extract, &[]);
     assert_eq!(query_standalone(cluster.node(1), &dir), b"1000\n");
 
     done(&cluster, &["restore"], &[&target, "--yes"]);
