@@ -161,9 +161,14 @@ async fn failover_and_switchover_while_a_node_is_down(cluster: &Cluster) {
     let cycling = "create sequence ticket cycle increment -2; select nextval('ticket') from generate_series(1, 500)";
     cluster.write_endpoint().sql(cycling).await;
     cluster.all_show("select last_value from ticket", &["-999"]).await;
+    cluster
+        .write_endpoint()
+        .sql("create sequence seat maxvalue 99; select setval('seat', 5)")
+        .await;
+    cluster.all_show("select last_value from seat", &["5"]).await;
     let failed = cluster.node(primary(cluster).await);
     let unrecorded = "insert into tiny select from generate_series(1, 9);
-        insert into unindexed select from generate_series(1, 9); select nextval('ticket')";
+        insert into unindexed select from generate_series(1, 9); select nextval('ticket'), nextval('seat')";
     cluster.write_endpoint().sql(unrecorded).await;
     failed.kill_agent();
     failed.kill_postgres();
@@ -175,6 +180,7 @@ async fn failover_and_switchover_while_a_node_is_down(cluster: &Cluster) {
     assert!(after.0 > before.0 && after.1 > before.1, "{after:?} after {before:?}");
     assert_eq!(insert(cluster, "tiny").await, 60);
     assert_eq!(insert(cluster, "unindexed").await, 10);
+    assert_eq!(cluster.write_endpoint().value("select nextval('seat') > 5 + 32").await, "t");
     assert_eq!(cluster.write_endpoint().value("select nextval('ticket') < -1001").await, "t");
     cluster.write_endpoint().sql("select setval('wide_id_seq', 1000000000, false)").await;
     switch_to(cluster, 6 - failed.number() - primary(cluster).await).await;

@@ -63,6 +63,10 @@ begin
         loop
             used := used + s.seqincrement;
         end loop;
+        if not is_current and found and not synapsedb.has_sequence_values(target, s.seqmin, s.seqmax, scanned_bytes) then
+            -- No column shows the position. PostgreSQL skips as many values after a crash.
+            used := used + least(div(last - used, s.seqincrement), 32) * s.seqincrement;
+        end if;
     elsif not is_current and (found or synapsedb.has_sequence_values(target, s.seqmin, s.seqmax, scanned_bytes)) then
         -- Rows of earlier cycles hide the position, so a sixteenth of the cycle is skipped, up to about a million values.
         used := used + least(div(last - first, 16.0 * s.seqincrement), 1048576) * s.seqincrement;
