@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::key::KeyType;
 use synapsedb_pg::sql::effects::Objects;
@@ -12,14 +13,18 @@ use synapsedb_pg::sql::effects::Objects;
 /// What the router needs in a database with distributed tables. The methods may be called from any executor.
 pub trait ShardService: Send + Sync {
     /// The catalog, if tables are distributed. It may lack the latest DDL.
-    fn catalog(&self) -> Option<Arc<Catalog>>;
+    fn catalog(&self, database: DatabaseId) -> Option<Arc<Catalog>>;
 
     /// Waits briefly until a node shows everything that any owner has acknowledged, and returns that node's catalog.
-    fn catch_up(&self, node: NodeId) -> BoxFuture<'_, anyhow::Result<Arc<Catalog>>>;
+    fn catch_up(
+        &self,
+        database: DatabaseId,
+        node: NodeId,
+    ) -> BoxFuture<'_, anyhow::Result<Arc<Catalog>>>;
 
     /// Relays the notifications of a channel between the nodes, from the next [`Self::catch_up`] until the result is
     /// dropped.
-    fn relay(&self, channel: &str) -> Arc<str>;
+    fn relay(&self, database: DatabaseId, channel: &str) -> Arc<str>;
 }
 
 /// The schema as far as it determines where a transaction runs and how it commits.

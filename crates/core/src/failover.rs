@@ -114,8 +114,8 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
 pub fn failed_owner(facts: &Facts<'_>, config: &Config) -> Option<NodeId> {
     facts
         .state
-        .shards
-        .owners()
+        .all_owners()
+        .into_iter()
         .find(|owner| !facts.state.paused && has_failed(facts, config, *owner))
 }
 

@@ -494,8 +494,7 @@ impl ClusterState {
 
     fn own(&mut self, primary: Option<NodeId>) {
         self.primary = primary;
-        self.shards.begin_epoch(primary);
-        self.epoch = Epoch(self.epoch.0 + 1);
+        self.begin_epoch(primary);
     }
 }
 

@@ -172,6 +172,15 @@ impl Cluster {
         self.nodes.retain(|node| node.number() != number);
     }
 
+    /// Makes the nodes and the endpoints connect to another database.
+    pub fn use_database(&mut self, name: &str) {
+        self.nodes.iter_mut().for_each(|node| node.use_database(name));
+    }
+
+    fn endpoint(&self, name: &str, port: u16) -> Server {
+        Server::new(name, port).in_database(&self.nodes[0].server().database)
+    }
+
     /// All nodes in order.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
@@ -179,12 +188,12 @@ impl Cluster {
 
     /// The router's endpoint for reads.
     pub fn read_endpoint(&self) -> Server {
-        Server::new("the read endpoint", self.ports.read())
+        self.endpoint("the read endpoint", self.ports.read())
     }
 
     /// The router's endpoint for writes.
     pub fn write_endpoint(&self) -> Server {
-        Server::new("the write endpoint", self.ports.write())
+        self.endpoint("the write endpoint", self.ports.write())
     }
 
     /// Switches the router's split endpoint on, before the agents are started.
@@ -196,7 +205,7 @@ impl Cluster {
 
     /// The router's endpoint for reads and writes, if it is switched on.
     pub fn split_endpoint(&self) -> Server {
-        Server::new("the split endpoint", self.ports.split())
+        self.endpoint("the split endpoint", self.ports.split())
     }
 
     /// The directory that holds everything of the cluster.

@@ -114,6 +114,10 @@ impl Node {
         &self.server
     }
 
+    pub(crate) fn use_database(&mut self, name: &str) {
+        self.server = self.server.in_database(name);
+    }
+
     /// The port on which its peers reach its agent.
     pub fn peers_port(&self) -> u16 {
         self.peers

@@ -97,7 +97,7 @@ async fn start(
     );
     let maintenance =
         data.within(|| agent.add(maintenance::new(cluster, postgres, service(), databases, &jobs)));
-    let sharding = data.within(|| agent.add(sharding::new(cluster, postgres, replication)));
+    let sharding = data.within(|| agent.add(sharding::new(cluster)));
     world.maintenance = Some(maintenance.clone());
     world.shards = Some(Arc::new(sharding.clone()));
     world.databases = Some(Arc::new(databases.clone()));
@@ -107,7 +107,6 @@ async fn start(
     let dependencies = Dependencies { cluster, replication, databases, failover, router };
     agent.add(lease::new(config.failover.clone(), dir, dependencies));
     let pause = agent.add(switchover::new(dependencies));
-    agent.add(sharding::balancer(&sharding, pause, &jobs));
     agent.add(abandoned::new(config.failover, dependencies));
     agent.add(schedulers::new(dependencies, postgres));
     agent.add(slot_node::new(dependencies));
@@ -120,7 +119,8 @@ async fn start(
         agent.add(operations::new(dir, cluster, postgres, &jobs));
         migration::Dispatcher::register(dir, maintenance, databases, &jobs)
     });
-    let add_components = database_components(config.schema, migrations, router.clone(), data);
+    let add_components =
+        database_components(config.schema, migrations, router.clone(), sharding, pause, jobs, data);
     add_components(agent, cluster, postgres, replication);
     databases.set_components(add_components);
     agent.add(doctor::new(&settings, agent.warning_sources()));
@@ -138,6 +138,9 @@ fn database_components(
     config: ddl_lock::Config,
     migrations: Arc<migration::Dispatcher>,
     router: router::Handle,
+    sharding: sharding::Handle,
+    pause: switchover::Handle,
+    jobs: synapsedb_jobs::Handle,
     data: &DataRuntime,
 ) -> replication::databases::ComponentFactory {
     let (control, data) =
@@ -153,7 +156,9 @@ fn database_components(
         ));
         components.add(drift::new(cluster, postgres, replication));
         components.add(migration::new(&migrations, cluster, postgres, service));
+        let shards = components.add(sharding::database(&sharding, cluster, postgres, replication));
         let _control = control.enter();
+        components.add(sharding::balancer(shards, pause.clone(), &jobs));
         let ddl_lock =
             components.add(ddl_lock::new(config.clone(), cluster, postgres, replication));
         components.add(deadlock::new(deadlock_dependencies(

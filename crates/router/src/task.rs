@@ -357,9 +357,11 @@ impl Thread {
             routes.reroute();
             let patience = self.worker().config().node_wait(Endpoint::Write);
             for entry in self.worker().sessions.borrow().values() {
-                entry.interrupt_if_misrouted(Some(&agreed));
+                routes.interrupt_if_misrouted(entry, &agreed);
                 match entry.stalled.get() {
-                    Some(since) if since.elapsed() > patience => entry.interrupt_if_misrouted(None),
+                    Some(since) if since.elapsed() > patience => {
+                        entry.interrupt_unless(None, |_| false)
+                    }
                     Some(_) => entry.wake(),
                     None => {}
                 }
@@ -480,9 +482,13 @@ fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
         };
         return sessions.values().filter(|entry| counts(entry, *node)).count() as u64;
     }
-    if matches!(order, AdminCommand::ShardUsers) {
-        let (state, sessions) = (worker.routes.cluster.state.borrow(), worker.sessions.borrow());
-        return sessions.values().filter(|entry| entry.blocks_move(&state)).count() as u64;
+    if let AdminCommand::ShardUsers(id) = order {
+        let (cluster, state) = (&worker.routes.cluster, worker.routes.cluster.state.borrow());
+        let blocks = |entry: &&Rc<SessionEntry>| {
+            state.shards_in(*id).is_some_and(|map| entry.blocks_move(map))
+                && cluster.database_id_in(&state, &entry.client.database) == Some(*id)
+        };
+        return worker.sessions.borrow().values().filter(blocks).count() as u64;
     }
     if let AdminCommand::Lasting(long) = order {
         let lasts = |entry: &&Rc<SessionEntry>| {
@@ -509,7 +515,7 @@ fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
             | AdminCommand::Writing(_)
             | AdminCommand::Working(_)
             | AdminCommand::Lasting(_)
-            | AdminCommand::ShardUsers
+            | AdminCommand::ShardUsers(_)
             | AdminCommand::Reload => false,
         };
         if kill {

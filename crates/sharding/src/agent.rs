@@ -1,7 +1,7 @@
-//! The state that the loops and services of one node share.
+//! The state that the loops and services of one database share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -11,32 +11,32 @@ use prometheus_client::registry::Registry;
 use synapsedb_cluster::gossip::{Facts, MemberState};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::Change;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
 use synapsedb_core::version::VersionVector;
-use synapsedb_pg::client::{self, Client};
 use synapsedb_replication as replication;
 use tokio::sync::{Mutex, watch};
+
+use crate::routing::Routing;
 
 /// The timeout of one call to a peer, and the interval of the loops.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Agent {
     pub(crate) node: NodeId,
+    pub(crate) database: DatabaseId,
     pub(crate) cluster: ClusterHandles,
     pub(crate) server: synapsedb_pg::Config,
     pub(crate) replication: replication::Handle,
-    /// Whether the local database has distributed tables, or another node than the primary owns shards.
-    pub(crate) is_sharded: AtomicBool,
+    pub(crate) routing: Arc<Routing>,
     /// The version of the shard map that the local server follows.
     pub(crate) gate_version: watch::Sender<u64>,
     /// The local catalog, and the DDL that it includes.
     pub(crate) catalog: Mutex<Option<(VersionVector, Arc<CatalogText>)>>,
     /// When the other owners were last asked for their positions, and the result.
     pub(crate) positions: Mutex<Option<(Instant, VersionVector)>>,
-    /// The router's catalog, with its digest: the local one, or that which another node has returned since.
-    pub(crate) analyzed: parking_lot::Mutex<(u64, Arc<synapsedb_cluster::shard_service::Catalog>)>,
     pub(crate) metrics: Metrics,
 }
 
@@ -61,6 +61,7 @@ impl Agent {
         cluster: &ClusterHandles,
         postgres: &postgres::Handle,
         replication: &replication::Handle,
+        routing: Arc<Routing>,
         registry: &mut Registry,
     ) -> Self {
         let (metrics, registry) =
@@ -83,14 +84,14 @@ impl Agent {
         );
         Self {
             node: cluster.identity.node,
+            database: cluster.raft.database(),
             cluster: cluster.clone(),
             server: postgres.local(),
             replication: replication.clone(),
-            is_sharded: AtomicBool::new(false),
+            routing,
             gate_version: watch::Sender::new(0),
             catalog: Mutex::default(),
             positions: Mutex::default(),
-            analyzed: Default::default(),
             metrics,
         }
     }
@@ -100,7 +101,7 @@ impl Agent {
     }
 
     pub(crate) fn is_sharded(&self) -> bool {
-        self.is_sharded.load(Ordering::Acquire)
+        self.routing.is_sharded.load(Ordering::Acquire)
     }
 
     /// Whether gossip reports that a node's agent is alive and that its server accepts writes.
@@ -109,11 +110,6 @@ impl Agent {
             member.state == MemberState::Alive
                 && member.facts.as_ref().is_some_and(Facts::takes_writes)
         })
-    }
-
-    /// Opens a session for statements that can take long.
-    pub(crate) async fn connect(&self, purpose: &str) -> Result<Client> {
-        Ok(client::connect(&self.server.named(format!("synapsedb {purpose}"))).await?)
     }
 
     /// Changes the shard map, unless it has changed since `state`.

@@ -127,7 +127,10 @@ impl Balancer {
                 return Ok(summary);
             };
             let factor = if let Request::Maintain { factor } = request { factor } else { u32::MAX };
-            let result = self.pause.while_paused(factor, self.transfer(&state, transfer)).await;
+            let result = self
+                .pause
+                .while_paused(agent.database, factor, self.transfer(&state, transfer))
+                .await;
             let pause =
                 result.with_context(|| format!("stopped after moving {} shards", summary.moved))?;
             let Transfer { shards, from, to } = transfer;
@@ -155,7 +158,7 @@ impl Balancer {
             return Ok(nodes);
         }
         let reports = report::of_members(agent).await;
-        if state.shards.owners().next().is_none() {
+        if !state.shards.has_owners() {
             // A router does not track the row locks of a transaction that began before it knew of distributed tables.
             if reports.iter().any(|(node, report)| !report.is_sharded && agent.is_running(*node)) {
                 return Ok(nodes);

@@ -12,19 +12,20 @@ use synapsedb_pg::sql::effects::Objects;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::{ATTEMPT, Agent, CatalogText};
+use crate::routing::Routing;
 
 /// Keeps [`Agent::is_sharded`] current. It never returns.
 pub(crate) async fn run(agent: &Agent) {
     let (mut ddl, mut states) = (agent.replication.last_ddl(), agent.cluster.raft.watch());
     loop {
-        let has_owners = states.borrow_and_update().shards.owners().next().is_some();
-        agent.is_sharded.fetch_or(has_owners, Ordering::AcqRel);
+        states.mark_unchanged();
         ddl.mark_unchanged();
-        if *agent.replication.may_publish().borrow()
-            && let Ok(Ok(text)) = timeout(10 * ATTEMPT, load(agent)).await
-            && adopt(agent, &text).is_ok()
+        if let Ok(Ok(text)) = timeout(10 * ATTEMPT, load(agent)).await
+            && adopt(&agent.routing, &text).is_ok()
         {
-            agent.is_sharded.store(has_owners || text.json.is_some(), Ordering::Release);
+            let is_sharded = text.json.is_some() || agent.state().shards.has_owners();
+            agent.routing.is_sharded.store(is_sharded, Ordering::Release);
+            agent.replication.set_sharded(is_sharded);
             tokio::select! { _ = ddl.changed() => {} _ = states.changed() => {} }
         }
         // A migration changes the catalog many times.
@@ -55,10 +56,10 @@ pub(crate) async fn load(agent: &Agent) -> Result<Arc<CatalogText>> {
 }
 
 /// Makes a catalog that of the router.
-pub(crate) fn adopt(agent: &Agent, text: &CatalogText) -> Result<Arc<Catalog>> {
-    let (digest, known) = agent.analyzed.lock().clone();
+pub(crate) fn adopt(routing: &Routing, text: &CatalogText) -> Result<Arc<Catalog>> {
+    let (digest, known) = routing.analyzed.lock().clone();
     let catalog = if digest == text.digest { known } else { Arc::new(parse(text)?) };
-    *agent.analyzed.lock() = (text.digest, catalog.clone());
+    *routing.analyzed.lock() = (text.digest, catalog.clone());
     Ok(catalog)
 }
 

@@ -45,8 +45,10 @@ pub(crate) async fn run(agent: &Agent) {
 async fn reconcile(agent: &Agent, state: &ClusterState) -> Result<()> {
     let (client, number) =
         (agent.replication.shared_sql().await?, |node: NodeId| i32::from(node.get()));
-    let owners: Vec<_> =
-        ShardSet::ALL.iter().map(|shard| state.owner_of(shard).map(number)).collect();
+    let owners: Vec<_> = ShardSet::ALL
+        .iter()
+        .map(|shard| state.owner_of(agent.database, shard).map(number))
+        .collect();
     let (replicas, stored): (Vec<_>, Vec<_>) = state
         .active_nodes()
         .map(|node| (number(node), state.shards_stored_on(node).0.cast_signed()))

@@ -5,8 +5,8 @@
 //! **Runs on:** every node; only the primary starts moves. **Invariant:** a node commits to a shard without a vote only
 //! after it has applied every earlier write to that shard.
 //!
-//! **Layers:** `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ← `gate` · `service` ·
-//! `balancer` ← `api`
+//! **Layers:** `routing` ← `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ← `gate` ·
+//! `service` · `balancer` ← `api`
 
 mod agent;
 pub mod api;
@@ -16,6 +16,7 @@ mod catch_up;
 mod gate;
 mod notifications;
 mod report;
+mod routing;
 mod service;
 mod suggest;
 
@@ -31,36 +32,58 @@ use agent::Agent;
 use balancer::Balancer;
 pub use service::Handle;
 
-/// Creates the part that every shard owner needs, and that the router uses.
-pub fn new(
-    cluster: &ClusterHandles,
-    postgres: &postgres::Handle,
-    replication: &synapsedb_replication::Handle,
-) -> Component<Handle> {
-    let mut metrics = Registry::default();
-    let agent = Arc::new(Agent::new(cluster, postgres, replication, &mut metrics));
-    let handle = Handle::serve(&agent);
-    let relay = handle.relay.clone();
-    report::serve(&agent);
-    Component::new(handle).with_metrics(metrics).with_task("shard ownership", async move |stop| {
-        let all = async {
-            // Replication installs the functions that these loops call.
-            drop(agent.replication.may_publish().wait_for(|installed| *installed).await);
-            tokio::join!(gate::run(&agent), relay.run(), report::run(&agent))
-        };
-        stop.run_until_cancelled(async { tokio::join!(all, catalog::run(&agent)) }).await;
+/// The sharding manager of one database.
+pub struct Database(Arc<Agent>);
+
+/// Creates the part that the router uses.
+pub fn new(cluster: &ClusterHandles) -> Component<Handle> {
+    let handle = Handle::new(cluster);
+    Component::new(handle.clone()).with_task("shard routing", async move |stop| {
+        stop.run_until_cancelled(handle.follow_state()).await;
         Ok(())
     })
 }
 
-/// Creates the part that moves shards and serves the API. It pauses the router, so it is a later component.
-pub fn balancer(
+/// Creates the part that every shard owner needs for one database.
+pub fn database(
     handle: &Handle,
+    cluster: &ClusterHandles,
+    postgres: &postgres::Handle,
+    replication: &synapsedb_replication::Handle,
+) -> Component<Database> {
+    let (mut metrics, routing) = (Registry::default(), handle.routing(cluster.raft.database()));
+    let agent = Arc::new(Agent::new(cluster, postgres, replication, routing, &mut metrics));
+    let relay = handle.serve(&agent);
+    report::serve(&agent);
+    Component::new(Database(agent.clone())).with_metrics(metrics).with_task(
+        "shard ownership",
+        async move |stop| {
+            let all = async {
+                // Replication installs the functions that these loops call.
+                drop(agent.replication.may_publish().wait_for(|installed| *installed).await);
+                tokio::join!(
+                    gate::run(&agent),
+                    relay.run(),
+                    report::run(&agent),
+                    catalog::run(&agent)
+                )
+            };
+            stop.run_until_cancelled(all).await;
+            Ok(())
+        },
+    )
+}
+
+/// Creates the part that moves the shards of a database and serves the API.
+pub fn balancer(
+    Database(agent): Database,
     pause: switchover::Handle,
     jobs: &synapsedb_jobs::Handle,
 ) -> Component<()> {
-    let (balancer, agent) = (Balancer::serve(handle.agent.clone(), pause), handle.agent.clone());
-    jobs.register(suggest::JOB_KIND, move |step| suggest::apply(agent.clone(), step));
+    let balancer = Balancer::serve(agent.clone(), pause);
+    if agent.database.is_main() {
+        jobs.register(suggest::JOB_KIND, move |step| suggest::apply(agent.clone(), step));
+    }
     Component::new(())
         .with_routes(Port::Raft, api::routes(balancer.clone(), jobs.clone()), api::document())
         .with_task("shard balancer", async move |stop| {

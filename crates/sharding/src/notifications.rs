@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::atomic::{AtomicI32, Ordering};
 
 use anyhow::Result;
 use futures_util::future::join_all;
@@ -27,10 +27,7 @@ const BATCH_MAX: usize = 64;
 type Notification = (String, String);
 
 pub(crate) struct Relay {
-    agent: Arc<Agent>,
-    /// The channels of this router's clients, each of which holds a reference.
-    registered: parking_lot::Mutex<BTreeSet<Arc<str>>>,
-    has_changed: AtomicBool,
+    pub(crate) agent: Arc<Agent>,
     /// Whether the last announcement had any channel. It is locked during an announcement.
     has_announced: Mutex<bool>,
     listener: Mutex<Listener>,
@@ -50,9 +47,7 @@ impl Relay {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         let relay = Arc::new(Self {
             agent: agent.clone(),
-            registered: Default::default(),
-            has_changed: AtomicBool::new(false),
-            has_announced: Mutex::default(),
+            has_announced: Mutex::new(!agent.routing.channels.lock().is_empty()),
             listener: Mutex::default(),
             sender,
             receiver: Mutex::new(receiver),
@@ -66,19 +61,18 @@ impl Relay {
         relay
     }
 
-    pub(crate) fn register(&self, channel: &str) -> Arc<str> {
-        let mut registered = self.registered.lock();
-        let channel = registered.get(channel).cloned().unwrap_or_else(|| channel.into());
-        self.has_changed.fetch_or(registered.insert(channel.clone()), Ordering::AcqRel);
-        channel
-    }
-
     /// Returns when the owners listen to all registered channels.
     pub(crate) async fn announce_changes(&self) {
         let mut has_announced = self.has_announced.lock().await;
-        if self.has_changed.swap(false, Ordering::AcqRel) {
-            let channels: BTreeSet<_> =
-                self.registered.lock().iter().map(|channel| channel.to_string()).collect();
+        if self.agent.routing.must_announce.swap(false, Ordering::AcqRel) {
+            let channels: BTreeSet<_> = self
+                .agent
+                .routing
+                .channels
+                .lock()
+                .iter()
+                .map(|channel| channel.to_string())
+                .collect();
             *has_announced = !channels.is_empty();
             let own = tokio::time::timeout(ATTEMPT, self.listen(self.agent.node, channels.clone()));
             drop(tokio::join!(own, self.call_peers(LISTEN, &channels)));
@@ -100,9 +94,12 @@ impl Relay {
         let announce = async {
             loop {
                 tick::rest(ATTEMPT).await;
-                self.registered.lock().retain(|channel| Arc::strong_count(channel) > 1);
+                self.agent.routing.channels.lock().retain(|channel| Arc::strong_count(channel) > 1);
                 if self.agent.is_sharded() {
-                    self.has_changed.fetch_or(*self.has_announced.lock().await, Ordering::AcqRel);
+                    self.agent
+                        .routing
+                        .must_announce
+                        .fetch_or(*self.has_announced.lock().await, Ordering::AcqRel);
                     self.announce_changes().await;
                 }
             }
@@ -113,7 +110,9 @@ impl Relay {
     async fn call_peers(&self, service: &'static str, request: &(impl serde::Serialize + Sync)) {
         let (peers, state) = (&self.agent.cluster.peers, self.agent.state());
         let mut others = peers.others();
-        others.retain(|node| state.is_writer(*node) || self.agent.is_running(*node));
+        others.retain(|node| {
+            state.is_writer(self.agent.database, *node) || self.agent.is_running(*node)
+        });
         join_all(
             others.into_iter().map(|node| peers.call_json::<()>(node, service, request, ATTEMPT)),
         )

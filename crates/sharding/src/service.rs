@@ -1,16 +1,21 @@
 //! Serves the router: has the node of a transaction catch up, and keeps that node's catalog.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
-
+use parking_lot::Mutex;
+use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::shard_service::{Catalog, ShardService};
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use tokio::time::timeout;
 
 use crate::agent::{ATTEMPT, Agent, CatalogText};
 use crate::notifications::Relay;
+use crate::routing::Routing;
 use crate::{catalog, catch_up};
 
 /// Takes the version of the caller's shard map and the digest of its catalog. Returns the catalog if it differs.
@@ -18,51 +23,105 @@ const CATCH_UP: &str = "shards.catch_up";
 
 /// The sharding manager of this node.
 #[derive(Clone)]
-pub struct Handle {
-    pub(crate) agent: Arc<Agent>,
-    pub(crate) relay: Arc<Relay>,
+pub struct Handle(Arc<Shared>);
 
+struct Shared {
+    cluster: ClusterHandles,
+    /// The transactions of the main database take no lock to find this.
+    main: Arc<Routing>,
+    additional: Mutex<BTreeMap<DatabaseId, Arc<Routing>>>,
+    /// The relays of the databases whose components run.
+    relays: Mutex<BTreeMap<DatabaseId, Weak<Relay>>>,
     /// The router's workers have event loops of their own.
     runtime: tokio::runtime::Handle,
 }
 
 impl Handle {
-    pub(crate) fn serve(agent: &Arc<Agent>) -> Self {
+    pub(crate) fn new(cluster: &ClusterHandles) -> Self {
+        Self(Arc::new(Shared {
+            cluster: cluster.clone(),
+            main: Arc::default(),
+            additional: Mutex::default(),
+            relays: Mutex::default(),
+            runtime: tokio::runtime::Handle::current(),
+        }))
+    }
+
+    /// Serves a database whose components are starting.
+    pub(crate) fn serve(&self, agent: &Arc<Agent>) -> Arc<Relay> {
         catch_up::serve(agent);
         agent.cluster.peers.serve_json(CATCH_UP, agent, async |agent, _, request| {
             respond(&agent, request).await.map_err(|error| format!("{error:#}"))
         });
-        Self {
-            agent: agent.clone(),
-            relay: Relay::serve(agent),
-            runtime: tokio::runtime::Handle::current(),
+        let relay = Relay::serve(agent);
+        self.0.relays.lock().insert(agent.database, Arc::downgrade(&relay));
+        relay
+    }
+
+    pub(crate) fn routing(&self, database: DatabaseId) -> Arc<Routing> {
+        match database {
+            DatabaseId::MAIN => self.0.main.clone(),
+            id => self.0.additional.lock().entry(id).or_default().clone(),
         }
     }
 
-    async fn request(self, node: NodeId) -> Result<Arc<Catalog>> {
-        self.relay.announce_changes().await;
-        let (agent, (digest, known)) = (&self.agent, self.agent.analyzed.lock().clone());
-        let request = (agent.state().shards.version, digest);
-        let changed = match node == agent.node {
-            true => respond(agent, request).await?,
-            false => agent.cluster.peers.call_json(node, CATCH_UP, &request, 6 * ATTEMPT).await?,
+    /// Tells the router about shard owners even if the local server is down, and forgets dropped databases.
+    pub(crate) async fn follow_state(&self) {
+        let mut states = self.0.cluster.raft.watch();
+        loop {
+            let state = states.borrow_and_update().clone();
+            for id in state.databases.active().chain([DatabaseId::MAIN]) {
+                if state.shards_in(id).is_some_and(|map| map.has_owners()) {
+                    self.routing(id).is_sharded.store(true, Ordering::Release);
+                }
+            }
+            self.0.additional.lock().retain(|id, _| !state.databases.dropped.contains(id));
+            self.0.relays.lock().retain(|_, relay| relay.strong_count() > 0);
+            if states.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    async fn request(self, database: DatabaseId, node: NodeId) -> Result<Arc<Catalog>> {
+        let (cluster, routing) = (&self.0.cluster, self.routing(database));
+        let relay = self.0.relays.lock().get(&database).and_then(Weak::upgrade);
+        if let Some(relay) = &relay {
+            relay.announce_changes().await;
+        }
+        let (digest, known) = routing.analyzed.lock().clone();
+        let version = cluster
+            .raft
+            .state()
+            .shards_in(database)
+            .context("the database has been dropped")?
+            .version;
+        let changed = if node == cluster.identity.node {
+            let relay = relay.context("the replication of the database is not running")?;
+            respond(&relay.agent, (version, digest)).await?
+        } else {
+            cluster
+                .peers
+                .of_database(database)
+                .call_json(node, CATCH_UP, &(version, digest), 6 * ATTEMPT)
+                .await?
         };
-        changed.map_or(Ok(known), |text| catalog::adopt(agent, &text))
+        changed.map_or(Ok(known), |text| catalog::adopt(&routing, &text))
     }
 }
 
 impl ShardService for Handle {
-    fn catalog(&self) -> Option<Arc<Catalog>> {
-        self.agent.is_sharded().then(|| self.agent.analyzed.lock().1.clone())
+    fn catalog(&self, database: DatabaseId) -> Option<Arc<Catalog>> {
+        self.routing(database).catalog()
     }
 
-    fn catch_up(&self, node: NodeId) -> BoxFuture<'_, Result<Arc<Catalog>>> {
-        let task = self.runtime.spawn(self.clone().request(node));
+    fn catch_up(&self, database: DatabaseId, node: NodeId) -> BoxFuture<'_, Result<Arc<Catalog>>> {
+        let task = self.0.runtime.spawn(self.clone().request(database, node));
         Box::pin(async move { task.await.context("the agent is stopping")? })
     }
 
-    fn relay(&self, channel: &str) -> Arc<str> {
-        self.relay.register(channel)
+    fn relay(&self, database: DatabaseId, channel: &str) -> Arc<str> {
+        self.routing(database).register(channel)
     }
 }
 

@@ -7,6 +7,7 @@ use anyhow::Result;
 use synapsedb_core::job::{Definition, Placement, Step};
 use synapsedb_core::shard::suggest;
 use synapsedb_jobs::{Assignment, StepError};
+use synapsedb_pg::client;
 
 use crate::agent::Agent;
 
@@ -17,7 +18,7 @@ pub(crate) type Keys = BTreeMap<String, String>;
 
 /// The suggested keys, including the current ones, and their consequences.
 pub(crate) async fn keys(agent: &Agent) -> Result<(Keys, Vec<String>)> {
-    let client = agent.connect("shard keys").await?;
+    let client = client::connect(&agent.server.named("synapsedb shard keys")).await?;
     let row = client.query_one(include_str!("sql/candidates.sql"), &[]).await?;
     let (candidates, references): (Vec<_>, Vec<_>) = serde_json::from_str(row.get(0))?;
     let keys = suggest::keys(&candidates, &references);
@@ -39,9 +40,14 @@ pub(crate) fn job(agent: &Agent, keys: &Keys) -> Definition {
 }
 
 /// Runs the job. Distributing a table again has no effect.
-pub(crate) async fn apply(agent: Arc<Agent>, step: Assignment) -> Result<String, StepError> {
+pub(crate) async fn apply(main: Arc<Agent>, step: Assignment) -> Result<String, StepError> {
+    let name = step.job.definition.database.as_ref().unwrap_or(&main.server.database);
+    if *name != main.server.database && main.state().databases.find(name).is_none() {
+        return Err(StepError::Failed(format!("database \"{name}\" has been dropped or renamed")));
+    }
     // The DDL of a session with this name is coordinated like that of a user.
-    let (keys, client) = (step.parameters::<Keys>()?, agent.connect("migration").await?);
+    let config = main.server.in_database(name).named("synapsedb migration");
+    let (keys, client) = (step.parameters::<Keys>()?, client::connect(&config).await?);
     client.batch_execute("set lock_timeout = '5s'").await?;
     for (done, (table, key)) in (0..).zip(&keys) {
         if step.must_stop() {

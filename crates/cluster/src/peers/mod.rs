@@ -296,7 +296,7 @@ pub fn new(
 
 impl Handle {
     /// A handle that serves and calls the services of an additional database.
-    pub(crate) fn of_database(&self, database: DatabaseId) -> Self {
+    pub fn of_database(&self, database: DatabaseId) -> Self {
         Self { shared: self.shared.clone(), database, withdrawn: CancellationToken::new() }
     }
 

@@ -330,7 +330,7 @@ fn leader_check(raft: Handle) -> impl Fn() -> Option<String> {
 }
 
 impl Handle {
-    /// A handle whose state and commands concern the terms and the DDL lock of an additional database.
+    /// A handle whose state and commands concern the terms, DDL lock and shards of an additional database.
     pub(crate) fn of_database(&self, id: DatabaseId) -> Self {
         Self {
             shared: self.shared.clone(),

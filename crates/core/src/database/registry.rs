@@ -10,7 +10,7 @@ use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::lsn::Lsn;
 use crate::shard::ShardMap;
 use crate::state::{ClusterState, Command};
-use crate::term::Terms;
+use crate::term::{Term, Terms};
 use crate::two_phase::Gid;
 use crate::version::VersionVector;
 
@@ -68,8 +68,11 @@ pub struct Database {
     pub options: String,
     /// Present while no node needs to run its replication: what the running nodes had applied at that time.
     pub suspended: Option<VersionVector>,
-    /// Its terms, which begin and end together with the primary's terms in the main database.
+    /// Its terms. Those of the primary begin and end together in all databases.
     pub terms: Terms,
+    /// The owners of its shards. It is not suspended while there is another owner than the primary.
+    #[serde(default, skip_serializing_if = "ShardMap::is_unused")]
+    pub shards: ShardMap,
     /// Its DDL lock.
     pub ddl_lock: DdlLock,
     /// The last primary that has taken over its sequences. That happens only while the database is active.
@@ -105,7 +108,7 @@ pub enum Change {
     Suspend(VersionVector),
     /// Sets [`Database::sequence_primary`].
     TakeOverSequences(NodeId),
-    /// Applies a command to its terms or its DDL lock.
+    /// Applies a command to its terms, its DDL lock or its shard map.
     Command(Box<Command>),
 }
 
@@ -140,7 +143,7 @@ impl Databases {
                 primary,
                 epoch,
                 &main_ends.keys().map(end).collect(),
-                &ShardMap::default(),
+                &database.shards,
             );
         }
     }
@@ -150,14 +153,20 @@ impl ClusterState {
     /// The state as the components of an additional database see it.
     pub fn of_database(&self, id: DatabaseId) -> Self {
         let database = self.databases.existing.get(&id).cloned().unwrap_or_default();
-        let (terms, ddl_lock) = (database.terms.clone(), database.ddl_lock);
         Self {
-            terms,
-            ddl_lock,
-            shards: ShardMap::default(),
+            terms: database.terms.clone(),
+            ddl_lock: database.ddl_lock,
+            shards: database.shards.clone(),
             databases: Databases { existing: [(id, database)].into(), dropped: BTreeSet::new() },
             ..self.clone()
         }
+    }
+
+    /// The open terms of all databases.
+    pub fn open_terms(&self) -> impl Iterator<Item = &Term> {
+        let additional =
+            self.databases.existing.values().flat_map(|database| database.terms.open());
+        self.terms.open().chain(additional)
     }
 
     /// Whether the primary has yet to take over the sequences of an additional database.
@@ -215,13 +224,15 @@ impl ClusterState {
                 Database { sequence_primary: Some(node), ..database }
             }
             (Change::Resume, Some(database)) => Database { suspended: None, ..database },
-            (Change::Suspend(positions), Some(database)) => {
+            (Change::Suspend(positions), Some(database)) if !database.shards.has_owners() => {
                 Database { suspended: Some(positions), ..database }
             }
             (Change::Command(command), Some(database)) => {
                 let mut state = self.of_database(id);
                 state.apply(&command);
-                Database { terms: state.terms, ddl_lock: state.ddl_lock, ..database }
+                let Self { terms, ddl_lock, shards, .. } = state;
+                let suspended = database.suspended.filter(|_| !shards.has_owners());
+                Database { terms, ddl_lock, shards, suspended, ..database }
             }
             _ => return false,
         };

@@ -2,13 +2,14 @@
 //!
 //! A shard belongs to the primary unless it has been transferred. Each owner has a term, and the primary's epoch and
 //! lease cover all of them. A lost owner is therefore handled like a lost primary: a new epoch begins, and the primary
-//! takes over.
+//! takes over. Each database has its own map, and an epoch begins in all of them together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::{Shard, ShardSet, Votes};
+use crate::database::DatabaseId;
 use crate::ids::{Epoch, NodeId};
 use crate::lsn::Lsn;
 use crate::state::ClusterState;
@@ -49,7 +50,7 @@ pub enum Change {
     Finish(Lsn),
     /// Ends the transfer without effect.
     Cancel,
-    /// Returns the shards of a failed owner to the primary, in a new epoch.
+    /// Returns the shards of a failed owner to the primary in all databases, in a new epoch.
     Evict(NodeId),
     /// Sets [`ShardMap::balanced_for`].
     Balanced(BTreeSet<NodeId>),
@@ -66,13 +67,17 @@ impl ShardMap {
         self.owners.keys().copied()
     }
 
+    /// Whether there are any [`Self::owners`].
+    pub fn has_owners(&self) -> bool {
+        !self.owners.is_empty()
+    }
+
     /// Whether the node is one of [`Self::owners`].
     pub fn is_owner(&self, node: NodeId) -> bool {
         self.owners.contains_key(&node)
     }
 
-    /// An epoch begins, in which the shards of `node` belong to the primary.
-    pub(crate) fn begin_epoch(&mut self, node: Option<NodeId>) {
+    fn begin_epoch(&mut self, node: Option<NodeId>) {
         self.owners.retain(|owner, _| Some(*owner) != node);
         (self.transfer, self.balanced_for) = (None, BTreeSet::new());
         self.version += u64::from(!self.is_unused());
@@ -80,9 +85,24 @@ impl ShardMap {
 }
 
 impl ClusterState {
-    /// The node that owns a shard.
-    pub fn owner_of(&self, shard: Shard) -> Option<NodeId> {
-        let mut owners = self.shards.owners.iter();
+    /// The shard map of a database, unless the database has been dropped.
+    pub fn shards_in(&self, database: DatabaseId) -> Option<&ShardMap> {
+        match database {
+            DatabaseId::MAIN => Some(&self.shards),
+            id => self.databases.existing.get(&id).map(|database| &database.shards),
+        }
+    }
+
+    /// The nodes other than the primary that own shards in any database.
+    pub fn all_owners(&self) -> BTreeSet<NodeId> {
+        let additional =
+            self.databases.existing.values().flat_map(|database| database.shards.owners());
+        self.shards.owners().chain(additional).collect()
+    }
+
+    /// The node that owns a shard of a database.
+    pub fn owner_of(&self, database: DatabaseId, shard: Shard) -> Option<NodeId> {
+        let mut owners = self.shards_in(database).into_iter().flat_map(|map| &map.owners);
         owners.find(|(_, shards)| shards.contains(shard)).map(|(node, _)| *node).or(self.primary)
     }
 
@@ -102,20 +122,27 @@ impl ClusterState {
 
     /// Adds the nodes that have become active to the replica sets, and removes those that are no longer active.
     pub(crate) fn update_replicas(&mut self) {
-        if !self.shards.is_unused() {
-            self.shards.replicas =
-                self.active_nodes().map(|node| (node, self.shards_stored_on(node))).collect();
+        let active: Vec<_> = self.active_nodes().collect();
+        for map in self.shard_maps().filter(|map| !map.is_unused()) {
+            let stored =
+                |node: &NodeId| (*node, map.replicas.get(node).copied().unwrap_or(ShardSet::ALL));
+            map.replicas = active.iter().map(stored).collect();
         }
     }
 
-    /// Whether the write endpoint may run transactions on a node.
-    pub fn is_writer(&self, node: NodeId) -> bool {
-        self.primary == Some(node) || self.shards.is_owner(node)
+    /// Whether the write endpoint may run the transactions of a database on a node.
+    pub fn is_writer(&self, database: DatabaseId, node: NodeId) -> bool {
+        self.primary == Some(node) || self.shards_in(database).is_some_and(|map| map.is_owner(node))
+    }
+
+    /// Whether [`Self::is_writer`] holds in any database.
+    pub fn is_any_writer(&self, node: NodeId) -> bool {
+        self.primary == Some(node) || self.all_owners().contains(&node)
     }
 
     /// The nodes that cast these votes.
-    pub fn voters_for(&self, votes: Votes) -> BTreeSet<NodeId> {
-        let owners = votes.shards.iter().filter_map(|shard| self.owner_of(shard));
+    pub fn voters_for(&self, database: DatabaseId, votes: Votes) -> BTreeSet<NodeId> {
+        let owners = votes.shards.iter().filter_map(|shard| self.owner_of(database, shard));
         owners.chain(self.primary.filter(|_| votes.primary)).collect()
     }
 
@@ -146,12 +173,22 @@ impl ClusterState {
 
     /// Returns the shards of an owner to the primary. Returns whether the node was an owner.
     pub(crate) fn evict(&mut self, node: NodeId) -> bool {
-        let is_owner = self.shards.is_owner(node);
+        let is_owner = self.all_owners().contains(&node);
         if is_owner {
-            self.epoch = Epoch(self.epoch.0 + 1);
-            self.shards.begin_epoch(Some(node));
+            self.begin_epoch(Some(node));
         }
         is_owner
+    }
+
+    /// Begins an epoch in which the shards of `node` belong to the primary.
+    pub(crate) fn begin_epoch(&mut self, node: Option<NodeId>) {
+        self.epoch = Epoch(self.epoch.0 + 1);
+        self.shard_maps().for_each(|map| map.begin_epoch(node));
+    }
+
+    fn shard_maps(&mut self) -> impl Iterator<Item = &mut ShardMap> {
+        let additional = self.databases.existing.values_mut().map(|database| &mut database.shards);
+        additional.chain([&mut self.shards])
     }
 
     fn begin_transfer(&mut self, transfer: Transfer) -> Option<()> {
@@ -164,7 +201,7 @@ impl ClusterState {
         {
             return None;
         }
-        if !self.is_writer(to) {
+        if self.primary != Some(to) && !self.shards.is_owner(to) {
             self.shards.owners.insert(to, ShardSet::default());
             self.terms.start((to, incarnation), self.epoch);
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::decision_log::Command;
+use crate::database::DatabaseId;
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::state::ClusterState;
 
@@ -42,7 +43,7 @@ impl Proposal {
     pub fn into_command(self, state: &ClusterState) -> Command {
         match (self.command, self.condition) {
             (Command::Commit { gid, .. }, Some(condition))
-                if !condition.holds(gid.origin(), state) =>
+                if !condition.holds(DatabaseId::of_gid(&gid), gid.origin(), state) =>
             {
                 Command::Abort { gid }
             }
@@ -59,9 +60,11 @@ impl From<Command> for Proposal {
 
 impl Condition {
     /// Whether a transaction of `origin` may commit in `state`.
-    pub fn holds(&self, origin: NodeId, state: &ClusterState) -> bool {
+    pub fn holds(&self, database: DatabaseId, origin: NodeId, state: &ClusterState) -> bool {
         self.voters == voters(state)
-            && self.epoch.is_none_or(|epoch| state.epoch == epoch && state.is_writer(origin))
-            && self.shard_version == state.shards.version
+            && self
+                .epoch
+                .is_none_or(|epoch| state.epoch == epoch && state.is_writer(database, origin))
+            && state.shards_in(database).is_some_and(|map| map.version == self.shard_version)
     }
 }

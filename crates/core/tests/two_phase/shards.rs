@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use synapsedb_core::database::{self, DatabaseId};
 use synapsedb_core::ids::{Epoch, Incarnation};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::shard::{Change, ShardSet, balance};
+use synapsedb_core::shard::{Change, ShardSet, Transfer, balance};
 use synapsedb_core::state::{Addresses, ClusterState, Command, Outcome};
 use synapsedb_core::term::Placement;
 use synapsedb_core::two_phase::{Condition, voters};
@@ -61,7 +62,7 @@ fn vote_of_a_former_owner_does_not_count() {
     change(&mut failed, Change::Evict(node_id(2)));
     assert_eq!(spread(&mut drained, 2), 21);
     assert_eq!(
-        [state, failed, drained].map(|state| condition.holds(node_id(0), &state)),
+        [state, failed, drained].map(|state| condition.holds(DatabaseId::MAIN, node_id(0), &state)),
         [true, false, false]
     );
 }
@@ -90,4 +91,39 @@ fn replica_sets_follow_the_members() {
     state.apply(&Command::RemoveMember { node: node_id(2) });
     let stored = [0, 1, 2].map(|node| state.shards_stored_on(node_id(node)));
     assert_eq!(stored, [ShardSet::ALL, ShardSet::ALL, ShardSet::default()]);
+}
+
+#[test]
+fn an_owner_in_an_additional_database_is_taken_over() {
+    let (mut state, id, [primary, owner]) = (three_owners(), DatabaseId(7), [0, 2].map(node_id));
+    spread(&mut state, 1);
+    let shards = |expected, change| {
+        database::Change::Command(Box::new(Command::Shards { expected, change }))
+    };
+    for change in [
+        database::Change::Register { name: "shop".to_owned(), options: String::new() },
+        shards(0, Change::Begin(Transfer { shards: ShardSet(1), from: primary, to: owner })),
+        shards(1, Change::Finish(Lsn(5))),
+        database::Change::Suspend(Default::default()),
+    ] {
+        state.apply(&Command::Database(id, change));
+    }
+    assert_eq!(Vec::from_iter(state.databases.active()), [id]);
+    assert!(state.is_writer(id, owner) && !state.is_writer(DatabaseId::MAIN, owner));
+    let condition = Condition { voters: voters(&state), epoch: None, shard_version: 2 };
+    assert!(condition.holds(id, primary, &state));
+
+    change(&mut state, Change::Evict(owner));
+    assert!(!condition.holds(id, primary, &state) && !state.is_any_writer(owner));
+    state.apply(&Command::BeginTerm {
+        node: primary,
+        epoch: state.epoch,
+        ends: [(owner, Lsn(10))].into(),
+        databases: [(id, [(owner, Lsn(20))].into_iter().collect())].into(),
+    });
+    let terms = state.of_database(id).terms;
+    assert_eq!(
+        Vec::from_iter(terms.ended().map(|term| (term.node, term.end))),
+        [(owner, Some(Lsn(20)))]
+    );
 }

@@ -23,7 +23,7 @@ impl Node {
     }
 
     async fn walsender(&self) -> u32 {
-        let sql = "select pid from pg_stat_get_wal_senders()";
+        let sql = "select active_pid from pg_replication_slots where active and database = current_database()";
         let pids = self.rows(sql).await;
         let [pid] = &pids[..] else { panic!("node {} has {} of them", self.number, pids.len()) };
         pid.parse().unwrap_or_else(|_| panic!("no process id: {pid}"))

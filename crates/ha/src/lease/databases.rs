@@ -19,11 +19,13 @@ pub(super) struct DatabaseReports(BTreeMap<NodeId, DatabasePositions>);
 impl DatabaseReports {
     pub(super) async fn collect(
         member: &Member,
-        nodes: Vec<NodeId>,
+        mut nodes: Vec<NodeId>,
         origins: &[NodeId],
         limit: Duration,
     ) -> Result<Self> {
         let mut reports = BTreeMap::new();
+        // A running origin keeps publishing, so the nodes that must have its position are asked after it.
+        nodes.sort_by_key(|node| (*node == member.me, !origins.contains(node)));
         for node in nodes {
             let report = if origins.contains(&node)
                 && !member.router.server_has_failed(node)

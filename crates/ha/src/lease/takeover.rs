@@ -179,7 +179,9 @@ async fn catch_up(
     // An agent that has started since does not know who it was.
     let may_have_been = |node: &NodeId| last.contains(&Some(*node)) || last.contains(&None);
     let mut origins: Vec<_> = state.present().map(|(node, _)| node).filter(may_have_been).collect();
-    origins.extend(state.terms.open().map(|term| term.node));
+    origins.extend(state.open_terms().map(|term| term.node));
+    origins.sort();
+    origins.dedup();
     origins.retain(|node| *node != member.me);
     let ask = async |node: &NodeId| match *node == member.me {
         true => Ok((*node, member.spooled(&origins).await)),

@@ -49,7 +49,10 @@ pub(super) async fn begin(
 ) -> Result<()> {
     let state = member.raft.state();
     let mut ends = BTreeMap::new();
-    for term in state.terms.open().filter(|term| term.node != member.me) {
+    for term in state.open_terms().filter(|term| term.node != member.me) {
+        if ends.contains_key(&term.node) {
+            continue;
+        }
         if !member.replication.follows(term) {
             if state
                 .present()
@@ -93,7 +96,7 @@ pub(super) async fn maintain(member: &Member, epoch: Epoch) {
 pub(super) async fn abandon(member: &Member) -> Result<()> {
     let state = member.raft.state();
     // Without terms there can be only one writer.
-    if let Some(owner) = state.shards.owners().next() {
+    if let Some(owner) = state.all_owners().pop_first() {
         let change = synapsedb_core::shard::Change::Evict(owner);
         return propose(member, Command::Shards { expected: state.shards.version, change }).await;
     }

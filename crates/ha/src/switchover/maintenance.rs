@@ -144,7 +144,7 @@ impl Switchover {
             tokio::time::sleep(COUNTED_EVERY).await;
             let others = self.count_at_others(WORKING, &node, 10 * COUNTED_EVERY).await;
             let open = self.router.working_at(node).await + others.as_ref().unwrap_or(&0);
-            let is_owner = self.raft.state().shards.is_owner(node);
+            let is_owner = self.raft.state().all_owners().contains(&node);
             if open == 0 && others.is_ok() && !is_owner || begun.elapsed() > DRAINED_WITHIN {
                 return open;
             }

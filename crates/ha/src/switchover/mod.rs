@@ -26,6 +26,7 @@ use synapsedb_cluster::gossip::{MemberState, View};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_cluster::{gossip, peers, raft};
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::state::{Command, Outcome};
 use synapsedb_replication as replication;
@@ -74,6 +75,9 @@ struct HoldRequest {
     /// The same for the version of the shard map.
     #[serde(default)]
     shard_version: u64,
+    /// The database of that map.
+    #[serde(default)]
+    database: DatabaseId,
     /// Also holds open transactions before they depend on the shard map, and counts only those that already do.
     #[serde(default)]
     moves_shards: bool,
@@ -155,7 +159,7 @@ pub fn new(dependencies: Dependencies<'_>) -> Component<Handle> {
         .merge(patroni::routes(switchover));
     let document =
         api::document().merge_from(maintenance::document()).merge_from(patroni::document());
-    Component::new(Handle(shared.clone()))
+    Component::new(Handle::new(shared.clone()))
         .with_routes(Port::Raft, routes, document)
         .with_warnings("maintenance", move || shared.warnings())
 }
@@ -164,7 +168,10 @@ impl Switchover {
     async fn hold_here(&self, hold: &HoldRequest) -> u64 {
         let mut state = self.raft.watch();
         let knows = state.wait_for(|state| {
-            state.epoch.0 >= hold.epoch && state.shards.version >= hold.shard_version
+            state.epoch.0 >= hold.epoch
+                && state
+                    .shards_in(hold.database)
+                    .is_none_or(|map| map.version >= hold.shard_version)
         });
         // One that does not hear of it lets them go when their time is over.
         if !matches!(tokio::time::timeout(AGREED_WITHIN, knows).await, Ok(Ok(_))) {
@@ -184,10 +191,10 @@ impl Switchover {
             (false, ms) => self.router.hold_writes(hold.holder, Duration::from_millis(ms)),
         }
         if hold.moves_shards {
-            return self.router.shard_users().await;
+            return self.router.shard_users(hold.database).await;
         }
         let (state, mut open) = (self.raft.state(), 0);
-        for node in state.shards.owners().chain([hold.primary]) {
+        for node in state.all_owners().into_iter().chain([hold.primary]) {
             open += self.router.writing_at(node).await;
         }
         open
@@ -317,6 +324,7 @@ impl Switchover {
             looks: false,
             epoch: 0,
             shard_version: 0,
+            database: DatabaseId::MAIN,
             moves_shards: false,
         };
         let settled = async {

@@ -11,18 +11,18 @@ use synapsedb_sharding::api::{
 };
 
 use super::job;
-use super::output::Options;
+use super::output::DatabaseOptions;
 use super::{FAILURE, api, output};
 
 /// The commands of `shards`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// List the distributed tables, and each node's shards, rows and write rate
-    Ls(Options),
+    Ls(DatabaseOptions),
     /// Move shards to another node
     Move {
         #[command(flatten)]
-        options: Options,
+        options: DatabaseOptions,
         /// The shards, from 0 to 63
         #[arg(required = true, value_delimiter = ',')]
         shards: Vec<u16>,
@@ -31,11 +31,11 @@ pub(super) enum Command {
         to: u16,
     },
     /// Spread the shards evenly over the nodes that are in service
-    Rebalance(Options),
+    Rebalance(DatabaseOptions),
     /// Suggest shard keys, and explain what would need two-phase commit
     Suggest {
         #[command(flatten)]
-        options: Options,
+        options: DatabaseOptions,
         /// Distribute the tables as suggested
         #[arg(long)]
         apply: bool,
@@ -72,7 +72,7 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn move_shards(options: &Options, path: &str, request: &Value) -> Result<()> {
+fn move_shards(options: &DatabaseOptions, path: &str, request: &Value) -> Result<()> {
     let body = from_value(api::post_to_any(&options.data.cluster()?, path, request)?)?;
     options.print(&body, |MovedShardsBody { moved, pause_ms }| match moved {
         0 => "No shard had to move.".to_owned(),

@@ -94,7 +94,6 @@ async fn database_commands_reach_all_nodes() {
     psql(&shop, SHOP);
     psql(&shop, "select synapsedb.set_policy('item', 'merge_columns')");
     assert_eq!(shop.value("show synchronous_commit").await, "on");
-    assert_eq!(shop.sqlstate("select synapsedb.distribute('visit', 'day')").await, "0A000");
     cluster
         .node(1)
         .agent_server()

@@ -1,5 +1,6 @@
 //! Distributed tables.
 
+mod databases;
 mod faults;
 mod histories;
 mod random;
@@ -24,13 +25,23 @@ struct Sharded {
 
 impl Sharded {
     async fn start(setup: &str) -> Self {
-        let cluster = binary().lay_out(3);
+        Self::start_in(None, setup).await
+    }
+
+    /// With a name, the tables are in an additional database.
+    async fn start_in(database: Option<&str>, setup: &str) -> Self {
+        let mut cluster = binary().lay_out(3);
         cluster.switch_split_on();
         for node in cluster.nodes() {
             transactions::tolerate_stalls(node);
+            node.configure("replication.database_idle_ms", 2_000);
         }
         cluster.start().await;
         crate::failover::pause(&cluster).await;
+        if let Some(name) = database {
+            cluster.write_endpoint().sql(&format!("create database {name}")).await;
+            cluster.use_database(name);
+        }
         let session = cluster.write_endpoint().session().await;
         retry(&session, setup).await;
         await_owners(&cluster, 3).await;

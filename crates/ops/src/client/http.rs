@@ -23,7 +23,8 @@ const TRUST_AGE_MAX: Duration = Duration::from_secs(5);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The routes that exist for each database.
-const DATABASE_ROUTES: [&str; 4] = ["/replication", "/schema", "/transactions", "/deadlock"];
+const DATABASE_ROUTES: [&str; 5] =
+    ["/shards", "/replication", "/schema", "/transactions", "/deadlock"];
 
 /// A request to one HTTP port of an agent.
 pub struct Request<'a> {

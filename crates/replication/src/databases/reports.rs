@@ -157,7 +157,11 @@ fn evaluate(
         .collect();
     let has_waited = activity.since.elapsed()
         > if state.primary.as_ref().and_then(facts).is_some() { 2 * IDLE_MIN } else { WAIT_MAX };
-    entry.is_ready.store(positions.is_some() || has_waited, Ordering::Relaxed);
+    let can_route = !manager.node().is_up(manager.here())
+        || entry
+            .instance()
+            .is_some_and(|instance| instance.node().scope.is_sharded.lock().is_some());
+    entry.is_ready.store(positions.is_some() && can_route || has_waited, Ordering::Relaxed);
     let quiet = activity.quiet.take();
     let positions =
         positions.filter(|nodes| !is_busy && 2 * nodes.len() > state.active_nodes().count())?;
@@ -201,6 +205,7 @@ fn has_work(entry: &Entry, instance: &Instance) -> bool {
     }
     let has_ended_terms = node.raft.state().terms.ended().next().is_some();
     instance.started.elapsed() < if has_ended_terms { WAIT_MAX } else { IDLE_MIN }
+        || *node.scope.is_sharded.lock() == Some(true)
         || !recent.terms.is_checked()
         || instance.defect().is_some()
         || !recent.rechecks.are_done()

@@ -71,6 +71,11 @@ impl Handle {
         *self.parts.recent.terms.needs_all_shards.borrow()
     }
 
+    /// Records whether the database has distributed tables. An additional database is then not suspended.
+    pub fn set_sharded(&self, is_sharded: bool) {
+        *self.parts.recent.node.scope.is_sharded.lock() = Some(is_sharded);
+    }
+
     /// Whether no transaction of an earlier term of this node is left, so that it can begin another term.
     pub async fn has_finished_terms(&self) -> bool {
         let recent = &self.parts.recent;

@@ -125,7 +125,7 @@ impl Resolver<'_> {
             drop(scan);
             if pending.iter().any(|(_, orphan)| orphan.acknowledgment == Acknowledgment::Possible) {
                 recent.terms.needs_all_shards.send_replace(true);
-                if recent.node.raft.state().shards.owners().next().is_some() {
+                if recent.node.has_shard_owners() {
                     (self.needs_all_shards, self.awaits_shards) = (true, true);
                     return Ok(());
                 }

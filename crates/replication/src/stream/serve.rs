@@ -156,7 +156,8 @@ where
         let state = recent.node.raft.state();
         let term = state.terms.open_of(request.origin).map(|term| term.id).unwrap_or_default();
         let lsn = confirmed.borrow_and_update().get(&term).copied().unwrap_or_default();
-        let of_writer = request.confirmations && state.is_writer(request.origin);
+        let of_writer =
+            request.confirmations && state.is_writer(recent.node.database(), request.origin);
         if of_writer && std::mem::replace(&mut sent_confirmed, (term, lsn)) != (term, lsn) {
             io.write_u32_le(CONFIRMED).await?;
             io.write_u64_le(term.0).await?;

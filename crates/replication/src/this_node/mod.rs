@@ -74,7 +74,7 @@ impl ThisNode {
 
     /// Whether several nodes own shards. Their transactions wait for replication, which must then not delay rows.
     pub(crate) fn has_shard_owners(&self) -> bool {
-        self.raft.state().shards.owners().next().is_some()
+        self.raft.state().shards.has_owners()
     }
 
     /// Whether it knows the cluster that it is a member of: before that, whoever else is a member.

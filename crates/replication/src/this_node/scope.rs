@@ -60,6 +60,8 @@ pub(crate) struct Scope {
     pub(crate) roles: Option<RoleBarrier>,
     /// No probes are written, so that the streams can come to rest before a suspension.
     pub(crate) is_quiet: AtomicBool,
+    /// Whether the database has distributed tables; absent until the router knows that.
+    pub(crate) is_sharded: Mutex<Option<bool>>,
     /// How many probes have been written or are being written.
     pub(crate) probes: AtomicU64,
     /// By when, on the lease clock, the previous instance for this database had stopped.

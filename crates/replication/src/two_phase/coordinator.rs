@@ -172,7 +172,7 @@ impl Run<'_> {
                 return Err(failure::unavailable(gid.origin(), "a failover is in progress"));
             }
             participants.push(Participant {
-                voters: state.voters_for(*votes),
+                voters: state.voters_for(recent.node.database(), *votes),
                 scope: synapsedb_core::two_phase::Scope::All,
             });
         }

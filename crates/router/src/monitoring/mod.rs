@@ -165,8 +165,8 @@ impl Handle {
     }
 
     /// The number of this agent's transactions that a change of the shard map could make fail.
-    pub async fn shard_users(&self) -> u64 {
-        self.overview.workers.order(&AdminCommand::ShardUsers).await
+    pub async fn shard_users(&self, database: synapsedb_core::database::DatabaseId) -> u64 {
+        self.overview.workers.order(&AdminCommand::ShardUsers(database)).await
     }
 
     /// How many transactions of the write endpoints are open on a node, of clients of this agent.

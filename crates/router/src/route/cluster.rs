@@ -93,8 +93,17 @@ impl Cluster {
         if self.is_main(database) {
             Some(DatabaseId::MAIN)
         } else {
-            Some(self.additional(database)?.id())
+            self.state.borrow().databases.find(database)
         }
+    }
+
+    /// Like [`Self::database_id`], for a caller that has borrowed the state.
+    pub(crate) fn database_id_in(
+        &self,
+        state: &ClusterState,
+        database: &str,
+    ) -> Option<DatabaseId> {
+        if self.is_main(database) { Some(DatabaseId::MAIN) } else { state.databases.find(database) }
     }
 
     /// The replication whose positions apply to a database.
@@ -105,10 +114,22 @@ impl Cluster {
         }
     }
 
-    /// Whether the lease lets writes pass to the primary or to a shard owner.
-    pub(crate) fn may_write_at(&self, node: NodeId) -> bool {
+    /// Whether a node is the primary, or owns shards of a database.
+    pub(crate) fn is_writer(&self, state: &ClusterState, database: &str, node: NodeId) -> bool {
+        state.primary == Some(node) || self.is_owner(state, database, node)
+    }
+
+    /// Whether a node other than the primary owns shards of a database.
+    pub(crate) fn is_owner(&self, state: &ClusterState, database: &str, node: NodeId) -> bool {
+        self.database_id_in(state, database)
+            .and_then(|id| state.shards_in(id))
+            .is_some_and(|map| map.is_owner(node))
+    }
+
+    /// Whether the lease lets the writes of a database pass to a node.
+    pub(crate) fn may_write_at(&self, database: &str, node: NodeId) -> bool {
         self.permit.allows(node)
-            || self.permit.covers_owners() && self.state.borrow().shards.is_owner(node)
+            || self.permit.covers_owners() && self.is_owner(&self.state.borrow(), database, node)
     }
 
     /// Whether a node's agent says that its server has ended or does not answer.

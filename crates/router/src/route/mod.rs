@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use synapsedb_cluster::gossip::MemberState;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::ClusterState;
 use tokio::sync::Semaphore;
 
 use crate::config::{Endpoint, WithoutMajority};
@@ -15,6 +16,7 @@ use crate::servers::breaker::BreakerState;
 use crate::servers::connect_error::ConnectError;
 use crate::servers::dial::Address;
 use crate::servers::pool::CheckoutError;
+use crate::servers::session_entry::SessionEntry;
 use choose::{Choice, RouteError, Target, behind, choose, hears_majority};
 use cluster::Cluster;
 use positions::PositionPollers;
@@ -193,13 +195,22 @@ impl Routes {
     fn writer(&self, reading: &ReadState) -> Result<Rc<Address>, RouteError> {
         let table = self.table.borrow();
         let primary = table.primary.as_ref().map_err(RouteError::clone)?;
-        let owner = reading.shard.and_then(|shard| self.cluster.state.borrow().owner_of(shard));
-        let writer =
-            table.owners.iter().find(|address| Some(address.node) == owner).unwrap_or(primary);
-        self.cluster
-            .may_write_at(writer.node)
-            .then(|| Rc::clone(writer))
-            .ok_or(RouteError::NoLease(primary.node))
+        let owner = reading
+            .shard
+            .and_then(|(database, shard)| self.cluster.state.borrow().owner_of(database, shard));
+        let (writer, is_leased) =
+            match table.owners.iter().find(|address| Some(address.node) == owner) {
+                Some(owner) => (owner, self.cluster.permit.covers_owners()),
+                None => (primary, self.cluster.permit.allows(primary.node)),
+            };
+        is_leased.then(|| Rc::clone(writer)).ok_or(RouteError::NoLease(primary.node))
+    }
+
+    /// Interrupts a session whose node no longer serves it.
+    pub(crate) fn interrupt_if_misrouted(&self, entry: &SessionEntry, state: &ClusterState) {
+        entry.interrupt_unless(state.primary, |node| {
+            self.cluster.is_writer(state, &entry.client.database, node)
+        });
     }
 
     /// Whether a switchover holds the session's next write.
@@ -259,7 +270,9 @@ impl Routes {
     ) -> Result<T, CheckoutError> {
         let mut state = self.cluster.state.clone();
         let replaced = async {
-            while endpoint == Endpoint::Read || state.borrow_and_update().is_writer(address.node) {
+            while endpoint == Endpoint::Read
+                || state.borrow_and_update().is_any_writer(address.node)
+            {
                 if state.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -318,9 +331,9 @@ impl Routes {
         let owner = |node| {
             Some(address(&Target { node, address: state.active(node)?.addresses.postgres.clone() }))
         };
-        let owners = state.shards.owners().filter_map(owner).collect();
+        let owners = state.all_owners().into_iter().filter_map(owner).collect();
         *self.table.borrow_mut() = RoutingTable { primary, readers, owners };
-        let others = view.members.keys().copied().filter(|node| !state.is_writer(*node));
+        let others = view.members.keys().copied().filter(|node| !state.is_any_writer(*node));
         self.servers.give_up(others.filter(|node| self.has_failed(*node)).collect());
     }
 }

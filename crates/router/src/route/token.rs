@@ -36,7 +36,7 @@ pub(crate) struct ReadState {
     /// The request finishes a prepared transaction, so a switchover does not hold it.
     pub(crate) finishes_prepared: bool,
     /// The transaction runs on the owner of this shard instead of the primary.
-    pub(crate) shard: Option<synapsedb_core::shard::Shard>,
+    pub(crate) shard: Option<(synapsedb_core::database::DatabaseId, synapsedb_core::shard::Shard)>,
 }
 
 impl ReadState {

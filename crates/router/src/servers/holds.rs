@@ -62,7 +62,7 @@ impl Holds {
             | AdminCommand::Writing(_)
             | AdminCommand::Working(_)
             | AdminCommand::Lasting(_)
-            | AdminCommand::ShardUsers
+            | AdminCommand::ShardUsers(_)
             | AdminCommand::Reconnect(_)
             | AdminCommand::Count(_)
             | AdminCommand::KillClient(_)

@@ -165,7 +165,7 @@ impl Servers {
                     AdminCommand::Writing(_)
                     | AdminCommand::Working(_)
                     | AdminCommand::Lasting(_)
-                    | AdminCommand::ShardUsers
+                    | AdminCommand::ShardUsers(_)
                     | AdminCommand::Resume(_)
                     | AdminCommand::Count(_)
                     | AdminCommand::Disable(_)

@@ -8,7 +8,7 @@ use std::task::{Context, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::state::ClusterState;
+use synapsedb_core::shard::ShardMap;
 use tokio_util::sync::CancellationToken;
 
 use super::cancel_key::CancelKey;
@@ -244,18 +244,19 @@ impl SessionEntry {
     }
 
     /// Whether a move of shards could make its transaction fail.
-    pub(crate) fn blocks_move(&self, state: &ClusterState) -> bool {
+    pub(crate) fn blocks_move(&self, map: &ShardMap) -> bool {
         self.node().is_some_and(|node| {
-            self.uses_shard_map.get() || state.shards.is_owner(node) && self.is_writing_at(node)
+            self.uses_shard_map.get() || map.is_owner(node) && self.is_writing_at(node)
         })
     }
 
     /// Interrupts a session that writes on a node that no longer accepts writes, or that listens on a former primary.
-    /// `None` stands for a lease that has not been renewed for too long.
-    pub(crate) fn interrupt_if_misrouted(&self, state: Option<&ClusterState>) {
-        let (node, primary) = (self.node(), state.and_then(|state| state.primary));
-        let writes = self.route.get().to == Endpoint::Write;
-        if writes && node.is_some_and(|node| !state.is_some_and(|state| state.is_writer(node))) {
+    pub(crate) fn interrupt_unless(
+        &self,
+        primary: Option<NodeId>,
+        is_writer: impl FnOnce(NodeId) -> bool,
+    ) {
+        if self.route.get().to == Endpoint::Write && !self.node().is_none_or(is_writer) {
             self.tell(EndRequest::PrimaryChanged(primary));
         }
         let listener =

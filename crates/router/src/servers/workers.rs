@@ -54,8 +54,8 @@ pub(crate) enum AdminCommand {
     Working(NodeId),
     /// The same of those on any node that were asked for longer ago than this.
     Lasting(Duration),
-    /// Counts the transactions that depend on the shard map.
-    ShardUsers,
+    /// Counts the transactions that depend on the shard map of a database.
+    ShardUsers(synapsedb_core::database::DatabaseId),
     /// Goes by the configuration that is in force now.
     Reload,
 }
@@ -75,7 +75,7 @@ impl AdminCommand {
             | Self::Writing(_)
             | Self::Working(_)
             | Self::Lasting(_)
-            | Self::ShardUsers
+            | Self::ShardUsers(_)
             | Self::Reload => None,
         };
         name.is_none_or(|name| name == database)

@@ -1,6 +1,7 @@
 //! Resumes the replication of a suspended database before a client writes, and accompanies the statements that create,
 //! rename, copy or drop a database.
 
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::statement::{self, DatabaseCommand};
 use synapsedb_pg::wire::startup;
@@ -39,6 +40,11 @@ impl DatabaseState {
 }
 
 impl Session {
+    /// The identifier of its database, if that is replicated.
+    pub(super) fn database_id(&self) -> Option<DatabaseId> {
+        self.worker.routes.cluster.database_id(&self.account.database)
+    }
+
     /// What a statement must wait for.
     pub(super) fn database_wait(&self, text: &[u8]) -> Option<DatabaseWait> {
         // SELECT, INSERT, UPDATE and BEGIN need no closer examination.

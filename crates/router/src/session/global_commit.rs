@@ -170,7 +170,7 @@ impl Session {
         let service = service.ok_or_else(not_replicated)?;
         let state = Arc::clone(&cluster.state.borrow());
         let epoch = (self.entry.route.get().to == Endpoint::Write).then_some(state.epoch);
-        if epoch.is_some() && !state.is_writer(origin) {
+        if epoch.is_some() && !cluster.is_writer(&state, database, origin) {
             let message = connection_loss::moved(origin, state.primary);
             return Err(failed("40001", &message, Some("Retry the transaction.")));
         }

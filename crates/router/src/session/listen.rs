@@ -325,7 +325,9 @@ impl Session {
         server.ask("unlisten *").await?;
         server.heard.clear();
         // It may have changed meanwhile.
-        self.entry.interrupt_if_misrouted(Some(&self.worker.routes.cluster.state.borrow()));
+        self.worker
+            .routes
+            .interrupt_if_misrouted(&self.entry, &self.worker.routes.cluster.state.borrow());
         Ok(ChannelOwner::Shared)
     }
 

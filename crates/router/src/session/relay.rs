@@ -62,7 +62,7 @@ impl Session {
             }
             // Neither a COMMIT nor its answer passes while another node may be taking the writes.
             if self.entry.route.get().to == Endpoint::Write
-                && !self.worker.routes.cluster.may_write_at(server.node())
+                && !self.worker.routes.cluster.may_write_at(&self.account.database, server.node())
             {
                 self.entry.stalled.update(|since| since.or_else(|| Some(Instant::now())));
                 return Poll::Pending;

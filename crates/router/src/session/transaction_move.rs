@@ -108,7 +108,7 @@ impl Session {
                 Err(error) => return self.lose(checkout, &error).await,
             }
         }
-        self.reading.shard = Some(shard);
+        self.reading.shard = self.database_id().zip(Some(shard));
         self.leave_home();
         let moved = self.move_pooled(checkout, None).await;
         self.reading.shard = None;
@@ -252,7 +252,9 @@ impl Session {
         self.stay_at(server.node());
         self.scope = ScopeState::of(&server);
         *self.entry.current.borrow_mut() = Some(server.cancel.clone());
-        self.entry.interrupt_if_misrouted(Some(&self.worker.routes.cluster.state.borrow()));
+        self.worker
+            .routes
+            .interrupt_if_misrouted(&self.entry, &self.worker.routes.cluster.state.borrow());
         let (flow, since) = self.flow(&server);
         self.resume_on(Checkout { server, pool: None, flow, since }, setup).await
     }

@@ -3,5 +3,5 @@
 select pg_terminate_backend(b.pid) from pg_stat_activity b
 where b.usename <> current_user and b.wait_event is distinct from 'SyncRep' and b.pid in (
     select unnest(pg_blocking_pids(a.pid)) from pg_stat_activity a join pg_locks l using (pid)
-    where a.application_name like 'synapsedb apply %' and a.usename = current_user
+    where a.application_name like 'synapsedb apply %' and a.usename = current_user and a.datname = current_database()
         and l.locktype in ('transactionid', 'tuple') and l.waitstart < clock_timestamp() - interval '90 ms')

@@ -8,7 +8,7 @@ use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 use super::{Sharded, await_owners, retry, run};
 use crate::NOTICED;
 
-async fn progress(clients: &Clients) {
+pub(super) async fn progress(clients: &Clients) {
     let wanted = clients.commits() + 30;
     eventually("transactions commit", NOTICED, async || {
         (clients.commits() >= wanted)
@@ -19,7 +19,7 @@ async fn progress(clients: &Clients) {
 }
 
 /// Repeats a command that a busy machine can make time out.
-async fn command(cluster: &Cluster, arguments: &[&str]) {
+pub(super) async fn command(cluster: &Cluster, arguments: &[&str]) {
     let arguments = [arguments, &["--data", cluster.data().to_str().unwrap()]].concat();
     eventually("the command succeeds", NOTICED, async || {
         cluster.binary().output(&arguments).map(drop).map_err(|error| format!("{error:#}"))
@@ -27,7 +27,7 @@ async fn command(cluster: &Cluster, arguments: &[&str]) {
     .await;
 }
 
-async fn check(cluster: &Cluster, outcomes: &Outcomes) {
+pub(super) async fn check(cluster: &Cluster, outcomes: &Outcomes) {
     cluster.wait_ready().await;
     cluster.assert_equal_rows().await;
     cluster.all_show(warehouses::VIOLATIONS, &[]).await;
@@ -161,7 +161,12 @@ async fn suggested_keys_stay_consistent_while_owners_fail() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_orphan_of_an_owner_is_replayed_unless_it_conflicts() {
-    let sharded = Sharded::start(
+    replays_the_orphan_of_an_owner(None).await;
+}
+
+pub(super) async fn replays_the_orphan_of_an_owner(database: Option<&str>) {
+    let sharded = Sharded::start_in(
+        database,
         "create table t (k int, n int, v int, primary key (k, n));
         insert into t select generate_series(1, 99), 0, 0; select synapsedb.distribute('t', 'k')",
     )

@@ -103,6 +103,8 @@ create or replace function synapsedb.end_database_copy() returns void language p
 set search_path = pg_catalog, pg_temp as $end$
 begin
     perform synapsedb.publish_large_object(oid) from pg_largeobject_metadata;
+    perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.set_distribution(%L, %L)', relation, key), current_user)
+    from synapsedb.distributed_tables;
     update synapsedb.additional_database set has_contents = true;
     perform synapsedb.settle_globals(true, false);
     perform synapsedb.tell_statement('ALTER TABLE', 'update synapsedb.additional_database set has_contents = true', current_user);

@@ -89,10 +89,6 @@ set search_path = pg_catalog, pg_temp as $distribute$
 declare
     note text;
 begin
-    if not synapsedb.is_main_database() then
-        raise exception 'cannot distribute a table in database "%"', current_database() using errcode = 'feature_not_supported',
-            detail = 'Only the main database of the cluster can have distributed tables. Nothing was changed.';
-    end if;
     -- The name is taken as it is, or as it would be read in a statement.
     perform synapsedb.change_distribution(relation, coalesce((select attname from pg_attribute
         where attrelid = relation and (attname in (key, lower(trim(key))) or '"' || attname || '"' = trim(key))

@@ -163,7 +163,7 @@ impl Console {
             | AdminCommand::Writing(_)
             | AdminCommand::Working(_)
             | AdminCommand::Lasting(_)
-            | AdminCommand::ShardUsers
+            | AdminCommand::ShardUsers(_)
             | AdminCommand::Reload => {}
         }
         self.overview.workers.order(&order).await;

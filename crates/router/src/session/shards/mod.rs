@@ -149,16 +149,15 @@ impl Session {
 
     /// Has the notifications of the channels that a query string listens to relayed from the other nodes.
     pub(super) fn note_channels(&mut self, text: &[u8]) {
-        let service = self.worker.routes.cluster.shards.as_ref();
-        let Some(service) =
-            service.filter(|_| self.worker.routes.cluster.is_main(&self.account.database))
+        let (Some(service), Some(database)) =
+            (&self.worker.routes.cluster.shards, self.database_id())
         else {
             return;
         };
         for statement in commits::texts(text) {
             if let Some(channel) = targets::channel(statement, "listen") {
                 self.shards.transaction.has_caught_up &=
-                    !self.shards.channels.insert(service.relay(&channel));
+                    !self.shards.channels.insert(service.relay(database, &channel));
             } else if let Some(channel) = targets::channel(statement, "unlisten") {
                 self.shards.channels.remove(channel.as_str());
             }
@@ -168,13 +167,16 @@ impl Session {
     /// Returns false if the node no longer takes writes.
     async fn await_owners(&mut self, node: NodeId) -> bool {
         let (cluster, started) = (Arc::clone(&self.worker.routes.cluster), Instant::now());
-        let (Some(service), mut state) = (&cluster.shards, cluster.state.clone()) else {
+        let (Some(service), Some(database)) = (&cluster.shards, self.database_id()) else {
             return true;
         };
+        let mut state = cluster.state.clone();
         loop {
             let result = tokio::select! {
-                result = service.catch_up(node) => result,
-                _ = state.wait_for(|state| !state.is_writer(node)) => Err(anyhow::anyhow!("it no longer takes writes")),
+                result = service.catch_up(database, node) => result,
+                _ = state.wait_for(|state| !state.is_writer(database, node)) => {
+                    Err(anyhow::anyhow!("it no longer takes writes"))
+                }
             };
             match result {
                 Ok(catalog) => {
@@ -194,7 +196,7 @@ impl Session {
                 }
                 Err(_) => {
                     tokio::time::sleep(Duration::from_millis(self.worker.config().retry_ms)).await;
-                    if cluster.state.borrow().is_writer(node) {
+                    if cluster.state.borrow().is_writer(database, node) {
                         continue;
                     }
                     return false;

@@ -30,10 +30,10 @@ impl Session {
     }
 
     fn current_catalog(&self) -> Option<Arc<Catalog>> {
-        let catalog = self.worker.routes.cluster.shards.as_ref()?.catalog()?;
+        let catalog = self.worker.routes.cluster.shards.as_ref()?.catalog(self.database_id()?)?;
         let may_write =
             !self.entry.route.get().guarded && self.baseline.dedicated != Some("replication");
-        (may_write && self.worker.routes.cluster.is_main(&self.account.database)).then_some(catalog)
+        may_write.then_some(catalog)
     }
 }
 
@@ -158,8 +158,10 @@ impl Forwarder<'_, '_> {
             return None;
         }
         session.shards.transaction.routed_by = Some(digest);
-        (session.worker.routes.cluster.state.borrow().owner_of(shard) != Some(self.server.node()))
-            .then_some(shard)
+        let database = session.database_id()?;
+        (session.worker.routes.cluster.state.borrow().owner_of(database, shard)
+            != Some(self.server.node()))
+        .then_some(shard)
     }
 
     /// Records what a message executes. Returns the statement that refuses it, if any.
@@ -228,9 +230,10 @@ impl Forwarder<'_, '_> {
             ));
         }
         let (session, node) = (&*self.session, self.server.node());
+        let cluster = &session.worker.routes.cluster;
         if !demand.needs_primary
             || session.entry.route.get().to != Endpoint::Write
-            || !session.worker.routes.cluster.state.borrow().shards.is_owner(node)
+            || !cluster.is_owner(&cluster.state.borrow(), &session.account.database, node)
         {
             return None;
         }

@@ -1,0 +1,34 @@
+//! The router's state for one database. It outlasts the database's components, which stop for commands such as
+//! `ALTER DATABASE … RENAME`, and cannot start while the local server is down.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use synapsedb_cluster::shard_service::Catalog;
+
+#[derive(Default)]
+pub(crate) struct Routing {
+    /// Whether the local database has distributed tables, or another node than the primary owns shards.
+    pub(crate) is_sharded: AtomicBool,
+    /// The catalog with its digest: the local one, or that which another node has returned since.
+    pub(crate) analyzed: Mutex<(u64, Arc<Catalog>)>,
+    /// The channels of the router's clients, each of which holds a reference.
+    pub(crate) channels: Mutex<BTreeSet<Arc<str>>>,
+    /// Whether the channels have yet to be announced.
+    pub(crate) must_announce: AtomicBool,
+}
+
+impl Routing {
+    pub(crate) fn catalog(&self) -> Option<Arc<Catalog>> {
+        self.is_sharded.load(Ordering::Acquire).then(|| self.analyzed.lock().1.clone())
+    }
+
+    pub(crate) fn register(&self, channel: &str) -> Arc<str> {
+        let mut channels = self.channels.lock();
+        let channel = channels.get(channel).cloned().unwrap_or_else(|| channel.into());
+        self.must_announce.fetch_or(channels.insert(channel.clone()), Ordering::AcqRel);
+        channel
+    }
+}
