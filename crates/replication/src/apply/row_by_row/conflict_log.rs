@@ -81,10 +81,8 @@ impl ApplyWorker<'_> {
             // It holds the passwords' verifiers, and who may read the log may not read those.
             return Ok(());
         }
-        if self.source.is_restored
-            && matches!(&*table, "synapsedb.probe" | "synapsedb.sequence_taken")
-        {
-            // The agent writes its own rows anew while their archived versions are still being applied.
+        if matches!(&*table, "synapsedb.probe" | "synapsedb.sequence_taken") {
+            // After a restore, an agent writes its own rows anew while their archived versions are being applied.
             return Ok(());
         }
         let entry = self.entry(plan, &conflict)?;
