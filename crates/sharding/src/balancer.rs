@@ -102,7 +102,8 @@ impl Balancer {
                     ensure!(
                         nodes.contains(&to),
                         "node {to} cannot own shards now: it must be in service and have caught up, in a cluster of at \
-                    least three nodes with a distributed table"
+                    least three nodes, and database \"{}\" must have a distributed table",
+                        agent.server.database
                     );
                     let part =
                         |from| Transfer { shards: shards.within(state.shards_of(from)), from, to };

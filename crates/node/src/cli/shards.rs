@@ -82,7 +82,8 @@ fn move_shards(options: &DatabaseOptions, path: &str, request: &Value) -> Result
 
 fn describe(ShardsBody { tables, nodes }: &ShardsBody) -> String {
     if tables.is_empty() {
-        return "No table is distributed. `synapsedb shards suggest` proposes keys.".to_owned();
+        return "No table is distributed. `synapsedb shards suggest` proposes keys, and --database selects another \
+                database.".to_owned();
     }
     let header = ["NODE", "COUNT", "SHARDS", "ROWS", "WRITES/S"].map(str::to_owned).to_vec();
     format!(
