@@ -1,5 +1,6 @@
 //! Sequences of different nodes never give the same number.
 
+mod copies;
 mod switchover;
 
 use crate::shared;

@@ -33,6 +33,20 @@ impl TemporaryServer {
         Ok(Self { server: recovery::replay(plan, &config, on_progress).await?, config })
     }
 
+    /// Moves the sequences of a replicated database above the values of the other nodes.
+    async fn advance_sequences(&self, database: Option<&str>) -> Result<()> {
+        let target = self.server.target();
+        let client =
+            client::connect(&target.in_database(database.unwrap_or(&target.database))).await?;
+        // In an unreplicated database, an ordinary role can own a function of this name.
+        let installed = "select from pg_catalog.pg_proc p join pg_catalog.pg_roles r on r.oid = p.proowner
+            where p.oid = pg_catalog.to_regprocedure('synapsedb.advance_sequences()') and r.rolsuper";
+        if client.query_opt(installed, &[]).await?.is_some() {
+            client.batch_execute("select synapsedb.advance_sequences()").await?;
+        }
+        Ok(())
+    }
+
     /// Runs a client program. Its error contains the output that was not redirected.
     pub(crate) fn run(
         &self,
@@ -103,6 +117,7 @@ pub async fn dump(
             progress,
         )
         .await?;
+        server.advance_sequences(database).await?;
         progress.report("Dumping");
         server.run("pg_dump", database, &[&excluded, options].concat(), Stdio::inherit())
     };

@@ -29,6 +29,8 @@ const CONTENTS_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) enum Request {
     /// Closes the agent's sessions in a database, after catching up if it is about to be copied.
     Hold { role: String, name: String, is_template: bool },
+    /// Announces the sequence ranges that the node has used in a database that is about to be copied.
+    CheckSequences(DatabaseId),
     /// Ends a hold, and waits until the running nodes agree about these names.
     Complete { names: Vec<String>, held: Option<String> },
     /// Waits until a name denotes this database, or none, and the database has reached `target`.
@@ -51,6 +53,10 @@ pub(super) async fn call(manager: &Manager, node: NodeId, request: Request) -> R
 async fn respond(manager: &Manager, request: Request) -> Result<()> {
     match request {
         Request::Hold { role, name, is_template } => hold(manager, &role, &name, is_template).await,
+        Request::CheckSequences(id) => match manager.entry(id).instance() {
+            Some(instance) => instance.replication.parts.sequences.check_now().await,
+            None => Ok(()),
+        },
         Request::Complete { names, held } => {
             let survey = manager.fresh_survey().await?;
             // After a rename, the held database has the last of the names.
@@ -98,6 +104,16 @@ async fn hold(manager: &Manager, role: &str, name: &str, is_template: bool) -> R
     let Some(id) = await_agreement(manager, name, |_| true).await? else { return Ok(()) };
     let (entry, started) = (manager.entry(id), Instant::now());
     if is_template && entry.state.lock().holds.is_empty() {
+        manager.catch_up(Some(id), TIMEOUT).await?;
+        // Every node with recent writes has a running instance now.
+        for node in manager.running_peers() {
+            let request = Request::CheckSequences(id);
+            if let Err(error) =
+                manager.cluster.peers.call_json::<()>(node, SERVICE, &request, WAIT_MAX).await
+            {
+                tracing::info!("could not check the sequences of template \"{name}\": {error:#}");
+            }
+        }
         manager.catch_up(Some(id), TIMEOUT).await?;
     }
     entry.state.lock().holds.push(Instant::now());

@@ -54,6 +54,7 @@ const SCHEMA: &[(&str, &str)] = &[
     ("the records of global transactions", include_str!("schema/global.sql")),
     ("the sequence values of pooled sessions", include_str!("schema/sequence_values.sql")),
     ("the positions of undivided sequences", include_str!("schema/undivided_sequences.sql")),
+    ("the sequences of dumps and copies", include_str!("schema/sequence_copies.sql")),
     ("the history of migrations", include_str!("schema/migrations.sql")),
     ("the votes of shard owners", include_str!("schema/shard_votes.sql")),
     ("the triggers of distributed tables", include_str!("schema/shard_triggers.sql")),

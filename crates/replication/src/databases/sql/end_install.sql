@@ -1,4 +1,5 @@
 -- Marks the database as the additional database {id}, removes the state of its template, and commits.
+select synapsedb.advance_sequences();
 truncate synapsedb.additional_database, synapsedb.probe, synapsedb.conflict, synapsedb.quarantine, synapsedb.global_object,
     synapsedb.global_agreed, synapsedb.sequence, synapsedb.sequence_taken, synapsedb.orphan, synapsedb.orphan_statement,
     synapsedb.revert, synapsedb.global_commit, synapsedb.duplicate_commit, synapsedb.pending_ddl,

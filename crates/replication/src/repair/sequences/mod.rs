@@ -100,6 +100,16 @@ impl Sequences {
         }
     }
 
+    /// Announces the ranges that this node has used, without waiting for the next check.
+    ///
+    /// # Errors
+    /// The server cannot be reached.
+    pub(crate) async fn check_now(&self) -> Result<()> {
+        let mut allocator = self.allocator.lock().await;
+        let primary = self.primary(&mut allocator);
+        allocator.check_all(primary).await.map(drop)
+    }
+
     async fn check_busy(&self, busy: &[u32]) -> Result<()> {
         let mut allocator = self.allocator.lock().await;
         let primary = self.primary(&mut allocator);

@@ -1,6 +1,7 @@
 //! Forwards a client's messages to the server: renames prepared statements, first prepares those that the server
 //! connection lacks, and records the responses and session state that each message will cause.
 
+mod dumps;
 mod endpoint_marker;
 mod inspection;
 mod interception;
@@ -264,7 +265,8 @@ impl<'a> Forwarder<'a, '_> {
             return Step::Next;
         }
         self.session.pacing.note_deallocation(statements::may_drop(seen, || text));
-        let rewritten = self.note_statement(text, seen);
+        let rewritten =
+            self.note_statement(text, seen).or_else(|| self.with_cluster_positions(text));
         let text = rewritten.as_deref().unwrap_or(text);
         let references = self.references(text, seen);
         if references.iter().any(|reference| self.is_premature(reference))
