@@ -75,7 +75,12 @@ impl Handle {
                     self.routing(id).is_sharded.store(true, Ordering::Release);
                 }
             }
-            self.0.additional.lock().retain(|id, _| !state.databases.dropped.contains(id));
+            self.0.additional.lock().retain(|id, routing| {
+                let Some(database) = state.databases.existing.get(id) else { return false };
+                // This node may have been down when the last table was undistributed.
+                routing.is_sharded.fetch_and(database.suspended.is_none(), Ordering::AcqRel);
+                true
+            });
             self.0.relays.lock().retain(|_, relay| relay.strong_count() > 0);
             if states.changed().await.is_err() {
                 return std::future::pending().await;
