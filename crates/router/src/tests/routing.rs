@@ -486,15 +486,25 @@ async fn a_server_connection_that_ends_as_it_begins_takes_no_session_with_it() {
     let short = Config { query_wait_timeout_ms: 3_000, ..config() };
     let by_door = [format!("127.0.0.1:{port}")];
     let running = start_with(short, &by_door, Some(1), &server.address());
-    let client = running.connect(Endpoint::Write).await;
-    backend_pid(&client).await;
+    let mut clients = Vec::new();
+    for _ in 0..4 {
+        clients.push(running.connect(Endpoint::Write).await);
+    }
     let holder = running.connect(Endpoint::Write).await;
     holder.batch_execute("begin; select 1").await.unwrap();
     is_abrupt.store(true, Ordering::SeqCst);
-    let told = client.batch_execute("create table interrupted ()").await.unwrap_err();
+    // The logins may have left idle connections in the pool. They are occupied until a new one is needed.
+    let mut clients = clients.iter();
+    let (client, told) = loop {
+        let client = clients.next().expect("no client needed a new connection");
+        if let Err(error) = client.batch_execute("begin; create temp table interrupted ()").await {
+            break (client, error);
+        }
+    };
     assert!(told.code().is_some(), "the session was lost: {told:?}");
     is_abrupt.store(false, Ordering::SeqCst);
-    backend_pid(&client).await;
+    client.batch_execute("rollback").await.unwrap();
+    backend_pid(client).await;
     holder.batch_execute("commit").await.unwrap();
     running.end().await;
 }
