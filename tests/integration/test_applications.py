@@ -30,6 +30,39 @@ def database_and_large_object_replicate():
         session.run("drop database documents with (force)")
 
 
+def additional_database_is_sharded():
+    with Session(url(WRITE)) as session:
+        session.run("create database shop")
+        shop = url(WRITE, "shop")
+        query(shop, "create table t (k int primary key, v int); insert into t select generate_series(1, 99), 0")
+        query(shop, "select synapsedb.distribute('t', 'k')")
+
+        def every_node_writes():
+            update = "update t set v = 1 where k = {} returning (select node from synapsedb.node)"
+            assert len({query(shop, update.format(key))[0] for key in range(1, 21)}) == len(SERVERS)
+
+        def all_servers_agree():
+            for port in SERVERS:
+                assert query(url(port, "shop"), "select sum(v) from t") == ["20"]
+
+        eventually(every_node_writes)
+        eventually(all_servers_agree)
+        stores_two_replicas(shop)
+        session.run("drop database shop with (force)")
+
+
+def stores_two_replicas(shop):
+    query(shop, "select synapsedb.distribute('t', 'k', replicas => 2)")
+
+    def shards_are_placed():
+        assert query(shop, "select distinct state from synapsedb.shard_replicas") == ["stored"]
+
+    eventually(shards_are_placed)
+    assert sum(int(query(url(port, "shop"), "select count(*) from t")[0]) for port in SERVERS) == 2 * 99
+    query(shop, "update t set v = v + 1")
+    assert query(shop, "select sum(v) from t") == ["119"]
+
+
 def sessions_survive_a_password_change():
     with ExitStack() as stack:
         sessions = [stack.enter_context(TimedSession(url(WRITE))) for _ in range(15)]
@@ -44,4 +77,5 @@ def sessions_survive_a_password_change():
 
 if __name__ == "__main__":
     database_and_large_object_replicate()
+    additional_database_is_sharded()
     sessions_survive_a_password_change()

@@ -45,6 +45,7 @@ struct PointQuery {
 #[openapi(paths(
     status,
     list,
+    ranges,
     create,
     cancel,
     archive,
@@ -64,6 +65,7 @@ pub(super) fn routes(context: Arc<BackupContext>) -> Router {
     Router::new()
         .route("/backup/status", get(status))
         .route("/backup/list", get(list))
+        .route("/backup/ranges", get(ranges))
         .route("/backup/create", post(create))
         .route("/backup/cancel", post(cancel))
         .route("/backup/archive", post(archive))
@@ -96,6 +98,19 @@ async fn list(State(context): State<Arc<BackupContext>>) -> Response {
         Ok(all) => Json(ListBody { backups: all.iter().map(Into::into).collect() }).into_response(),
         Err(error) => failed(&error),
     }
+}
+
+/// The time ranges that point-in-time recovery can reach.
+#[utoipa::path(get, path = "/backup/ranges", tag = "backup", responses(
+    (status = 200, description = "`recoverable` and `gaps`, each with `from` and `to`, and `problems`", body = Object),
+    (status = 503, description = "The backup store does not respond", body = ErrorBody)
+))]
+async fn ranges(State(context): State<Arc<BackupContext>>) -> Response {
+    let coverage = async {
+        let store = context.store()?;
+        super::ranges::coverage(&store, &record::all(&store).await?).await
+    };
+    coverage.await.map_or_else(|error| failed(&error), |coverage| Json(coverage).into_response())
 }
 
 /// Begins a backup of the whole cluster.

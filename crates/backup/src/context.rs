@@ -26,6 +26,7 @@ use super::configuration::NodeSettings;
 use super::encryption::Keys;
 use super::record::{Record, seconds};
 use super::restore_test::RestoreTest;
+use super::shard_rows::Export;
 use super::status::{BackupStatus, NodeReport, RunningBackup};
 use super::store::Store;
 use super::table_checksums::TableChecksums;
@@ -50,6 +51,7 @@ pub(super) async fn written(local: &synapsedb_pg::Config) -> Result<Lsn> {
 pub(super) struct BackupContext {
     pub(super) config: Config,
     pub(super) settings: Arc<dyn NodeSettings>,
+    pub(super) shards: Export,
     pub(super) identity: Identity,
     pub(super) peers: peers::Handle,
     pub(super) raft: raft::Handle,
@@ -139,13 +141,14 @@ impl BackupContext {
         postgres: &postgres::Handle,
         replication: &replication::Handle,
         databases: &replication::databases::Handle,
-        settings: Arc<dyn NodeSettings>,
+        (settings, shards): (Arc<dyn NodeSettings>, Export),
         registry: &mut Registry,
     ) -> Self {
         let (identity, peers, raft) = (cluster.identity.clone(), &cluster.peers, &cluster.raft);
         Self {
             config,
             settings,
+            shards,
             identity,
             peers: peers.clone(),
             raft: raft.clone(),

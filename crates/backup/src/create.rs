@@ -19,7 +19,9 @@ use super::points::Point;
 use super::record::{self, BASE, Content, NodeCopy, Part, Record};
 use super::status::RunningBackup;
 use super::store::Store;
-use super::{archive, configuration, create_point, expire, incremental, peer_calls, points, wal};
+use super::{
+    archive, configuration, create_point, expire, incremental, peer_calls, points, shard_rows, wal,
+};
 
 /// Begins a backup on the node that is asked.
 const TAKE: &str = "backup.take";
@@ -223,7 +225,7 @@ async fn take(context: &Arc<BackupContext>, running: &RunningBackup) -> Result<R
     let (node, incarnation) = (context.identity.node, context.identity.incarnation);
     incarnations.insert(node, incarnation);
     let record = Record {
-        format: record::format(before.as_ref()),
+        format: record::format(before.as_ref(), &parts),
         id: id.clone(),
         cluster_id: context.identity.cluster_id,
         incarnations,
@@ -296,7 +298,11 @@ async fn copy_into(
                 context.set_progress(bytes, of_bytes);
                 WriterInput::Bytes(data)
             }
-            BackupChunk::End(_) => WriterInput::End,
+            BackupChunk::End(_) => {
+                context.set_phase("copying the shards of other nodes");
+                shard_rows::write(&context.shards, &feed).await?;
+                WriterInput::End
+            }
         };
         let is_last = matches!(input, WriterInput::End);
         // A writer that has failed returns its error below.

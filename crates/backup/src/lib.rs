@@ -3,14 +3,15 @@
 //! **Runs on:** every node; the node that took the newest backup archives its WAL. **Invariant:** a backup is valid
 //! once its record is written, which happens last; the objects that the record names exist and never change.
 //!
-//! All nodes hold the same rows, so one node is copied and all nodes are restored from that copy. A backup ends with a
+//! One node is copied, with the shards that it lacks, and all nodes are restored from that copy. A backup ends with a
 //! restore point, at which the copied node has applied everything that any node had committed when the restore point
 //! was requested. Clients do not wait for a restore point.
 //!
 //! **Layers:** `timestamps` ← `config` ← `encryption` · `s3` · `table_checksums` · `tar_scanner` ←
 //! `store` ← `record` · `restore_test` · `retention_lock` · `upload` ← `points` ← `body` · `parts` ← `wal` ←
-//! `configuration` · `spool_archive` · `status` ← `context` · `orphan_periods` ← `create_point` · `expire` ·
-//! `incremental` · `peer_calls` · `ranges` · `slot` · `verify` ← `archive` · `catalog` ← `create` ← `api` · `scheduler`
+//! `configuration` · `shard_rows` · `spool_archive` · `status` ← `context` · `orphan_periods` ← `create_point` ·
+//! `expire` · `incremental` · `peer_calls` · `ranges` · `slot` · `verify` ← `archive` · `catalog` ← `create` ← `api` ·
+//! `scheduler`
 
 pub(crate) mod api;
 mod archive;
@@ -34,6 +35,7 @@ pub mod restore_test;
 pub mod retention_lock;
 mod s3;
 mod scheduler;
+pub mod shard_rows;
 mod slot;
 pub mod spool_archive;
 mod status;
@@ -64,14 +66,14 @@ use context::BackupContext;
 /// Where backups lie in the directory of a cluster, unless the configuration says else.
 pub const FOLDER: &str = "backups";
 
-/// Makes the component.
+/// Creates the component. `sources` provide what a backup contains besides the local server.
 pub fn new(
     config: Config,
     cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     replication: &replication::Handle,
     databases: &replication::databases::Handle,
-    settings: Arc<dyn NodeSettings>,
+    sources: (Arc<dyn NodeSettings>, shard_rows::Export),
 ) -> Component<()> {
     let mut metrics = Registry::default();
     let context = Arc::new(BackupContext::new(
@@ -80,7 +82,7 @@ pub fn new(
         postgres,
         replication,
         databases,
-        settings,
+        sources,
         &mut metrics,
     ));
     create::serve(&context);

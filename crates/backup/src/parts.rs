@@ -58,11 +58,12 @@ fn write_all(store: &Store, mut input: mpsc::Receiver<WriterInput>) -> Result<Ve
                 Some(part) => part,
                 None => open.insert(PartWriter::new(store, parts.len() + 1, &content)?),
             };
-            let is_archive = content != Content::Manifest;
+            let is_archive = matches!(content, Content::Data | Content::Tablespace(_));
             let length = if is_archive { scanner.advance(&bytes) } else { bytes.len() };
             part.take(&bytes[..length])?;
             bytes.advance(length);
-            if is_archive && scanner.is_at_boundary() && part.part.bytes >= PART_BYTES {
+            let can_end = part.part.has_rows() || is_archive && scanner.is_at_boundary();
+            if can_end && part.part.bytes >= PART_BYTES {
                 parts.extend(open.take().map(PartWriter::finish).transpose()?);
             }
         }
@@ -81,6 +82,7 @@ impl PartWriter {
     fn new(store: &Store, number: usize, content: &Content) -> Result<Self> {
         let name = match content {
             Content::Manifest => "backup_manifest.zst".to_owned(),
+            Content::Rows(_) => format!("part-{number:05}.jsonl.zst"),
             Content::Data | Content::Tablespace(_) => format!("part-{number:05}.tar.zst"),
         };
         let object = ChecksumStream::new(Upload::new(store, &name));

@@ -13,8 +13,10 @@ use super::store::Store;
 
 /// The form of a backup that is whole by itself.
 const FORMAT_FULL: u32 = 1;
-/// The form of one that needs another, which earlier versions cannot restore; the newest that this version reads.
+/// The form of one that needs another, which earlier versions cannot restore.
 const FORMAT_INCREMENTAL: u32 = 2;
+/// The format of a backup with [`Content::Rows`], and the newest that this version reads.
+const FORMAT_ROWS: u32 = 3;
 /// The folder of the backups of a cluster.
 pub const BASE: &str = "base";
 /// The name of the record in the folder of its backup.
@@ -32,7 +34,7 @@ pub struct Record {
     /// The first node copy. Its fields are at the top level of the JSON object.
     #[serde(flatten)]
     pub copy: NodeCopy,
-    /// The other node copies. There are none as long as every node stores all rows.
+    /// The other node copies. This version writes none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_copies: Vec<NodeCopy>,
     /// The lives of all nodes there ever were: what is restored begins others.
@@ -106,6 +108,15 @@ pub enum Content {
     Tablespace(u32),
     /// The server's own list of all files.
     Manifest,
+    /// The rows of other nodes in the database with this OID, as one entry of `shard_archive.sql` per line.
+    Rows(u32),
+}
+
+impl Part {
+    /// Whether it holds [`Content::Rows`].
+    pub fn has_rows(&self) -> bool {
+        matches!(self.content, Content::Rows(_))
+    }
 }
 
 impl NodeCopy {
@@ -128,7 +139,8 @@ impl Record {
 
     /// How large it is when it is restored.
     pub fn restored_bytes(&self) -> u64 {
-        self.whole_bytes.unwrap_or(self.bytes)
+        let files = self.copy.parts.iter().filter(|part| !part.has_rows());
+        self.whole_bytes.unwrap_or(files.map(|part| part.bytes).sum())
     }
 
     /// When it was begun, for people.
@@ -155,8 +167,14 @@ pub(crate) async fn write(store: &Store, record: &Record) -> Result<()> {
 }
 
 /// The form of a new record.
-pub(crate) fn format(based_on: Option<&Record>) -> u32 {
-    if based_on.is_some() { FORMAT_INCREMENTAL } else { FORMAT_FULL }
+pub(crate) fn format(based_on: Option<&Record>, parts: &[Part]) -> u32 {
+    if parts.iter().any(Part::has_rows) {
+        FORMAT_ROWS
+    } else if based_on.is_some() {
+        FORMAT_INCREMENTAL
+    } else {
+        FORMAT_FULL
+    }
 }
 
 /// The backups that one needs beside itself, the whole one first.
@@ -192,7 +210,7 @@ pub async fn find(store: &Store, id: &str) -> Result<Option<Record>> {
     let place = || format!("{name} in {} is damaged", store.name());
     let value: serde_json::Value = serde_json::from_slice(&bytes).with_context(place)?;
     let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
-    if format > u64::from(FORMAT_INCREMENTAL) {
+    if format > u64::from(FORMAT_ROWS) {
         bail!(
             "backup {id} was taken by a later version of synapsedb (format {format}); upgrade synapsedb to use the \
              backup"

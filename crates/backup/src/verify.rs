@@ -130,6 +130,10 @@ async fn read_files(
             Content::Data => String::new(),
             Content::Tablespace(number) => format!("pg_tblspc/{number}/"),
             Content::Manifest => continue,
+            Content::Rows(_) => {
+                parts::read(folder, part, |_| Ok(())).await?;
+                continue;
+            }
         };
         let listed = listed.clone();
         let read = parts::read(folder, part, move |from| compare(from, &below, &listed)).await?;

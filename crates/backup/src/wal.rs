@@ -242,7 +242,10 @@ async fn read(
     Ok(scanner.summary)
 }
 
-fn fetch<'a>(store: &'a Store, pieces: &'a [Piece]) -> BoxStream<'a, Result<(Piece, Vec<u8>)>> {
+pub(super) fn fetch<'a>(
+    store: &'a Store,
+    pieces: &'a [Piece],
+) -> BoxStream<'a, Result<(Piece, Vec<u8>)>> {
     let fetched = pieces.iter().cloned().map(move |piece| async move {
         let bytes = unpacked(store, &piece.name).await?;
         ensure!(

@@ -59,6 +59,12 @@ impl<H> Component<H> {
         self
     }
 
+    /// Adds routes that pass requests on to the other routes. All ports except the statistics port serve them.
+    pub fn with_gateway(mut self, routes: Gateway) -> Self {
+        self.surface.gateway = Some(routes);
+        self
+    }
+
     /// Adds a named status to `GET /status`.
     pub fn with_status<S: Serialize>(
         mut self,
@@ -162,6 +168,9 @@ pub type WarningSource = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 pub type DatabaseRoutes =
     Arc<dyn Fn(String) -> BoxFuture<'static, Result<axum::Router>> + Send + Sync>;
 
+/// Receives the routes of all ports, without their access control, and returns further routes.
+pub type Gateway = Box<dyn FnOnce(axum::Router) -> axum::Router + Send + Sync>;
+
 /// Everything that the components expose through the HTTP API.
 #[derive(Default)]
 pub struct ApiSurface {
@@ -177,12 +186,16 @@ pub struct ApiSurface {
     pub status: Vec<(&'static str, StatusSource)>,
     /// The routes of additional databases.
     pub database_routes: Option<DatabaseRoutes>,
+    /// The routes of the web console.
+    pub gateway: Option<Gateway>,
 }
 
 impl ApiSurface {
     /// Adds what another component shows.
     pub fn extend(&mut self, other: Self) {
-        let Self { routes, metrics, readiness_checks, warnings, status, database_routes } = other;
+        let Self { routes, metrics, readiness_checks, warnings, status, database_routes, gateway } =
+            other;
+        self.gateway = gateway.or(self.gateway.take());
         self.database_routes = database_routes.or(self.database_routes.take());
         self.routes.extend(routes);
         self.metrics.extend(metrics);

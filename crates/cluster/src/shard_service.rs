@@ -4,10 +4,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::key::KeyType;
+use synapsedb_core::shard::schema::Schema;
 use synapsedb_pg::sql::effects::Objects;
 
 /// What the router needs in a database with distributed tables. The methods may be called from any executor.
@@ -25,6 +27,40 @@ pub trait ShardService: Send + Sync {
     /// Relays the notifications of a channel between the nodes, from the next [`Self::catch_up`] until the result is
     /// dropped.
     fn relay(&self, database: DatabaseId, channel: &str) -> Arc<str>;
+
+    /// Lets a backend on `node` reach the shards that this node does not store, until the result is dropped.
+    fn ticket(
+        &self,
+        database: DatabaseId,
+        node: NodeId,
+        request: TicketRequest,
+    ) -> BoxFuture<'_, anyhow::Result<Box<dyn Ticket>>>;
+
+    /// A running node that stores all of these shards.
+    fn replica_of(&self, schema: &Schema, shards: ShardSet) -> Option<NodeId>;
+}
+
+/// What a ticket is for.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct TicketRequest {
+    /// The process ID of the backend.
+    pub pid: u32,
+    /// The session's role.
+    pub role: String,
+    /// The shards that are read in snapshots consistent with the backend's next one. Without them, each read sees the
+    /// latest rows.
+    pub snapshot: Option<ShardSet>,
+    /// Whether the backend keeps that snapshot for its whole transaction.
+    pub is_repeatable: bool,
+}
+
+/// A backend's access to other nodes.
+pub trait Ticket: Send {
+    /// The argument for the server's functions.
+    fn id(&self) -> &str;
+
+    /// Reports that the backend has taken its snapshot, for which commits wait.
+    fn release_commits(&self);
 }
 
 /// The schema as far as it determines where a transaction runs and how it commits.
@@ -36,6 +72,8 @@ pub struct Catalog {
     pub objects: Objects,
     /// Whether a user's trigger can write during a commit.
     pub has_deferred_triggers: bool,
+    /// Present if some table is partially stored.
+    pub partial: Option<Arc<Schema>>,
 }
 
 /// The key of a distributed table.

@@ -97,7 +97,7 @@ async fn start(
     );
     let maintenance =
         data.within(|| agent.add(maintenance::new(cluster, postgres, service(), databases, &jobs)));
-    let sharding = data.within(|| agent.add(sharding::new(cluster)));
+    let sharding = data.within(|| agent.add(sharding::new(cluster, config.operations.data_dir)));
     world.maintenance = Some(maintenance.clone());
     world.shards = Some(Arc::new(sharding.clone()));
     world.databases = Some(Arc::new(databases.clone()));
@@ -112,8 +112,8 @@ async fn start(
     agent.add(slot_node::new(dependencies));
 
     let migrations = data.within(|| {
-        let check = settings.for_backups();
-        agent.add(backup::new(config.backup, cluster, postgres, replication, databases, check));
+        let sources = (settings.for_backups(), Arc::new(sharding.exporter()) as _);
+        agent.add(backup::new(config.backup, cluster, postgres, replication, databases, sources));
         agent.add(activity::new(cluster, postgres, replication, router));
         agent.add(large_objects::new(postgres));
         agent.add(operations::new(dir, cluster, postgres, &jobs));

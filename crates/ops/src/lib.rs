@@ -2,8 +2,8 @@
 //! and major version upgrade.
 //!
 //! **Layers:** `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `workspace` ←
-//! `supervisor` ← `cluster_config` ← `doctor` · `remote_seed` · `restore` · `upgrade` · `voter` ← `seed` ←
-//! `seed_source` ← `operations` · `activity` · `large_objects` ← `join` · `part`
+//! `omitted_shards` · `supervisor` ← `cluster_config` ← `doctor` · `remote_seed` · `restore` · `upgrade` · `voter` ←
+//! `seed` ← `seed_source` ← `operations` · `activity` · `large_objects` ← `join` · `part`
 
 pub mod activity;
 pub mod client;
@@ -15,6 +15,7 @@ pub mod large_objects;
 pub mod layout;
 pub mod log_rotation;
 pub mod membership;
+mod omitted_shards;
 pub mod operations;
 pub mod part;
 pub mod remote_seed;

@@ -25,6 +25,7 @@ pub fn run(
         bail!("node {id} is not a member; nothing was changed");
     };
     if known.status != MemberStatus::Removed {
+        agents.check_dispensable(id)?;
         let copying = known.status == MemberStatus::Joining;
         let done = (|| {
             agents.change(&ChangeBody::Dismiss { node: id })?;

@@ -34,6 +34,7 @@ use tokio::sync::watch;
 use tokio_util::io::SyncIoBridge;
 
 use crate::config::{AgentConfig, Inheritance};
+use crate::omitted_shards;
 
 /// The service that leads to the server.
 const SERVER: &str = "seed.server";
@@ -131,21 +132,19 @@ async fn send_details(stream: &mut PeerStream, config: AgentConfig) -> Result<()
     stream.send_json(&details).await
 }
 
-async fn forward_to_server(
-    stream: &mut PeerStream,
-    server: &synapsedb_pg::Config,
-) -> io::Result<()> {
+async fn forward_to_server(stream: &mut PeerStream, server: &synapsedb_pg::Config) -> Result<()> {
+    let omitted = omitted_shards::relations(server).await?;
+    if !omitted.is_empty() || server.tls.mode >= synapsedb_pg::tls::SslMode::Require {
+        return Ok(synapsedb_pg::relay::forward(&mut stream.io, server, &omitted).await?);
+    }
     match &server.host {
-        Host::Tcp(_) if server.tls.mode >= synapsedb_pg::tls::SslMode::Require => {
-            synapsedb_pg::relay::forward(&mut stream.io, server).await
-        }
         Host::Tcp(name) => {
             let mut server = TcpStream::connect((name.as_str(), server.port)).await?;
-            relay(&mut stream.io, &mut server).await
+            Ok(relay(&mut stream.io, &mut server).await?)
         }
         Host::Unix(dir) => {
             let socket = dir.join(format!(".s.PGSQL.{}", server.port));
-            relay(&mut stream.io, &mut UnixStream::connect(socket).await?).await
+            Ok(relay(&mut stream.io, &mut UnixStream::connect(socket).await?).await?)
         }
     }
 }

@@ -20,8 +20,8 @@ use synapsedb_pg::replication as walsender;
 use synapsedb_replication::seed::{self, SourceNode};
 
 use crate::config::AgentConfig;
-use crate::restore;
 use crate::workspace::Workspace;
+use crate::{omitted_shards, restore};
 
 /// What is copied, and for whom.
 pub struct Plan<'a> {
@@ -77,12 +77,15 @@ pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<V
     if let Some(setting) = config.settings.get_mut("data_directory") {
         *setting = config.data_dir.display().to_string();
     }
-    let server = start_copy(plan, &config, &mut on_progress).await?;
+    let (server, lacks_shards) = start_copy(plan, &config, &mut on_progress).await?;
     let adopted = async {
         let replayed = seed::replayed(server.target()).await?;
         let mut holds = Vec::new();
         for database in seed::ServerDatabase::all(server.target()).await? {
             holds.push(seed::adopt(&database, plan.identity, plan.copied).await?);
+            if lacks_shards {
+                omitted_shards::truncate(&database).await?;
+            }
         }
         let end = seed::wal_end(server.target()).await?;
         let timeline = walsender::identify(server.target()).await?.timeline;
@@ -120,12 +123,14 @@ pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<V
     Ok(short)
 }
 
-/// Copies the source's server or backup, and starts a private server on the copy.
+/// Copies the source's server or backup, and starts a private server on the copy. Also returns whether the source has
+/// omitted its shards.
 async fn start_copy(
     plan: &Plan<'_>,
     config: &postgres::Config,
     on_progress: &mut impl FnMut(&str),
-) -> Result<PrivateServer> {
+) -> Result<(PrivateServer, bool)> {
+    let mut omitted = 0;
     let server = match &plan.from {
         CopySource::Server(original) => {
             on_progress(&format!("Copying the server of node {}", plan.copied.node));
@@ -137,8 +142,18 @@ async fn start_copy(
                 // The server keeps its own file, and the source's would override the private server's addresses.
                 std::fs::write(config.data_dir.join("postgresql.auto.conf"), "")?;
             }
+            let mut config = config.clone();
+            omitted = omitted_shards::create_files(&config.data_dir)?;
+            if omitted > 0 {
+                on_progress(&format!("Skipped {} kB of partially stored tables", omitted / 1024));
+                // Some WAL records have no page image, and find a page of zeros.
+                let settings = [("ignore_invalid_pages", "on"), ("autovacuum", "off")];
+                config
+                    .settings
+                    .extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            }
             on_progress("Replaying the WAL of the copy");
-            let server = PrivateServer::start_trusting(config.clone()).await?;
+            let server = PrivateServer::start_trusting(config).await?;
             restore::set_agent_password(&server).await?;
             server
         }
@@ -149,7 +164,7 @@ async fn start_copy(
             .await?
         }
     };
-    Ok(server)
+    Ok((server, omitted > 0))
 }
 
 /// What the ending life of the node gave from its sequences; nothing where its server cannot say so any more.

@@ -20,6 +20,7 @@ use crate::client::progress::Progress;
 use crate::client::{api, health};
 use crate::config::AgentConfig;
 use crate::layout::{Cluster, Node};
+use crate::omitted_shards;
 use crate::remote_seed::{self, SourceDetails};
 use crate::restore::{Plan, Target};
 use crate::seed::{self, CopySource, EarlierIncarnations};
@@ -100,7 +101,14 @@ impl Link {
     fn open(seeding: &Seeding<'_>, config: &AgentConfig) -> Result<Self> {
         if !seeding.cluster.is_spread() {
             let source = AgentConfig::of_node(&seeding.cluster.node_dir(seeding.source))?;
-            if source.postgres.mode == Mode::Managed {
+            // Only the source's agent can omit its shards.
+            let has_shards = || {
+                let server = postgres::target(&source.postgres)?;
+                anyhow::Ok(
+                    !Runtime::new()?.block_on(omitted_shards::relations(&server))?.is_empty(),
+                )
+            };
+            if source.postgres.mode == Mode::Managed && !has_shards().unwrap_or(false) {
                 return Ok(Self::Local(Box::new(source)));
             }
         }

@@ -42,6 +42,8 @@ pub struct Config {
     pub tls: Tls,
     /// What was made of the password for the last login by [`crate::conn`].
     pub keys: KeyCache,
+    /// The oldest major version that is accepted.
+    pub version_min: u32,
 }
 
 impl Default for Config {
@@ -58,6 +60,7 @@ impl Default for Config {
             options: Vec::new(),
             tls: Tls::default(),
             keys: KeyCache::default(),
+            version_min: crate::conn::session::SERVER_VERSION_MIN,
         }
     }
 }

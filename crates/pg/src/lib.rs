@@ -7,11 +7,13 @@
 //! statements with PostgreSQL's parser, [`quote`] quotes identifiers and literals, and [`scram`] implements password
 //! verifiers and authentication.
 
+pub mod backup_filter;
 pub mod base_backup;
 pub mod client;
 pub mod config;
 pub mod conn;
 pub mod error;
+mod libpq;
 pub mod pgoutput;
 pub mod quote;
 pub mod readiness;

@@ -4,8 +4,9 @@
 use std::io;
 
 use bytes::BytesMut;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, split};
 
+use crate::backup_filter::{self, Relations};
 use crate::config::Config;
 use crate::transport;
 use crate::wire::backend::AUTHENTICATION;
@@ -18,13 +19,15 @@ const ENCRYPTION_REQUEST_BYTES: usize = 8;
 /// The code of AuthenticationSASL.
 const SASL: [u8; 4] = 10_u32.to_be_bytes();
 
-/// Forwards one session until it ends. The client authenticates with its own credentials.
+/// Forwards one session until it ends. The client authenticates with its own credentials. A base backup lacks the
+/// contents of the `omitted` relations.
 ///
 /// # Errors
 /// The server is unreachable or fails verification, or a connection breaks.
 pub async fn forward(
     client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     config: &Config,
+    omitted: &Relations,
 ) -> io::Result<()> {
     let mut startup = read_packet(client).await?;
     while startup.len() == ENCRYPTION_REQUEST_BYTES {
@@ -46,7 +49,11 @@ pub async fn forward(
     }
     client.write_all(&response).await?;
     client.flush().await?;
-    copy_bidirectional(client, &mut server).await.map(drop)
+    let ((mut requests, to_client), (responses, mut to_server)) = (split(client), split(server));
+    tokio::select! {
+        sent = copy(&mut requests, &mut to_server) => sent.map(drop),
+        received = backup_filter::forward(responses, to_client, omitted) => received,
+    }
 }
 
 /// Reads a packet, including its length word.

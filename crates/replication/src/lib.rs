@@ -7,7 +7,7 @@
 //! The path of a row: local WAL → [`publish`] → own [`spool`] → [`stream`] → (mTLS) → the peer's spool of this origin →
 //! [`apply`]. Every node stores the spools of all origins, so a peer can forward the transactions of a failed origin.
 //!
-//! **Layers:** `spool` · `user_message` ← `config` ←
+//! **Layers:** `spool` · `placement` · `user_message` · `wal_entries` ← `config` ←
 //! `ddl` · `this_node` ← `global` ← `terms` ← `recent` ← `durability` ← `lifecycle` ←
 //! `publish` · `stream` · `apply` ← `repair` · `replay` ← `two_phase` ← `monitoring` ← `orphans` ← `task` ←
 //! `instance` · `wal_scanner` ← `databases` · `offline`
@@ -23,6 +23,7 @@ mod lifecycle;
 mod monitoring;
 pub mod offline;
 mod orphans;
+mod placement;
 mod publish;
 mod recent;
 mod repair;
@@ -34,6 +35,7 @@ mod terms;
 mod this_node;
 mod two_phase;
 mod user_message;
+pub mod wal_entries;
 pub mod wal_scanner;
 
 use anyhow::Result;

@@ -7,6 +7,8 @@ use synapsedb_core::database::commits::CommitRecord;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 
+use crate::wal_entries::WalEntries;
+
 pub(crate) const PAGE: u64 = 8192;
 const ALIGNMENT: u64 = 8;
 const SHORT_PAGE_HEADER: u64 = 24;
@@ -22,6 +24,7 @@ const BUFFERED: usize = 2048;
 const SWITCH: (u8, u8) = (0, 0x40);
 const BACKUP_END: (u8, u8) = (0, 0x50);
 const CREATE_TABLESPACE: (u8, u8) = (5, 0x00);
+const LOGICAL_MESSAGE: (u8, u8) = (21, 0x00);
 const TRANSACTION_MANAGER: u8 = 1;
 const TRANSACTION_OPERATION: u8 = 0x70;
 /// Commit and abort, also of prepared transactions. Recovery to a time can stop only at these records.
@@ -46,6 +49,8 @@ pub struct WalScanner {
     pub summary: WalSummary,
     /// The commit records so far, if they are collected.
     pub(crate) commits: Option<Vec<CommitRecord>>,
+    /// The archived rows of other nodes, if they are collected.
+    pub entries: Option<WalEntries>,
     segment_bytes: u64,
     backup_start: Option<Lsn>,
     /// The next byte to parse.
@@ -125,7 +130,16 @@ impl WalScanner {
         if !in_header {
             self.crc = crc32c::crc32c_append(self.crc, bytes);
         }
-        let buffered = bytes.len().min(BUFFERED - self.record.len());
+        let is_needed_whole = self.entries.is_some()
+            && self
+                .record
+                .get(17)
+                .is_some_and(|manager| [TRANSACTION_MANAGER, LOGICAL_MESSAGE.0].contains(manager));
+        let buffered = if is_needed_whole {
+            bytes.len()
+        } else {
+            bytes.len().min(BUFFERED - self.record.len())
+        };
         if buffered > 0 {
             self.record.extend_from_slice(&bytes[..buffered]);
             self.fragments.push((self.position, buffered));
@@ -165,6 +179,21 @@ impl WalScanner {
                 let time = Timestamp(i64::from_ne_bytes(field(&self.record, self.main_data())));
                 self.summary.last_commit = self.summary.last_commit.max(Some(time));
                 self.collect_commit(info);
+                let (xid, start) = (u32::from_ne_bytes(field(&self.record, 4)), self.main_data());
+                if let Some(entries) = &mut self.entries {
+                    entries.end_transaction(
+                        Lsn(self.fragments[0].0),
+                        xid,
+                        info,
+                        &self.record[start..],
+                    )?;
+                }
+            }
+            LOGICAL_MESSAGE => {
+                let (xid, start) = (u32::from_ne_bytes(field(&self.record, 4)), self.main_data());
+                if let Some(entries) = &mut self.entries {
+                    entries.add_message(Lsn(self.fragments[0].0), xid, &self.record[start..]);
+                }
             }
             _ => {}
         }

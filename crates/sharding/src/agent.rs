@@ -1,5 +1,6 @@
 //! The state that the loops and services of one database share.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,7 +14,8 @@ use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::shard::Change;
+use synapsedb_core::shard::placement::{Members, Placements};
+use synapsedb_core::shard::{Change, ShardSet};
 use synapsedb_core::state::{ClusterState, Command, Outcome};
 use synapsedb_core::version::VersionVector;
 use synapsedb_replication as replication;
@@ -23,6 +25,8 @@ use crate::routing::Routing;
 
 /// The timeout of one call to a peer, and the interval of the loops.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(1);
+/// The longest pause after failed attempts, each of which has paused the clients.
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 pub(crate) struct Agent {
     pub(crate) node: NodeId,
@@ -104,12 +108,12 @@ impl Agent {
         self.routing.is_sharded.load(Ordering::Acquire)
     }
 
-    /// Whether gossip reports that a node's agent is alive and that its server accepts writes.
     pub(crate) fn is_running(&self, node: NodeId) -> bool {
-        self.cluster.gossip.view().members.get(&node).is_some_and(|member| {
-            member.state == MemberState::Alive
-                && member.facts.as_ref().is_some_and(Facts::takes_writes)
-        })
+        is_running(&self.cluster, node)
+    }
+
+    pub(crate) fn members(&self) -> Members {
+        members(&self.state())
     }
 
     /// Changes the shard map, unless it has changed since `state`.
@@ -122,4 +126,31 @@ impl Agent {
         ensure!(outcome == Outcome::Applied, "a failover or another move is in progress");
         Ok(())
     }
+}
+
+/// Whether gossip reports that a node's agent is alive and that its server accepts writes.
+fn is_running(cluster: &ClusterHandles, node: NodeId) -> bool {
+    cluster.gossip.view().members.get(&node).is_some_and(|member| {
+        member.state == MemberState::Alive && member.facts.as_ref().is_some_and(Facts::takes_writes)
+    })
+}
+
+fn members(state: &ClusterState) -> Members {
+    state.active_nodes().filter_map(|node| Some((node, state.active(node)?.incarnation))).collect()
+}
+
+/// The running nodes and their usable shards, in random order. Owners come last, because they never lag far behind.
+pub(crate) fn replicas(
+    cluster: &ClusterHandles,
+    placements: &Placements,
+) -> Vec<(NodeId, ShardSet)> {
+    let state = cluster.raft.state();
+    let running = members(&state)
+        .into_iter()
+        .filter(|(node, _)| is_running(cluster, *node) && !state.is_fenced(*node));
+    let mut replicas: Vec<_> =
+        running.map(|(node, incarnation)| (node, placements.usable(node, incarnation))).collect();
+    let order = RandomState::new();
+    replicas.sort_by_cached_key(|(node, _)| (state.is_any_writer(*node), order.hash_one(node)));
+    replicas
 }

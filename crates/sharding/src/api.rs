@@ -16,14 +16,14 @@ use utoipa::{OpenApi, ToSchema};
 
 use crate::agent::Agent;
 use crate::balancer::{Balancer, Request, Summary};
-use crate::{report, suggest};
+use crate::{catalog, report, suggest};
 
 /// The distributed tables and the owners of the shards.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub struct ShardsBody {
     /// The key of each distributed table.
     pub tables: BTreeMap<String, String>,
-    /// The active members. Each stores every shard.
+    /// The active members.
     pub nodes: Vec<ShardOwnerBody>,
 }
 
@@ -36,7 +36,9 @@ pub struct ShardOwnerBody {
     pub primary: bool,
     /// The shards that it owns.
     pub shards: Vec<u16>,
-    /// The estimated number of rows in them; null while a table is locked.
+    /// The shards of which it stores all rows.
+    pub stored: Vec<u16>,
+    /// The estimated number of rows in the shards that it owns; null while a table is locked.
     pub rows: Option<i64>,
     /// Its recent commits per second, including those of its agent; null if it does not respond.
     pub writes_per_second: Option<f64>,
@@ -160,25 +162,36 @@ async fn describe(agent: &Agent) -> anyhow::Result<ShardsBody> {
         .query("select relation::text, key::text from synapsedb.distributed_tables", &[])
         .await?;
     let (reports, rows) = tokio::join!(report::of_members(agent), report::rows(agent));
-    let describe = |node: NodeId| {
+    let (placements, members) = (catalog::placements(agent).await?, agent.members());
+    let describe = |(node, incarnation): (NodeId, _)| {
         let shards: Vec<u16> =
             state.shards_of(node).iter().map(|shard| shard.get().into()).collect();
         let rows = rows
             .as_ref()
             .ok()
             .map(|rows| shards.iter().map(|shard| rows[usize::from(*shard)]).sum());
+        let rows = if placements.0.is_empty() {
+            rows
+        } else {
+            reports.get(&node).and_then(|report| report.rows)
+        };
         let writes_per_second = reports.get(&node).map(|report| report.writes_per_second);
         ShardOwnerBody {
             node: node.get(),
             primary: state.primary == Some(node),
             shards,
+            stored: placements
+                .stored(node, incarnation)
+                .iter()
+                .map(|shard| shard.get().into())
+                .collect(),
             rows,
             writes_per_second,
         }
     };
     Ok(ShardsBody {
         tables: tables.iter().map(|row| (row.get(0), row.get(1))).collect(),
-        nodes: state.active_nodes().map(describe).collect(),
+        nodes: members.into_iter().map(describe).collect(),
     })
 }
 

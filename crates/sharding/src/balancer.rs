@@ -8,20 +8,19 @@ use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::shard::placement::{Assignment, Phase};
 use synapsedb_core::shard::{Change, ShardSet, Transfer, balance};
 use synapsedb_core::state::ClusterState;
 use synapsedb_ha::switchover;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::agent::{ATTEMPT, Agent};
+use crate::agent::{ATTEMPT, Agent, BACKOFF_MAX};
 use crate::{catalog, report};
 
 /// Takes a [`Request`], and returns a [`Summary`].
 const MOVE: &str = "shards.move";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
-/// The longest pause after failed attempts, each of which has paused the clients.
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// What the balancer is to do.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -96,31 +95,7 @@ impl Balancer {
             let state = agent.state();
             ensure!(state.primary == Some(agent.node), "the primary has changed");
             let nodes = self.suitable_nodes(&state, &mut known_since).await?;
-            let has_unsuitable = state.shards.owners().any(|node| !nodes.contains(&node));
-            let transfer = match request {
-                Request::Move(shards, to) => {
-                    ensure!(
-                        nodes.contains(&to),
-                        "node {to} cannot own shards now: it must be in service and have caught up, in a cluster of at \
-                    least three nodes, and database \"{}\" must have a distributed table",
-                        agent.server.database
-                    );
-                    let part =
-                        |from| Transfer { shards: shards.within(state.shards_of(from)), from, to };
-                    state
-                        .active_nodes()
-                        .map(part)
-                        .find(|part| part.from != to && !part.shards.is_empty())
-                }
-                Request::Maintain { .. }
-                    if nodes == state.shards.balanced_for && !has_unsuitable =>
-                {
-                    None
-                }
-                Request::Maintain { .. } | Request::Rebalance => {
-                    balance::next_transfer(&state, &nodes)
-                }
-            };
+            let transfer = self.next_transfer(&state, &nodes, request).await?;
             let Some(transfer) = transfer else {
                 if nodes != state.shards.balanced_for && !state.shards.is_unused() {
                     agent.propose(&state, Change::Balanced(nodes)).await?;
@@ -142,6 +117,51 @@ impl Balancer {
                 longest_pause: pause.max(summary.longest_pause),
             };
         }
+    }
+
+    async fn next_transfer(
+        &self,
+        state: &ClusterState,
+        nodes: &BTreeSet<NodeId>,
+        request: Request,
+    ) -> Result<Option<Transfer>> {
+        let (agent, placements) = (&self.agent, catalog::placements(&self.agent).await?);
+        let suitable = agent.members().into_iter().filter(|(node, _)| nodes.contains(node));
+        let replicas: Assignment = suitable
+            .map(|(node, incarnation)| (node, placements.usable(node, incarnation)))
+            .collect();
+        let must_balance = match request {
+            Request::Move(shards, to) => {
+                let stored = replicas.get(&to).with_context(|| format!(
+                    "node {to} cannot own shards now: it must be in service and have caught up, in a cluster of at \
+                     least three nodes, and database \"{}\" must have a distributed table",
+                    agent.server.database
+                ))?;
+                ensure!(
+                    shards.without(*stored).is_empty(),
+                    "node {to} does not store all of these shards"
+                );
+                let part =
+                    |from| Transfer { shards: shards.within(state.shards_of(from)), from, to };
+                return Ok(state
+                    .active_nodes()
+                    .map(part)
+                    .find(|part| part.from != to && !part.shards.is_empty()));
+            }
+            Request::Maintain { .. } => {
+                *nodes != state.shards.balanced_for
+                    || state.shards.owners().any(|node| !nodes.contains(&node))
+                    || placements.phase() == Phase::Switching
+            }
+            Request::Rebalance => true,
+        };
+        Ok(match placements.0.is_empty() {
+            true => balance::next_transfer(state, nodes).filter(|_| must_balance),
+            // Shards whose owner does not store them take no writes, so they move first.
+            false => [false, must_balance]
+                .into_iter()
+                .find_map(|all| balance::next_transfer_among(state, &replicas, all)),
+        })
     }
 
     /// The nodes that should own shards.
@@ -187,6 +207,13 @@ impl Balancer {
                 .filter(|node| !state.maintenance.contains_key(node))
                 .filter(can_own),
         );
+        // A new node becomes suitable, and causes a rebalancing, once it has received its shards.
+        let placements = catalog::placements(agent).await?;
+        for (node, incarnation) in agent.members() {
+            if node != agent.node && placements.usable(node, incarnation).is_empty() {
+                nodes.remove(&node);
+            }
+        }
         Ok(nodes)
     }
 

@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering;
 use anyhow::Result;
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_cluster::shard_service::{Catalog, Key};
+use synapsedb_core::shard::placement::Placements;
+use synapsedb_core::shard::schema::Schema;
 use synapsedb_pg::sql::effects::Objects;
 use tokio::time::{sleep, timeout};
 
@@ -55,6 +57,12 @@ pub(crate) async fn load(agent: &Agent) -> Result<Arc<CatalogText>> {
     Ok(cached.insert((ddl, Arc::new(CatalogText { digest: digest.finish(), json }))).1.clone())
 }
 
+/// The placements in the local catalog.
+pub(crate) async fn placements(agent: &Agent) -> Result<Placements> {
+    let catalog = adopt(&agent.routing, &*load(agent).await?)?;
+    Ok(catalog.partial.as_ref().map(|schema| schema.placements.clone()).unwrap_or_default())
+}
+
 /// Makes a catalog that of the router.
 pub(crate) fn adopt(routing: &Routing, text: &CatalogText) -> Result<Arc<Catalog>> {
     let (digest, known) = routing.analyzed.lock().clone();
@@ -65,7 +73,16 @@ pub(crate) fn adopt(routing: &Routing, text: &CatalogText) -> Result<Arc<Catalog
 
 fn parse(text: &CatalogText) -> Result<Catalog> {
     let Some(json) = &text.json else { return Ok(Catalog::default()) };
-    let (keys, definitions, has_deferred_triggers): (HashMap<String, Key>, Vec<_>, bool) =
-        serde_json::from_str(json)?;
-    Ok(Catalog { keys, objects: Objects::new(&definitions), has_deferred_triggers })
+    let (keys, definitions, has_deferred_triggers, partial): (
+        HashMap<String, Key>,
+        Vec<_>,
+        bool,
+        Option<Schema>,
+    ) = serde_json::from_str(json)?;
+    Ok(Catalog {
+        keys,
+        objects: Objects::new(&definitions),
+        has_deferred_triggers,
+        partial: partial.map(Arc::new),
+    })
 }

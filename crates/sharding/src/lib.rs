@@ -5,8 +5,8 @@
 //! **Runs on:** every node; only the primary starts moves. **Invariant:** a node commits to a shard without a vote only
 //! after it has applied every earlier write to that shard.
 //!
-//! **Layers:** `routing` ← `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ← `gate` ·
-//! `service` · `balancer` ← `api`
+//! **Layers:** `routing` ← `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ·
+//! `move_job` · `redundancy` ← `gate` · `remote` · `replica` ← `service` · `balancer` · `placer` ← `api`
 
 mod agent;
 pub mod api;
@@ -14,12 +14,18 @@ mod balancer;
 mod catalog;
 mod catch_up;
 mod gate;
+mod move_job;
 mod notifications;
+mod placer;
+mod redundancy;
+mod remote;
+mod replica;
 mod report;
 mod routing;
 mod service;
 mod suggest;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
@@ -33,15 +39,19 @@ use balancer::Balancer;
 pub use service::Handle;
 
 /// The sharding manager of one database.
-pub struct Database(Arc<Agent>);
+pub struct Database(Arc<replica::Replica>);
 
-/// Creates the part that the router uses.
-pub fn new(cluster: &ClusterHandles) -> Component<Handle> {
-    let handle = Handle::new(cluster);
-    Component::new(handle.clone()).with_task("shard routing", async move |stop| {
-        stop.run_until_cancelled(handle.follow_state()).await;
-        Ok(())
-    })
+/// Creates the part that the router uses. `data_dir` is that of an attached server.
+pub fn new(cluster: &ClusterHandles, data_dir: Option<PathBuf>) -> Component<Handle> {
+    let handle = Handle::new(cluster, data_dir);
+    let (reporting, warning) = (handle.clone(), handle.clone());
+    Component::new(handle.clone())
+        .with_status("shards", move || reporting.redundancy())
+        .with_warnings("shards", move || warning.redundancy().warnings())
+        .with_task("shard routing", async move |stop| {
+            stop.run_until_cancelled(handle.follow_state()).await;
+            Ok(())
+        })
 }
 
 /// Creates the part that every shard owner needs for one database.
@@ -53,9 +63,9 @@ pub fn database(
 ) -> Component<Database> {
     let (mut metrics, routing) = (Registry::default(), handle.routing(cluster.raft.database()));
     let agent = Arc::new(Agent::new(cluster, postgres, replication, routing, &mut metrics));
-    let relay = handle.serve(&agent);
+    let (relay, replica) = (handle.serve(&agent), replica::Replica::serve(&agent));
     report::serve(&agent);
-    Component::new(Database(agent.clone())).with_metrics(metrics).with_task(
+    Component::new(Database(replica.clone())).with_metrics(metrics).with_task(
         "shard ownership",
         async move |stop| {
             let all = async {
@@ -64,6 +74,7 @@ pub fn database(
                 tokio::join!(
                     gate::run(&agent),
                     relay.run(),
+                    replica.run(),
                     report::run(&agent),
                     catalog::run(&agent)
                 )
@@ -76,18 +87,24 @@ pub fn database(
 
 /// Creates the part that moves the shards of a database and serves the API.
 pub fn balancer(
-    Database(agent): Database,
+    Database(replica): Database,
     pause: switchover::Handle,
     jobs: &synapsedb_jobs::Handle,
 ) -> Component<()> {
-    let balancer = Balancer::serve(agent.clone(), pause);
+    let (agent, jobs) = (replica.agent.clone(), jobs.clone());
+    let balancer = Balancer::serve(agent.clone(), pause.clone());
     if agent.database.is_main() {
+        let main = agent.clone();
+        jobs.register(move_job::KIND, move |step| move_job::run(main.clone(), step));
         jobs.register(suggest::JOB_KIND, move |step| suggest::apply(agent.clone(), step));
     }
     Component::new(())
         .with_routes(Port::Raft, api::routes(balancer.clone(), jobs.clone()), api::document())
         .with_task("shard balancer", async move |stop| {
-            stop.run_until_cancelled(balancer.run()).await;
+            stop.run_until_cancelled(async {
+                tokio::join!(balancer.run(), placer::run(&replica, &pause, &jobs))
+            })
+            .await;
             Ok(())
         })
 }

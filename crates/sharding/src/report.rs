@@ -25,6 +25,8 @@ pub(crate) struct Report {
     /// It has caught up, and nothing is left of its earlier terms.
     pub(crate) can_own: bool,
     pub(crate) writes_per_second: f64,
+    /// The last estimate for the shards that it owns.
+    pub(crate) rows: Option<i64>,
 }
 
 pub(crate) fn serve(agent: &Arc<Agent>) {
@@ -80,12 +82,13 @@ pub(crate) async fn run(agent: &Agent) {
 
 async fn own(agent: &Agent) -> Report {
     let replication = &agent.replication;
-    let can_own = replication.has_caught_up()
+    let can_own = replication.can_own_shards()
         && !replication.is_short_of_space()
         && replication.has_finished_terms().await;
     Report {
         is_sharded: agent.is_sharded(),
         can_own,
+        rows: Some(agent.metrics.rows.get()),
         writes_per_second: agent.metrics.write_rate.get(),
     }
 }

@@ -22,7 +22,11 @@ pub(crate) struct Routing {
 
 impl Routing {
     pub(crate) fn catalog(&self) -> Option<Arc<Catalog>> {
-        self.is_sharded.load(Ordering::Acquire).then(|| self.analyzed.lock().1.clone())
+        self.is_sharded.load(Ordering::Acquire).then(|| match self.analyzed.lock().clone() {
+            // Any table may be partially stored, so a read must first obtain the catalog of its node.
+            (0, _) => Arc::new(Catalog { partial: Some(Arc::default()), ..Catalog::default() }),
+            (_, catalog) => catalog,
+        })
     }
 
     pub(crate) fn register(&self, channel: &str) -> Arc<str> {

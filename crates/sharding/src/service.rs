@@ -1,6 +1,7 @@
 //! Serves the router: has the node of a transaction catch up, and keeps that node's catalog.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
@@ -8,13 +9,20 @@ use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use synapsedb_cluster::handles::ClusterHandles;
-use synapsedb_cluster::shard_service::{Catalog, ShardService};
+use synapsedb_cluster::shard_service::{Catalog, ShardService, Ticket, TicketRequest};
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::shard::ShardSet;
+use synapsedb_core::shard::schema::Schema;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use uuid::Uuid;
 
-use crate::agent::{ATTEMPT, Agent, CatalogText};
+use crate::agent::{self, ATTEMPT, Agent, CatalogText};
 use crate::notifications::Relay;
+use crate::redundancy::Redundancy;
+use crate::remote::export::Output;
+use crate::remote::ticket::{self, Action, Tickets};
 use crate::routing::Routing;
 use crate::{catalog, catch_up};
 
@@ -32,17 +40,21 @@ struct Shared {
     additional: Mutex<BTreeMap<DatabaseId, Arc<Routing>>>,
     /// The relays of the databases whose components run.
     relays: Mutex<BTreeMap<DatabaseId, Weak<Relay>>>,
+    tickets: Mutex<BTreeMap<DatabaseId, Weak<Tickets>>>,
+    data_dir: Option<PathBuf>,
     /// The router's workers have event loops of their own.
     runtime: tokio::runtime::Handle,
 }
 
 impl Handle {
-    pub(crate) fn new(cluster: &ClusterHandles) -> Self {
+    pub(crate) fn new(cluster: &ClusterHandles, data_dir: Option<PathBuf>) -> Self {
         Self(Arc::new(Shared {
             cluster: cluster.clone(),
             main: Arc::default(),
             additional: Mutex::default(),
             relays: Mutex::default(),
+            tickets: Mutex::default(),
+            data_dir,
             runtime: tokio::runtime::Handle::current(),
         }))
     }
@@ -53,6 +65,10 @@ impl Handle {
         agent.cluster.peers.serve_json(CATCH_UP, agent, async |agent, _, request| {
             respond(&agent, request).await.map_err(|error| format!("{error:#}"))
         });
+        self.0.tickets.lock().insert(
+            agent.database,
+            Arc::downgrade(&Tickets::serve(agent, self.0.data_dir.clone())),
+        );
         let relay = Relay::serve(agent);
         self.0.relays.lock().insert(agent.database, Arc::downgrade(&relay));
         relay
@@ -82,10 +98,35 @@ impl Handle {
                 true
             });
             self.0.relays.lock().retain(|_, relay| relay.strong_count() > 0);
+            self.0.tickets.lock().retain(|_, tickets| tickets.strong_count() > 0);
             if states.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
+    }
+
+    /// A function that sends the rows that this node lacks to its backup.
+    pub fn exporter(&self) -> impl Fn(Output) -> BoxFuture<'static, Result<()>> + use<> {
+        let shared = self.0.clone();
+        move |output| {
+            let databases: Vec<_> = shared.tickets.lock().values().cloned().collect();
+            Box::pin(async move {
+                for database in databases {
+                    if let Some(tickets) = database.upgrade() {
+                        tickets.export(&output).await?;
+                    }
+                }
+                Ok(())
+            })
+        }
+    }
+
+    /// The state of the replicas in all databases.
+    pub(crate) fn redundancy(&self) -> Redundancy {
+        let additional = self.0.additional.lock();
+        let catalogs =
+            additional.values().chain([&self.0.main]).filter_map(|routing| routing.catalog());
+        Redundancy::of(&self.0.cluster, catalogs.filter_map(|catalog| catalog.partial.clone()))
     }
 
     async fn request(self, database: DatabaseId, node: NodeId) -> Result<Arc<Catalog>> {
@@ -127,6 +168,71 @@ impl ShardService for Handle {
 
     fn relay(&self, database: DatabaseId, channel: &str) -> Arc<str> {
         self.routing(database).register(channel)
+    }
+
+    fn ticket(
+        &self,
+        database: DatabaseId,
+        node: NodeId,
+        request: TicketRequest,
+    ) -> BoxFuture<'_, Result<Box<dyn Ticket>>> {
+        let id = Uuid::new_v4();
+        let ticket = OpenTicket { handle: self.clone(), database, node, id, text: id.to_string() };
+        Box::pin(async move {
+            ticket.send(Action::Open(request)).await.context("the agent is stopping")??;
+            Ok(Box::new(ticket) as Box<dyn Ticket>)
+        })
+    }
+
+    fn replica_of(&self, schema: &Schema, shards: ShardSet) -> Option<NodeId> {
+        let replicas = agent::replicas(&self.0.cluster, &schema.placements);
+        replicas
+            .into_iter()
+            .rfind(|(_, usable)| shards.without(*usable).is_empty())
+            .map(|(node, _)| node)
+    }
+}
+
+/// The router's end of a ticket.
+struct OpenTicket {
+    handle: Handle,
+    database: DatabaseId,
+    node: NodeId,
+    id: Uuid,
+    text: String,
+}
+
+impl OpenTicket {
+    fn send(&self, action: Action) -> JoinHandle<Result<()>> {
+        let (shared, Self { database, node, id, .. }) = (self.handle.0.clone(), self);
+        let (database, node, id) = (*database, *node, *id);
+        self.handle.0.runtime.spawn(async move {
+            if node != shared.cluster.identity.node {
+                let peers = shared.cluster.peers.of_database(database);
+                return peers.call_json(node, ticket::SERVICE, &(id, action), 10 * ATTEMPT).await;
+            }
+            let tickets = shared.tickets.lock().get(&database).and_then(Weak::upgrade);
+            tickets
+                .context("the replication of the database is not running")?
+                .execute(id, action)
+                .await
+        })
+    }
+}
+
+impl Ticket for OpenTicket {
+    fn id(&self) -> &str {
+        &self.text
+    }
+
+    fn release_commits(&self) {
+        self.send(Action::ReleaseCommits);
+    }
+}
+
+impl Drop for OpenTicket {
+    fn drop(&mut self) {
+        self.send(Action::Close);
     }
 }
 

@@ -33,6 +33,7 @@ pub enum ReadAccess {
 }
 
 /// Extracts whether the client may make changes. A read-only route shows sensitive fields only to such a client.
+/// A request that another agent has authorized carries the result as an extension.
 #[derive(Clone, Copy, Debug)]
 pub struct Privileged(pub bool);
 
@@ -40,6 +41,9 @@ impl<S: Sync> FromRequestParts<S> for Privileged {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        if let Some(known) = parts.extensions.get::<Self>() {
+            return Ok(*known);
+        }
         let caller = parts.extensions.get::<ConnectInfo<Caller>>().map(|info| info.0.address.ip());
         let access = parts.extensions.get::<Arc<AccessPolicy>>();
         Ok(Self(access.is_some_and(|access| access.authorize(caller, &parts.headers).is_ok())))
@@ -69,6 +73,8 @@ pub(super) struct AccessPolicy {
     pub(super) development: bool,
     /// Whether plain HTTP is limited to the health checks.
     pub(super) tls_required: bool,
+    /// Whether `/` is the web console on this port.
+    pub(super) has_console: bool,
 }
 
 /// Why the token of a request is not accepted.
@@ -116,9 +122,12 @@ async fn check(
                        and trust the cluster CA (tls/ca.crt in the node directory)";
         return ErrorBody::new("tls_required", message.to_owned()).with(StatusCode::FORBIDDEN);
     }
+    let is_console_file = access.has_console
+        && (request.uri().path() == "/" || request.uri().path().starts_with("/console/"));
     let open = match (changes, access.reads) {
         (false, ReadAccess::Open) => true,
-        (false, ReadAccess::Token) => is_health_check,
+        // The console's files contain no data, and it must load before it can ask for the token.
+        (false, ReadAccess::Token) => is_health_check || is_console_file,
         (true, _) => false,
     };
     if open {
@@ -130,16 +139,30 @@ async fn check(
     }
 }
 
-/// Whether somebody on this machine asks. A page of another site is not on this machine, though its reader is: browsers
-/// name the site in each request that changes something.
+/// Whether a program or a page of this host sent the request.
 fn is_from_here(caller: Option<IpAddr>, headers: &HeaderMap) -> bool {
-    let site = headers.get(header::ORIGIN).map(|site| site.to_str().unwrap_or_default());
-    let is_own = site.is_none_or(|site| {
-        let site = site.parse::<Uri>().unwrap_or_default();
-        let name = site.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-        name == "localhost" || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-    });
-    is_own && caller.is_some_and(|caller| caller.to_canonical().is_loopback())
+    // After DNS rebinding, only the host name reveals the other site. Browsers always name a language.
+    let host = text(headers, "host").filter(|_| headers.contains_key(header::ACCEPT_LANGUAGE));
+    host.into_iter().chain(text(headers, "origin")).all(is_loopback)
+        && caller.is_some_and(|caller| caller.to_canonical().is_loopback())
+}
+
+/// Whether a browser sent the request on behalf of a page that this port has not served.
+fn is_cross_site(headers: &HeaderMap) -> bool {
+    let is_foreign =
+        |origin: &str| !is_loopback(origin) && origin.split("://").nth(1) != text(headers, "host");
+    matches!(text(headers, "sec-fetch-site"), Some("cross-site" | "same-site"))
+        || text(headers, "origin").is_some_and(is_foreign)
+}
+
+fn is_loopback(address: &str) -> bool {
+    let address = address.parse::<Uri>().unwrap_or_default();
+    let name = address.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
+    name == "localhost" || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
 fn refuse(what: &str, why: &TokenError) -> Response {
@@ -154,7 +177,7 @@ fn refuse(what: &str, why: &TokenError) -> Response {
 impl AccessPolicy {
     /// Whether the client may do everything; if not, why.
     fn authorize(&self, caller: Option<IpAddr>, headers: &HeaderMap) -> Result<(), TokenError> {
-        if self.development || is_from_here(caller, headers) {
+        if !is_cross_site(headers) && (self.development || is_from_here(caller, headers)) {
             Ok(())
         } else {
             self.admits(headers)
@@ -222,6 +245,7 @@ mod tests {
             reads: ReadAccess::Open,
             development: false,
             tls_required: false,
+            has_console: false,
         };
         let shows = |value: &str| headers(&[(header::AUTHORIZATION, value)]);
         let unreadable = TokenError::UnreadableFile(token_file.clone());

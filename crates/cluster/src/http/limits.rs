@@ -69,7 +69,10 @@ async fn enforce(State(limits): State<Limits>, mut request: Request, next: Next)
     DefaultBodyLimit::max(body_bytes_max).apply(&mut request);
     // The replication of the database may have to resume first.
     let selects_database = request.uri().query().is_some_and(|query| query.contains("database="));
-    let is_slow = is_upload || selects_database || SLOW_PATHS.contains(&path.as_str());
+    let is_slow = is_upload
+        || selects_database
+        || path.starts_with("/nodes/")
+        || SLOW_PATHS.contains(&path.as_str());
     let extra = if is_slow { SLOW_EXTRA } else { Duration::ZERO };
     let timeout = limits.request_timeout + extra;
     let run = AssertUnwindSafe(next.run(request)).catch_unwind();

@@ -24,6 +24,7 @@ mod encryption;
 mod limits;
 mod listen;
 mod openapi;
+mod redaction;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -138,18 +139,16 @@ pub fn new(
     tls: Option<tls::Handle>,
     surface: ApiSurface,
 ) -> Result<Component<Handle>> {
-    let mut listeners = Vec::new();
-    let mut addresses = BTreeMap::new();
-    for port in Port::ALL {
-        let listener = listen::bind(port, config.address(port))?;
-        let address = listener
-            .local_addr()
-            .with_context(|| format!("http: could not get the address of port {port:?}"))?;
-        addresses.insert(port, address);
-        listeners.push((port, listener));
-    }
-    let ApiSurface { routes, mut metrics, readiness_checks, warnings, status, database_routes } =
-        surface;
+    let (listeners, addresses) = bind_all(&config)?;
+    let ApiSurface {
+        routes,
+        mut metrics,
+        readiness_checks,
+        warnings,
+        status,
+        database_routes,
+        gateway,
+    } = surface;
     metrics.insert(0, crate::metrics::registry());
     let mut documents = Vec::new();
     let mut by_port: BTreeMap<Port, axum::Router> = BTreeMap::new();
@@ -171,19 +170,47 @@ pub fn new(
             .context("http: could not serialize the OpenAPI document")?,
         addresses: addresses.clone(),
     });
-    let access = AccessPolicy {
+    let access = |port| AccessPolicy {
+        has_console: port != Port::Stats,
         token_file: config.token_file.clone(),
         reads: config.reads,
         development,
         tls_required,
     };
+    let complete = |port, own| {
+        redaction::around(database::around(
+            api::common_routes(port, &state).merge(own),
+            database_routes.clone(),
+        ))
+    };
+    let gateway = gateway.map(|gateway| {
+        let all = by_port.values().cloned().fold(axum::Router::new(), axum::Router::merge);
+        gateway(limits::around(complete(Port::Raft, all), &config))
+    });
     let serve = |(port, listener)| {
-        let own = by_port.remove(&port).unwrap_or_default();
-        let routes =
-            database::around(api::common_routes(port, &state).merge(own), database_routes.clone());
-        (listener, limits::around(access::around(routes, access.clone()), &config))
+        let mut routes = complete(port, by_port.remove(&port).unwrap_or_default());
+        if let Some(gateway) = gateway.clone().filter(|_| port != Port::Stats) {
+            routes = gateway.fallback_service(routes);
+        }
+        (listener, limits::around(access::around(routes, access(port)), &config))
     };
     let servers = listeners.into_iter().map(serve).collect();
     let task = Task::new(config, tls, servers);
     Ok(Component::new(Handle { addresses }).with_task("http", |stop| task.run(stop)))
+}
+
+type Listeners = Vec<(Port, tokio::net::TcpListener)>;
+
+fn bind_all(config: &Config) -> Result<(Listeners, BTreeMap<Port, SocketAddr>)> {
+    let mut listeners = Vec::new();
+    let mut addresses = BTreeMap::new();
+    for port in Port::ALL {
+        let listener = listen::bind(port, config.address(port))?;
+        let address = listener
+            .local_addr()
+            .with_context(|| format!("http: could not get the address of port {port:?}"))?;
+        addresses.insert(port, address);
+        listeners.push((port, listener));
+    }
+    Ok((listeners, addresses))
 }

@@ -31,6 +31,8 @@ pub const TABLE_BYTES_MAX: usize = 512 * 1024;
 pub const MESSAGE_BYTES_MAX: usize = 2_000;
 /// The size limit of a checkpoint.
 pub const CHECKPOINT_BYTES_MAX: usize = 16 * 1024;
+/// The kind of the job that maintains a pglogical link. It is unfinished as long as the link exists.
+pub const LINK: &str = "link";
 const ID_BYTES_MAX: usize = 64;
 
 /// What a job is to do. It never changes.
@@ -320,6 +322,11 @@ impl JobTable {
     /// The unfinished jobs, in the order of submission.
     pub fn unfinished(&self) -> &[Job] {
         &self.unfinished
+    }
+
+    /// The unfinished jobs of one kind.
+    pub fn unfinished_of(&self, kind: &'static str) -> impl Iterator<Item = &Job> {
+        self.unfinished.iter().filter(move |job| job.definition.kind == kind)
     }
 
     /// All jobs: the finished ones in the order of completion, then the unfinished ones.

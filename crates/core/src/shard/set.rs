@@ -10,7 +10,9 @@ pub const COUNT: u8 = 64;
 pub struct Shard(pub(super) u8);
 
 /// A set of shards, with one bit for each. The server stores it in the same form.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct ShardSet(pub u64);
 
 /// The owners that must vote for a transaction, in addition to a majority.
@@ -66,6 +68,11 @@ impl ShardSet {
     /// The shards that are also in `other`.
     pub fn within(self, other: Self) -> Self {
         Self(self.0 & other.0)
+    }
+
+    /// The shards that are in either set.
+    pub fn with(self, other: Self) -> Self {
+        Self(self.0 | other.0)
     }
 }
 

@@ -80,13 +80,20 @@ pub(super) fn spent_s(pid: u32) -> Result<f64> {
     Ok(stat(pid, 11..13)? / TICKS_PER_SECOND)
 }
 
-/// The same together with its children, including those that have exited.
+/// The same together with its descendants, including those that have exited.
 pub(super) fn family_spent_s(parent: u32) -> Result<f64> {
     let pids = std::fs::read_dir("/proc")?
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
-    let children = pids.filter(|pid| stat(*pid, 1..2).is_ok_and(|ppid| ppid as u32 == parent));
-    Ok(stat(parent, 11..15)? / TICKS_PER_SECOND
-        + children.filter_map(|pid| spent_s(pid).ok()).sum::<f64>())
+    let parents: Vec<_> =
+        pids.filter_map(|pid| Some((pid, stat(pid, 1..2).ok()? as u32))).collect();
+    let (mut ticks, mut pending) = (stat(parent, 11..15)?, vec![parent]);
+    while let Some(parent) = pending.pop() {
+        for (child, _) in parents.iter().filter(|(_, ppid)| *ppid == parent) {
+            ticks += stat(*child, 11..15).unwrap_or(0.0);
+            pending.push(*child);
+        }
+    }
+    Ok(ticks / TICKS_PER_SECOND)
 }
 
 /// The sum of these fields of `/proc/PID/stat`, counted from the one after the name.

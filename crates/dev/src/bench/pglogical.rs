@@ -14,7 +14,7 @@ const PASSWORD: &str = "bench";
 ///
 /// # Errors
 /// It is not, with what to do.
-pub(crate) fn programs(major: u16) -> Result<PathBuf> {
+pub fn programs(major: u16) -> Result<PathBuf> {
     let programs = postgres::programs(Some(major))?;
     let library = programs.with_file_name("lib").join("pglogical.so");
     if !library.is_file() {
@@ -36,7 +36,7 @@ pub(crate) fn dsn(server: &Server) -> String {
 ///
 /// # Errors
 /// It does not start.
-pub(crate) async fn server(name: &str, programs: &Path, settings: &str) -> Result<Postgres> {
+pub async fn server(name: &str, programs: &Path, settings: &str) -> Result<Postgres> {
     let settings = format!(
         "{settings}\nwal_level = logical\nshared_preload_libraries = 'pglogical'\nmax_worker_processes = 20\n\
          max_replication_slots = 20\nmax_wal_senders = 20"
@@ -47,7 +47,7 @@ pub(crate) async fn server(name: &str, programs: &Path, settings: &str) -> Resul
 }
 
 /// Newer minor releases list the output plugins that may be used; pglogical's is not among them.
-async fn allow_output_plugin(server: &Server) -> Result<()> {
+pub async fn allow_output_plugin(server: &Server) -> Result<()> {
     let name = "output_plugin_libraries";
     let known = server.try_rows(&format!("select current_setting('{name}', true)")).await?.concat();
     let settings = format!("select count(*) from pg_settings where name = '{name}'");

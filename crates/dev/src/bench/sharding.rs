@@ -34,6 +34,9 @@ pub struct Options {
     /// Also compare a cluster without distributed tables with a cluster of this other build.
     #[arg(long, value_name = "BINARY")]
     pub baseline: Option<PathBuf>,
+    /// Measure partially stored tables on six nodes instead, with this many rows.
+    #[arg(long, value_name = "ROWS")]
+    pub partial: Option<u32>,
 }
 
 /// Measures and prints.
@@ -41,6 +44,9 @@ pub struct Options {
 /// # Errors
 /// The cluster cannot be started, or a consistency condition is violated.
 pub async fn run(binary: Binary, options: Options) -> Result<()> {
+    if let Some(rows) = options.partial {
+        return super::partial_replicas::run(&binary, &options, rows).await;
+    }
     if let Some(path) = &options.baseline {
         ensure!(path.is_file(), "could not find the baseline binary {}", path.display());
         compare_builds(&binary.with_path(path.canonicalize()?), &binary, options.seconds).await?;
@@ -120,7 +126,7 @@ async fn rates(cluster: &Cluster, mut seed: u64, seconds: u32) -> Vec<f64> {
 }
 
 /// The median of the commits per second. Stops the clients.
-async fn rate(clients: Clients, seconds: u32) -> f64 {
+pub(super) async fn rate(clients: Clients, seconds: u32) -> f64 {
     let mut samples = Vec::new();
     sleep(Duration::from_secs(2)).await;
     for _ in 0..seconds {

@@ -45,7 +45,8 @@ pub async fn run(duration: Duration, workload: &Workload) -> Result<Report> {
     let (writers, observers) = (Writers::start(&servers, &workload), Observers::start(&servers));
     let mut report = Report::default();
     let end = Instant::now() + duration;
-    while Instant::now() < end {
+    // A busy machine completes fewer pauses in that time.
+    while Instant::now() < end || report.faults < 15 {
         let turn = report.faults % servers.len();
         pause_one(&servers[turn]).await?;
         report.faults += 1;

@@ -85,7 +85,8 @@ fn describe(ShardsBody { tables, nodes }: &ShardsBody) -> String {
         return "No table is distributed. `synapsedb shards suggest` proposes keys, and --database selects another \
                 database.".to_owned();
     }
-    let header = ["NODE", "COUNT", "SHARDS", "ROWS", "WRITES/S"].map(str::to_owned).to_vec();
+    let header =
+        ["NODE", "COUNT", "SHARDS", "ROWS", "WRITES/S", "STORED"].map(str::to_owned).to_vec();
     format!(
         "{}\n{}",
         key_table(tables),
@@ -104,6 +105,7 @@ fn owner_row(owner: &ShardOwnerBody) -> Vec<String> {
         ranges.collect::<Vec<_>>().join(","),
         owner.rows.map_or("-".to_owned(), |rows| rows.to_string()),
         owner.writes_per_second.map_or("-".to_owned(), |rate| format!("{rate:.0}")),
+        owner.stored.len().to_string(),
     ]
 }
 

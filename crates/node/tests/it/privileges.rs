@@ -36,10 +36,18 @@ async fn every_function_pins_its_search_path() {
             and (prosqlbody is null or prosecdef)
         order by 1";
     let exceptions = [
+        // Contains only qualified names.
+        "canonical|f|t",
         // Reads the caller's search_path, with the caller's privileges.
         "capture_ddl|f|t",
+        // Contains no names.
+        "cast_like|f|t",
+        // Runs a part of the caller's query, with the caller's privileges.
+        "gather_shards|f|t",
         // Commits, which a SET clause forbids. Only the agent can call it.
         "look_at_sequences|f|f",
+        // Like gather_shards.
+        "scan_shards|f|t",
         // Like capture_ddl.
         "start_ddl|f|t",
     ];

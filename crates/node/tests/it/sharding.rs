@@ -1,8 +1,9 @@
 //! Distributed tables.
 
 mod databases;
-mod faults;
+pub(crate) mod faults;
 mod histories;
+mod partial;
 mod random;
 mod routing;
 mod tables;

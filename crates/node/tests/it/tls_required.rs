@@ -135,7 +135,9 @@ async fn copy_through_relay(server: &Postgres, to: &Path) {
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let config = Config::from_url(&url).unwrap();
-            tokio::spawn(async move { synapsedb_pg::relay::forward(&mut client, &config).await });
+            tokio::spawn(async move {
+                synapsedb_pg::relay::forward(&mut client, &config, &[].into()).await
+            });
         }
     });
     let mut copy = Command::new("pg_basebackup");

@@ -325,6 +325,20 @@ impl<'a> Agents<'a> {
         Ok(source)
     }
 
+    /// Refuses to discard the data of a node that has the last copy of a shard.
+    pub fn check_dispensable(&self, node: NodeId) -> Result<()> {
+        for status in self.cluster.nodes.iter().filter_map(|asked| json(asked, "/status").ok()) {
+            let nodes = status["components"]["shards"]["status"]["last_copies"].as_array();
+            if nodes.is_some_and(|nodes| nodes.contains(&node.get().into())) {
+                bail!(
+                    "node {node} stores shards that no other running node has; nothing was changed. Start the other \
+                     replicas, or wait until `synapsedb job ls` shows that the shards have moved"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// The members that are neither removed nor `not`.
     fn others(
         &self,

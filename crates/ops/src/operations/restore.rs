@@ -88,7 +88,9 @@ async fn staged(local: &LocalNode, journal: &mut Journal, order: &RestoreOrder) 
     let mut identity = node::next_incarnation(&plan.record, &current, order.restore.id)?;
     identity.incarnation = identity.incarnation.max(order.restore.incarnation_of(identity.node));
     journal.report("Fetching the backup");
-    let short = node::prepare(&plan, config, &workspace, &identity, |done, all| {
+    let members =
+        order.nodes.iter().map(|node| (node.id, order.restore.incarnation_of(node.id))).collect();
+    let short = node::prepare(&plan, config, &workspace, &identity, &members, |done, all| {
         journal.report(&crate::restore::fetch_progress(done, all));
     })
     .await?;

@@ -5,6 +5,7 @@ pub(crate) mod node;
 pub(crate) mod order;
 mod plan;
 mod recovery;
+mod shards;
 mod standalone;
 pub mod target;
 pub mod temporary;

@@ -124,9 +124,7 @@ impl Restore {
 
     /// The incarnation that a node starts, unless its own directory requires a later one.
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Incarnation {
-        self.incarnations
-            .get(&node)
-            .map_or(Incarnation::FIRST, |last| Incarnation(last.0.saturating_add(1)))
+        Incarnation(self.incarnations.get(&node).unwrap_or(&Incarnation::FIRST).0.saturating_add(1))
     }
 
     /// What the operator has asked for.

@@ -7,12 +7,13 @@ use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::postgres::copy::{self, PrivateServer};
 use synapsedb_core::ids::Incarnation;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::shard::placement::Members;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::{client, replication as walsender};
 use synapsedb_replication::seed::{self, SourceNode};
 
 use super::plan::Plan;
-use super::{recovery, unapplied};
+use super::{recovery, shards, unapplied};
 use crate::config::AgentConfig;
 use crate::workspace::Workspace;
 
@@ -22,11 +23,13 @@ pub(crate) async fn prepare(
     config: &AgentConfig,
     workspace: &Workspace,
     identity: &Identity,
+    members: &Members,
     on_progress: impl FnMut(usize, usize),
 ) -> Result<Vec<String>> {
     let (private, spools, limits) =
         (workspace.create(config)?, &workspace.spools, config.replication.spool);
     let server = recovery::replay(plan, &private, on_progress).await?;
+    shards::restore(plan, server.target(), Some((identity, members))).await?;
     let applied = unapplied::positions(server.target()).await?;
     let (holds, end, timeline) = adopt(&server, plan, identity).await?;
     // This includes the node's own earlier incarnation: its peers take any lower position for already applied.

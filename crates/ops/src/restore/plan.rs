@@ -350,6 +350,7 @@ async fn unpack_part(folder: Store, part: Part, dir: PathBuf) -> Result<()> {
     parts::read(&folder, &part, move |from| match content {
         Content::Data => parts::unpack(from, &dir),
         Content::Tablespace(oid) => parts::unpack(from, &dir.join(format!("pg_tblspc/{oid}"))),
+        Content::Rows(_) => Ok(()),
         Content::Manifest => {
             std::io::copy(from, &mut std::fs::File::create(dir.join("backup_manifest"))?)?;
             Ok(())

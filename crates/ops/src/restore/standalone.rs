@@ -8,7 +8,7 @@ use synapsedb_cluster::os::files::remove;
 use synapsedb_cluster::postgres;
 
 use super::plan::Plan;
-use super::{recovery, unapplied};
+use super::{recovery, shards, unapplied};
 use crate::client::progress::Progress;
 use crate::config::AgentConfig;
 use crate::workspace::Workspace;
@@ -69,8 +69,11 @@ pub async fn extract(
         dir.display()
     );
     let bin_dir = config.postgres.bin_dir.as_deref();
-    let recovery =
-        if unapplied::may_exist(plan).await? { Recovery::Complete } else { Recovery::AtStartup };
+    let recovery = if unapplied::may_exist(plan).await? || shards::may_be_missing(plan).await? {
+        Recovery::Complete
+    } else {
+        Recovery::AtStartup
+    };
     if recovery == Recovery::Complete {
         plan.check_host(bin_dir, dir, 1)?;
     }
@@ -115,6 +118,7 @@ async fn recover(
     private.tls.required = false;
     let recovered = async {
         let server = recovery::replay_fetched(plan, &private).await?;
+        shards::restore(plan, server.target(), None).await?;
         unapplied::apply(plan, config, &workspace, &private, |_| true, progress).await?;
         server.stop().await;
         anyhow::Ok(())

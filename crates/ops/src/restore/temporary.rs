@@ -9,7 +9,7 @@ use synapsedb_cluster::postgres::{self, Binaries};
 use synapsedb_pg::client;
 
 use super::plan::Plan;
-use super::{recovery, unapplied};
+use super::{recovery, shards, unapplied};
 use crate::client::progress::Progress;
 use crate::config::AgentConfig;
 use crate::workspace::Workspace;
@@ -108,6 +108,7 @@ pub async fn dump(
                 plan.target_time()
             );
         }
+        shards::restore(plan, server.server.target(), None).await?;
         unapplied::apply(
             plan,
             config,

@@ -162,12 +162,13 @@ pub(crate) fn check_version(config: &Config, text: Option<&str>) -> Result<Optio
     };
     let version = text.and_then(digits);
     match version {
-        Some(major) if major < SERVER_VERSION_MIN => Err(Error::new(
+        Some(major) if major < config.version_min => Err(Error::new(
             ErrorKind::TooOld,
             format!(
-                "PostgreSQL at {} is version {}; version {SERVER_VERSION_MIN} or newer is needed",
+                "PostgreSQL at {} is version {}; version {} or newer is needed",
                 config.address(),
-                text.unwrap_or_default()
+                text.unwrap_or_default(),
+                config.version_min
             ),
         )),
         version => Ok(version),

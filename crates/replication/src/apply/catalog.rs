@@ -225,6 +225,7 @@ impl ApplyWorker<'_> {
             key_is_deferrable: is(10)?,
             is_partitioned: is(11)?,
             search_indexes: Vec::new(),
+            shards: row[14].as_deref().map(serde_json::from_slice).transpose()?,
             access: match &row[12] {
                 Some(_) => Access::Guarded(text(row, 12)?.to_owned()),
                 None => Access::Owner,

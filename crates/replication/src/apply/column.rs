@@ -1,6 +1,7 @@
 //! Matches the columns of an origin's relation with the local columns of the same names, which may have been added or
 //! dropped since.
 
+use crate::placement::filter::LocalShards;
 use crate::recent::keys;
 
 /// A column of the local table.
@@ -40,6 +41,8 @@ pub(crate) struct LocalTable {
     pub(crate) search_indexes: Vec<Vec<String>>,
     /// With whose privileges it is read and written.
     pub(crate) access: Access,
+    /// Present if it is partially stored.
+    pub(crate) shards: Option<LocalShards>,
 }
 
 /// With whose privileges statements on a table run.

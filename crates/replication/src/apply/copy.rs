@@ -8,6 +8,7 @@ use super::session::Parameter;
 use super::worker::{ApplyError, ApplyResult, ApplyWorker};
 use crate::global::branches::CopyClaim;
 use crate::global::{copy, server};
+use crate::placement::filter::Disposition;
 use crate::recent::duplicates::Duplicate;
 use crate::recent::relation_id;
 use crate::spool::{Frame, Header};
@@ -111,7 +112,9 @@ impl ApplyWorker<'_> {
                     Some(b'R') => self.plans.name(raw),
                     Some(b'I' | b'U' | b'D') => {
                         let plan = self.plan(relation_id(&raw)).await?;
-                        self.note(plan, &[self.decode_change(&raw)?])?;
+                        if self.disposition(plan, &raw)? == Disposition::Apply {
+                            self.note(plan, &[self.decode_change(&raw)?])?;
+                        }
                     }
                     Some(b'T') => return Err(self.refuse("it contains TRUNCATE".to_owned())),
                     _ => {}

@@ -21,6 +21,7 @@ mod failure;
 mod feed;
 mod keyless;
 mod mode;
+mod other_shards;
 pub(crate) mod pending_ddl;
 mod plan;
 mod plan_cache;

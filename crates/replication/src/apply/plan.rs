@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use synapsedb_cluster::postgres::as_owner::{self, Argument, OwnerStatement};
@@ -18,6 +19,7 @@ use super::session::Parameter;
 use super::shape::ValueSource;
 pub(crate) use super::shape::{RowChange, Shape};
 use super::version_check::VersionCheck;
+use crate::placement::filter::RowFilter;
 use crate::recent::foreign_keys::ForeignKeys;
 use crate::recent::keys::{LocalKeys, RowKeys, UniqueIndex, table_digest};
 use crate::recent::old_values;
@@ -60,6 +62,8 @@ pub(crate) struct Plan {
     pub(super) digest: Digest,
     /// Whether its rows are the tables' policies.
     pub(super) is_policy: bool,
+    /// Present if the table is partially stored.
+    pub(super) filter: Option<Arc<RowFilter>>,
 }
 
 impl Plan {
@@ -128,6 +132,7 @@ impl Plan {
             fires: described.fires,
             search_indexes: described.search_indexes.clone(),
             exact,
+            filter: RowFilter::of(described.shards.as_ref(), relation)?,
             is_partitioned: described.is_partitioned,
             check,
             prepared: HashMap::new(),

@@ -25,6 +25,7 @@ use super::procedure_cache::ProcedureLookup;
 use super::run::{Run, Statement};
 use super::session::{Parameter, Purpose, SqlFailure};
 use super::worker::{ApplyResult, ApplyWorker, is_passing};
+use crate::placement::filter::Disposition;
 use crate::recent::{self, WriteSource, outcome};
 use crate::spool::{Frame, Header};
 use crate::terms::marker::Marker;
@@ -219,6 +220,11 @@ fn statements<'f>(cache: &PlanCache, frame: &'f Frame) -> Option<Vec<Statement<'
         };
         let plan = plans[..named].iter().rev().find(|(known, _)| *known == relation);
         let (_, plan) = *plan?;
+        match cache[plan].filter.as_ref().map(|filter| filter.disposition(&change)) {
+            Some(Disposition::Replace { .. } | Disposition::Archive) => return None,
+            Some(Disposition::Skip) => continue,
+            Some(Disposition::Apply) | None => {}
+        }
         let fits = width.is_none_or(|width| width == cache[plan].width());
         if !fits || cache[plan].has_user_code() || statements.len() == STATEMENTS_MAX {
             return None;

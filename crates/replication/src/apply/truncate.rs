@@ -58,6 +58,15 @@ impl ApplyWorker<'_> {
         relations: &[u32],
         tables: &str,
     ) -> ApplyResult<()> {
+        for plan in self.truncated(relations).await? {
+            if self.plans[plan].filter.is_some() {
+                let table = [Parameter::Text(self.plans[plan].table().as_bytes())];
+                self.session.queue(
+                    r#"select synapsedb.archive_entry($1::text::regclass, '{"reset": -1}')"#,
+                    &table,
+                )?;
+            }
+        }
         self.session.prepare("", include_str!("sql/lock_tables.sql"))?;
         let blockers =
             self.blocker_watch(relations.first().map_or(0, |relation| *relation as usize));

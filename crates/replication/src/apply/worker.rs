@@ -20,6 +20,7 @@ pub(super) use super::failure::{ApplyError, ApplyResult, Failure, is_passing};
 use super::feed::FrameFeed;
 use super::keyless;
 use super::mode::ApplyMode;
+use super::other_shards::OtherShards;
 use super::plan_cache::PlanCache;
 use super::procedure_cache::ProcedureCache;
 use super::row_by_row::RowByRowState;
@@ -38,13 +39,14 @@ pub(super) const UNSENT_BYTES: usize = 64 << 10;
 pub(super) const UNMET: &str = "SY001";
 
 /// The statements that every apply worker needs.
-const STATEMENTS: [(&str, &str); 11] = [
+const STATEMENTS: [(&str, &str); 12] = [
     ("share_definitions", include_str!("sql/share_definitions.sql")),
     ("begin", include_str!("sql/begin_apply.sql")),
     ("end", include_str!("sql/end_apply.sql")),
     ("end_first", include_str!("sql/end_first.sql")),
     ("table", include_str!("sql/replica_table.sql")),
     ("keys", include_str!("../recent/sql/table_keys.sql")),
+    ("skip_rows", include_str!("sql/skip_rows.sql")),
     ("keyless_indexes", include_str!("sql/keyless_indexes.sql")),
     ("foreign_keys", include_str!("../recent/sql/table_foreign_keys.sql")),
     ("ddl", include_str!("sql/call_run_ddl.sql")),
@@ -67,6 +69,7 @@ pub(crate) struct ApplyWorker<'a> {
     pub(super) run: Option<Run>,
     pub(super) batch: Batch,
     pub(super) keyless: keyless::PendingChanges,
+    pub(super) other_shards: OtherShards,
     /// The inserts of the open transaction, while that transaction is still arriving.
     pub(super) streamed: Option<StreamedInserts>,
     pub(super) bounds: VisibilityBounds,
@@ -103,6 +106,7 @@ impl<'a> ApplyWorker<'a> {
             run: None,
             batch: Batch::new(),
             keyless: keyless::PendingChanges::default(),
+            other_shards: OtherShards::default(),
             streamed: None,
             bounds: VisibilityBounds::default(),
             ddl: DdlState::default(),
@@ -222,6 +226,7 @@ impl<'a> ApplyWorker<'a> {
         self.procedures.forget_calls(&unprepared);
         self.cursor.close();
         self.streamed = None;
+        self.other_shards = OtherShards::default();
         (self.batch, self.keyless) = (Batch::new(), keyless::PendingChanges::default());
         self.plans.begin();
         for (name, sql) in STATEMENTS {

@@ -30,6 +30,9 @@ impl ApplyWorker<'_> {
                 if self.streamed.as_ref().is_some_and(|early| !early.takes(&self.plans[plan])) {
                     Box::pin(self.await_complete()).await?;
                 }
+                if self.take_other_shard(plan, &raw)? {
+                    return Ok(());
+                }
                 self.flush_keyless_before(plan)?;
                 match raw.len() < LARGE_BYTES {
                     true => self.gather(plan, Shape::InsertMany, None, raw),
@@ -38,6 +41,9 @@ impl ApplyWorker<'_> {
             }
             Some(b'U' | b'D') => {
                 let plan = self.plan(relation_id(&raw)).await?;
+                if self.take_other_shard(plan, &raw)? {
+                    return Ok(());
+                }
                 let (change, is_small) = (self.decode_change(&raw)?, raw.len() < LARGE_BYTES);
                 if is_small && self.plans[plan].takes_sets(&change) {
                     self.note(plan, std::slice::from_ref(&change))?;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::ReplicationService as _;
@@ -105,13 +105,22 @@ async fn hold(manager: &Manager, role: &str, name: &str, is_template: bool) -> R
     let (entry, started) = (manager.entry(id), Instant::now());
     if is_template && entry.state.lock().holds.is_empty() {
         manager.catch_up(Some(id), TIMEOUT).await?;
+        if let Some(instance) = entry.instance() {
+            let client = instance.replication.shared_sql().await?;
+            let is_complete =
+                client.query("select from synapsedb.placement", &[]).await?.is_empty();
+            ensure!(
+                is_complete,
+                "a database with partially stored tables cannot be a template; copy it with pg_dump"
+            );
+        }
         // Every node with recent writes has a running instance now.
         for node in manager.running_peers() {
             let request = Request::CheckSequences(id);
-            if let Err(error) =
-                manager.cluster.peers.call_json::<()>(node, SERVICE, &request, WAIT_MAX).await
-            {
-                tracing::info!("could not check the sequences of template \"{name}\": {error:#}");
+            let checked =
+                manager.cluster.peers.call_json::<()>(node, SERVICE, &request, TIMEOUT).await;
+            if manager.running_peers().into_iter().any(|running| running == node) {
+                checked.with_context(|| format!("could not check the sequences on node {node}"))?;
             }
         }
         manager.catch_up(Some(id), TIMEOUT).await?;

@@ -12,10 +12,9 @@ use synapsedb_cluster::postgres;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
+use synapsedb_pg::quote;
 use synapsedb_pg::sql::script;
 use synapsedb_pg::sql::script::{Kind, ScriptStatement};
-use synapsedb_pg::tls::SslMode;
-use synapsedb_pg::{Host, quote};
 use tokio::time::timeout;
 
 use super::instances::Manager;
@@ -151,41 +150,13 @@ async fn dump(
     database: &ServerDatabase,
     section: &str,
 ) -> Result<Vec<ScriptStatement>> {
-    let (config, mut command) =
-        (&database.config, tokio::process::Command::new(binaries.program("pg_dump")));
-    command.env_clear();
-    match &config.host {
-        Host::Tcp(name) => command.env("PGHOST", name),
-        Host::Unix(dir) => command.env("PGHOST", dir),
-    };
-    let mode = match config.tls.mode {
-        SslMode::Disable => "disable",
-        SslMode::Prefer => "prefer",
-        SslMode::Require => "require",
-        SslMode::VerifyCa => "verify-ca",
-        SslMode::VerifyFull => "verify-full",
-    };
-    let root = config.tls.root_file.as_ref().filter(|_| config.tls.mode >= SslMode::VerifyCa);
-    let options: Vec<_> = config
-        .options
-        .iter()
-        .map(|(name, value)| format!("-c {name}={}", value.replace(' ', "\\ ")))
-        .collect();
-    // Unlike an argument, PGDATABASE is never read as a connection string.
-    command
-        .envs([
-            ("PGDATABASE", &config.database),
-            ("PGUSER", &config.user),
-            ("PGPORT", &config.port.to_string()),
-            ("PGOPTIONS", &options.join(" ")),
-        ])
-        .env("PGSSLMODE", mode)
-        .envs(root.map(|file| ("PGSSLROOTCERT", file)))
-        .envs(config.password.as_ref().map(|password| ("PGPASSWORD", password)))
-        .envs(std::env::var_os("LD_LIBRARY_PATH").map(|path| ("LD_LIBRARY_PATH", path)))
-        .args(["--no-password", "--encoding=UTF8", "--use-set-session-authorization"])
-        .args(["--no-subscriptions", "--no-blobs", "--section", section])
-        .kill_on_drop(true);
+    let mut command = database.config.command(&binaries.program("pg_dump"));
+    command.args(["--encoding=UTF8", "--use-set-session-authorization"]).args([
+        "--no-subscriptions",
+        "--no-blobs",
+        "--section",
+        section,
+    ]);
     let output = timeout(DUMP_TIMEOUT, command.output())
         .await
         .context("pg_dump timed out")?

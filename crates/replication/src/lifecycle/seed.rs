@@ -57,6 +57,7 @@ pub async fn adopt(
         client.batch_execute(sql).await.context("could not install schema synapsedb")?;
     }
     client.batch_execute(include_str!("sql/seed_databases.sql")).await?;
+    client.batch_execute(include_str!("sql/seed_subscriptions.sql")).await?;
     let source = i32::from(copied.node.get());
     client
         .query_one(include_str!("sql/seed_inherit.sql"), &[&source])
@@ -85,6 +86,22 @@ pub async fn adopt(
     );
     let held = positions(database).await?;
     Ok(held.iter().filter(|(origin, _)| *origin != identity.node).collect())
+}
+
+/// Runs `work` so that its writes through `client` count as older than any transaction still to be applied.
+///
+/// # Errors
+/// The server reports an error, or `work` fails.
+pub async fn backdated(
+    database: &ServerDatabase,
+    client: &client::Client,
+    work: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let setup = "select pg_replication_origin_session_setup($1),
+        pg_replication_origin_xact_setup('0/0', '2001-01-01Z')";
+    client.execute(setup, &[&database.id.qualify(GLOBAL_ORIGIN)]).await?;
+    work.await?;
+    Ok(client.batch_execute("select pg_replication_origin_session_reset()").await?)
 }
 
 /// What a copied server had applied of every node.

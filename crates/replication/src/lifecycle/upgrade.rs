@@ -114,7 +114,7 @@ async fn leave_database(
     );
     ensure!(
         subscriptions == 0,
-        "the server has subscriptions, which would lose their position. Drop the subscriptions first"
+        "the server has subscriptions or pglogical links, which would lose their position. Remove them first"
     );
     client.batch_execute(include_str!("schema/reveal.sql")).await?;
     let mut applied = seed::positions(database).await?;

@@ -101,6 +101,11 @@ impl Handle {
         self.not_ready().is_none() && self.lag_warnings().is_empty()
     }
 
+    /// Like [`Self::has_caught_up`], also if a member has been down since the database was created.
+    pub fn can_own_shards(&self) -> bool {
+        self.not_ready().is_none() && status::follows_running_members(&self.parts)
+    }
+
     /// What is wrong though this node does its work, a sentence each: rows that it has otherwise than the others.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = status::warnings(&self.parts);
@@ -195,6 +200,11 @@ impl Handle {
     /// The agent's session for short statements that set nothing and wait for no lock.
     pub async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<Client>> {
         self.parts.recent.node.shared_sql().await
+    }
+
+    /// Makes the following transactions reload what is cached about their tables.
+    pub fn invalidate_tables(&self) {
+        self.parts.recent.catalog_changed();
     }
 
     /// The coordinator of global transactions.

@@ -190,6 +190,13 @@ pub(crate) fn lag_warnings(parts: &Subsystems) -> Vec<String> {
     peers(this).into_iter().filter_map(describe).collect()
 }
 
+/// Whether the transactions of every running member arrive in time.
+pub(crate) fn follows_running_members(parts: &Subsystems) -> bool {
+    let this = &parts.recent.node;
+    let is_expected = |peer: &Peer| peer.reported_lag_ms.is_some() || is_starting(this);
+    peers(this).iter().all(|(_, peer)| !is_expected(peer) || peer.is_fresh(fresh_ms(this)))
+}
+
 fn is_starting(this: &ThisNode) -> bool {
     this.activity.started.elapsed() < GATHERING
 }

@@ -12,10 +12,11 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 
+use super::partial_rows::PartialRows;
 use super::snapshot::{ReadRequest, Rows, Snapshot, TableName};
 use super::table::{self, Table};
 use crate::replay::staging::{self, StagedChunks};
-use crate::spool::Spool;
+use crate::spool::{Header, Spool};
 use crate::terms::changes::ChangeReader;
 use crate::terms::rows::{Key, RowSet};
 use crate::terms::scan::relations_of;
@@ -35,6 +36,7 @@ pub(super) struct AffectedRows {
 struct AffectedTable {
     table: Table,
     rows: RowSet,
+    partial: Option<PartialRows>,
 }
 
 impl AffectedRows {
@@ -67,6 +69,9 @@ impl AffectedRows {
                         name.as_ref().and_then(|name| affected.tables.get_mut(name))
                     {
                         table.rows.add_listable(&relation, &change);
+                        if let Some(partial) = &mut table.partial {
+                            partial.add(&table.table, &relation, &change, None)?;
+                        }
                     }
                     known.insert(id, (relation, name));
                 }
@@ -85,7 +90,11 @@ impl AffectedRows {
         let (name, columns) =
             ((table.schema.clone(), table.name.clone()), table.key_columns(relation));
         let is_identified = table.is_identified_by(relation, &columns);
-        let new = AffectedTable { table, rows: RowSet::new(columns.clone()) };
+        let new = AffectedTable {
+            partial: PartialRows::of(client, &table).await?,
+            table,
+            rows: RowSet::new(columns.clone()),
+        };
         let affected = self.tables.entry(name.clone()).or_insert(new);
         if !is_identified || affected.rows.columns() != columns {
             affected.rows.add_all();
@@ -108,13 +117,14 @@ impl AffectedRows {
         let count = |affected: &Self| -> Vec<_> {
             affected.tables.values().map(|table| table.rows.keys().map(|keys| keys.len())).collect()
         };
+        self.add_later_versions(spools, through).await?;
         // A row can be moved by several nodes in turn.
         loop {
             let before = count(self);
             for (origin, spool) in spools {
                 let (range, latest) = ((self.seen.get(*origin), through.get(*origin)), self.latest);
-                self.visit(spool, range, |affected, relation, change, time| {
-                    let is_suspect = time <= latest || affected.table.has_policy;
+                self.visit(spool, range, |affected, relation, change, header| {
+                    let is_suspect = header.commit_time <= latest || affected.table.has_policy;
                     let is_truncate = matches!(change, Change::Truncate { .. });
                     // A later TRUNCATE removed the same rows on every node.
                     if is_suspect || !is_truncate && affected.rows.is_touched_by(relation, change) {
@@ -149,12 +159,38 @@ impl AffectedRows {
         Ok(())
     }
 
+    /// Finds what other nodes have written to the affected rows of partially stored tables.
+    async fn add_later_versions(
+        &mut self,
+        spools: &BTreeMap<NodeId, Spool>,
+        through: &VersionVector,
+    ) -> Result<()> {
+        let mut result = Ok(());
+        if self.tables.values().all(|table| table.partial.is_none()) {
+            return result;
+        }
+        for (origin, spool) in spools {
+            self.visit(
+                spool,
+                (self.seen.get(*origin), through.get(*origin)),
+                |affected, relation, change, header| {
+                    if let Some(partial) = affected.partial.as_mut().filter(|_| result.is_ok()) {
+                        result =
+                            partial.add(&affected.table, relation, change, Some((*origin, header)));
+                    }
+                },
+            )
+            .await?;
+        }
+        result
+    }
+
     /// Calls `visit` for each change of an affected table in the transactions after `after`, up to `through`.
     async fn visit(
         &mut self,
         spool: &Spool,
         (after, through): (Lsn, Lsn),
-        mut visit: impl FnMut(&mut AffectedTable, &Relation, &Change<'_>, Timestamp),
+        mut visit: impl FnMut(&mut AffectedTable, &Relation, &Change<'_>, &Header),
     ) -> Result<()> {
         let mut reader = ChangeReader::after(spool, after)?;
         while let Some(header) = reader.next_transaction().await?
@@ -166,7 +202,7 @@ impl AffectedRows {
                     let relation = reader.relation(id)?;
                     let name = (relation.schema.clone(), relation.name.clone());
                     if let Some(affected) = self.tables.get_mut(&name) {
-                        visit(affected, &relation, &change, header.commit_time);
+                        visit(affected, &relation, &change, &header);
                     }
                 }
             }
@@ -177,7 +213,12 @@ impl AffectedRows {
     /// Replaces the rows in the open transaction by those of the snapshot, and returns how many it inserted.
     pub(super) async fn replace(&self, client: &Client, snapshot: &mut Snapshot) -> Result<usize> {
         let mut inserted = 0;
-        for (name, AffectedTable { table, rows }) in &self.tables {
+        for (name, AffectedTable { table, rows, partial }) in &self.tables {
+            if let Some(partial) = partial {
+                inserted += partial.replace(client).await?;
+                clear_quarantine(client, name, rows).await?;
+                continue;
+            }
             let (quoted, columns) = (table.quoted(), table.stored_columns());
             // All rows are deleted first, because they may hold each other's unique values.
             for keys in batches(rows) {

@@ -93,6 +93,8 @@ impl<'a> Replayer<'a> {
                 Message::Change(Change::Truncate { .. }) => bail!("it contains TRUNCATE"),
                 Message::Change(change) => {
                     let relation = reader.relation(change.relation())?;
+                    let is_partial = self.replay.filter(self.recent, &relation).await?.is_some();
+                    ensure!(!is_partial, "it writes a partially stored table");
                     let written = self.replay.write(self.recent, &relation, &change, &raw).await?;
                     self.check(&written)?;
                     changes += 1;

@@ -189,6 +189,8 @@ struct Publisher<'a> {
     is_copy: bool,
     /// Whether the open transaction writes a probe row.
     is_probe: bool,
+    /// Whether the transaction's current rows concern only this node.
+    is_paused: bool,
     /// The markers of the open transaction.
     marks: Vec<(Id, CommitDurability)>,
     endpoint: EndpointMarks,
@@ -232,6 +234,7 @@ impl<'a> Publisher<'a> {
             begun: (Lsn::ZERO, 0),
             is_copy: false,
             is_probe: false,
+            is_paused: false,
             marks: Vec::new(),
             endpoint: EndpointMarks::load(&spool_dir.join("brackets"))?,
             rechecks: Vec::new(),
@@ -428,6 +431,7 @@ impl<'a> Publisher<'a> {
         match pgoutput::decode(body).context("could not decode the replication stream")? {
             Message::Begin { commit_lsn, commit_time, xid } => {
                 self.transactions += 1;
+                self.is_paused = false;
                 self.marks.clear();
                 self.endpoint.begin(commit_lsn);
                 self.rechecks.clear();

@@ -24,16 +24,22 @@ pub(crate) enum RelationKind {
     Internal,
     /// They are DDL statements (`synapsedb.ddl`).
     Ddl,
+    /// They are [instructions](crate::placement::control).
+    Control,
 }
 
 impl RelationKind {
     pub(crate) fn of(relation: &change::Relation) -> Self {
         match (relation.schema.as_str(), relation.name.as_str()) {
             ("synapsedb", "ddl") => Self::Ddl,
+            ("synapsedb", "stream_control") => Self::Control,
             ("synapsedb", "probe" | "policy" | "global_object" | "sequence_taken")
             | ("synapsedb", "large_object" | "large_object_attributes" | "large_object_page")
-            | ("synapsedb", "orphan" | "orphan_statement" | "migration") => Self::Replicated,
-            ("synapsedb", _) => Self::Internal,
+            | ("synapsedb", "orphan" | "orphan_statement" | "migration" | "copy_progress") => {
+                Self::Replicated
+            }
+            // pglogical's catalogs describe one server.
+            ("synapsedb" | "pglogical", _) => Self::Internal,
             _ => Self::Replicated,
         }
     }

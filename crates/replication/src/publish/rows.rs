@@ -9,6 +9,7 @@ use synapsedb_pg::pgoutput::{self, Message};
 
 use super::relations::RelationKind;
 use super::{OpenTransaction, Publisher};
+use crate::placement::control::Instruction;
 use crate::recent::rechecks::{Recheck, RecheckTarget};
 use crate::recent::{self, WriteSource, policies};
 
@@ -27,6 +28,9 @@ impl Publisher<'_> {
     pub(super) fn row(&mut self, body: &Bytes) -> Result<()> {
         let id = recent::relation_id(body);
         match self.relations.get(id) {
+            Some(relation) if self.is_paused && relation.kind == RelationKind::Replicated => {
+                return Ok(());
+            }
             Some(relation) if relation.is_policy => self.recent.catalog_changed(),
             Some(relation) if relation.is_probe => {
                 self.is_probe = true;
@@ -40,8 +44,22 @@ impl Publisher<'_> {
                 self.spool(body)
             }
             RelationKind::Ddl => self.ddl(body),
+            RelationKind::Control => self.control(body),
             RelationKind::Internal => Ok(()),
         }
+    }
+
+    fn control(&mut self, body: &Bytes) -> Result<()> {
+        match Instruction::decode(body)? {
+            Some(Instruction::Pause(is_paused)) => self.is_paused = is_paused,
+            Some(Instruction::Carry(messages)) => {
+                messages.iter().try_for_each(|message| self.spool(message))?;
+                // They use the OIDs of another server.
+                self.relations.reset_spooled();
+            }
+            None => {}
+        }
+        Ok(())
     }
 
     /// Notes what a local row deletes and claims, for the transactions of other nodes that had not seen it.

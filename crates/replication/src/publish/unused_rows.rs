@@ -17,6 +17,7 @@ impl RowUse {
     pub(super) fn of(relation: &Relation) -> Self {
         match (relation.schema.as_str(), relation.name.as_str()) {
             ("synapsedb", "conflict" | "quarantine") => Self::Never,
+            ("synapsedb", "stream_control") => Self::LocalTransactions,
             ("synapsedb", _) => Self::Always,
             _ => Self::LocalTransactions,
         }

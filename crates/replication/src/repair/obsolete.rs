@@ -77,7 +77,12 @@ async fn discard_statements(node: &ThisNode, position: &VersionVector) -> Result
     for row in client.query(include_str!("sql/quarantined_statements.sql"), &[]).await? {
         let origin = u16::try_from(row.get::<_, i32>(1)).ok().and_then(NodeId::new);
         let (lsn, affects_only_schema): (Lsn, bool) = (row.get::<_, &str>(2).parse()?, row.get(3));
-        if !affects_only_schema || origin.is_none_or(|origin| !position.includes(origin, lsn)) {
+        // A reseeded node has no position until its first commit.
+        let current = origin
+            .and_then(|origin| Some(i64::from(node.raft.state().active(origin)?.incarnation.0)));
+        let is_compared = origin.is_some_and(|origin| position.includes(origin, lsn))
+            || row.get::<_, Option<i64>>(4) < current;
+        if !affects_only_schema || !is_compared {
             return Ok(());
         }
         ids.push(row.get(0));

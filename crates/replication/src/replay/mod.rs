@@ -5,11 +5,12 @@
 //! the version of every replaced row, and decides whether the transaction had seen it.
 //!
 //! **Layers:** `refusal` · `staging` · `prepared` ← `session` ← `target` ← `batch` · `check_queue` ← `statement` ·
-//! `constraints` ← `transaction` ← `versions` ← `truncate` ← `vote`
+//! `constraints` ← `transaction` ← `versions` ← `truncate` · `other_shards` ← `vote`
 
 mod batch;
 mod check_queue;
 mod constraints;
+mod other_shards;
 mod prepared;
 mod refusal;
 mod session;

@@ -13,6 +13,9 @@ pub(crate) enum VoteError {
     /// The changes cannot be replayed on this node. The sentence contains no row values.
     #[error("{0}")]
     Unsupported(String),
+    /// A key exists in a partially stored table, where the origin may be unable to see it. The server's message.
+    #[error("{0}")]
+    Duplicate(String),
     /// The server or the agent failed, which says nothing about the transaction.
     #[error("{0:#}")]
     Failed(anyhow::Error),

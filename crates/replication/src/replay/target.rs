@@ -1,5 +1,7 @@
 //! A local table, matched by column names with the relation that a transaction's changes describe.
 
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result, bail};
 use serde::Deserialize;
 use synapsedb_cluster::postgres::as_owner;
@@ -9,6 +11,7 @@ use tokio_postgres::types::Type;
 
 use super::refusal::Refusal;
 use super::session::{Access, Session};
+use crate::placement::filter::{LocalShards, RowFilter};
 use crate::recent::RecentWrites;
 use crate::recent::keys::{self, LocalKeys, RowKeys};
 
@@ -35,6 +38,8 @@ pub(super) struct Target {
     pub(super) checks: Vec<Check>,
     /// The condition that prepared statements on the table need; `None` if the table cannot have such statements.
     pub(super) guard: Option<String>,
+    /// Present if the table is partially stored.
+    pub(super) filter: Option<Arc<RowFilter>>,
 }
 
 /// The result of `target.sql`.
@@ -44,6 +49,7 @@ pub(super) struct Definition {
     pub(super) columns_ever: i16,
     /// `None` if the table has user code.
     plain_signature: Option<String>,
+    shards: Option<LocalShards>,
     /// Whether a trigger or rule runs in a replica session, and could observe the order of changes.
     pub(super) fires: bool,
     /// The number of unique and exclusion indexes that are checked as each row is written.
@@ -225,6 +231,7 @@ impl Target {
             checks: definition.checks(),
             relation: relation.clone(),
             key: None,
+            filter: RowFilter::of(definition.shards.as_ref(), relation)?,
             guard: None,
             search_index: Vec::new(),
             table,
@@ -234,6 +241,8 @@ impl Target {
             local_keys,
         };
         (target.key, target.guard) = (target.find_key()?, target.find_guard());
+        // A borrowed row can be older than the origin's position, so all of its values must match.
+        target.key.take_if(|_| target.filter.is_some());
         if target.key.is_none() {
             target.search_index = target.find_search_index(session).await?;
         }

@@ -17,6 +17,7 @@ use super::refusal::Refusal;
 use super::session::{Session, TextRow, text};
 use super::statement::{Statement, StoredVersion, Values};
 use super::target::{Definition, Target, signatures};
+use crate::placement::filter::RowFilter;
 use crate::recent::RecentWrites;
 use crate::user_message;
 
@@ -112,6 +113,21 @@ impl Replay {
             true => self.flush(recent).await,
             false => Ok(Vec::new()),
         }
+    }
+
+    /// The filter of a relation's table, if that is partially stored.
+    pub(crate) async fn filter(
+        &mut self,
+        recent: &RecentWrites,
+        relation: &Arc<Relation>,
+    ) -> Result<Option<Arc<RowFilter>>> {
+        let table = self.table(recent, relation).await?;
+        Ok(self.tables[table].filter.clone())
+    }
+
+    /// Whether the open transaction has written a partially stored table with this name.
+    pub(super) fn is_partially_stored(&self, name: &str) -> bool {
+        self.tables.iter().any(|target| target.filter.is_some() && target.relation.name == name)
     }
 
     /// Emits a logical message again if it is a user's.

@@ -12,11 +12,13 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::quote;
 
+use super::other_shards::OtherShards;
 use super::refusal::{Refusal, VoteError};
 use super::session::{self, text};
 use super::transaction::Replay;
 use super::truncate::truncate;
 use super::versions::VersionCheck;
+use crate::placement::filter::Disposition;
 use crate::recent::RecentWrites;
 use crate::this_node::origin::parse_origin_name;
 
@@ -34,7 +36,9 @@ pub(crate) struct VoteSession {
 
 struct OpenVote {
     versions: VersionCheck,
-    relations: HashMap<u32, Arc<Relation>>,
+    /// Each relation, and its message.
+    relations: HashMap<u32, (Arc<Relation>, Vec<u8>)>,
+    other_shards: OtherShards,
     is_validated: bool,
 }
 
@@ -153,7 +157,12 @@ impl VoteSession {
             hidden: HashMap::new(),
             late_refusal: None,
         };
-        Ok(OpenVote { versions, relations: HashMap::new(), is_validated: false })
+        Ok(OpenVote {
+            versions,
+            relations: HashMap::new(),
+            other_shards: OtherShards::default(),
+            is_validated: false,
+        })
     }
 
     /// Keeps the vote open unless its last step failed.
@@ -165,6 +174,12 @@ impl VoteSession {
         };
         let server = error.downcast_ref::<tokio_postgres::Error>();
         let code = server.and_then(tokio_postgres::Error::code).map(|code| code.code());
+        if let Some(server) =
+            server.and_then(tokio_postgres::Error::as_db_error).filter(|_| code == Some("23505"))
+            && server.table().is_some_and(|table| self.replay.is_partially_stored(table))
+        {
+            return Err(VoteError::Duplicate(server.message().to_owned()));
+        }
         if code.is_some_and(|code| !matches!(code, "23505" | "23P01" | "40P01")) {
             // DDL that ran on this node alone does not change the version of the catalog.
             self.replay.forget_tables();
@@ -182,21 +197,31 @@ impl OpenVote {
     ) -> Result<()> {
         match pgoutput::decode(raw)? {
             Message::Relation(relation) => {
-                self.relations.insert(relation.id, Arc::new(relation));
+                self.relations.insert(relation.id, (Arc::new(relation), raw.to_vec()));
             }
             Message::Change(Change::Truncate { relations, .. }) => {
                 self.flush(recent, replay).await?;
                 // The tables that are not replicated have not been described.
                 let described = relations.iter().filter_map(|id| self.relations.get(id));
                 let names: Vec<_> =
-                    described.map(|it| quote::qualified(&it.schema, &it.name)).collect();
+                    described.map(|(it, _)| quote::qualified(&it.schema, &it.name)).collect();
                 truncate(recent, &mut replay.session, &mut self.versions, &names).await?;
             }
             Message::Change(change) => {
                 let id = change.relation();
                 let relation = self.relations.get(&id);
-                let relation =
+                let (relation, message) =
                     relation.with_context(|| format!("relation {id} was not described"))?;
+                if let Some(filter) = replay.filter(recent, relation).await?
+                    && filter.disposition(&change) != Disposition::Apply
+                {
+                    // Archiving can start before the transaction commits.
+                    self.other_shards.replacements.push_change(&filter, &change)?;
+                    if self.other_shards.carry(id, message, raw) {
+                        self.other_shards.flush(&mut replay.session).await?;
+                    }
+                    return Ok(());
+                }
                 for rows in replay.write(recent, relation, &change, raw).await? {
                     self.versions.check(recent, &rows).await?;
                 }
@@ -214,6 +239,7 @@ impl OpenVote {
     }
 
     async fn flush(&mut self, recent: &RecentWrites, replay: &mut Replay) -> Result<()> {
+        self.other_shards.flush(&mut replay.session).await?;
         for rows in replay.flush(recent).await? {
             self.versions.check(recent, &rows).await?;
         }

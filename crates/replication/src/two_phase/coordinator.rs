@@ -12,8 +12,11 @@ use parking_lot::Mutex;
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::transaction_service::{BranchActivity, CommitFailure, CommitRequest};
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::job::LINK;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::shard::Votes;
+use synapsedb_core::shard::placement::Placements;
+use synapsedb_core::state::ClusterState;
 use synapsedb_core::two_phase::coordinator::{Effect, Event, Response};
 use synapsedb_core::two_phase::{
     Command, Condition, Coordinator, Gid, Participant, Proposal, Status, Vote, voters,
@@ -155,7 +158,7 @@ impl Run<'_> {
     }
 
     /// Who votes in the current state of the cluster.
-    fn participants(&self) -> Result<(Condition, Vec<Participant>), CommitFailure> {
+    async fn participants(&self) -> Result<(Condition, Vec<Participant>), CommitFailure> {
         let (recent, CommitRequest { gid, scope, epoch, votes, .. }) =
             (&self.two_phase.recent, self.request);
         let state = recent.node.raft.state();
@@ -171,6 +174,9 @@ impl Run<'_> {
             if !recent.terms.is_taken_over(state.epoch) {
                 return Err(failure::unavailable(gid.origin(), "a failover is in progress"));
             }
+            let checked = self.check_owners(&state).await;
+            checked
+                .map_err(|error| failure::unavailable(gid.origin(), format_args!("{error:#}")))?;
             participants.push(Participant {
                 voters: state.voters_for(recent.node.database(), *votes),
                 scope: synapsedb_core::two_phase::Scope::All,
@@ -179,11 +185,47 @@ impl Run<'_> {
         Ok((condition, participants))
     }
 
+    /// After a failover, the primary owns shards on which it cannot vote until it has passed them to their replicas.
+    async fn check_owners(&self, state: &ClusterState) -> Result<()> {
+        let client = self.two_phase.recent.node.shared_sql().await?;
+        for row in client.query_again("select synapsedb.placements()::text", &[]).await? {
+            let placements: Placements = serde_json::from_str(row.get(0))?;
+            // Readers of several shards hold only the commits of the owners.
+            let is_writer =
+                state.is_writer(self.two_phase.recent.node.database(), self.request.gid.origin());
+            ensure!(
+                is_writer || placements.0.is_empty(),
+                "it owns no shards; use the write endpoint"
+            );
+            for (node, member) in state.present() {
+                let owned = state.shards_of(node).within(self.request.votes.shards);
+                let lacking = owned.without(placements.stored(node, member.incarnation));
+                ensure!(
+                    lacking.is_empty(),
+                    "no replica has taken over {} of the shards yet",
+                    lacking.len()
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Waits for the decoded changes, and determines what the writer can have seen.
     async fn vote_request(&self) -> Result<(VoteRequest, Arc<ChangeSet>), CommitFailure> {
         let (gid, two_phase) = (&self.request.gid, self.two_phase);
         let unavailable = |reason: &str| failure::unavailable(gid.origin(), reason);
         let Prepared { changes, last_commit } = self.decoded().await?;
+        // The commit has a replication origin, so pglogical would not send it.
+        let (node, jobs) =
+            (&two_phase.recent.node, two_phase.recent.node.raft.jobs().borrow().clone());
+        if jobs
+            .unfinished_of(LINK)
+            .any(|job| job.definition.database == Some(node.postgres.local().database))
+        {
+            return Err(failure::unsupported(
+                "The database has a pglogical link, which cannot carry two-phase commits.",
+            ));
+        }
         let mut seen = std::pin::pin!(self.seen(last_commit));
         let (mut progress, mut since) = (None, Instant::now());
         let seen = loop {
@@ -266,7 +308,7 @@ impl Run<'_> {
     ) -> (Response, Option<CommitFailure>) {
         let (gid, two_phase) = (&self.request.gid, self.two_phase);
         let raft = &two_phase.recent.node.raft;
-        let (condition, participants) = match self.participants() {
+        let (condition, participants) = match self.participants().await {
             Ok(found) => found,
             Err(failure) => return self.abort(failure),
         };

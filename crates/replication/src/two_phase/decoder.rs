@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::change_set::ChangeSet;
 use super::failure;
+use crate::placement::control::Instruction;
 use crate::publish::RelationKind;
 use crate::recent::{RecentWrites, relation_id};
 use crate::this_node::origin::origin_name;
@@ -208,6 +209,8 @@ struct OpenTransaction {
     described: BTreeSet<u32>,
     /// Whether it has inserted into `synapsedb.global_commit`.
     is_recorded: bool,
+    /// Whether its current rows concern only this node.
+    is_paused: bool,
 }
 
 /// Extracts this node's global transactions from the stream.
@@ -227,8 +230,13 @@ impl Reader<'_> {
                 let gid = std::str::from_utf8(gid).ok().and_then(|gid| gid.parse::<Gid>().ok());
                 let own = gid.filter(|gid| gid.origin() == self.recent.node.identity.node);
                 let (changes, described) = (Ok(ChangeSet::default()), BTreeSet::new());
-                self.open =
-                    own.map(|gid| OpenTransaction { gid, changes, described, is_recorded: false });
+                self.open = own.map(|gid| OpenTransaction {
+                    gid,
+                    changes,
+                    described,
+                    is_recorded: false,
+                    is_paused: false,
+                });
             }
             Some(Boundary::Prepare) => {
                 return Ok(self.open.take().map(
@@ -290,6 +298,12 @@ impl Reader<'_> {
             let relation = self.relations.get(id).context("a change names an unknown relation")?;
             open.is_recorded |= relation.is_global_commit;
             match relation.kind {
+                RelationKind::Replicated if open.is_paused => return Ok(()),
+                RelationKind::Control => {
+                    if let Some(Instruction::Pause(is_paused)) = Instruction::decode(raw)? {
+                        open.is_paused = is_paused;
+                    }
+                }
                 RelationKind::Replicated if open.described.insert(*id) => {
                     open.push(&relation.raw, self.recent)
                 }

@@ -35,6 +35,16 @@ pub(super) fn unavailable(node: NodeId, reason: impl Display) -> CommitFailure {
     failure(SERIALIZATION_FAILURE, message, format!("Node {node}: {reason}."), RETRY)
 }
 
+/// A replica has found a unique violation.
+pub(super) fn duplicate(node: NodeId, message: &str) -> CommitFailure {
+    failure(
+        "23505",
+        message,
+        format!("The key already exists on node {node}."),
+        "The transaction was rolled back.",
+    )
+}
+
 /// No retry can succeed.
 pub(super) fn unsupported(detail: impl Display) -> CommitFailure {
     let message = "cannot commit this transaction in the current commit scope";

@@ -85,6 +85,7 @@ impl Vote<'_> {
             Some(Err(VoteError::Unsupported(detail))) => {
                 Some(failure::unsupported(format_args!("Node {here}: {detail}")))
             }
+            Some(Err(VoteError::Duplicate(message))) => Some(failure::duplicate(here, message)),
             Some(Err(VoteError::Failed(error))) => {
                 Some(failure::unavailable(here, format_args!("{error:#}")))
             }

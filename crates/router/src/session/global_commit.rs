@@ -126,7 +126,13 @@ impl Session {
             Err(failure) if failure.sqlstate == OUTCOME_UNKNOWN => "unknown",
             Err(_) => "aborted",
         });
-        Ok(Some(result.map_err(|failure| encode(&failure))))
+        Ok(Some(result.map_err(|mut failure| {
+            if failure.sqlstate == "23505" && self.shards.transaction.remote.has_upsert {
+                // The retry finds the row that was inserted concurrently.
+                "40001".clone_into(&mut failure.sqlstate);
+            }
+            encode(&failure)
+        })))
     }
 
     /// Prepares the transaction on its origin.

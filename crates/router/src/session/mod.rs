@@ -638,6 +638,7 @@ impl Session {
             self.prepared.clear_used();
             self.marking.responded(status, self.inbox.is_batch_open());
             self.scope.responded(status);
+            self.shards.transaction.remote.responded();
         }
         self.prepared.settle();
         let is_idle = status == b'I' && is_last && !self.inbox.is_batch_open();

@@ -83,6 +83,11 @@ impl History {
         self.has_effects = true;
     }
 
+    /// The statements that have set up the transaction.
+    pub(super) fn statements(&self) -> &[u8] {
+        &self.setup
+    }
+
     fn note_query(&mut self, traits: Flags) {
         self.has_read = true;
         self.has_effects |= traits.has(EFFECTS);

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
+use synapsedb_core::shard::schema::Schema;
 use synapsedb_pg::client::{self, Client};
 use synapsedb_pg::conn::Connection;
 use synapsedb_pg::scram::{KeyCache, Verifier};
@@ -87,6 +88,13 @@ impl Server {
         let (client, sql) = (self.agent().await?, include_str!("sql/authorize.sql"));
         client.execute(sql, &[&i64::from(pid), &script.name, &script.checksum, &job]).await?;
         Ok(())
+    }
+
+    /// `None` if all nodes store every table.
+    pub(super) async fn partial_schema(&self) -> Result<Option<Schema>> {
+        let row =
+            self.agent().await?.query_one("select synapsedb.partial_schema()::text", &[]).await?;
+        Ok(row.get::<_, Option<&str>>(0).map(serde_json::from_str).transpose()?)
     }
 
     /// Terminates the session of a migration, and drops the invalid index that `build` has left. Afterwards, nothing

@@ -1,4 +1,5 @@
--- The keys, the definitions for synapsedb_pg::sql::effects, and whether deferred triggers exist; no row if no table is distributed.
+-- The keys, the definitions for synapsedb_pg::sql::effects, whether deferred triggers exist, and the partially stored tables.
+-- No row if no table is distributed.
 -- Views and rules are described by their dependencies, because printing them would wait for locks.
 with relation as (
     select oid, relname, relkind, relpersistence from pg_class
@@ -27,5 +28,6 @@ select jsonb_build_array(
             'position', (select count(*) from pg_attribute where attrelid = r.oid and attnum between 1 and d.key - 1 and not attisdropped)))
         from synapsedb.distribution d join relation r on r.oid = d.relation join pg_attribute a on (a.attrelid, a.attnum) = (r.oid, d.key)),
     (select jsonb_agg(jsonb_build_array(kind, name, code) order by kind, name, code) from definition),
-    exists (select from pg_trigger join relation r on r.oid = tgrelid where tgdeferrable and not tgisinternal))::text
+    exists (select from pg_trigger join relation r on r.oid = tgrelid where tgdeferrable and not tgisinternal),
+    synapsedb.partial_schema())::text
 where exists (select from synapsedb.distribution)

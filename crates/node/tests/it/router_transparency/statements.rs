@@ -1,6 +1,8 @@
 //! Prepared statements and portals.
 
-use super::script::{bind, bind_to, close, describe, execute, parse, q, run, same, sync, until, x};
+use super::script::{
+    bind, bind_to, close, describe, execute, parse, q, raw, run, same, sync, until, x,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn statements_prepared_by_the_protocol_are_kept() {
@@ -192,6 +194,8 @@ async fn deallocate_is_seen_among_other_statements() {
             run("s", &[]),
             run("t", &[]).shows(&["D t"]),
             q("select 1/0; deallocate t"),
+            run("t", &[]).shows(&["D t"]),
+            x([close(b'S', "none"), raw(b'Q', b"select 1/0; deallocate t\0"), sync()]),
             run("t", &[]).shows(&["D t"]),
             x([parse("u", "select 'u'"), parse("v", "select 'v'"), sync()]),
             q("deallocate u; prepare u as select 'new'; execute u; deallocate u; select 1/0; deallocate v")

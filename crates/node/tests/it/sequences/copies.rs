@@ -45,3 +45,27 @@ async fn templates_and_dumps_continue_above_the_values_of_all_nodes() {
         assert_eq!((&*shop.value(&covered).await, plain), ("3", "7"), "{up}, {down}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_covers_rows_whose_range_is_not_announced_yet() {
+    let cluster = crate::cluster(3).await;
+    crate::failover::pause(&cluster).await;
+    let endpoint = cluster.write_endpoint();
+    endpoint.sql("create table t (id bigserial primary key)").await;
+    cluster.all_show("table t", &[]).await;
+    let primary: u16 = endpoint.value("select node from synapsedb.node").await.parse().unwrap();
+    // The next value, without the call that the agent would notice.
+    let insert = "insert into t select last_value + 1 from t_id_seq returning id";
+    let id = cluster.node(primary % 3 + 1).value(insert).await;
+    cluster.all_show("table t", &[&id]).await;
+    let program = programs(None).unwrap().join("pg_dump");
+    let dump = Command::new(program)
+        .env("PGPASSWORD", &endpoint.password)
+        .arg(endpoint.url())
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&dump.stdout).contains(&format!("t_id_seq', {id}, true)")),
+        "{dump:?}"
+    );
+}

@@ -181,6 +181,13 @@ async fn failover_and_switchover_while_a_node_is_down(cluster: &Cluster) {
     assert_eq!(insert(cluster, "tiny").await, 60);
     assert_eq!(insert(cluster, "unindexed").await, 10);
     assert_eq!(cluster.write_endpoint().value("select nextval('seat') > 5 + 32").await, "t");
+    let status =
+        cluster.node(primary(cluster).await).http(HttpPort::Raft, "/ready").await.to_string();
+    assert!(
+        status.contains("seat")
+            && status.matches("may repeat").count() == status.matches("seat").count(),
+        "{status}"
+    );
     assert_eq!(cluster.write_endpoint().value("select nextval('ticket') < -1001").await, "t");
     cluster.write_endpoint().sql("select setval('wide_id_seq', 1000000000, false)").await;
     switch_to(cluster, 6 - failed.number() - primary(cluster).await).await;

@@ -72,6 +72,13 @@ async fn a_workload_stays_consistent_while_the_primary_is_down() {
     await_owners(&cluster, 2).await;
     progress(&clients).await;
     let outcomes = clients.stop().await;
+    cluster.write_endpoint().sql("create database later").await;
+    let later = cluster.write_endpoint().in_database("later");
+    retry(&later.session().await, TABLE).await;
+    synapsedb_dev::eventually("both nodes own shards", crate::NOTICED, async || {
+        later.shows(OWNERS, &["2"]).await
+    })
+    .await;
     primary.start();
     await_owners(&cluster, 3).await;
     check(&cluster, &outcomes).await;

@@ -19,7 +19,7 @@ pub(super) async fn progress(clients: &Clients) {
 }
 
 /// Repeats a command that a busy machine can make time out.
-pub(super) async fn command(cluster: &Cluster, arguments: &[&str]) {
+pub(crate) async fn command(cluster: &Cluster, arguments: &[&str]) {
     let arguments = [arguments, &["--data", cluster.data().to_str().unwrap()]].concat();
     eventually("the command succeeds", NOTICED, async || {
         cluster.binary().output(&arguments).map(drop).map_err(|error| format!("{error:#}"))
@@ -33,7 +33,10 @@ pub(super) async fn check(cluster: &Cluster, outcomes: &Outcomes) {
     cluster.all_show(warehouses::VIOLATIONS, &[]).await;
     cluster.all_show("select reason from synapsedb.quarantine", &[]).await;
     cluster.all_show("select c::text from synapsedb.conflict c", &[]).await;
-    let present = BTreeSet::from_iter(cluster.node(1).rows(warehouses::TAGS).await);
+    check_outcomes(&BTreeSet::from_iter(cluster.node(1).rows(warehouses::TAGS).await), outcomes);
+}
+
+pub(super) fn check_outcomes(present: &BTreeSet<String>, outcomes: &Outcomes) {
     for (tag, outcome) in outcomes {
         match outcome {
             Ok(()) => {

@@ -37,6 +37,7 @@ impl ApplyWorker<'_> {
 
     /// Sends everything that has been collected of the open transaction.
     pub(super) fn flush_all(&mut self) -> ApplyResult<()> {
+        self.flush_other_shards()?;
         while let Some(plan) = self.keyless.first_plan() {
             self.flush_keyless(plan)?;
         }

@@ -487,6 +487,9 @@ impl ApplyWorker<'_> {
             }
             Message::Change(change) => {
                 let plan = self.plan(change.relation()).await?;
+                if self.take_other_shard(plan, raw)? {
+                    return Ok(self.flush_other_shards()?);
+                }
                 self.note_policy(&change)?;
                 self.record_in_history(plan, &change);
                 self.apply_row(plan, &change).await?;

@@ -20,7 +20,8 @@ select c.oid::text,
     not coalesce(k.indimmediate, true) as key_is_deferrable,
     c.relkind = 'p' as is_partitioned,
     (select synapsedb.plain_signature(pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)))) as signature,
-    synapsedb.is_initially_null(c.oid, a.attnum)
+    synapsedb.is_initially_null(c.oid, a.attnum),
+    (select synapsedb.row_filter(pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name))))
 from pg_catalog.pg_class c
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace
 -- A table without columns has one row here, without a name.

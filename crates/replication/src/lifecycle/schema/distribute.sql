@@ -71,6 +71,11 @@ begin
         when synapsedb.acquire_ddl_lock(false) is null then 'the agent cannot reach a majority, or the cluster is being updated'
         when current_setting('transaction_isolation') <> 'read committed' then 'the isolation level must be READ COMMITTED'
         when pg_partition_root(relation) <> relation then format('it is a partition of %s', pg_partition_root(relation))
+        when exists (select from synapsedb.placement p join synapsedb.distributed_tables d on d.relation = p.relation
+                where p.relation = relation and d.key is distinct from key)
+            then 'it must first be stored on all nodes, with replicas => null'
+        when key is not null and exists (select from pg_replication_slots where database = current_database() and plugin = 'pglogical_output')
+            then 'the database has a pglogical link, which cannot carry two-phase commits'
         when key is not null
             then synapsedb.key_obstacle(relation, (select attnum from pg_attribute where (attrelid, attname) = (relation, key))) end;
     if obstacle is not null then

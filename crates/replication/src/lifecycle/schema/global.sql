@@ -59,6 +59,7 @@ begin
     elsif has_ddl or has_rows_or_truncate is not true then
         return false;
     end if;
+    perform synapsedb.return_borrowed();
     insert into synapsedb.global_commit (gid) values (prepare_global.gid);
     perform set_config('synapsedb.requested_votes', current_setting('synapsedb.required_votes', true), true);
     -- The votes make the transaction durable on other nodes.

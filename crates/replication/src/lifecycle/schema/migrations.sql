@@ -49,3 +49,6 @@ begin
         from pg_catalog.pg_database where datname = pg_catalog.current_database());
 end
 $grant$;
+
+-- How many statements of each script an import has run on this node. Not replicated.
+create table if not exists synapsedb.import_progress (job text, script text, statements bigint not null, primary key (job, script));

@@ -23,7 +23,39 @@ begin
 end
 $position$;
 
--- Sets all sequences of a copy to these positions.
+-- The position for a dump of a running node. Another node announces a range shortly after its first value, so the snapshot can have
+-- the rows without the announcement. Such rows are recent, and lie in a later block of the next two rounds.
+create or replace function synapsedb.dumped_position(target oid, inout last_value bigint, inout is_called boolean)
+language plpgsql stable strict set search_path = pg_catalog, pg_temp as $dumped$
+declare
+    s constant pg_sequence := (select p from pg_sequence p where seqrelid = target);
+    stride constant integer := (select sequence_stride from synapsedb.node);
+    block constant numeric := synapsedb.block_length(s, stride) * s.seqincrement;
+    c record;
+    bounds bigint[];
+    newest bigint;
+begin
+    select p.last_value, p.is_called into last_value, is_called from synapsedb.sequence_position(target, last_value, is_called) p;
+    bounds := array(select greatest(s.seqmin, least(s.seqmax, s.seqstart + (div(last_value::numeric - s.seqstart, block) + n) * block))
+        from unnest(array[1, 2 * stride + 1]) n order by 1);
+    for c in
+        select u.* from synapsedb.searchable_sequence_columns(target, 0) u join pg_class r on r.oid = u.relation
+        where block is not null and r.relpersistence = 'p' and has_schema_privilege(r.relnamespace, 'usage')
+            and has_table_privilege(r.oid, 'select') and not row_security_active(r.oid)
+    loop
+        execute format('select value from (select %I, xmin from %s where %1$I between $1[1] and $1[2] order by 1 %3$s limit 1) '
+            't (value, writer), pg_xact_commit_timestamp_origin(writer) w '
+            'where w.roident <> 0 and w.timestamp > now() - interval ''1 minute''',
+            c.attname, c.relation, case when block > 0 then 'desc' end) into newest using bounds;
+        if (newest::numeric - last_value) * block > 0 then
+            last_value := newest;
+            is_called := true;
+        end if;
+    end loop;
+end
+$dumped$;
+
+-- Sets all sequences of a copy to the results of sequence_position().
 create or replace function synapsedb.advance_sequences() returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $advance$
 declare

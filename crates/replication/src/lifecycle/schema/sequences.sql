@@ -208,31 +208,38 @@ begin
 end
 $lock$;
 
--- The identity columns and the column defaults that use each sequence.
-call synapsedb.ensure_view('synapsedb.sequence_column', $query$
-    select d.objid as sequence, d.refobjid as relation, d.refobjsubid as attnum from pg_catalog.pg_depend d
+-- The identity columns and the column defaults that use each sequence. Not a view, because pg_dump forbids access to views.
+create or replace function synapsedb.sequence_columns() returns table (sequence oid, relation oid, attnum integer) language sql stable
+begin atomic
+    select d.objid, d.refobjid, d.refobjsubid from pg_catalog.pg_depend d
     where d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass and d.refclassid = d.classid and d.deptype = 'i' and d.refobjsubid > 0
     union all
     select d.refobjid, a.adrelid, a.adnum from pg_catalog.pg_attrdef a
     join pg_catalog.pg_depend d on (d.classid, d.objid) = ('pg_catalog.pg_attrdef'::pg_catalog.regclass, a.oid)
-    where d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass and d.deptype = 'n'
-$query$);
+    where d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass and d.deptype = 'n';
+end;
 
--- Whether an indexed column that uses the sequence contains a value of the range.
--- A column without an index counts if its table is smaller than `scanned_bytes`.
+-- The integer columns that use the sequence, and have an index or a table smaller than `scanned_bytes`.
+create or replace function synapsedb.searchable_sequence_columns(target oid, scanned_bytes bigint)
+returns table (relation regclass, attname name) language plpgsql stable security definer
+set search_path = pg_catalog, pg_temp as $columns$
+begin
+    return query select a.attrelid::regclass, a.attname from synapsedb.sequence_columns() s
+    join pg_attribute a on (a.attrelid, a.attnum) = (s.relation, s.attnum)
+    where s.sequence = target and a.atttypid = any ('{int2,int4,int8}'::regtype[])
+        and (exists (select from pg_index i where i.indrelid = a.attrelid and i.indkey[0] = a.attnum and i.indpred is null)
+            or (select not relhassubclass and relpages * 8192::bigint < scanned_bytes from pg_class where oid = a.attrelid));
+end
+$columns$;
+
+-- Whether such a column contains a value of the range.
 create or replace function synapsedb.has_sequence_values(target oid, low bigint, high bigint, scanned_bytes bigint default 0)
 returns boolean language plpgsql set search_path = pg_catalog, pg_temp as $values$
 declare
     c record;
     has_values boolean := false;
 begin
-    for c in
-        select a.attrelid::regclass as relation, a.attname from synapsedb.sequence_column s
-        join pg_attribute a on (a.attrelid, a.attnum) = (s.relation, s.attnum)
-        where s.sequence = target and a.atttypid = any ('{int2,int4,int8}'::regtype[])
-            and (exists (select from pg_index i where i.indrelid = a.attrelid and i.indkey[0] = a.attnum and i.indpred is null)
-                or (select not relhassubclass and relpages * 8192::bigint < scanned_bytes from pg_class where oid = a.attrelid))
-    loop
+    for c in select * from synapsedb.searchable_sequence_columns(target, scanned_bytes) loop
         select r.result into has_values from synapsedb.as_owner(array[c.relation::text],
             format('select exists (select from %s where %I between %s and %s)', c.relation, c.attname, least(low, high),
                 greatest(low, high)), 'result boolean', false, false, null) as r (result boolean);
@@ -267,7 +274,7 @@ begin
     end if;
     if exists (select from synapsedb.distribution) then
         update synapsedb.sequence k set is_distributed = true where k.is_distributed is null and k.sequence in (
-            select s.sequence from synapsedb.sequence_column s join synapsedb.distribution d on d.relation = s.relation);
+            select s.sequence from synapsedb.sequence_columns() s join synapsedb.distribution d on d.relation = s.relation);
     end if;
 end
 $track$;
@@ -328,8 +335,9 @@ drop function if exists synapsedb.realign_sequences(), synapsedb.align_sequence(
     synapsedb.next_in_class(bigint, boolean, bigint, bigint), synapsedb.forget_sequences(),
     synapsedb.place_sequence(oid, integer, bigint, bigint, bigint, bigint, bigint, boolean);
 revoke all on function synapsedb.note_run(oid, integer, bigint, bigint, bigint),
-    synapsedb.begin_block(pg_catalog.pg_sequence, integer, bigint, numeric), synapsedb.block_length(pg_catalog.pg_sequence, integer), synapsedb.place_sequence_of(oid, integer),
+    synapsedb.begin_block(pg_catalog.pg_sequence, integer, bigint, numeric), synapsedb.place_sequence_of(oid, integer),
     synapsedb.own_block_above(pg_catalog.pg_sequence, integer, numeric, numeric), synapsedb.track_sequences(),
     synapsedb.execute_sequence_plan(oid, jsonb), synapsedb.lock_sequence(oid),
     synapsedb.has_sequence_values(oid, bigint, bigint, bigint) from public;
 revoke all on procedure synapsedb.look_at_sequences(oid[], text) from public;
+grant execute on function synapsedb.block_length(pg_catalog.pg_sequence, integer) to public;

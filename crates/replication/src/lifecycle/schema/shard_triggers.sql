@@ -103,7 +103,9 @@ begin
         from synapsedb.cross_shard_constraints(relation, null) c, lateral (
             select string_agg(format('old.%I', attname), ', ') as before, string_agg(format('new.%I', attname), ', ') as after,
                 array_agg(atttypid) as types
-            from pg_attribute where attrelid = relation and attnum = any (c.columns) and not attisdropped) a) parts (code));
+            from pg_attribute where attrelid = relation and attnum = any (c.columns) and not attisdropped) a
+        -- See require_drawn().
+        where c.kind <> 'serial' or not exists (select from synapsedb.placement p where p.relation = relation)) parts (code));
 end
 $code$;
 
@@ -190,6 +192,7 @@ declare
     is_sharded boolean;
 begin
     delete from synapsedb.distribution where not exists (select from pg_class where oid = relation);
+    delete from synapsedb.placement where not exists (select from pg_class where oid = relation);
     is_sharded := exists (select from synapsedb.distribution);
     if is_sharded <> exists (select from pg_event_trigger where evtname = 'synapsedb_shards' and evtenabled = 'A') then
         execute format('alter event trigger synapsedb_shards %1$s; alter event trigger synapsedb_shards_drop %1$s',
@@ -233,6 +236,11 @@ begin
             case when t.key is not null then 'synapsedb.note_distributed_truncate'::regproc
                 when t.is_checked then 'synapsedb.note_undistributed_write'::regproc end,
             case when t.key is null then 62 else 34 end);
+        if t.relkind = 'r' and (exists (select from synapsedb.placement)
+            or exists (select from pg_trigger where (tgrelid, tgname) = (t.oid, '!synapsedb_placement')))
+        then
+            perform synapsedb.refresh_placement(t.oid);
+        end if;
     end loop;
 end
 $refresh$;
@@ -240,17 +248,29 @@ $refresh$;
 create or replace function synapsedb.refresh_shards_after_ddl() returns event_trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $after$
 declare
+    internal constant text := '^("?!?synapsedb_.* on |synapsedb[.])|pg_temp[.]';
     tables oid[];
+    is_relevant boolean;
 begin
+    if tg_event = 'ddl_command_end' then
+        is_relevant := exists (select from pg_event_trigger_ddl_commands() where object_type <> 'index' and object_identity !~ internal);
+    end if;
     if tg_event = 'sql_drop' then
+        is_relevant := exists (select from pg_event_trigger_dropped_objects()
+            where original and object_type <> 'index' and object_identity !~ internal);
         if exists (select from pg_event_trigger_dropped_objects()
             where not is_temporary and classid in ('pg_class'::regclass, 'pg_constraint'::regclass))
         then
             tables := array(select tgrelid from pg_trigger where tgname = 'synapsedb_shard_row' union select relation from synapsedb.distribution);
         end if;
+    elsif tg_tag in ('CREATE FUNCTION', 'CREATE VIEW') then
+        perform synapsedb.refuse_unnamed_calls()
+        where current_setting('session_replication_role') <> 'replica' and exists (select from synapsedb.placement);
+    elsif tg_tag in ('ALTER TYPE', 'ALTER DOMAIN') then
+        tables := array(select relation from synapsedb.placement);
     elsif tg_tag = 'ALTER SEQUENCE' then
         tables := array(select relation from synapsedb.distribution);
-    else
+    elsif tg_tag ~ 'TABLE|INTO|SCHEMA|INDEX' then
         tables := synapsedb.with_neighbors(array(
             select coalesce(i.indrelid, o.objid) from pg_event_trigger_ddl_commands() o left join pg_index i on i.indexrelid = o.objid
             where o.classid = 'pg_class'::regclass and o.schema_name not in ('pg_temp', 'synapsedb')));
@@ -258,6 +278,9 @@ begin
     end if;
     if cardinality(tables) > 0 then
         perform synapsedb.refresh_shard_triggers(tables);
+    end if;
+    if is_relevant and tg_tag <> 'ALTER SEQUENCE' and exists (select from synapsedb.placement where nodes <> '{}') then
+        perform synapsedb.refresh_definitions(true);
     end if;
 end
 $after$;
@@ -271,7 +294,10 @@ begin
     if not exists (select from pg_catalog.pg_event_trigger where evtname = 'synapsedb_shards') then
         create event trigger synapsedb_shards on ddl_command_end
             when tag in ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE INDEX',
-                'ALTER TABLE', 'ALTER SEQUENCE')
+                'ALTER TABLE', 'ALTER SEQUENCE', 'ALTER TYPE', 'ALTER DOMAIN', 'CREATE FUNCTION', 'CREATE VIEW', 'CREATE PROCEDURE',
+                'CREATE AGGREGATE', 'CREATE TRIGGER', 'CREATE RULE', 'CREATE POLICY', 'CREATE EXTENSION', 'CREATE MATERIALIZED VIEW',
+                'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE', 'ALTER AGGREGATE', 'ALTER VIEW', 'ALTER POLICY', 'ALTER EXTENSION',
+                'ALTER MATERIALIZED VIEW')
             execute function synapsedb.refresh_shards_after_ddl();
         create event trigger synapsedb_shards_drop on sql_drop execute function synapsedb.refresh_shards_after_ddl();
         alter event trigger synapsedb_shards disable;

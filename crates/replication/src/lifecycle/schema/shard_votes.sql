@@ -16,7 +16,9 @@ create unlogged table if not exists synapsedb.shard_map (
 call synapsedb.ensure_column('synapsedb.shard_map', 'stored', 'bigint[]');
 call synapsedb.ensure_view('synapsedb.shards', $query$
     select shard, owners[shard + 1] as owner,
-        array(select node from unnest(replicas, stored) r (node, shards) where shards >> shard & 1 = 1) as replicas
+        array(select node from unnest(replicas, stored) r (node, shards) where shards >> shard & 1 = 1
+            and not exists (select from synapsedb.placement p where p.nodes <> '{}'
+                and coalesce(synapsedb.shard_set(p.nodes -> node::text -> 'stored'), 0) >> shard & 1 = 0)) as replicas
     from synapsedb.shard_map, generate_series(0, 63) shard $query$);
 grant select on synapsedb.shards to public;
 

@@ -34,7 +34,9 @@ end
 $follow$;
 
 -- Continues a sequence whose former primary could not hand it over, and may have drawn values since its last record.
-create or replace function synapsedb.continue_undivided_sequence(target oid) returns void
+-- Returns whether a sequence without CYCLE may repeat such values, because no column shows them.
+drop function if exists synapsedb.continue_undivided_sequence(oid);
+create function synapsedb.continue_undivided_sequence(target oid) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp as $continue$
 declare
     s constant pg_sequence := (select p from pg_sequence p where seqrelid = target);
@@ -77,6 +79,8 @@ begin
     if used <> own and used between s.seqmin and s.seqmax then
         perform setval(target, used::bigint);
     end if;
+    return not s.seqcycle and not is_current and (last - used) / s.seqincrement >= 1
+        and not exists (select from synapsedb.searchable_sequence_columns(target, scanned_bytes));
 end
 $continue$;
 

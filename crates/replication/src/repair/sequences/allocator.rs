@@ -52,7 +52,7 @@ pub(super) struct Outcome {
 /// The state that lasts from one check to the next.
 pub(super) struct Allocator {
     pub(super) node: Arc<ThisNode>,
-    overruns: Arc<Overruns>,
+    pub(super) overruns: Arc<Overruns>,
     server: Option<Arc<Server>>,
     /// The last epoch in which this node maintained the sequences as the primary.
     pub(super) primary_in: Option<Epoch>,

@@ -106,7 +106,8 @@ pub(super) async fn take_over(allocator: &mut Allocator, epoch: Epoch) -> Result
     let (Scan { sequences, locked }, replicated) = (scan?, server.marks().await?);
     let mut transfers = BTreeMap::new();
     allocator.received.clear();
-    for response in responses {
+    let lacks_response = responses.iter().any(Option::is_none);
+    for response in responses.into_iter().flatten() {
         transfers.extend(response.transfers);
         for (key, mark) in response.marks {
             let overridden = replicated.get(&key).copied();
@@ -121,7 +122,9 @@ pub(super) async fn take_over(allocator: &mut Allocator, epoch: Epoch) -> Result
         match transfers.remove(&sequence.name) {
             Some(transfer) if accept(&server, &view, &sequence, transfer).await? => {}
             None if view.allocation(&sequence).is_none() => {
-                server.continue_undivided(&sequence).await?
+                if server.continue_undivided(&sequence).await? && lacks_response {
+                    allocator.overruns.record_unknown_position(&sequence);
+                }
             }
             _ => remaining.push(sequence),
         }
@@ -164,8 +167,8 @@ async fn accept(
     Ok(is_accepted)
 }
 
-/// The response is empty if the member is down or runs an earlier release. Its replicated reservations apply then.
-async fn request(node: &ThisNode, member: NodeId, epoch: Epoch) -> Response {
+/// There is no response if the member is down or runs an earlier release. Its replicated reservations apply then.
+async fn request(node: &ThisNode, member: NodeId, epoch: Epoch) -> Option<Response> {
     let is_healthy = |age_ms_max: u64| {
         node.gossip.view().members.get(&member).is_some_and(|member| {
             member.heartbeat_age_ms.is_some_and(|age_ms| age_ms <= age_ms_max)
@@ -187,10 +190,11 @@ async fn request(node: &ThisNode, member: NodeId, epoch: Epoch) -> Response {
         () = failure => Err(anyhow!("the node is not healthy")),
         response = node.peers.call_json(member, SERVICE, &epoch, TIMEOUT) => response,
     };
-    response.unwrap_or_else(|error| {
-        tracing::info!(
-            "continuing the sequences without their positions on node {member}: {error:#}"
-        );
-        Response::default()
-    })
+    response
+        .inspect_err(|error| {
+            tracing::info!(
+                "continuing the sequences without their positions on node {member}: {error:#}"
+            );
+        })
+        .ok()
 }

@@ -1,4 +1,5 @@
-//! Reports sequences that have left this node's run before the agent could move them.
+//! Reports sequences that may have returned a value twice, such as those that have left this node's run before the
+//! agent could move them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -63,6 +64,21 @@ impl Overruns {
             (overrun.after, overrun.warning) = (earlier.after, overrun.warning.or(earlier.warning));
         }
         overruns.insert(sequence.oid, overrun);
+    }
+
+    /// Records that a failed primary may have drawn more values from an undivided sequence than were skipped.
+    pub(super) fn record_unknown_position(&self, sequence: &Sequence) {
+        let warning = format!(
+            "sequence {} may repeat values that the failed primary returned last: compare it with the values in use, \
+             and correct it with setval(). To prevent this, give the sequence a larger range",
+            quote::qualified(&sequence.name.0, &sequence.name.1)
+        );
+        tracing::warn!("{warning}");
+        let (value, warning) = (sequence.value, Some(warning));
+        self.0.lock().insert(
+            sequence.oid,
+            Overrun { after: value, reached: value, at: Instant::now(), warning },
+        );
     }
 
     /// Checks for a node that drew at the same time, and whose reservation has arrived only now.

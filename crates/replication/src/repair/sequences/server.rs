@@ -236,9 +236,11 @@ impl Server {
     }
 
     /// Moves such a sequence past the values that a failed primary may have used.
-    pub(super) async fn continue_undivided(&self, sequence: &Sequence) -> Result<()> {
+    /// Returns whether it may still repeat some.
+    pub(super) async fn continue_undivided(&self, sequence: &Sequence) -> Result<bool> {
         let sql = "select synapsedb.continue_undivided_sequence($1)";
-        unless_refused(self.0.query_again(sql, &[&sequence.oid]).await).map(drop)
+        let rows = unless_refused(self.0.query_again(sql, &[&sequence.oid]).await)?;
+        Ok(rows.is_none_or(|rows| rows.iter().any(|row| row.get(0))))
     }
 
     pub(super) async fn flush(&self) -> Result<()> {

@@ -3,5 +3,6 @@
 select id, origin, commit_lsn::text, coalesce(message is not null and (
     statement ~* '^\s*(create|comment|grant|revoke)\M'
     or statement ~* '^\s*alter\M'
-        and statement !~* '\m(drop|rename|using\M(?!\s+(index|btree|gist)\M)|restart|schema|tablespace|replica|cluster)\M'), false)
+        and statement !~* '\m(drop|rename|using\M(?!\s+(index|btree|gist)\M)|restart|schema|tablespace|replica|cluster)\M'), false),
+    incarnation
 from synapsedb.quarantine where kind = 'ddl'

@@ -239,7 +239,7 @@ mod tests {
             };
             all.iter().map(column).collect()
         };
-        let table = TableName { schema: "public".to_owned(), name: "t".to_owned() };
+        let table = TableName { schema: "public".to_owned(), name: "t".to_owned(), part: None };
         TableDefinition { table, columns: all(columns), key: all(key) }
     }
 

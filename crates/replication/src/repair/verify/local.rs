@@ -184,7 +184,11 @@ impl VerifySession {
         let mut tables = Vec::new();
         for row in rows {
             let described = TableDefinition {
-                table: TableName { schema: row.get(0), name: row.get(1) },
+                table: TableName {
+                    schema: row.get(0),
+                    name: row.get(1),
+                    part: row.get::<_, Option<&str>>(5).map(serde_json::from_str).transpose()?,
+                },
                 columns: serde_json::from_str(row.get(2))?,
                 key: serde_json::from_str(row.get(3))?,
             };

@@ -40,6 +40,16 @@ pub(super) struct Range {
 pub(super) struct TableName {
     pub(super) schema: String,
     pub(super) name: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) part: Option<Part>,
+}
+
+/// The shards of a partially stored table that have the same replicas.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub(super) nodes: Vec<NodeId>,
+    /// SQL that selects their rows `t`.
+    pub(super) condition: String,
 }
 
 /// A column with its type as SQL.

@@ -145,7 +145,7 @@ impl TableRepair<'_> {
         let key = serde_json::to_string(&self.statements.named_key(&row.key))?;
         let detail = format!("set as it is on node {}", self.from);
         let (from, time) = (i32::from(self.from.get()), row.commit_time());
-        let TableName { schema, name } = self.table;
+        let TableName { schema, name, .. } = self.table;
         let parameters: [&(dyn ToSql + Sync); 9] =
             [schema, name, &key, &was.row, &is, &was.commit_time, &from, &time, &detail];
         transaction.execute(include_str!("sql/repair_log.sql"), &parameters).await?;

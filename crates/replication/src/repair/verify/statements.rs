@@ -12,6 +12,8 @@ use crate::recent::keys;
 /// What the statements of a table are made of.
 pub(super) struct Statements {
     table: String,
+    /// The condition for the compared part of the table.
+    part: Option<String>,
     columns: Vec<TypedColumn>,
     key: Vec<TypedColumn>,
 }
@@ -19,7 +21,8 @@ pub(super) struct Statements {
 impl Statements {
     pub(super) fn new(described: &TableDefinition) -> Self {
         let table = quote::qualified(&described.table.schema, &described.table.name);
-        Self { table, columns: described.columns.clone(), key: described.key.clone() }
+        let part = described.table.part.as_ref().map(|part| part.condition.clone());
+        Self { table, part, columns: described.columns.clone(), key: described.key.clone() }
     }
 
     /// A key with the names of its columns.
@@ -131,7 +134,7 @@ impl Statements {
         };
         let after = range.after.as_ref().map(|key| bound(">", key));
         let through = range.through.as_ref().map(|key| bound("<=", key));
-        let parts: Vec<_> = after.into_iter().chain(through).collect();
+        let parts: Vec<_> = after.into_iter().chain(through).chain(self.part.clone()).collect();
         if parts.is_empty() { "true".to_owned() } else { parts.join(" and ") }
     }
 }
@@ -153,7 +156,7 @@ mod tests {
         let column =
             |name: &str, kind: &str| TypedColumn { name: name.into(), r#type: kind.into() };
         Statements::new(&TableDefinition {
-            table: TableName { schema: "public".into(), name: "t\"s".into() },
+            table: TableName { schema: "public".into(), name: "t\"s".into(), part: None },
             columns: vec![column("a", "integer"), column("b", "text")],
             key: vec![column("b", "text"), column("a", "integer")],
         })

@@ -60,8 +60,15 @@ pub(super) async fn verify(
     described: &TableDefinition,
     from: Option<NodeId>,
 ) -> Result<TableBody, RequestError> {
+    let mut nodes = participants.nodes.clone();
+    nodes.retain(|node| described.table.part.as_ref().is_none_or(|part| part.nodes.contains(node)));
+    let guide = nodes.iter().copied().max_by_key(|node| *node == participants.here());
+    let guide = guide
+        .ok_or_else(|| RequestError::Failed("no replica of some shards responds".to_owned()))?;
+    let from = from.filter(|from| nodes.contains(from));
     let comparison = Comparison {
-        participants,
+        participants: &Participants { nodes, ..*participants },
+        guide,
         job,
         config: &participants.comparisons.node.config.verify,
         table: &described.table,
@@ -76,6 +83,8 @@ pub(super) async fn verify(
 
 struct Comparison<'a> {
     participants: &'a Participants<'a>,
+    /// The node whose keys divide the table into ranges.
+    guide: NodeId,
     job: &'a Job,
     config: &'a VerifyConfig,
     table: &'a TableName,
@@ -99,7 +108,7 @@ impl Comparison<'_> {
         loop {
             let (table, rest) = (self.table.clone(), range.clone());
             let ask = Request::NextBound { table, range: rest, rows };
-            range.through = self.participants.ask(self.participants.here(), ask).await?;
+            range.through = self.participants.ask(self.guide, ask).await?;
             self.range(range.clone()).await?;
             let Some(last) = range.through.take() else { break };
             range.after = Some(last);

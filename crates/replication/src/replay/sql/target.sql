@@ -68,6 +68,7 @@ sides as (
 select pg_catalog.json_build_object(
     'columns_ever', t.relnatts,
     'plain_signature', synapsedb.plain_signature(t.oid),
+    'shards', synapsedb.row_filter(t.oid),
     'fires', exists (select from pg_catalog.pg_trigger g where g.tgrelid = t.oid and g.tgenabled in ('R', 'A'))
         or exists (select from pg_catalog.pg_rewrite r where r.ev_class = t.oid and r.ev_enabled in ('R', 'A')),
     'immediate_indexes', (select pg_catalog.count(*) from indexes where indimmediate),

@@ -54,6 +54,8 @@ pub(crate) struct Demand {
     writes: bool,
     /// The shard of the first key, and a digest of its statement's names.
     pub(crate) shard: Option<(Shard, u64)>,
+    /// That digest for the first statement.
+    pub(crate) digest: Option<u64>,
     /// They are correct only on the primary.
     pub(crate) needs_primary: bool,
     pub(crate) may_take_advisory_lock: bool,
@@ -94,6 +96,7 @@ impl Demand {
                 if !self.writes && self.shard.is_none() {
                     let mut digest = DefaultHasher::new();
                     names.hash(&mut digest);
+                    self.digest.get_or_insert(digest.finish());
                     self.shard = shard.map(|shard| (shard, digest.finish()));
                 }
                 (self.reads, self.writes) = (true, self.writes || traits.has(Flags::WRITES));
@@ -139,7 +142,11 @@ impl Demand {
         let used = [KeyType::Integer, KeyType::Uuid, KeyType::Text]
             .into_iter()
             .filter(|one| catalog.keys.values().any(|key| key.r#type == *one));
-        known.into_iter().chain(used).find_map(|one| one.shard_of_text(key))
+        let local = catalog
+            .partial
+            .iter()
+            .flat_map(|schema| schema.key_types_of(&effects::names(statement)));
+        known.into_iter().chain(local).chain(used).find_map(|one| one.shard_of_text(key))
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub(super) mod bind;
 pub(super) mod demand;
+pub(super) mod remote;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ pub(super) struct ShardState {
     /// The rows that the statements of SQL's PREPARE lock.
     pub(super) prepared_locks: BTreeSet<String>,
     channels: BTreeSet<Arc<str>>,
+    pub(super) analyses: remote::Analyses,
 }
 
 /// What is known about the current transaction.
@@ -48,6 +50,7 @@ pub(super) struct Transaction {
     pub(super) has_caught_up: bool,
     /// It stays on its node.
     pub(super) is_bound: bool,
+    pub(super) imports_snapshot: bool,
     /// The digest of the statement that chose its node.
     pub(super) routed_by: Option<u64>,
     /// The value that it has given to `synapsedb.shard_key`.
@@ -55,6 +58,7 @@ pub(super) struct Transaction {
     pub(super) row_locks: BTreeSet<String>,
     /// Deferred triggers may be pending.
     pub(super) has_deferred_triggers: bool,
+    pub(super) remote: remote::Remote,
 }
 
 /// What has been done for the client's current message, which may be processed several times.
@@ -70,6 +74,7 @@ pub(super) struct Message {
     pub(super) awaits_move: bool,
     /// The statement that raises the error with which it fails.
     pub(super) refusal: Option<String>,
+    pub(super) remote: remote::RemoteMessage,
 }
 
 impl Transaction {
@@ -101,6 +106,9 @@ impl Session {
         mut checkout: Checkout,
     ) -> Result<Option<Checkout>, Termination> {
         self.retry.forbid();
+        if let Some(wait) = self.shards.message.remote.wait.take() {
+            return self.await_remote(wait, checkout).await;
+        }
         if std::mem::take(&mut self.shards.message.awaits_move) {
             self.worker.routes.cluster.shard_pause.ended().await;
             self.shards.transaction.has_caught_up = false;

@@ -26,10 +26,10 @@ impl Forwarder<'_, '_> {
 
 fn rewrite(text: &[u8]) -> Option<Vec<u8>> {
     if let Some(name) = text.strip_prefix(ONE) {
-        let position = b" s, synapsedb.sequence_position(s.tableoid, s.last_value, s.is_called) p";
+        let position = b" s, synapsedb.dumped_position(s.tableoid, s.last_value, s.is_called) p";
         return Some([b"SELECT p.* FROM ", name, position].concat());
     }
     let positions = b"p.* FROM pg_catalog.pg_sequence, pg_get_sequence_data(seqrelid) s, \
-        synapsedb.sequence_position(seqrelid, s.last_value, s.is_called) p ORDER BY seqrelid";
+        synapsedb.dumped_position(seqrelid, s.last_value, s.is_called) p ORDER BY seqrelid";
     Some([text.strip_suffix(ALL)?, positions].concat())
 }

@@ -33,7 +33,7 @@ const PORTALS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct MarkerState {
     /// A statement that may write was sent since the session was last idle outside a transaction block.
-    pub(super) wrote: bool,
+    pub(in crate::session) wrote: bool,
     /// A complete request without a response may begin or end a transaction block.
     has_pending_control: bool,
     /// An extended-protocol statement that may commit was sent since the last request had its response.
@@ -426,12 +426,17 @@ impl Forwarder<'_, '_> {
 
     /// Inserts a statement into the batch, and leaves nothing of it on the connection.
     pub(super) fn run_once(&mut self, sql: &str) {
+        self.run_once_with(sql, &[0; 2], &[0; 6]);
+    }
+
+    /// Like [`run_once`](Self::run_once), with the ends of the Parse and Bind messages that hold the parameters.
+    pub(super) fn run_once_with(&mut self, sql: &str, types: &[u8], values: &[u8]) {
         let out = self.splice.output_at(self.at);
         put_message(out, b'C', &[b"S", NAME, b"\0"]);
-        put_message(out, b'P', &[NAME, b"\0", sql.as_bytes(), b"\0\0\0"]);
+        put_message(out, b'P', &[NAME, b"\0", sql.as_bytes(), b"\0", types]);
         self.server.expected.answer();
         self.server.expected.answer();
-        self.run(NAME);
+        self.run_with(NAME, values);
         for kind in [b"P", b"S"] {
             put_message(self.splice.output(), b'C', &[kind, NAME, b"\0"]);
             self.server.expected.answer();
@@ -440,9 +445,13 @@ impl Forwarder<'_, '_> {
 
     /// Inserts the execution of a prepared statement without parameters, whose response is hidden.
     fn run(&mut self, statement: &[u8]) {
+        self.run_with(statement, &[0; 6]);
+    }
+
+    fn run_with(&mut self, statement: &[u8], values: &[u8]) {
         let out = self.splice.output_at(self.at);
         put_message(out, b'C', &[b"P", NAME, b"\0"]);
-        put_message(out, b'B', &[NAME, b"\0", statement, &[0; 7]]);
+        put_message(out, b'B', &[NAME, b"\0", statement, b"\0", values]);
         put_message(out, b'E', &[NAME, &[0; 5]]);
         self.server.expected.marker();
     }

@@ -10,6 +10,7 @@ mod outcome_marker;
 mod placement;
 mod preamble;
 mod prepare;
+mod remote_shards;
 mod slot_requests;
 mod snapshot_imports;
 mod statement_names;
@@ -156,6 +157,7 @@ impl<'a> Forwarder<'a, '_> {
             .or_else(|| self.follow_batch_slots(tag))
             .or_else(|| self.route_message(tag, length))
             .or_else(|| self.wait_for_database(tag, length))
+            .or_else(|| self.reach_shards(tag, length))
             .or_else(|| self.precede_message(tag, length))
         {
             return Ok(step);
@@ -329,7 +331,11 @@ impl<'a> Forwarder<'a, '_> {
         {
             self.session.locks.history.note(text, traits);
         }
-        let rewritten = self.session.note_sequences(text, traits, self.server);
+        let remote = self.session.shards.message.remote.rewritten.clone();
+        let rewritten = self
+            .session
+            .note_sequences(remote.as_deref().unwrap_or(text), traits, self.server)
+            .or(remote);
         self.with_own_view(rewritten.as_deref().unwrap_or(text), traits).or(rewritten)
     }
 

@@ -22,7 +22,7 @@ const REMEMBERED_MAX: usize = 10_000;
 
 impl Session {
     /// The body of the Parse of the statement that a Bind names; empty if it is unknown.
-    fn bound_statement(&self, bind: &[u8]) -> &[u8] {
+    pub(super) fn bound_statement(&self, bind: &[u8]) -> &[u8] {
         match second_text(bind).unwrap_or_default() {
             b"" => self.unnamed.body(),
             name => self.prepared.get(name).map_or(&[], |known| &known.body),
@@ -89,7 +89,11 @@ impl Forwarder<'_, '_> {
         {
             return false;
         }
-        let demand = self.scan_request(catalog);
+        let mut demand = self.scan_request(catalog);
+        if let Some(schema) = catalog.partial.as_ref().filter(|_| demand.shard.is_none()) {
+            let shards = self.shards_to_read(schema).filter(|shards| shards.len() == 1);
+            demand.shard = shards.and_then(|shards| shards.iter().next()).zip(demand.digest);
+        }
         let awaits_move = match demand.shard.is_some() || !demand.row_locks.is_empty() {
             true => !self.session.try_use_shard_map(),
             false => self.server.status == b'I' && self.session.is_held_by_move(),

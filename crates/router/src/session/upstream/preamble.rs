@@ -1,5 +1,5 @@
-//! Inserts hidden statements before a client's statement: the DDL lock before DDL that reads the database first, and a
-//! query for the context of a maintenance command.
+//! Inserts hidden statements before a client's statement: the DDL lock before DDL that reads the database first, a
+//! query for the context of a maintenance command, and the borrowing of rows from other nodes.
 //!
 //! They are sent by the extended protocol without a Sync. If one fails, the client receives its error, and the server
 //! skips the client's statement. Outside a transaction block they run in a transaction of their own where they would
@@ -32,11 +32,14 @@ pub(crate) struct PreambleState {
     lacks_sync: bool,
 }
 
+#[derive(Default)]
 struct Preamble {
     statements: Vec<String>,
     maintenance: Vec<Maintenance>,
     /// The query string must be the first to take a snapshot in its transaction.
     sets_characteristics: bool,
+    /// The statements must run in the transaction of the query string.
+    shares_transaction: bool,
 }
 
 impl PreambleState {
@@ -56,6 +59,13 @@ impl PreambleState {
 }
 
 impl Session {
+    fn with_definition_check(&self, mut preamble: Option<Preamble>) -> Option<Preamble> {
+        if let Some(check) = &self.shards.message.remote.definition_check {
+            preamble.get_or_insert_default().statements.push(check.clone());
+        }
+        preamble
+    }
+
     /// What must precede a query string with these traits.
     fn preamble_of(&self, text: &[u8], traits: Flags) -> Option<Preamble> {
         if !traits.has(Flags::CREATES.with(Flags::MAINTAINS)) {
@@ -85,6 +95,7 @@ impl Session {
             statements,
             maintenance,
             sets_characteristics: schema_lock::sets_characteristics(text),
+            shares_transaction: false,
         })
     }
 }
@@ -92,7 +103,13 @@ impl Session {
 impl Forwarder<'_, '_> {
     /// Determines the preamble of a Query. Returns false if the Query must wait for earlier responses.
     pub(super) fn plan_preamble(&mut self, text: &[u8], seen: Flags) -> bool {
-        let preamble = self.session.preamble_of(text, seen);
+        let mut preamble = self.session.preamble_of(text, seen);
+        for sql in self.session.shards.message.remote.preamble.clone() {
+            let preamble = preamble.get_or_insert_default();
+            preamble.statements.push(sql);
+            preamble.shares_transaction = true;
+        }
+        let preamble = self.session.with_definition_check(preamble);
         let waits = preamble.is_some() && self.is_busy();
         self.session.preamble.due = preamble.filter(|_| !waits);
         !waits
@@ -113,7 +130,7 @@ impl Forwarder<'_, '_> {
         {
             return;
         }
-        self.run_all(&preamble.statements, !in_block);
+        self.run_all(&preamble.statements, !in_block && !preamble.shares_transaction);
         put_message(self.splice.output(), b'C', &[b"S", NOBODY, b"\0"]);
         self.server.expected.fence();
         self.session.preamble.lacks_sync = true;
@@ -134,7 +151,8 @@ impl Forwarder<'_, '_> {
             b'B' => self.session.prepared_text(second_text(self.received(self.at, length))?)?,
             _ => return None,
         };
-        let preamble = self.session.preamble_of(text, traits)?;
+        let preamble =
+            self.session.with_definition_check(self.session.preamble_of(text, traits))?;
         let must_be_first = !preamble.maintenance.is_empty() || Shape::of(text).runs_routine;
         if self.is_busy() {
             return Some(self.wait());

@@ -47,6 +47,7 @@ impl Forwarder<'_, '_> {
 
     /// Holds back the request until the snapshot has been located.
     fn follow_snapshot(&mut self, id: String) -> Option<Step> {
+        self.session.shards.transaction.imports_snapshot = true;
         if self.session.reading.only.is_some()
             || self.session.baseline.dedicated == Some("replication")
         {

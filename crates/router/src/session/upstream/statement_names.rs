@@ -45,7 +45,7 @@ impl Forwarder<'_, '_> {
             let server_name = match command {
                 Command::Deallocate => {
                     deallocated.insert(name);
-                    if !self.session.inbox.is_batch_open() {
+                    if self.data[self.at] == b'Q' {
                         self.session.prepared.deallocate(name);
                     }
                     statement.map(|_| self.placeholder(name, deallocated.len()))
@@ -85,7 +85,7 @@ impl Forwarder<'_, '_> {
         let out = self.splice.output_at(self.at);
         put_message(out, b'C', &[b"S", &placeholder, b"\0"]);
         self.server.expected.answer();
-        if self.session.inbox.is_batch_open() {
+        if self.data[self.at] != b'Q' {
             // This Parse fails or is skipped exactly if the DEALLOCATE would, and takes no snapshot.
             put_message(out, b'P', &[&placeholder, b"\0show port\0\0\0"]);
             self.server.expected.deallocated();
@@ -94,7 +94,9 @@ impl Forwarder<'_, '_> {
             // An empty statement is accepted in a failed transaction, which the query string may end first.
             put_message(out, b'P', &[&placeholder, &[0; 4]]);
             self.server.expected.answer();
-            self.hidden_sync();
+            if !self.session.inbox.is_batch_open() {
+                self.hidden_sync();
+            }
         }
         placeholder
     }

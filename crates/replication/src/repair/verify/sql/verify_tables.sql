@@ -1,5 +1,5 @@
 -- The application's logged tables, all or those of a name: columns in the order of their names, and the primary key.
--- The relations of large objects are included. The last column is false for them if this node has no large objects.
+-- The relations of large objects are included. The fifth column is false for them if this node has no large objects.
 with large_objects (relation) as (
     select pg_catalog.unnest('{pg_catalog.pg_largeobject, synapsedb.large_object, synapsedb.large_object_attributes,
         synapsedb.large_object_metadata, synapsedb.large_object_page}'::pg_catalog.regclass[]))
@@ -18,8 +18,16 @@ select n.nspname::text, c.relname::text,
         join pg_catalog.pg_attribute a on a.attrelid = i.indrelid and a.attnum = k.attnum
         where i.indrelid = c.oid and i.indisprimary and k.place <= i.indnkeyatts),
         case c.relkind when 'v' then '[{"name": "loid", "type": "oid"}]' else '[]' end::json)::text,
-    c.oid not in (table large_objects) or exists (table pg_catalog.pg_largeobject_metadata) or exists (table synapsedb.large_object)
+    c.oid not in (table large_objects) or exists (table pg_catalog.pg_largeobject_metadata) or exists (table synapsedb.large_object),
+    part.json::text
 from pg_catalog.pg_class c
+-- A partially stored table has one row for each set of replicas.
+left join (
+    select relation, pg_catalog.json_build_object('nodes', nodes,
+        'condition', synapsedb.in_shards((synapsedb.row_sql(relation, 't')).shard, pg_catalog.bit_or(1::bigint << shard))) as json
+    from (select relation, shard, pg_catalog.array_agg(node order by node) as nodes from synapsedb.shard_replicas
+        where state = 'stored' group by relation, shard) replicas
+    group by relation, nodes) part on part.relation = c.oid
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace
 where (c.oid in (table large_objects) or c.relkind = 'r' and c.relpersistence = 'p'
     and n.nspname !~ '^pg_' and n.nspname not in ('information_schema', 'synapsedb')

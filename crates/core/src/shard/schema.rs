@@ -1,0 +1,82 @@
+//! The partially stored tables of a database, and the objects through which a statement can reach them.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::key::KeyType;
+use super::placement::Placements;
+
+/// Objects are known by their unqualified names.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct Schema {
+    /// Where the tables are stored.
+    pub placements: Placements,
+    /// The tables; `None` if several relations have the name.
+    pub tables: BTreeMap<String, Option<Table>>,
+    /// The queries of the views that read the tables.
+    pub views: BTreeMap<String, String>,
+    /// The other objects that depend on the tables.
+    pub dependents: BTreeMap<String, Vec<(Use, Need)>>,
+    /// The server's digests of the tables, views and other dependents.
+    pub digests: BTreeMap<String, i64>,
+    /// For the objects with [`Need::Local`], the key types of the tables that they can reach.
+    pub key_types: BTreeMap<String, Vec<KeyType>>,
+    /// The sequences that alone keep a column unique, and their tables.
+    pub serials: Vec<String>,
+}
+
+impl Schema {
+    /// The types in which a statement with these identifiers uses `synapsedb.shard_key`.
+    pub fn key_types_of(&self, names: &[String]) -> Vec<KeyType> {
+        names.iter().filter_map(|name| self.key_types.get(name)).flatten().copied().collect()
+    }
+}
+
+/// A partially stored table.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Table {
+    /// Its name in [`Placements`].
+    pub qualified: String,
+    /// The column of the shard key.
+    pub key: String,
+    /// The type of that column.
+    pub r#type: KeyType,
+    /// All columns, in order.
+    pub columns: Vec<Column>,
+}
+
+/// A column of a table.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Column {
+    /// Its name.
+    pub name: String,
+    /// Whether it is a generated column.
+    pub is_generated: bool,
+    /// Whether it is part of the primary key.
+    pub is_primary: bool,
+}
+
+/// What a statement does with an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Use {
+    /// It names a relation.
+    Read,
+    /// It writes to a relation.
+    Write,
+    /// It calls a routine.
+    Call,
+}
+
+/// What that use requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Need {
+    /// Triggers borrow the rows that reference the written ones.
+    Children,
+    /// The node must store the shards of the statement's keys.
+    Local,
+    /// The result could be incomplete.
+    Refused,
+}

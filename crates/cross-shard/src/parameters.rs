@@ -1,0 +1,56 @@
+//! The values of shard keys: literals, and the parameters of one execution.
+
+use synapsedb_core::shard::Shard;
+use synapsedb_core::shard::key::KeyType;
+
+/// A parameter as the client has sent it.
+#[derive(Clone, Copy, Debug)]
+pub struct Parameter<'a> {
+    /// The OID of its declared type, or 0.
+    pub r#type: u32,
+    /// Whether it has binary format.
+    pub is_binary: bool,
+    /// `None` for null.
+    pub value: Option<&'a [u8]>,
+}
+
+/// The parameters in order, as far as they have arrived.
+pub type Parameters<'a> = [Parameter<'a>];
+
+/// The value of a key in a statement.
+#[derive(Clone, Debug)]
+pub(crate) enum Key {
+    Literal(Shard),
+    Parameter {
+        /// Counted from 1.
+        number: usize,
+        /// Its position in the text.
+        location: usize,
+        r#type: KeyType,
+    },
+}
+
+impl Key {
+    /// `is_only_key` tells whether a parameter has no other use, from which the server could infer another type.
+    pub(crate) fn shard(
+        &self,
+        parameters: &Parameters<'_>,
+        is_only_key: impl Fn(usize) -> bool,
+    ) -> Option<Shard> {
+        let (number, key) = match *self {
+            Self::Literal(shard) => return Some(shard),
+            Self::Parameter { number, r#type, .. } => (number, r#type),
+        };
+        let Parameter { r#type, is_binary, value } = *parameters.get(number.checked_sub(1)?)?;
+        let fits = match (r#type, key) {
+            (0, _) => !is_binary || is_only_key(number),
+            (20 | 21 | 23, KeyType::Integer)
+            | (25 | 1043, KeyType::Text)
+            | (2950, KeyType::Uuid) => true,
+            _ => false,
+        };
+        let value = value
+            .filter(|value| fits && (key != KeyType::Text || std::str::from_utf8(value).is_ok()))?;
+        if is_binary { key.shard_of_binary(value) } else { key.shard_of_text(value) }
+    }
+}

@@ -1,0 +1,53 @@
+-- Requests whose results must be those of one server. `;;` separates the requests of a transaction.
+update account set v = v + 1
+insert into account (k) select generate_series(41, 60)
+insert into entry (k, n) select k, 1 from account
+insert into entry (k, n) values (1, 2), (2, 2), (3, 2), (4, 2), (5, 2), (6, 2)
+select count(*), count(distinct id), sum(n) from entry
+-- Constraints hold in every shard.
+insert into account (k) select generate_series(60, 70)
+insert into entry (k, n) select generate_series(55, 70), 9
+update account set v = 1000 where note is null
+insert into account (k) select generate_series(55, 65) on conflict (k) do update set v = account.v + 5
+delete from account where k % 7 = 0
+delete from kind where id = 2
+table account order by k ;; select k, n from entry order by 1, 2
+-- Statement triggers and WITH queries run once, and with the session's time and settings.
+begin ;; set local timezone = 'Asia/Tokyo' ;; set local datestyle = 'German' ;; select set_config('app.note', 'x', true) ;;
+    with logged as (insert into audit values ('with'))
+    update account set at = now(), note = concat(timestamptz '2020-02-01 00:00Z', current_setting('app.note')) ;; commit
+select count(distinct at), min(note), max(note) from account ;; table audit order by 1
+update account set at = '2020-02-01 20:00Z'
+begin ;; set local timezone = 'Asia/Tokyo' ;; set local datestyle = 'SQL, DMY' ;; select at::date as day, count(*) from account group by 1 ;;
+    select count(*) from account where at < '03/01/2020' ;; select k, at from account order by 1 ;; commit
+-- A transaction reads its own writes.
+begin ;; update account set v = 7 where k < 30 ;; delete from account where k between 10 and 19 ;; select sum(v), count(*) from account ;;
+    savepoint s ;; delete from entry ;; select count(*) from entry ;; rollback to s ;;
+    select sum(v) from account a join entry e on e.k = a.k ;; commit
+begin isolation level repeatable read ;; select sum(v) from account ;; update account set v = v + 1 ;; table rich order by k ;; commit
+begin ;; delete from account ;; rollback ;; select count(*) from account
+begin ;; select k from account where v > 7 order by k for update ;; commit
+begin ;; declare c cursor for select k from account order by k ;; fetch 3 from c ;; select count(*) from entry ;; fetch all from c ;; commit
+update rich set v = v + 1 where v > 5
+update account a set v = (select count(*) from entry e where e.k = a.k + 1)
+merge into account a using generate_series(5, 25) g on a.k = g when matched then update set v = 9 when not matched then insert (k) values (g)
+update account set note = (select string_agg(md5(g::text), '') from generate_series(1, 400) g) ;; update account set v = v + 1
+select k, v, doubled, md5(note) from account order by k ;; update account set note = null
+-- Policies apply on every node.
+select count(*) from secret
+begin ;; set local app.tenant = 'tenant 3' ;; select count(*) from secret ;; delete from secret where n > 50 ;; table secret order by n ;;
+    set local app.tenant = 'z' ;; select count(*) from secret ;; commit
+begin ;; truncate secret ;; set local app.tenant = 'z' ;; insert into secret select g, g from generate_series(1, 9) g ;; commit
+begin ;; set local app.tenant = 'z' ;; table secret order by n ;; commit
+alter policy own on secret using (n in (select id from kind) or n > 3 and current_setting('application_name') = 'web')
+begin ;; set local application_name = 'web' ;; table secret order by n ;; commit
+select greet()
+revoke select on entry from current_user
+select count(*) from entry
+select distinct n from entry
+grant select on entry to current_user
+alter table entry add extra int default 4
+create index on entry (n)
+update entry set extra = extra + n ;; select sum(extra) from entry
+select 1 / (k - 33) from account
+select missing from account

@@ -1,0 +1,168 @@
+//! Writes to several shards, and the statements that are refused.
+
+use std::process::{Command, Output};
+
+use bytes::Bytes;
+use futures_util::SinkExt as _;
+use synapsedb_dev::Cluster;
+use synapsedb_dev::client::{Server, Session};
+use synapsedb_dev::postgres::programs;
+
+use super::{assert_stored, compare, distribute, entries};
+use crate::sharding::{Sharded, assert_refused, attempt, retry};
+
+const TABLES: &str = include_str!("shop.sql");
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_give_the_results_of_one_server_or_are_refused() {
+    let sharded =
+        Sharded::start(&format!("{TABLES}; select synapsedb.distribute('account', 'k')")).await;
+    let (cluster, single) = (&sharded.cluster, crate::cluster(1).await);
+    let (session, plain) = (sharded.session().await, single.node(1).session().await);
+    retry(&plain, TABLES).await;
+    let earlier = sharded.session().await;
+    retry(&earlier, "prepare counting as select count(*) from account").await;
+    distribute(cluster, &[("entry", "k"), ("account", "k"), ("secret", "tenant")], 2).await;
+    compare(&session, &plain, &entries(include_str!("shop_statements.sql"))).await;
+    assert_eq!(with_parameters(&session).await, with_parameters(&plain).await);
+    refusals(&session).await;
+    concurrent_definitions(&session, &earlier).await;
+    a_blocked_read_times_out(&sharded).await;
+    assert_refused(&earlier, "execute counting", "EXECUTE is not supported").await;
+    let file = cluster.data().join("001_backfill.sql");
+    std::fs::write(&file, "update account set v = 0;").unwrap();
+    let applied = cluster.binary().output(&[
+        "schema",
+        "apply",
+        file.to_str().unwrap(),
+        "--data",
+        cluster.data().to_str().unwrap(),
+    ]);
+    assert!(format!("{applied:?}").contains("partially stored table"), "{applied:?}");
+
+    retry(
+        &session,
+        "select synapsedb.set_shard_local(unnest('{deposit,count_secrets}'::regproc[]))",
+    )
+    .await;
+    assert_refused(&session, "select deposit(1)", "must run on a node that stores its shard").await;
+    retry(&plain, "alter policy own on secret using (true)").await;
+    // The same key is in different shards as an integer and as text.
+    for function in ["deposit", "count_secrets"] {
+        let call = |key| {
+            format!(
+                "begin ;; set local synapsedb.shard_key = {key} ;; select {function}('{key}') ;; commit"
+            )
+        };
+        compare(&session, &plain, &Vec::from_iter((1..20).map(call))).await;
+    }
+    retry(&session, "alter table account enable row level security").await;
+    assert_eq!(dump(cluster), dump(&single));
+    let admin =
+        Server { port: cluster.write_endpoint().port, ..crate::privileges::admin(cluster.node(1)) };
+    let created = run("pg_recvlogical", &admin, &["--create-slot", "--slot=changes"]);
+    assert!(format!("{created:?}").contains("logical decoding is not supported"), "{created:?}");
+    assert_stored(cluster, "account", 2).await;
+
+    let back = "select synapsedb.distribute('account', 'k', null), synapsedb.distribute('entry', 'k', null),
+        synapsedb.distribute('secret', 'tenant', null)";
+    retry(&session, back).await;
+    cluster.all_show("table synapsedb.shard_replicas", &[]).await;
+    sharded.assert_agreement().await;
+    compare(&session, &plain, &entries("table counted\ntable account order by k")).await;
+}
+
+/// A statement must not reach the tables through an object that was defined after its transaction began.
+async fn concurrent_definitions(definer: &Session, user: &Session) {
+    let total = |body| {
+        format!(
+            "create or replace function entry_total() returns bigint language sql as 'select {body}'"
+        )
+    };
+    retry(definer, &total("0")).await;
+    for (ddl, query) in [
+        ("create view recent as table entry", "table recent"),
+        ("alter view recent rename to newer", "select count(*) from newer"),
+        (&total("count(*) from entry"), "select entry_total()"),
+    ] {
+        retry(user, "begin; select 1").await;
+        retry(definer, ddl).await;
+        let error = user.query(query, &[]).await.unwrap_err();
+        assert_eq!(error.code().unwrap().code(), "40001", "{query}: {error:?}");
+        retry(user, "rollback").await;
+    }
+    // The DDL starts between the router's analysis and the call.
+    retry(definer, &total("0")).await;
+    let define = async {
+        let sleeping = "select pid from pg_stat_activity where wait_event = 'PgSleep'";
+        for _ in 0..50 {
+            if !retry(definer, sleeping).await.is_empty() {
+                break;
+            }
+        }
+        retry(definer, &total("count(*) from entry")).await;
+    };
+    let call = "select pg_sleep(2); select entry_total() from pg_am";
+    match tokio::join!(crate::sharding::run(user, call), define).0 {
+        Ok(rows) => assert_eq!(rows.last().unwrap(), "0"),
+        Err((code, message)) => assert!(["40001", "0A000"].contains(&code.as_str()), "{message}"),
+    }
+}
+
+async fn with_parameters(session: &Session) -> Vec<i64> {
+    let mut copy = Box::pin(session.copy_in("copy account (k) from stdin").await.unwrap());
+    copy.send(Bytes::from((100..200).map(|key| key.to_string() + "\n").collect::<String>()))
+        .await
+        .unwrap();
+    let mut results = vec![copy.as_mut().finish().await.unwrap().cast_signed()];
+    for sql in [
+        "with changed as (update account set v = v + 1 where k > $1 returning k) select sum(k) from changed",
+        "select sum(v) from account where k < $1",
+        "select v::bigint from account where k = $1",
+        "select count(distinct v) from account where k between $1 and $1 + 9",
+    ] {
+        let statement = session.prepare(sql).await.unwrap();
+        for key in 100..107 {
+            results.push(session.query_one(&statement, &[&key]).await.expect(sql).get(0));
+        }
+    }
+    results
+}
+
+async fn a_blocked_read_times_out(sharded: &Sharded) {
+    let mut lockers = Vec::new();
+    for node in &sharded.nodes[1..] {
+        lockers.push(sharded.cluster.node(*node).session().await);
+        retry(lockers.last().unwrap(), "begin; lock entry").await;
+    }
+    let read = ["begin", "set local statement_timeout = '1s'", "table entry"];
+    assert_eq!(attempt(&sharded.session().await, &read).await.unwrap_err().0, "57014");
+}
+
+async fn refusals(session: &Session) {
+    for sql in entries(include_str!("shop_refusals.sql")) {
+        let result = attempt(session, &Vec::from_iter(sql.split(" ;; "))).await;
+        assert!(result.as_ref().is_err_and(|error| error.0 == "0A000"), "{sql}: {result:?}");
+    }
+}
+
+/// The sorted rows of a dump through the read endpoint.
+fn dump(cluster: &Cluster) -> Vec<String> {
+    let output = run("pg_dump", &cluster.read_endpoint(), &["-at", "account|memo"]);
+    assert!(output.status.success(), "{output:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    let mut rows: Vec<_> =
+        text.lines().filter(|line| line.contains('\t')).map(str::to_owned).collect();
+    rows.sort();
+    rows
+}
+
+fn run(program: &str, server: &Server, arguments: &[&str]) -> Output {
+    let mut command = Command::new(programs(None).unwrap().join(program));
+    command
+        .env("PGPASSWORD", &server.password)
+        .args(["-d", &server.url()])
+        .args(arguments)
+        .output()
+        .unwrap()
+}

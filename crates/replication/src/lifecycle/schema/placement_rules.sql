@@ -1,0 +1,183 @@
+-- What a partially stored table cannot have, and the triggers that it needs.
+
+-- The properties of a table's columns and of their types that only a scan of all rows can establish, or on which the text of the rows
+-- depends. Each starts with its subject, which is also listed alone.
+create or replace function synapsedb.column_rules(target regclass) returns text[] language sql stable
+set search_path = pg_catalog, pg_temp as $rules$
+    with recursive used (type) as (
+        select atttypid from pg_attribute where attrelid = target and atttypid >= 16384
+        union select part from used join pg_type t on t.oid = type, unnest(array[typbasetype, typelem]
+            || array(select atttypid from pg_attribute where attrelid = typrelid)
+            || array(select rngsubtype from pg_range where type in (rngtypid, rngmultitypid))) part where part >= 16384
+    )
+    select array(select distinct concat(subject, suffix) from (
+        select attnum::text, unnest(array[concat_ws(' ', atttypid, atttypmod, attcollation::regcollation), case when attnotnull then 'not null' end])
+            from pg_attribute where attrelid = target and attnum > 0 and not attisdropped
+        union all select 'label' || oid, enumlabel from pg_enum where enumtypid in (table used)
+        union all select 'type' || t.oid, unnest(array(select pg_get_constraintdef(oid) from pg_constraint where contypid = t.oid and contype = 'c')
+                || concat(typnotnull, array(select atttypid from pg_attribute where attrelid = typrelid order by attnum)))
+            from pg_type t where t.oid in (table used)) r (subject, rule), unnest(array['', ' ' || rule]) suffix order by 1)
+$rules$;
+
+-- Why the table cannot be stored partially; null if it can.
+create or replace function synapsedb.placement_obstacle(target regclass) returns text language plpgsql stable
+set search_path = pg_catalog, pg_temp as $obstacle$
+begin
+    return coalesce(
+        (select case
+            when getdatabaseencoding() <> 'UTF8' then 'the encoding of the database is not UTF8'
+            when relkind <> 'r' or relispartition then 'it is partitioned'
+            when relreplident <> 'f' then 'its replica identity must remain FULL'
+            when not exists (select from pg_constraint where conrelid = target and contype = 'p' and not condeferrable
+                    and not exists (select from pg_attribute where attrelid = target and attnum = any (conkey) and attgenerated <> ''))
+                then 'it needs a primary key that is neither deferrable nor generated'
+            when not exists (select from pg_attribute
+                    where attrelid = target and attnum > 0 and not attisdropped and attgenerated = '' and attidentity <> 'a')
+                then 'it has no updatable column'
+            when exists (select from synapsedb.cross_shard_constraints(target, null) join pg_sequence on seqrelid = sequence where seqcycle)
+                then 'the sequence of a unique column cycles'
+            when exists (select from pg_rewrite where ev_class = target) then 'it has a rule'
+            when exists (select from pg_trigger where tgrelid = target and tgenabled in ('R', 'A') and not tgisinternal)
+                then 'it has a trigger that fires on replicas' end
+        from pg_class where oid = target),
+        (select format(case kind when 'unique' then 'constraint "%s" does not include the key'
+                else 'foreign key "%s" references it, and does not connect the shard keys of both tables' end, name)
+            from synapsedb.cross_shard_constraints(target, null) where kind <> 'serial' limit 1),
+        (select format('table %s references it, and must be stored partially too', k.conrelid::regclass)
+            from pg_constraint k join synapsedb.placement parent on parent.relation = k.confrelid
+            left join synapsedb.placement child on child.relation = k.conrelid
+            where k.confrelid = target and (child.relation is null or child.replicas is null and parent.replicas is not null) limit 1));
+end
+$obstacle$;
+
+-- Whether the current transaction has changed the table in a way that the rows of other nodes could violate.
+create or replace function synapsedb.needs_all_rows(target regclass, known text[]) returns boolean language plpgsql
+set search_path = pg_catalog, pg_temp as $needs$
+begin
+    return exists (select from pg_constraint
+            where conrelid = target and contype in ('c', 'f') and synapsedb.is_own_xid(xmin))
+        or exists (select from pg_index where indrelid = target and synapsedb.is_own_xid(xmin)
+            and (indisunique or indisexclusion or indexprs is not null or indpred is not null))
+        or exists (select from unnest(synapsedb.column_rules(target)) rule
+            where split_part(rule, ' ', 1) = any (known) and rule <> all (known))
+        or exists (select from pg_attribute where attrelid = target and attnum > 0 and not attisdropped
+            and attnum::text <> all (known) and (atthasdef or attnotnull) and not atthasmissing);
+end
+$needs$;
+
+-- Nothing detects a duplicate in another shard, so no sequence may return a value that a row already has.
+create or replace function synapsedb.check_serial_keys(target regclass) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $serial$
+declare
+    serial record;
+    is_behind boolean;
+    next numeric;
+    covered numeric;
+begin
+    for serial in
+        select c.sequence::regclass, a.attname, s.seqincrement as step, k.low, k.high from synapsedb.cross_shard_constraints(target, null) c
+        join pg_attribute a on (a.attrelid, a.attnum) = (target, c.columns[1]) join pg_sequence s on s.seqrelid = c.sequence
+        left join synapsedb.sequence k on k.sequence = c.sequence
+    loop
+        execute format('select s.last_value + s.is_called::integer * $1, p.last_value + p.is_called::integer * $1 '
+            'from %s s, synapsedb.dumped_position(s.tableoid, s.last_value, s.is_called) p', serial.sequence)
+            into next, covered using serial.step::numeric;
+        -- A value lies beyond the ranges of all nodes, or in the rest of this node's range.
+        select value into is_behind from synapsedb.call_as(synapsedb.role_for(array[target], true), null,
+            format('select exists (select from %s where %I %s %s or %2$I %3$s %5$s and %2$I between symmetric %6$L::bigint and %7$L::bigint)',
+                target, serial.attname, case when serial.step > 0 then '>=' else '<=' end, covered, next, serial.low, serial.high),
+            'value boolean') as r (value boolean);
+        if is_behind then
+            raise exception 'table % cannot be stored partially: sequence % would repeat its values', target, serial.sequence
+                using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
+                hint = 'Move the sequence past the last value with setval().';
+        end if;
+    end loop;
+end
+$serial$;
+
+-- Rejects a value of a unique column that its sequence has not just returned.
+create or replace function synapsedb.require_drawn(target regclass, sequence oid, value bigint) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $drawn$
+declare
+    setting constant text := format('synapsedb.drawn_%s_%s', target::oid, sequence);
+begin
+    if not synapsedb.is_drawn(sequence, value) or value::text = current_setting(setting, true) then
+        raise exception 'the value % for table % must come from sequence %', value, target, sequence::regclass
+            using errcode = 'feature_not_supported', detail = 'The table is partially stored, so its uniqueness cannot be checked.',
+            hint = 'Use the default of the column, or add the shard key to the constraint.';
+    end if;
+    perform set_config(setting, value::text, false);
+end
+$drawn$;
+
+-- The statements that borrow the rows on which foreign keys make a written row depend: its parents, or else its children.
+-- PostgreSQL checks the parent of an updated row even if the key is unchanged, because this transaction has inserted the row.
+create or replace function synapsedb.borrowing_code(target regclass, is_child boolean) returns text language plpgsql stable
+set search_path = pg_catalog, pg_temp as $code$
+begin
+    return string_agg(format('if (tg_op = %L or tg_op = ''UPDATE'' and (%L or record_image_ne(row(%s), row(%s)))) and num_nulls(%s) = 0 then '
+            'perform synapsedb.borrow_related(%s, %s, concat_ws('' and '', %s), tg_when); end if;',
+        case when is_child then 'INSERT' else 'DELETE' end, is_child, c.before, c.after, case when is_child then c.after else c.before end,
+        d.relation::oid, coalesce(c.shards, '-1'), c.conditions), E'\n' order by k.oid)
+    from pg_constraint k join synapsedb.distribution d on d.relation = case when is_child then k.confrelid else k.conrelid end
+    join synapsedb.placement using (relation), lateral (
+        select string_agg(format('old.%I', own.attname), ', ') as before, string_agg(format('new.%I', own.attname), ', ') as after,
+            string_agg(format('%L || synapsedb.literal(%s)', format('t.%I = ', other.attname), value), ', ') as conditions,
+            min(format('1::bigint << synapsedb.shard_of(%s)', value))
+                filter (where other.attnum = d.key and synapsedb.key_type(own.atttypid) = synapsedb.key_type(other.atttypid)) as shards
+        from unnest(k.conkey, k.confkey) u (child, parent)
+        join pg_attribute own on (own.attrelid, own.attnum) = (target, case when is_child then child else parent end)
+        join pg_attribute other on (other.attrelid, other.attnum) = (d.relation, case when is_child then parent else child end),
+            format('%s.%I', case when is_child then 'new' else 'old' end, own.attname) value) c
+    where k.contype = 'f' and target = case when is_child then k.conrelid else k.confrelid end;
+end
+$code$;
+
+-- Validates a table after DDL, and updates the triggers that partially stored tables require on it.
+create or replace function synapsedb.refresh_placement(target regclass) returns void language plpgsql
+set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set extra_float_digits = 3 as $refresh$
+declare
+    placed constant synapsedb.placement := (select p from synapsedb.placement p where relation = target);
+    obstacle text;
+    written text;
+    serial text;
+begin
+    if placed.relation is not null then
+        obstacle := coalesce(synapsedb.placement_obstacle(target),
+            case when placed.nodes <> '{}' and synapsedb.needs_all_rows(target, placed.columns) then 'this change must examine all rows' end);
+        if obstacle is not null and current_setting('session_replication_role') <> 'replica' then
+            raise exception 'table % cannot be stored partially: %', target, obstacle
+                using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
+                hint = 'To store a table on all nodes, call synapsedb.distribute() with replicas => null.';
+        end if;
+        update synapsedb.placement set columns = synapsedb.column_rules(target), initial_values = initial_values || (
+            select coalesce(jsonb_object_agg(attnum, array_to_string(attmissingval, '')), '{}') from pg_attribute
+            where attrelid = target and atthasmissing and not attisdropped)
+        where relation = target and columns <> synapsedb.column_rules(target);
+        perform synapsedb.prepare_branches(target);
+        select format('shard := case tg_op when ''INSERT'' then %s else %s end; '
+            'if not synapsedb.note_shard_write(tg_relid, shard, tg_op = ''UPDATE'' and shard <> %1$s) then '
+            'perform synapsedb.track_written(tg_relid, shard, case when tg_op <> ''INSERT'' then %3$s end, '
+            'case when tg_op <> ''DELETE'' then %4$s end); %5$s end if;',
+            n.shard, o.shard, o.key_text, n.key_text, synapsedb.borrowing_code(target, true))
+        into written from synapsedb.row_sql(target, 'old') o, synapsedb.row_sql(target, 'new') n;
+        select string_agg(distinct format('if new.%I is distinct from old.%1$I then '
+            'perform synapsedb.require_drawn(tg_relid, %2$s, new.%1$I); end if;', a.attname, c.sequence), E'\n')
+        into serial from synapsedb.cross_shard_constraints(target, null) c
+        join pg_attribute a on (a.attrelid, a.attnum) = (target, c.columns[1]) where c.kind = 'serial';
+    end if;
+    -- Triggers fire in the order of their names: the first before those of foreign keys, and the second after those of users.
+    perform synapsedb.put_internal_trigger(target, '!synapsedb_placement',
+        synapsedb.shard_trigger_function(nullif(concat(written, synapsedb.borrowing_code(target, false)), '')), 29);
+    perform synapsedb.put_internal_trigger(target, '~synapsedb_placement', synapsedb.shard_trigger_function(nullif(concat(
+        'if tg_op <> ''DELETE'' then ' || serial || ' end if; ',
+        'if current_setting(''synapsedb.ticket'', true) <> '''' then '
+            || nullif(concat(synapsedb.borrowing_code(target, true), synapsedb.borrowing_code(target, false)), '') || ' end if; '), '')
+        || 'if tg_op = ''DELETE'' then return old; end if; return new;'), 31);
+    perform synapsedb.put_internal_trigger(target, 'synapsedb_placement_truncate',
+        case when written is not null then 'synapsedb.track_truncate'::regproc end, 34);
+end
+$refresh$;
+
+revoke all on function synapsedb.check_serial_keys(regclass), synapsedb.refresh_placement(regclass) from public;

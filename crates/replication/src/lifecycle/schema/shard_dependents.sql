@@ -1,0 +1,150 @@
+-- Finds the objects through which a statement can reach a partially stored table.
+
+-- The routines that use only the rows of one key. A renamed routine must be declared again.
+create table if not exists synapsedb.shard_local_routine (signature text primary key);
+
+create or replace function synapsedb.set_shard_local(routine regprocedure, is_local boolean default true) returns void
+language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $local$
+declare
+    caller constant name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    statement constant text := format(case when is_local
+        then 'insert into synapsedb.shard_local_routine values (%L) on conflict do nothing'
+        else 'delete from synapsedb.shard_local_routine where signature = %L' end, routine)
+        || '; select synapsedb.refresh_definitions(true)';
+begin
+    if pg_has_role(caller, (select proowner from pg_proc where oid = routine), 'usage') is not true or synapsedb.in_owner_code() then
+        raise exception 'must be owner of routine %', routine using errcode = 'insufficient_privilege';
+    end if;
+    perform synapsedb.tell_statement('ALTER FUNCTION', statement, current_user);
+    execute statement;
+end
+$local$;
+
+-- A regular expression for an identifier in SQL text.
+create or replace function synapsedb.name_pattern(name text) returns text language sql immutable
+    return e'(?<!\\w)' || pg_catalog.regexp_replace(pg_catalog.replace(name, '"', '""'), e'(\\W)', e'\\\\\\1', 'g') || e'(?!\\w)';
+
+-- Refuses a statement of PREPARE that names one of these objects.
+create or replace function synapsedb.check_prepared(prepared text, objects text[]) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $check$
+begin
+    if exists (select from pg_prepared_statement(), unnest(objects) o where name = prepared and from_sql and statement ~* synapsedb.name_pattern(o)
+        and current_setting('application_name') <> 'pg_dump')
+    then
+        raise exception 'EXECUTE is not supported with partially stored tables' using errcode = 'feature_not_supported',
+            hint = 'Use the prepared statements of the client''s driver.';
+    end if;
+end
+$check$;
+
+-- `need` is `rows` for a table or a view whose rows a router can collect, `children` for a table whose writes must borrow
+-- referencing rows, `local` if the node must store the statement's key, or `refused`. With `on_write`, only writes are affected.
+create or replace function synapsedb.shard_dependents() returns table (class oid, object oid, name text, on_write boolean, need text, key_type text)
+language plpgsql stable set search_path = pg_catalog, pg_temp set standard_conforming_strings = on set jit = off as $dependents$
+#variable_conflict use_column
+begin
+    return query with recursive routine as materialized (
+        -- Strings and comments name no object. They are kept if the code has other kinds of quotes.
+        select routine::oid, lanname, lower(case when code ~ '\\|/\*|\$\w*\$' then code
+                else regexp_replace(code, '("[^"]*")|--[^\n\r]*|''[^'']*''', '\1 ', 'g') end) as code,
+            routine::text in (select signature from synapsedb.shard_local_routine) as is_local
+        from synapsedb.user_routine where lanname not in ('c', 'internal')
+    ), reference (class, object, user_class, "user", kind) as materialized (
+        select d.refclassid, d.refobjid, u.class, u.object, u.kind from pg_depend d, lateral (
+            select 1259::oid, w.ev_class, case when w.ev_type <> '1' or c.relkind = 'm' then 'write' else 'view' end
+                from pg_rewrite w join pg_class c on c.oid = w.ev_class where (d.classid, d.objid) = (w.tableoid, w.oid)
+            union all select 1259, polrelid, 'use' from pg_policy where (d.classid, d.objid) = (tableoid, oid)
+            union all select 1259, tgrelid, 'write' from pg_trigger where (d.classid, d.objid) = (tableoid, oid) and not tgisinternal
+            union all select 1259, adrelid, 'write' from pg_attrdef where (d.classid, d.objid) = (tableoid, oid)
+            union all select 1259, conrelid, 'write' from pg_constraint
+                where (d.classid, d.objid) = (tableoid, oid) and contype = 'c' and conrelid <> 0
+            union all select 1255, d.objid, 'use' where (d.classid, d.refclassid) = (1255, 1255)) u (class, object, kind)
+        where d.refobjid >= 16384 and d.refclassid in (1255, 1259) and d.refobjid <> u.object
+        union select 1259, inhrelid, 1259, inhparent, 'parent' from pg_inherits
+        union select 1259, conrelid, 1259, confrelid,
+            case when confdeltype in ('a', 'r') and confupdtype in ('a', 'r') then 'key' else 'cascade' end
+            from pg_constraint where contype = 'f'
+    ), placed as (
+        select relation::oid, synapsedb.row_filter(relation) ->> 'type' as key_type from synapsedb.placement
+    ), reached (class, object, on_write, need, key_type) as (
+        select 1259::oid, relation, false, 'rows', key_type from placed
+        union select 1255, routine, false, case when is_local then 'local' else 'refused' end, key_type
+            from routine, (select distinct key_type from placed) types
+            where lanname not in ('sql', 'plpgsql') or code ~ '\m(execute|\w+_to_xml\w*|ts_stat|ts_rewrite|crosstab\d?|connectby)\M'
+        union
+        select next.*, r.key_type from reached r, lateral (
+            select f.user_class, f."user", f.kind not in ('view', 'use') or r.on_write,
+                case when r.need <> 'rows' or f.kind = 'view' then r.need when f.kind in ('key', 'cascade') then 'children' else 'refused' end
+            from reference f where (f.class, f.object) = (r.class, r.object)
+                and case f.kind when 'key' then r.need = 'rows' when 'use' then not r.on_write else true end
+            union all
+            select 1255, p.routine, false, case when p.is_local or r.need = 'local' then 'local' else 'refused' end
+            from routine p, lower(case r.class when 1255 then (select proname from pg_proc where oid = r.object)
+                else (select relname from pg_class where oid = r.object) end::text collate "default") word
+            where r.need <> 'children' and (not r.on_write or p.code ~ '\m(insert|update|delete|merge|copy|truncate|refresh)\M')
+                and (r.class = 1255 or p.code ~ '\m(from|insert|update|merge|table|copy|truncate|refresh)\M')
+                and p.code collate "default" ~ synapsedb.name_pattern(word)) next
+    )
+    select r.class, r.object, coalesce(p.proname, c.relname)::text collate "default", r.on_write, r.need, r.key_type from reached r
+    left join pg_proc p on (p.tableoid, p.oid) = (r.class, r.object) left join pg_class c on (c.tableoid, c.oid) = (r.class, r.object)
+    -- The children of a partially stored table are in the shard of their parent.
+    where not (r.need = 'children' and r.object in (select relation from synapsedb.placement));
+end
+$dependents$;
+
+-- A router finds only the routines that a statement names, or that its tables and views use.
+create or replace function synapsedb.refuse_unnamed_calls() returns void language plpgsql set search_path = pg_catalog, pg_temp as $unnamed$
+declare
+    caller text;
+begin
+    select pg_describe_object(d.classid, d.objid, 0) into caller from synapsedb.shard_dependents() r
+    join pg_depend d on (d.refclassid, d.refobjid) = (r.class, r.object)
+    where r.need = 'refused' and r.class = 'pg_proc'::regclass and (d.classid = any ('{pg_operator, pg_cast, pg_event_trigger, pg_type}'::regclass[])
+        or (d.classid, d.objid) in (select tableoid, oid from pg_constraint where contypid <> 0));
+    if found then
+        raise exception '% may use a partially stored table, and would see only some of its rows', caller
+            using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
+            hint = 'If its function reads no such table, call synapsedb.set_shard_local().';
+    end if;
+end
+$unnamed$;
+
+-- The JSON of synapsedb_core::shard::schema::Schema; null if every table is stored on all nodes.
+create or replace function synapsedb.partial_schema() returns jsonb language plpgsql stable
+set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $schema$
+begin
+    if not exists (select from synapsedb.placement) then
+        return null;
+    end if;
+    return (with dependent as materialized (
+        select d.*, c.relkind, exists (select from pg_class o
+            where o.relname = c.relname and o.oid <> c.oid and o.relkind in ('r', 'p', 'v', 'm', 'f')) as is_ambiguous
+        from synapsedb.shard_dependents() d left join pg_class c on (c.tableoid, c.oid) = (d.class, d.object)
+    ), view as (
+        -- A router expands a view with the caller's privileges, which must not select other policies than those of the view's owner.
+        select name, object, not is_ambiguous and not exists (select from pg_rewrite w
+            join pg_depend d on (d.classid, d.objid, d.refclassid) = (w.tableoid, w.oid, 1259) join pg_class t on t.oid = d.refobjid
+            join pg_class v on v.oid = w.ev_class
+            where w.ev_class = object and t.relrowsecurity and concat(v.reloptions) !~ 'security_invoker=(t|on|1)') as is_expandable
+        from dependent where relkind = 'v' and need = 'rows'
+    )
+    select jsonb_build_object('placements', synapsedb.placements(), 'digests', synapsedb.definition_digests(),
+        'tables', (select jsonb_object_agg(t.name, case when not t.is_ambiguous then jsonb_build_object(
+                'qualified', d.relation::text, 'key', k.attname, 'type', synapsedb.key_type(k.atttypid),
+                'columns', array(select jsonb_build_object('name', attname, 'is_generated', attgenerated <> '', 'is_primary', attnum = any (conkey))
+                    from pg_attribute join pg_constraint on conrelid = attrelid and contype = 'p'
+                    where attrelid = d.relation and attnum > 0 and not attisdropped order by attnum)) end)
+            from dependent t join synapsedb.distribution d on d.relation = t.object
+            join pg_attribute k on (k.attrelid, k.attnum) = (d.relation, d.key) where t.need = 'rows'),
+        'views', (select coalesce(jsonb_object_agg(name, rtrim(pg_get_viewdef(object), ';')), '{}') from view where is_expandable),
+        'dependents', (select coalesce(jsonb_object_agg(name, needs), '{}') from (
+            select name, jsonb_agg(jsonb_build_array(use, need) order by use, need) as needs from (
+                select name, case when class = 1255 then 'call' when on_write then 'write' else 'read' end as use, need
+                from dependent where need <> 'rows'
+                union select name, 'read', 'refused' from view where not is_expandable) uses group by name) names),
+        'key_types', (select coalesce(jsonb_object_agg(name, types), '{}') from (
+            select name, jsonb_agg(distinct key_type) as types from dependent where need = 'local' group by name) names),
+        'serials', array(select distinct relname from synapsedb.placement p, synapsedb.cross_shard_constraints(p.relation, null) s,
+            pg_class c where s.kind = 'serial' and c.oid in (p.relation, s.sequence) order by 1)));
+end
+$schema$;

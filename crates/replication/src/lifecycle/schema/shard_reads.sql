@@ -1,0 +1,163 @@
+-- Reads the shards that this node lacks. A query runs here and as a branch on other nodes, which the backend reaches through its
+-- agent. A ticket names the agent's socket for one backend. In a query, `synapsedb_1`, `synapsedb_2` and so on stand for its tables.
+
+-- A transaction that has written a partially stored table locks this while it commits. Readers lock it while they take snapshots.
+create unlogged table if not exists synapsedb.commit_gate ();
+
+-- Creates what a read-only transaction cannot. Unlike postgres_fdw, dblink does not prevent PREPARE TRANSACTION.
+create or replace function synapsedb.prepare_branches(target regclass) returns void language plpgsql
+set search_path = pg_catalog, pg_temp set session_replication_role = replica as $prepare$
+begin
+    if to_regproc('pg_synapsedb.dblink') is null then
+        create function pg_synapsedb.dblink(text, text) returns setof record language c strict as '$libdir/dblink', 'dblink_record';
+        revoke all on function pg_synapsedb.dblink(text, text) from public;
+    end if;
+    perform synapsedb.owner_function(synapsedb.role_for(array[target], true));
+end
+$prepare$;
+
+-- Has the agent start a branch for `shards`, or without `branch`, return the rows.
+create or replace function synapsedb.call_agent(ticket uuid, shards bigint, branch jsonb) returns setof text language plpgsql stable
+set search_path = pg_catalog, pg_temp as $call$
+begin
+    if ticket is null then
+        raise exception 'the statement needs rows that this node does not store' using errcode = 'feature_not_supported',
+            hint = 'Run it at the write endpoint, and outside of routines.';
+    elsif current_setting('transaction_isolation') = 'serializable' then
+        raise exception 'a serializable transaction cannot use shards that its node does not store'
+            using errcode = 'feature_not_supported', hint = 'Use REPEATABLE READ.';
+    end if;
+    loop
+        return query select * from pg_synapsedb.dblink(
+            format('host=@synapsedb-%s,/proc/self/cwd/pg_stat_tmp/synapsedb-%1$s port=1 user=backend', ticket),
+            jsonb_build_object('shards', shards, 'branch', branch::text, 'pid', pg_backend_pid(),
+                'is_repeatable', current_setting('transaction_isolation') = 'repeatable read')::text) as r (value text);
+        exit when not found;
+    end loop;
+exception when sqlclient_unable_to_establish_sqlconnection then
+    raise exception 'could not read the shards of other nodes: the server cannot reach its agent' using errcode = 'serialization_failure',
+        hint = 'Retry the transaction. The agent of an attached server must run on the same host; in another container it needs operations.data_dir.';
+end
+$call$;
+
+-- The role and the settings with which a branch runs.
+create or replace function synapsedb.branch_context(tables regclass[], path text, has_policies boolean) returns jsonb language plpgsql stable
+set search_path = pg_catalog, pg_temp as $context$
+declare
+    caller constant name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    names text[] := '{timezone, datestyle, intervalstyle, lc_monetary, row_security, work_mem, array_nulls, transform_null_equals,
+        default_text_search_config, enable_seqscan, enable_indexscan, hnsw.ef_search, hnsw.iterative_scan, hnsw.max_scan_tuples,
+        ivfflat.probes, ivfflat.iterative_scan, pg_trgm.similarity_threshold, pg_trgm.word_similarity_threshold,
+        pg_trgm.strict_word_similarity_threshold}';
+begin
+    if has_policies and exists (select from pg_class c, pg_roles r where c.oid = any (tables) and relrowsecurity and rolname = caller
+        and not (rolsuper or rolbypassrls) and (relforcerowsecurity or not pg_has_role(caller, relowner, 'usage')))
+    then
+        names := names || synapsedb.policy_settings(tables);
+    end if;
+    return jsonb_build_object('role', caller, 'path', path, 'tables', tables::text[],
+        'settings', (select jsonb_strip_nulls(jsonb_object_agg(name, current_setting(name, true))) from unnest(names) name));
+end
+$context$;
+
+-- The WITH clause that restricts the tables to `shards`. Rows with one of `keys` count on the calling node, and not on the others.
+create or replace function synapsedb.branch_tables(tables regclass[], shards bigint, keys text[], is_local boolean) returns text
+language plpgsql stable set search_path = pg_catalog, pg_temp as $tables$
+begin
+    return 'with ' || string_agg(format('synapsedb_%s as not materialized (select * from %s t where %s %s) ', n, relation,
+        case when (l.stored | l.incoming | l.leaving) & ~shards = 0 then 'true' else synapsedb.in_shards(s.shard, shards) end,
+        case when keys <> '{}' then format(case when is_local then 'or %s = any (%L)' else 'and %s <> all (%L)' end, s.key_text, keys) end), ', ')
+    from unnest(tables) with ordinality u (relation, n), synapsedb.local_shards(relation) l, synapsedb.row_sql(relation, 't') s;
+end
+$tables$;
+
+-- Starts a query of one text column on the nodes that store the rest of `shards`. Returns the WITH clause for the local part.
+create or replace function synapsedb.start_branches(ticket uuid, shards bigint, tables regclass[], query text, path text) returns text
+language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $start$
+declare
+    branch constant jsonb := synapsedb.branch_context(tables, path, true);
+    stored constant bigint[] := array(select distinct synapsedb.complete_shards(t) from unnest(tables) t);
+    keys constant text[] := array(select key from synapsedb.borrowed_row
+        where xid = pg_current_xact_id_if_assigned() and relation = any (tables) and shard is not null);
+    denied constant regclass := (select min(t) from unnest(tables) t where not has_table_privilege(branch ->> 'role', t, 'select'));
+begin
+    if denied is not null or synapsedb.in_owner_code() then
+        raise exception 'permission denied for table %', coalesce(denied, tables[1]) using errcode = 'insufficient_privilege';
+    elsif cardinality(stored) > 1 or cardinality(tables) > 1 and keys <> '{}' then
+        raise exception 'the placement of tables % has changed', tables using errcode = 'serialization_failure';
+    end if;
+    perform from synapsedb.call_agent(ticket, shards & ~stored[1], branch || jsonb_build_object('query', query, 'keys', keys));
+    return synapsedb.branch_tables(tables, stored[1], keys, true);
+end
+$start$;
+
+create or replace function synapsedb.branch_rows(ticket uuid) returns setof text language sql stable security definer
+set search_path = pg_catalog, pg_temp as $rows$
+    select * from synapsedb.call_agent(ticket, 0, null) value where value <> ''
+$rows$;
+
+-- The results of a query of one text column on all parts of its tables.
+create or replace function synapsedb.gather_shards(ticket uuid, shards bigint, tables regclass[], query text) returns setof text
+language plpgsql stable set datestyle = iso set extra_float_digits = 3 as $gather$
+begin
+    return query execute synapsedb.start_branches(ticket, shards, tables, query, current_setting('search_path')) || query;
+    return query select * from synapsedb.branch_rows(ticket);
+end
+$gather$;
+
+-- All rows `t` of the table of `example` that satisfy the condition.
+create or replace function synapsedb.scan_shards(example anyelement, ticket uuid, shards bigint, condition text) returns setof anyelement
+language plpgsql stable rows 100000 set datestyle = iso as $scan$
+declare
+    tables constant regclass[] := array(select typrelid from pg_catalog.pg_type where oid = pg_typeof(example));
+    source constant text := ' from synapsedb_1 t where ' || condition;
+begin
+    return query execute synapsedb.start_branches(ticket, shards, tables, 'select row(t.*)::text' || source, current_setting('search_path'))
+        || 'select *' || source;
+    return query execute format('select (r).* from (select b::%s as r from synapsedb.branch_rows($1) b offset 0) parsed', pg_typeof(example))
+        using ticket;
+end
+$scan$;
+
+-- Runs a branch in a transaction of the agent, which rolls it back. For a branch without a query, see lend_rows().
+create or replace function synapsedb.run_branch(branch jsonb, shards bigint) returns setof text language plpgsql
+set search_path = pg_catalog, pg_temp as $run$
+declare
+    tables constant regclass[] := array(select jsonb_array_elements_text(branch -> 'tables')::regclass);
+    role constant oid := quote_ident(branch ->> 'role')::regrole;
+begin
+    if exists (select from unnest(tables) t where shards & ~(synapsedb.local_shards(t)).stored <> 0) then
+        raise exception 'shards of table % have moved', tables[1] using errcode = 'serialization_failure';
+    elsif branch ? 'export' then
+        return query select * from synapsedb.export_rows(tables[1], shards, branch -> 'export');
+        return;
+    end if;
+    perform from synapsedb.call_as(role, null,
+        format('select set_config(key, value, true) from jsonb_each_text(%L)', branch -> 'settings'), null) as r (n bigint);
+    if not branch ? 'query' then
+        return query select * from synapsedb.lend_rows(tables[1], shards, branch);
+        return;
+    end if;
+    return query select * from synapsedb.call_as(role, branch ->> 'path',
+        synapsedb.branch_tables(tables, shards, array(select jsonb_array_elements_text(branch -> 'keys')), false) || (branch ->> 'query'),
+        'value text') as r (value text);
+end
+$run$;
+
+-- A value as SQL.
+create or replace function synapsedb.literal(value anyelement) returns text language plpgsql stable
+set search_path = pg_catalog, pg_temp set datestyle = iso set extra_float_digits = 3 as $literal$
+begin
+    return format('(%L::%s)', value, format_type(pg_typeof(value), -1));
+end
+$literal$;
+
+-- A value in the type of `example`.
+create or replace function synapsedb.cast_like(value anycompatible, example anyelement) returns anyelement language plpgsql stable as $cast$
+begin
+    return value;
+end
+$cast$;
+
+revoke all on function synapsedb.prepare_branches(regclass), synapsedb.call_agent(uuid, bigint, jsonb), synapsedb.run_branch(jsonb, bigint)
+    from public;

@@ -1,0 +1,281 @@
+-- Writes to shards that this node lacks. The transaction borrows the rows that it may change: it inserts copies that no other
+-- transaction sees, runs the statement as usual, and deletes them before it is prepared. Only the statement's changes are published.
+-- The replicas vote on them, and compare the old rows with their own.
+
+-- The keys of the rows that open transactions have borrowed or written in such shards. Without a shard, `key` is a condition whose
+-- rows have been borrowed or will be from the shards `pending`, or it is `truncated`.
+create unlogged table if not exists synapsedb.borrowed_row (
+    xid xid8 default pg_catalog.pg_current_xact_id(),
+    relation regclass,
+    key text collate "C",
+    shard integer,
+    is_written boolean not null default false,
+    pending bigint,
+    primary key (xid, relation, key)
+);
+do $index$
+begin
+    if pg_catalog.to_regclass('synapsedb.borrowed_row_pending') is null then
+        create index borrowed_row_pending on synapsedb.borrowed_row (xid, relation) where pending is not null;
+    end if;
+end
+$index$;
+
+-- Instructions for the agent that decodes the WAL; see placement/control.rs. Rows are deleted at once.
+create table if not exists synapsedb.stream_control (instruction text not null, id bigint primary key);
+
+create or replace function synapsedb.control_stream(instruction text) returns void language plpgsql
+set search_path = pg_catalog, pg_temp set enable_seqscan = off as $control$
+declare
+    place tid;
+begin
+    insert into synapsedb.stream_control values (instruction, synapsedb.entry_number()) returning ctid into place;
+    delete from synapsedb.stream_control where ctid = place;
+end
+$control$;
+
+-- Runs a statement as the table's owner, without triggers, and without publishing its changes.
+create or replace function synapsedb.write_locally(target regclass, statement text) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $write$
+begin
+    perform synapsedb.control_stream('pause');
+    perform synapsedb.call_without_triggers(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target), statement);
+    perform synapsedb.control_stream('resume');
+end
+$write$;
+
+-- The shards of which the current transaction sees all rows on this node.
+create or replace function synapsedb.complete_shards(target regclass) returns bigint language plpgsql stable
+set search_path = pg_catalog, pg_temp as $complete$
+begin
+    perform from synapsedb.borrowed_row where (xid, relation, key) = (pg_current_xact_id_if_assigned(), target, 'truncated');
+    return case when found then -1 else (synapsedb.local_shards(target)).stored end;
+end
+$complete$;
+
+-- Rows are deleted at once, and only queue the trigger that locks commit_gate.
+create unlogged table if not exists synapsedb.pending_gate ();
+
+create or replace function synapsedb.pass_commit_gate() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $pass$
+begin
+    lock table synapsedb.commit_gate in row exclusive mode;
+    return null;
+end
+$pass$;
+
+do $trigger$
+begin
+    if not exists (select from pg_catalog.pg_trigger where tgrelid = 'synapsedb.pending_gate'::pg_catalog.regclass) then
+        create constraint trigger pass_commit_gate after insert on synapsedb.pending_gate deferrable initially deferred
+            for each row execute function synapsedb.pass_commit_gate();
+    end if;
+end
+$trigger$;
+
+-- Records a write to a shard of a partially stored table, and returns whether this node stores the shard.
+create or replace function synapsedb.note_shard_write(target regclass, shard integer, changes_shard boolean) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp as $note$
+begin
+    if changes_shard then
+        raise exception 'cannot move a row of partially stored table % to another shard', target
+            using errcode = 'feature_not_supported', hint = 'Delete the row, and insert a new one.';
+    elsif current_setting('synapsedb.awaits_gate', true) is distinct from 'on' then
+        perform synapsedb.queue_commit_gate();
+    end if;
+    if current_setting('transaction_isolation') <> 'read committed' then
+        -- This fails if the placement has changed since the snapshot was taken.
+        perform from synapsedb.placement where relation = target for share;
+        if not found then
+            raise exception 'the placement of table % has changed', target using errcode = 'serialization_failure';
+        end if;
+    end if;
+    return (synapsedb.local_shards(target)).stored >> shard & 1 = 1;
+end
+$note$;
+
+create or replace function synapsedb.queue_commit_gate() returns void language plpgsql
+set search_path = pg_catalog, pg_temp set enable_seqscan = off as $queue$
+declare
+    place tid;
+begin
+    insert into synapsedb.pending_gate default values returning ctid into place;
+    delete from synapsedb.pending_gate where ctid = place;
+    perform set_config('synapsedb.awaits_gate', 'on', true);
+end
+$queue$;
+
+create or replace function synapsedb.track_written(target regclass, shard integer, old_key text, new_key text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $track$
+begin
+    perform synapsedb.require_votes(null, synapsedb.vote(shard));
+    insert into synapsedb.borrowed_row (relation, key, shard, is_written)
+    select target, k, track_written.shard, true from (values (old_key), (nullif(new_key, old_key))) v (k) where k is not null
+    on conflict on constraint borrowed_row_pkey do update set is_written = true where not borrowed_row.is_written;
+end
+$track$;
+
+create or replace function synapsedb.track_truncate() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $truncate$
+begin
+    perform synapsedb.queue_commit_gate(), synapsedb.require_votes(null, (-1::bigint)::bit(64) || b'00');
+    perform synapsedb.archive_entry(tg_relid, '{"reset": -1}');
+    insert into synapsedb.borrowed_row (relation, key) values (tg_relid, 'truncated') on conflict do nothing;
+    return null;
+end
+$truncate$;
+
+-- On a replica, returns the rows to borrow, each as the text of an array of its key, its shard and the row. The caller's `condition`
+-- runs with the caller's privileges, and `related` with those of the owner.
+create or replace function synapsedb.lend_rows(target regclass, shards bigint, branch jsonb) returns setof text language plpgsql
+set search_path = pg_catalog, pg_temp as $lend$
+declare
+    s constant record := synapsedb.row_sql(target, 't');
+    condition text := coalesce(branch ->> 'related', 'true');
+begin
+    if branch ->> 'condition' <> 'true' then
+        select format('t.ctid = any (%L::tid[])', array_agg(place)) into condition
+        from synapsedb.call_as(quote_ident(branch ->> 'role')::regrole, branch ->> 'path',
+            format('select t.ctid from %s t where %s', target, branch ->> 'condition'), 'place tid') as r (place tid);
+    end if;
+    return query select * from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
+        format('select array[%s, %s::text, row(t.*)::text]::text from %s t where %s and %s',
+            s.key_text, s.shard, target, synapsedb.in_shards(s.shard, shards), condition), 'value text') as r (value text);
+end
+$lend$;
+
+-- Inserts borrowed rows. A row of a moving shard can be here already; it is current, and is locked so that it stays.
+create or replace function synapsedb.insert_borrowed(target regclass, keys text[], shards integer[], rows text[]) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $insert$
+declare
+    s constant record := synapsedb.row_sql(target, 't');
+    present text[];
+begin
+    perform synapsedb.require_votes(null, bit_or(synapsedb.vote(shard))) from unnest(shards) shard;
+    if (select incoming | leaving <> 0 from synapsedb.local_shards(target)) then
+        present := array(select k from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
+            format('select k.k from unnest(%L::text[]) k (k) join %s t on (%s) = (%s) for key share of t', keys, target, s.key, s.parsed),
+            'k text') as r (k text));
+    end if;
+    with missing as (select * from unnest(keys, shards, rows) u (key, shard, value) where key not in (select unnest(present))),
+        tracked as (insert into synapsedb.borrowed_row (relation, key, shard) select target, key, shard from missing)
+    select array_agg(value) into rows from missing;
+    perform synapsedb.write_locally(target, format('insert into %s (%s) overriding system value select %2$s from unnest(%3$L::%1$s[])',
+        target, string_agg(quote_ident(attname), ', '), rows))
+    from pg_attribute where attrelid = target and attnum > 0 and not attisdropped and attgenerated = '';
+-- The subtransaction also lets claim_row_locks() tell these rows from those that the transaction has written.
+exception when unique_violation or exclusion_violation then
+    raise exception 'could not serialize access due to a concurrent change of table %', target using errcode = 'serialization_failure';
+end
+$insert$;
+
+create or replace function synapsedb.borrow_rows(target regclass, shards bigint, path text, selection jsonb) returns void language plpgsql
+set search_path = pg_catalog, pg_temp set datestyle = iso as $borrow$
+declare
+    ticket constant uuid := nullif(current_setting('synapsedb.ticket', true), '');
+    batch record;
+begin
+    execute format('lock table only %s in row exclusive mode', target);
+    shards := shards & ~synapsedb.complete_shards(target);
+    if shards = 0 then
+        return;
+    end if;
+    perform synapsedb.note_shard_write(target, 0, false);
+    perform from synapsedb.call_agent(ticket, shards, synapsedb.branch_context(array[target], path, selection ->> 'condition' <> 'true') || selection);
+    for batch in
+        select array_agg(r[1]) as keys, array_agg(r[2]::integer) as shards, array_agg(r[3]) as rows
+        from (select b::text[] as r, sum(octet_length(b)) over (rows unbounded preceding) as bytes from synapsedb.branch_rows(ticket) b) lent
+        where not exists (select from synapsedb.borrowed_row
+            where (xid, relation, key) = (pg_current_xact_id(), target, r[1] collate "C") offset 0)
+        group by bytes / 1000000
+    loop
+        perform synapsedb.insert_borrowed(target, batch.keys, batch.shards, batch.rows);
+    end loop;
+end
+$borrow$;
+
+-- Called by a router before a statement that may change or lock the rows `t` that satisfy the condition.
+create or replace function synapsedb.borrow(target regclass, shards bigint, condition text, path text) returns void language plpgsql strict
+security definer set search_path = pg_catalog, pg_temp as $borrow$
+declare
+    caller constant name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+begin
+    if not exists (select from synapsedb.placement where relation = target) then
+        return;
+    elsif synapsedb.in_owner_code()
+        or not has_any_column_privilege(caller, target, 'insert, update') and not has_table_privilege(caller, target, 'delete')
+    then
+        raise exception 'permission denied for table %', target using errcode = 'insufficient_privilege';
+    end if;
+    perform synapsedb.borrow_rows(target, shards, path, jsonb_build_object('condition', condition));
+end
+$borrow$;
+
+-- Borrows the rows that a foreign key connects with a written row, once per transaction. BEFORE triggers only collect the
+-- conditions, so that a statement needs few requests.
+create or replace function synapsedb.borrow_related(target oid, shards bigint, condition text, timing text) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $related$
+declare
+    batch record;
+begin
+    if shards & ~(synapsedb.local_shards(target)).stored = 0 then
+        return;
+    end if;
+    insert into synapsedb.borrowed_row (relation, key, pending) values (target, condition, shards) on conflict do nothing;
+    if found then
+        perform synapsedb.require_votes(null, reverse(shards::bit(64)::text)::bit(66));
+    end if;
+    if timing = 'AFTER' then
+        for batch in select * from synapsedb.take_pending(target, condition) loop
+            perform synapsedb.borrow_rows(target, batch.shards, null, jsonb_build_object('related', batch.condition));
+        end loop;
+    end if;
+end
+$related$;
+
+-- All pending conditions of a table in batches, if `wanted` is one of them.
+create or replace function synapsedb.take_pending(target regclass, wanted text) returns table (shards bigint, condition text) language plpgsql
+set search_path = pg_catalog, pg_temp set enable_seqscan = off as $take$
+begin
+    if (select pending from synapsedb.borrowed_row where (xid, relation, key) = (pg_current_xact_id(), target, wanted collate "C")) <> 0 then
+        return query select bit_or(pending), '(' || string_agg(key, ' or ') || ')' collate "default" from (
+            select *, row_number() over () as n from synapsedb.borrowed_row
+            where (xid, relation) = (pg_current_xact_id(), target) and pending is not null) listed group by n / 200;
+        update synapsedb.borrowed_row set pending = null where (xid, relation) = (pg_current_xact_id(), target) and pending is not null;
+    end if;
+end
+$take$;
+
+-- Deletes the rows that this node must not keep. It keeps what it has written to a shard that it is receiving.
+create or replace function synapsedb.return_borrowed() returns void language plpgsql
+set search_path = pg_catalog, pg_temp set intervalstyle = postgres as $return$
+declare
+    target regclass;
+    incoming bigint;
+    keys text[];
+begin
+    for target in select distinct relation from synapsedb.borrowed_row where xid = pg_current_xact_id() loop
+        perform synapsedb.archive_written(target);
+        incoming := (synapsedb.local_shards(target)).incoming;
+        for keys in
+            select array_agg(key) from (select key, row_number() over () as n from synapsedb.borrowed_row
+                where (xid, relation) = (pg_current_xact_id(), target) and shard is not null
+                    and not (is_written and incoming >> shard & 1 = 1)) tracked
+            group by n / 10000
+        loop
+            perform synapsedb.write_locally(target, format('delete from only %s where %s', target, synapsedb.has_keys(target, keys)));
+        end loop;
+        delete from synapsedb.borrowed_row where (xid, relation) = (pg_current_xact_id(), target);
+    end loop;
+end
+$return$;
+
+-- A condition for the rows with these keys, which uses the index whatever the statistics say.
+create or replace function synapsedb.has_keys(target regclass, keys text[]) returns text language sql stable
+set search_path = pg_catalog, pg_temp as $keys$
+    select format('ctid = any (array(select (select t.ctid from only %s t where (%s) = (%s)) from unnest(%L::text[]) k (k)))',
+        target, key, parsed, keys) from synapsedb.row_sql(target, 't')
+$keys$;
+
+revoke all on function synapsedb.control_stream(text), synapsedb.write_locally(regclass, text), synapsedb.track_truncate(),
+    synapsedb.pass_commit_gate(), synapsedb.lend_rows(regclass, bigint, jsonb), synapsedb.return_borrowed() from public;

@@ -1,0 +1,195 @@
+//! The session's access to shards that its node does not store.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use synapsedb_cluster::shard_service::{Catalog, Ticket, TicketRequest};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::shard::ShardSet;
+use synapsedb_core::shard::schema::Schema;
+use synapsedb_cross_shard::{Analysis, Refusal};
+
+use crate::config::Endpoint;
+use crate::servers::connection::Connection;
+use crate::servers::session_entry::Termination;
+use crate::session::router_settings::raise;
+use crate::session::{Checkout, Session};
+
+/// How many bytes of statements a session's cache holds.
+const CACHED_BYTES_MAX: usize = 32 << 10;
+/// How many cursors of one transaction can read other nodes.
+const CURSORS_MAX: usize = 8;
+
+type Analyzed = Result<Option<Rc<Analysis>>, Refusal>;
+
+/// The analyses of a session's recent statements.
+#[derive(Default)]
+pub(crate) struct Analyses {
+    schema: Option<Arc<Schema>>,
+    known: HashMap<Vec<u8>, Analyzed>,
+    bytes: usize,
+}
+
+/// The state of the current transaction on one backend.
+#[derive(Default)]
+pub(crate) struct Remote {
+    backend: Option<(NodeId, u32)>,
+    /// The catalog of its node, unless the session has it from the wait for all owners.
+    pub(crate) catalog: Option<Arc<Catalog>>,
+    /// The ticket for the whole transaction.
+    pub(crate) ticket: Option<Box<dyn Ticket>>,
+    /// Whether that ticket has the snapshots of a transaction in `REPEATABLE READ`.
+    pub(crate) is_repeatable: bool,
+    holds_commits: bool,
+    /// The tickets of statements, and whether each must outlast its request.
+    pub(crate) statements: Vec<(Box<dyn Ticket>, bool)>,
+    pub(crate) has_snapshot: bool,
+    pub(crate) has_borrowed: bool,
+    pub(crate) has_upsert: bool,
+    /// It has defined an object that the catalog lacks.
+    pub(crate) has_new_object: bool,
+}
+
+/// What has been done for the current message.
+#[derive(Default)]
+pub(crate) struct RemoteMessage {
+    pub(crate) wait: Option<Wait>,
+    pub(crate) has_tried_move: bool,
+    pub(crate) is_done: bool,
+    pub(crate) snapshots: Option<Box<dyn Ticket>>,
+    /// The statement that raises the error of a failed wait.
+    pub(crate) failure: Option<String>,
+    /// The text that replaces the client's.
+    pub(crate) rewritten: Option<Vec<u8>>,
+    /// The statements that must precede a Query.
+    pub(crate) preamble: Vec<String>,
+    /// The last statement before a Query or Bind.
+    pub(crate) definition_check: Option<String>,
+}
+
+/// What a message waits for.
+#[derive(Clone, Copy)]
+pub(crate) enum Wait {
+    Move(NodeId),
+    Catalog,
+    /// [`Remote::ticket`], with snapshots of these shards if any.
+    TransactionTicket(Option<ShardSet>),
+    /// [`RemoteMessage::snapshots`].
+    Snapshots(ShardSet),
+}
+
+impl Analyses {
+    pub(crate) fn of(&mut self, schema: &Arc<Schema>, statement: &[u8]) -> Analyzed {
+        if !self.schema.as_ref().is_some_and(|known| Arc::ptr_eq(known, schema)) {
+            *self = Self { schema: Some(schema.clone()), ..Self::default() };
+        }
+        if let Some(known) = self.known.get(statement) {
+            return known.clone();
+        }
+        if self.bytes > CACHED_BYTES_MAX {
+            (self.known, self.bytes) = Default::default();
+        }
+        self.bytes += statement.len();
+        let analyzed = Analysis::of(schema, statement).map(|analysis| analysis.map(Rc::new));
+        self.known.entry(statement.to_vec()).or_insert(analyzed).clone()
+    }
+}
+
+impl Remote {
+    /// Starts again if the transaction has moved.
+    pub(crate) fn follow(&mut self, server: &Connection) {
+        let backend = Some((server.node(), server.cancel.pid()));
+        if self.backend != backend {
+            *self = Self { backend, ..Self::default() };
+        }
+    }
+
+    /// A statement that ends the transaction is being sent, and another transaction may follow in the same request.
+    pub(crate) fn ends(&mut self) {
+        self.statements.extend(self.ticket.take().map(|ticket| (ticket, false)));
+        (self.has_snapshot, self.is_repeatable, self.catalog) = (false, false, None);
+    }
+
+    /// The server has responded to all requests.
+    pub(crate) fn responded(&mut self) {
+        self.statements.retain(|(_, is_cursor)| *is_cursor);
+        self.statements.drain(..self.statements.len().saturating_sub(CURSORS_MAX));
+        if std::mem::take(&mut self.holds_commits) {
+            self.statements
+                .iter()
+                .map(|(ticket, _)| ticket)
+                .chain(&self.ticket)
+                .for_each(|ticket| ticket.release_commits());
+        }
+    }
+}
+
+impl Session {
+    /// Provides what the current message waits for.
+    ///
+    /// # Errors
+    /// The server connection of a pinned session was lost.
+    pub(super) async fn await_remote(
+        &mut self,
+        wait: Wait,
+        checkout: Checkout,
+    ) -> Result<Option<Checkout>, Termination> {
+        if let Wait::Move(node) = wait {
+            let moved = self.move_to_node(node, checkout).await;
+            self.shards.message.remote.has_tried_move = true;
+            return moved;
+        }
+        let started = Instant::now();
+        while let Err(error) = self.obtain(wait, &checkout.server).await {
+            // An open transaction may hold locks for which the awaited commits wait.
+            let is_final = self.marking.wrote && checkout.server.status != b'I';
+            if is_final || started.elapsed() >= self.worker.config().node_wait(Endpoint::Read) {
+                let hint =
+                    "Retry the transaction. `synapsedb status` shows the state of the nodes.";
+                self.shards.message.remote.failure = Some(raise(
+                    "40001",
+                    &format!("{error:#}"),
+                    "The statement was not executed.",
+                    hint,
+                ));
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(self.worker.config().retry_ms)).await;
+        }
+        self.inbox.set_fresh(true);
+        Ok(Some(checkout))
+    }
+
+    async fn obtain(&mut self, wait: Wait, server: &Connection) -> anyhow::Result<()> {
+        let known = self.worker.routes.cluster.shards.clone().zip(self.database_id());
+        let (service, database) = known.context("the database has been dropped")?;
+        let remote = &mut self.shards.transaction.remote;
+        let ticket = |snapshot, is_repeatable| {
+            let request = TicketRequest {
+                pid: server.cancel.pid(),
+                role: self.account.user.clone(),
+                snapshot,
+                is_repeatable,
+            };
+            service.ticket(database, server.node(), request)
+        };
+        match wait {
+            Wait::Move(_) | Wait::Catalog => {
+                remote.catalog = Some(service.catch_up(database, server.node()).await?)
+            }
+            Wait::TransactionTicket(shards) => {
+                remote.ticket = Some(ticket(shards, shards.is_some()).await?);
+                remote.is_repeatable = shards.is_some();
+                remote.holds_commits |= shards.is_some();
+            }
+            Wait::Snapshots(shards) => {
+                self.shards.message.remote.snapshots = Some(ticket(Some(shards), false).await?);
+                remote.holds_commits = true;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,15 @@
+//! Runs parts of a local backend's statement on the nodes that store its shards.
+//!
+//! The backend connects to the socket of its `ticket` and speaks the protocol of `backend`. The agent passes the
+//! request over a `link` to a `session` on each other node, and streams the rows back.
+//!
+//! **Layers:** `protocol` · `socket` ← `session` · `backend` ← `link` ← `sources` ← `export` ← `ticket`
+
+mod backend;
+pub(crate) mod export;
+mod link;
+mod protocol;
+mod session;
+mod socket;
+mod sources;
+pub(crate) mod ticket;

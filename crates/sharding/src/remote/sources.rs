@@ -1,0 +1,175 @@
+//! The nodes from which one ticket reads, and their snapshots.
+//!
+//! For consistent snapshots, all writers hold their commits, every source and the local node catch up, and the sources
+//! take their snapshots. The commits continue once the backend has taken its own.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{join_all, try_join_all};
+use synapsedb_cluster::shard_service::TicketRequest;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::shard::ShardSet;
+use synapsedb_core::shard::placement::{Assignment, cover};
+
+use super::backend::{Backend, Request};
+use super::link::{Link, Pool};
+use super::protocol::{Command, Failure};
+use crate::agent::{self, Agent};
+use crate::catalog;
+
+/// How long one response lasts. A backend cannot be canceled during a call of `dblink`.
+const RESPONSE_MAX: Duration = Duration::from_millis(300);
+
+pub(super) struct Sources {
+    pool: Arc<Pool>,
+    pub(super) request: TicketRequest,
+    links: BTreeMap<NodeId, Link>,
+    /// The nodes that hold their commits.
+    holding: BTreeSet<NodeId>,
+    /// The shards that are read in each node's snapshot.
+    snapshots: Option<Result<Assignment, Failure>>,
+    /// The nodes that run the last branch.
+    running: Vec<NodeId>,
+}
+
+impl Sources {
+    pub(super) async fn open(pool: Arc<Pool>, request: TicketRequest) -> Result<Self, Failure> {
+        let (links, holding, running) = Default::default();
+        let mut this = Self { pool, request, links, holding, snapshots: None, running };
+        if let Some(shards) = this.request.snapshot {
+            this.take_snapshots(shards).await?;
+        }
+        Ok(this)
+    }
+
+    /// A node's response proves that it has held its commits until now.
+    pub(super) async fn release_commits(&mut self) {
+        let holding = std::mem::take(&mut self.holding);
+        if let Err(failure) = self.call_all(&holding, &Command::ReleaseCommits).await {
+            self.snapshots = Some(Err(failure));
+        }
+        if let Some(Ok(snapshots)) = &self.snapshots {
+            for link in holding
+                .iter()
+                .filter(|node| !snapshots.contains_key(node))
+                .filter_map(|node| self.links.remove(node))
+            {
+                let pool = self.pool.clone();
+                tokio::spawn(async move { pool.give_back(link).await });
+            }
+        }
+    }
+
+    pub(super) async fn respond(
+        &mut self,
+        backend: &mut Backend,
+        request: Request,
+    ) -> Result<(), Failure> {
+        self.release_commits().await;
+        if request.is_repeatable != self.request.is_repeatable {
+            let message = "the snapshot of this transaction does not include the shards of other nodes: start it with \
+                BEGIN ISOLATION LEVEL, and do not import a snapshot";
+            return Err(Failure { sqlstate: "0A000".to_owned(), message: message.to_owned() });
+        }
+        if let Some(branch) = request.branch {
+            self.running.clear();
+            return self.start(&branch, ShardSet(request.shards.cast_unsigned())).await;
+        }
+        let deadline = Instant::now() + RESPONSE_MAX;
+        while let Some(node) = self.running.last() {
+            let link = self.link(*node).await?;
+            if !link.responds_by(deadline).await {
+                // The backend ignores an empty value, and asks again after a response with any row.
+                return backend.send(&[String::new()]).await.map_err(Failure::transient);
+            }
+            match link.next_rows().await? {
+                Some(rows) => backend.send(&rows).await.map_err(Failure::transient)?,
+                None => drop(self.running.pop()),
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn close(self) {
+        join_all(self.links.into_values().map(|link| self.pool.give_back(link))).await;
+    }
+
+    async fn start(&mut self, branch: &str, shards: ShardSet) -> Result<(), Failure> {
+        let parts = match self.snapshots.clone().transpose()? {
+            Some(snapshots) => cover(&Vec::from_iter(snapshots), shards)
+                .map_err(|_| Failure::transient("they have moved"))?,
+            None => self.choose(shards).await?,
+        };
+        for (node, shards) in parts {
+            self.link(node).await?.send(&Command::Run(branch.to_owned(), shards)).await?;
+            self.running.push(node);
+        }
+        Ok(())
+    }
+
+    async fn take_snapshots(&mut self, shards: ShardSet) -> Result<(), Failure> {
+        let (agent, sources) = (self.pool.agent.clone(), self.choose(shards).await?);
+        let state = agent.state();
+        let readers: BTreeSet<_> = sources.keys().copied().chain([agent.node]).collect();
+        self.holding = state.shards.owners().chain(state.primary).collect();
+        let (pool, role) = (&self.pool, &self.request.role);
+        let nodes = &readers | &self.holding;
+        let links = try_join_all(nodes.iter().map(|node| pool.take(*node, role))).await?;
+        self.links = nodes.into_iter().zip(links).collect();
+        // In the order of the nodes, because a waiting commit makes later readers wait too.
+        for node in self.holding.clone() {
+            self.link(node).await?.call(&Command::HoldCommits).await?;
+        }
+        self.call_all(&readers, &Command::Snapshot).await?;
+        if agent.state().shards.version != state.shards.version {
+            return Err(Failure::transient("their owners have changed"));
+        }
+        self.snapshots = Some(Ok(sources));
+        Ok(())
+    }
+
+    async fn choose(&self, shards: ShardSet) -> Result<Assignment, Failure> {
+        choose(&self.pool.agent, shards, |node| self.links.contains_key(node)).await
+    }
+
+    async fn link(&mut self, node: NodeId) -> Result<&mut Link, Failure> {
+        Ok(match self.links.entry(node) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(free) => free.insert(self.pool.take(node, &self.request.role).await?),
+        })
+    }
+
+    async fn call_all(
+        &mut self,
+        nodes: &BTreeSet<NodeId>,
+        command: &Command,
+    ) -> Result<(), Failure> {
+        let mut calls = Vec::new();
+        for (node, link) in &mut self.links {
+            calls.extend(nodes.contains(node).then(|| link.call(command)));
+        }
+        join_all(calls).await.into_iter().collect()
+    }
+}
+
+/// Assigns each shard to a running replica.
+pub(super) async fn choose(
+    agent: &Agent,
+    shards: ShardSet,
+    is_preferred: impl Fn(&NodeId) -> bool,
+) -> Result<Assignment, Failure> {
+    let placements = catalog::placements(agent).await.map_err(Failure::transient)?;
+    let (mut replicas, state) = (agent::replicas(&agent.cluster, &placements), agent.state());
+    replicas.sort_by_key(|(node, _)| is_preferred(node));
+    let mut writers = replicas.clone();
+    writers.retain(|(node, _)| state.is_writer(agent.database, *node));
+    cover(&writers, shards).or_else(|_| cover(&replicas, shards)).map_err(|missing| {
+        Failure::transient(format_args!(
+            "{} shards have no running replica; see `synapsedb status`",
+            missing.len()
+        ))
+    })
+}
