@@ -58,6 +58,7 @@ QUICK_TESTS=(
     cli::up_makes_a_cluster_and_finds_it_again
     cluster_config::an_attached_server_is_configured_and_a_reverted_setting_is_not_applied_again
     conflicts::the_later_of_two_inserts_stays
+    console::every_page_and_action_works_in_a_browser
     databases::database_commands_reach_all_nodes
     ddl::a_table_lives_through_its_changes
     ddl_lock::ddl_on_different_nodes_runs_as_on_one_server
@@ -70,6 +71,7 @@ QUICK_TESTS=(
     gossip::a_dead_agent_is_noticed_and_welcomed_back
     guide::the_twelve_checks_of_the_guide_pass
     http::every_port_tells_health_readiness_status_and_metrics
+    import::a_database_under_load_moves_in_while_a_node_is_down_and_the_primary_changes
     join::a_node_whose_spool_is_lost_is_reseeded
     migrations::files_are_planned_applied_once_and_resumed_after_errors
     operations::an_attached_server_is_restarted_and_restored_with_the_operators_commands
@@ -77,6 +79,7 @@ QUICK_TESTS=(
     router::writes_go_to_one_node_and_reads_to_any
     rows::the_later_write_of_one_row_wins_everywhere
     sequences::serial_and_identity_columns_do_not_collide
+    sharding::partial::writes::statements_give_the_results_of_one_server_or_are_refused
     sharding::routing::transactions_run_on_the_owner_and_commit_by_what_they_wrote
     switchover::a_switchover_costs_no_client_an_error
     tls::a_stranger_is_refused_and_counted
@@ -148,13 +151,13 @@ check_with() {
     if command -v "$tool" >/dev/null; then check "$@"; else say "skipped: $1, because $tool could not be installed"; fi
 }
 
-# The drivers and pg_cron for the tests: small, and each is left out where it cannot be installed. JDBC is used where a JDK
-# is, which is not small.
+# The drivers, the browser and the extensions for the tests. Each is omitted if it cannot be installed. JDBC is used only
+# if a JDK is already installed.
 prepare_drivers() {
     local packages=() package
     [ -n "$(packaged_major)" ] || return 0
     for package in python3-psycopg python3-asyncpg python3-django python3-psycopg2 node-pg \
-        "postgresql-$(packaged_major)-cron"; do
+        chromium-driver python3-selenium "postgresql-$(packaged_major)"-{cron,pglogical}; do
         dpkg -s "$package" >/dev/null 2>&1 || packages+=("$package")
     done
     if command -v javac >/dev/null && [ ! -e /usr/share/java/postgresql.jar ]; then
@@ -235,6 +238,7 @@ check 'format' cargo fmt --all --check
 check 'lints' cargo clippy --quiet --workspace --all-targets --locked -- -D warnings
 check_with shellcheck 'shell lints' scripts/lint.sh shell
 check_with ruff 'Python lints' scripts/lint.sh python
+check_with deno 'console lints and types' scripts/lint.sh console
 check_with promtool 'alert rules' python3 tests/monitoring/test_alerts.py
 targets=(--lib)
 for test in crates/*/tests/*; do

@@ -2,6 +2,7 @@
 # Lints the scripts of the source tree, except those listed below:
 #   scripts/lint.sh shell     with shellcheck
 #   scripts/lint.sh python    with ruff, configured in ruff.toml
+#   scripts/lint.sh console   the format, lints and types of the web console, with deno
 set -euo pipefail
 
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -27,8 +28,9 @@ scripts() {
 case ${1:-} in
 shell) scripts sh | xargs shellcheck --external-sources ;;
 python) scripts py | xargs ruff check --no-cache --quiet ;;
+console) cd crates/console && deno fmt --quiet --check && deno lint --quiet assets && deno check --quiet assets/main.js ;;
 *)
-    echo 'usage: scripts/lint.sh shell|python' >&2
+    echo 'usage: scripts/lint.sh shell|python|console' >&2
     exit 2
     ;;
 esac

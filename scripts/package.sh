@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Makes a Debian package of the program and its unit for systemd:
+# Makes a Debian package of the program, its unit for systemd, its manual pages and its shell completions:
 #   scripts/package.sh [PROGRAM]    the program; without it, one is built with `cargo build --profile dist`
 # It needs dpkg-deb. The package runs on systems that are no older than the one on which the program was built.
 set -euo pipefail
+umask 022
 
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 program=${1:-}
@@ -29,6 +30,11 @@ install -D -m 0644 packaging/synapsedb.service "$root/lib/systemd/system/synapse
 install -D -m 0644 -t "$root/usr/share/doc/synapsedb" README.md LICENSE docs/*.md
 install -D -m 0644 -t "$root/usr/share/doc/synapsedb/config" config/*
 install -D -m 0644 -t "$root/usr/share/doc/synapsedb/monitoring" monitoring/prometheus/*
+"$program" man "$root/usr/share/man/man1"
+gzip -9n "$root"/usr/share/man/man1/*
+for file in bash-completion/completions/synapsedb zsh/vendor-completions/_synapsedb fish/vendor_completions.d/synapsedb.fish; do
+    "$program" completions "${file%%[-/]*}" | install -D -m 0644 /dev/stdin "$root/usr/share/$file"
+done
 mkdir -p "$root/DEBIAN"
 cat >"$root/DEBIAN/control" <<CONTROL
 Package: synapsedb

@@ -260,6 +260,7 @@ administers() { as_admin 1 'create role shop login' && await has_role; }
 check 'the administrator creates a role, which replicates' administers
 psql "postgresql://synapsedb:synapsedb@localhost:5002/synapsedb" -qc 'create table kept as select generate_series(1, 1000) n'
 check 'additional databases, large objects and password changes' python3 -B tests/integration/test_applications.py
+check 'an import, and the web console' python3 -B tests/integration/test_import.py
 kill_both() {
     # Docker may forget a command whose container ends under it.
     timeout 10 docker exec synapsedb-postgres2 bash -c 'kill -9 "$(head -n 1 "$PGDATA/postmaster.pid")"'

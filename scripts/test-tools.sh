@@ -1,9 +1,9 @@
-# Provides promtool, shellcheck and ruff for test.sh, which sources this file after prepare.sh.
+# Provides promtool, shellcheck, ruff and deno for test.sh, which sources this file after prepare.sh.
 # Missing tools are unpacked into the build directory. That needs no root, and does not start the Prometheus service,
 # whose port the Docker test uses.
 # shellcheck shell=bash
 
-readonly RUFF_VERSION=0.17.5
+readonly RUFF_VERSION=0.17.5 DENO_VERSION=2.9.9
 
 tools_directory() { printf '%s/test-tools' "$(target_folder)"; }
 
@@ -22,21 +22,22 @@ unpack_package() {
     return 1
 }
 
-install_ruff() {
+install_from_pypi() {
     local tools
     tools=$(tools_directory)
     python3 -m pip --version >/dev/null 2>&1 || unpack_package python3-pip || return 1
     PYTHONPATH=$tools/usr/lib/python3/dist-packages \
-        PIP_ROOT_USER_ACTION=ignore python3 -m pip install --quiet --upgrade --target "$tools/python" "ruff==$RUFF_VERSION"
+        PIP_ROOT_USER_ACTION=ignore python3 -m pip install --quiet --upgrade --target "$tools/$1" "$1==$2"
 }
 
 # Puts the tools on the PATH. A tool that cannot be installed is reported by the check that needs it.
 prepare_test_tools() {
-    PATH=$(tools_directory)/python/bin:$PATH:$(tools_directory)/usr/bin
+    PATH=$(tools_directory)/ruff/bin:$(tools_directory)/deno/bin:$PATH:$(tools_directory)/usr/bin
     # Debian 12 has promtool in the package of the server.
     command -v promtool >/dev/null || unpack_package promtool prometheus || true
     command -v shellcheck >/dev/null || unpack_package shellcheck || true
     # Other versions have other rules.
-    [ "$(ruff --version 2>/dev/null)" = "ruff $RUFF_VERSION" ] || install_ruff || true
+    [ "$(ruff --version 2>/dev/null)" = "ruff $RUFF_VERSION" ] || install_from_pypi ruff "$RUFF_VERSION" || true
+    [ "$(deno -v 2>/dev/null)" = "deno $DENO_VERSION" ] || install_from_pypi deno "$DENO_VERSION" || true
     hash -r
 }

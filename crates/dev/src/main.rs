@@ -128,6 +128,10 @@ enum Measured {
     Index(bench::index::Options),
     /// The CPU time of idle clusters and their failover time, beside another binary.
     Idle(bench::idle::Options),
+    /// An online import under load, compared with `pg_dump | psql`.
+    Import(bench::import::Options),
+    /// The CPU time that each page of the web console costs.
+    Console(bench::console::Options),
     /// The cost of idle databases for a busy one.
     Databases(bench::databases::Options),
     /// Transactions on distributed tables, beside the same on the primary.
@@ -234,6 +238,8 @@ fn bench(subject: Measured) -> Result<()> {
         Measured::Router(options) => async_run(bench::router::run(binary, options)),
         Measured::Sharding(options) => async_run(bench::sharding::run(binary, options)),
         Measured::Idle(options) => async_run(bench::idle::run(binary, options)),
+        Measured::Import(options) => async_run(bench::import::run(binary, options)),
+        Measured::Console(options) => async_run(bench::console::run(binary, options)),
         Measured::Databases(options) => async_run(bench::databases::run(binary, options)),
         Measured::Index(options) => async_run(bench::index::run(binary, options)),
         Measured::Schema(options) => async_run(bench::schema::run(binary, options)),

@@ -116,6 +116,7 @@ async fn start(
         agent.add(backup::new(config.backup, cluster, postgres, replication, databases, sources));
         agent.add(activity::new(cluster, postgres, replication, router));
         agent.add(large_objects::new(postgres));
+        agent.add(external_component(dependencies, postgres, &jobs, dir, &config.tls.gossip_key));
         agent.add(operations::new(dir, cluster, postgres, &jobs));
         migration::Dispatcher::register(dir, maintenance, databases, &jobs)
     });
@@ -123,6 +124,7 @@ async fn start(
         database_components(config.schema, migrations, router.clone(), sharding, pause, jobs, data);
     add_components(agent, cluster, postgres, replication);
     databases.set_components(add_components);
+    agent.add(synapsedb_console::new(cluster));
     agent.add(doctor::new(&settings, agent.warning_sources()));
 
     // Serves the routes, metrics and status of every component added before.
@@ -200,4 +202,22 @@ fn deadlock_dependencies(
             None => router.withdraw_deadlock(node, pid),
         }),
     }
+}
+
+fn external_component(
+    Dependencies { cluster, replication, databases, .. }: Dependencies<'_>,
+    postgres: &postgres::Handle,
+    jobs: &synapsedb_jobs::Handle,
+    dir: &Path,
+    key_file: &Path,
+) -> Component<()> {
+    synapsedb_external::new(synapsedb_external::Agent {
+        cluster: cluster.clone(),
+        postgres: postgres.clone(),
+        replication: replication.clone(),
+        databases: databases.clone(),
+        jobs: jobs.clone(),
+        dir: dir.to_owned(),
+        key_file: key_file.to_owned(),
+    })
 }

@@ -6,12 +6,14 @@
 
 pub mod backup;
 pub mod commit;
+pub mod console;
 mod cpu;
 mod cpu_limit;
 pub mod databases;
 mod durability;
 mod endurance;
 pub mod idle;
+pub mod import;
 pub mod index;
 mod measure;
 mod partial_replicas;

@@ -121,13 +121,13 @@ fn read(root: &Path) -> Result<Vec<Source>> {
     Ok(files)
 }
 
-/// A file as text; what is not UTF-8, and the lock file, is no one's prose.
+/// A file as text. A binary file is empty, so that it can be the target of a link.
 fn read_file(root: &Path, path: PathBuf) -> Option<Source> {
     let relative = path.strip_prefix(root).ok()?.to_str()?.to_owned();
     if relative == "Cargo.lock" || relative.ends_with(".log") || relative == ".git" {
         return None;
     }
-    Some(Source { path: relative, text: std::fs::read_to_string(&path).ok()? })
+    Some(Source { path: relative, text: std::fs::read_to_string(&path).unwrap_or_default() })
 }
 
 #[cfg(test)]

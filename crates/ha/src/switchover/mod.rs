@@ -9,6 +9,7 @@
 //! resume on the old primary.
 
 mod api;
+mod links;
 mod maintenance;
 mod patroni;
 mod pause;
@@ -153,6 +154,9 @@ pub fn new(dependencies: Dependencies<'_>) -> Component<Handle> {
     });
     peers.serve_json(prepared::SERVICE, &shared, async |this, _, ()| {
         this.prepared_here().await.map_err(|error| format!("{error:#}"))
+    });
+    peers.serve_json(links::SERVICE, &shared, async |this, _, limit| {
+        this.drain_links_here(limit).await.map_err(|error| format!("{error:#}"))
     });
     let routes = api::routes(switchover.clone())
         .merge(maintenance::routes(switchover.clone()))
@@ -346,6 +350,9 @@ impl Switchover {
                 tokio::time::sleep(LOOKED_EVERY).await;
             }
             let left = || held_for.saturating_sub(begun.elapsed());
+            if !force {
+                self.drain_links(from, to, left()).await?;
+            }
             let position = self.replication.position_of(from, left()).await?;
             let mut target = position.applied;
             target.advance(from, position.published);

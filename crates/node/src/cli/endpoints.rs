@@ -33,6 +33,7 @@ pub(super) fn list(cluster: &Cluster) -> String {
         true => (format!("curl --cacert \"{}\"", ca.display()), "https"),
         false => ("curl".to_owned(), "http"),
     };
+    row("web console", format!("{scheme}://{}/", first.at(first.ports.raft)));
     row("cluster state", format!("{curl} {scheme}://{}/status", first.at(first.ports.raft)));
     for node in &cluster.nodes {
         let (raft, gossip) = (node.at(node.ports.raft), node.at(node.ports.gossip));

@@ -78,22 +78,36 @@ fn ls(options: &Options) -> Result<ExitCode> {
 
 /// Waits for an operation, and prints its result.
 pub(super) fn complete(cluster: &Cluster, launched: Launched) -> Result<ExitCode> {
-    let job = match launched {
-        Launched::Job(id) => follow(cluster, &id)?,
-        Launched::Done(message) => {
-            print_line(message);
-            return Ok(ExitCode::SUCCESS);
-        }
-    };
-    for step in &job.steps {
-        match (step.state.as_str(), &step.message) {
-            ("failed", Some(message)) => bail!("job {} ({}) failed: {message}", job.id, job.title),
-            (_, Some(message)) => print_line(message),
-            (_, None) => {}
-        }
+    match launched {
+        Launched::Job(id) => narrate(cluster, &id, None)?,
+        Launched::Done(message) => print_line(message),
     }
-    ensure!(job.state == State::Succeeded, "job {} ended as {}", job.id, job.state.word());
     Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the result of each step, until the job has succeeded or has reached the step named `until`.
+pub(super) fn narrate(cluster: &Cluster, id: &str, until: Option<&str>) -> Result<()> {
+    let mut printed = 0;
+    let job = follow_until(cluster, id, |job, progress| {
+        let ended = job
+            .steps
+            .iter()
+            .take_while(|step| !["pending", "running", "failed"].contains(&&*step.state));
+        for step in ended.skip(printed) {
+            step.message.iter().for_each(|message| progress.print_line(message));
+            printed += 1;
+        }
+        job.steps.iter().any(|step| step.state == "running" && Some(&*step.name) == until)
+    })?;
+    if let Some(step) = job.steps.iter().find(|step| step.state == "failed") {
+        bail!("job {id} ({}) failed: {}", job.title, step.message.as_deref().unwrap_or_default());
+    }
+    ensure!(
+        matches!(job.state, State::Succeeded | State::Running),
+        "job {id} ended as {}",
+        job.state.word()
+    );
+    Ok(())
 }
 
 /// The route of a job.
@@ -115,13 +129,21 @@ pub(super) fn fetch(cluster: &Cluster, id: &str) -> Result<JobBody> {
 
 /// Shows the job's progress until it has finished.
 pub(super) fn follow(cluster: &Cluster, id: &str) -> Result<JobBody> {
+    follow_until(cluster, id, |_, _| false)
+}
+
+fn follow_until(
+    cluster: &Cluster,
+    id: &str,
+    mut is_far_enough: impl FnMut(&JobBody, &Progress) -> bool,
+) -> Result<JobBody> {
     let mut progress = Progress::start(&format!(
         "Waiting for job {id}, which continues if this command is interrupted"
     ));
     let mut last_seen = Instant::now();
     let result = loop {
         match fetch(cluster, id) {
-            Ok(job) if job.state.is_finished() => break Ok(job),
+            Ok(job) if is_far_enough(&job, &progress) || job.state.is_finished() => break Ok(job),
             Ok(job) => {
                 last_seen = Instant::now();
                 if let Some(activity) = activity(&job) {

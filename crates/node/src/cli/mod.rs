@@ -7,15 +7,20 @@ mod cert;
 mod config;
 mod conflicts;
 mod database;
+mod demo;
 mod doctor;
+mod documentation;
 mod down;
 mod endpoints;
 mod entry_id;
+mod external;
 mod hints;
 mod history;
+mod import;
 mod init;
 mod job;
 mod large_objects;
+mod link;
 mod locks;
 mod logging;
 mod login;
@@ -79,6 +84,8 @@ enum Command {
     Up(up::Arguments),
     /// Stop the cluster on this host
     Down(down::Arguments),
+    /// Try a temporary cluster with a sample shop and a guided tour
+    Demo(demo::Arguments),
     /// Drop the sample tables of a new cluster
     DropSample(sample::Arguments),
     /// Show the health of the cluster
@@ -88,6 +95,11 @@ enum Command {
     /// List the databases, and replicate an existing one
     #[command(subcommand)]
     Database(database::Command),
+    /// Move a live PostgreSQL database into the cluster
+    Import(import::Arguments),
+    /// Replicate with a pglogical node outside the cluster
+    #[command(subcommand)]
+    Link(link::Command),
     /// Show replication lag, and manage quarantined changes
     Repl(repl::Arguments),
     /// Show conflicts and their resolutions
@@ -158,6 +170,13 @@ enum Command {
     /// Run the task in a node's directory
     #[command(hide = true)]
     RunTask { dir: PathBuf },
+    /// Print the completion script for a shell
+    Completions { shell: clap_complete::Shell },
+    /// Write the manual pages of all commands to a directory
+    Man { dir: PathBuf },
+    /// Remove the cluster of a demo when standard input ends
+    #[command(hide = true)]
+    GuardDemo { dir: PathBuf },
     /// Print the version
     Version,
 }
@@ -263,6 +282,12 @@ pub fn main() -> ExitCode {
             log_to_stderr("info,openraft=off");
             synapsedb_ops::operations::worker::run(&dir).map(|()| ExitCode::SUCCESS)
         }
+        Command::Demo(arguments) => demo::run(&arguments),
+        Command::GuardDemo { dir } => synapsedb_demo::guard(&dir).map(|()| ExitCode::SUCCESS),
+        Command::Import(arguments) => import::run(&arguments),
+        Command::Link(command) => link::run(&command),
+        Command::Completions { shell } => documentation::completions(shell),
+        Command::Man { dir } => documentation::man_pages(&dir),
         Command::Version => {
             print_line(format_args!("synapsedb {}", env!("CARGO_PKG_VERSION")));
             Ok(ExitCode::SUCCESS)

@@ -47,6 +47,12 @@ impl Progress {
         }
     }
 
+    /// Prints a line to standard output above the spinner.
+    pub(super) fn print_line(&self, text: &str) {
+        let print = || super::print_line(text);
+        self.bar.as_ref().map_or_else(print, |bar| bar.suspend(print));
+    }
+
     /// Takes the line away.
     pub(super) fn clear(&self) {
         if let Some(bar) = &self.bar {

@@ -6,6 +6,7 @@ use anyhow::Result;
 use serde::Serialize;
 use serde_json::Value;
 use synapsedb_cluster::component::LAG_WARNING;
+use synapsedb_external::LinkBody;
 use synapsedb_ops::client::health::{get, lag_warning, reason, warnings};
 use synapsedb_ops::layout::{Cluster, Node};
 use synapsedb_ops::supervisor;
@@ -44,6 +45,7 @@ pub(super) struct Report {
     /// Of the split endpoint, if it is switched on.
     pub(super) split_port: Option<u16>,
     pub(super) nodes: Vec<NodeReport>,
+    pub(super) links: Vec<LinkBody>,
 }
 
 /// What is known of a node.
@@ -242,8 +244,14 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
         read_port: cluster.read_port,
         write_port: cluster.write_port,
         split_port: super::endpoints::split_port(cluster),
+        links: links(cluster, &nodes).unwrap_or_default(),
         nodes,
     }
+}
+
+fn links(cluster: &Cluster, reports: &[NodeReport]) -> Option<Vec<LinkBody>> {
+    let (node, _) = cluster.nodes.iter().zip(reports).find(|(_, report)| report.answers)?;
+    serde_json::from_value(super::api::get(node, "/links", &[]).ok()?["links"].take()).ok()
 }
 
 /// Whether the primary has a running server, its lease, and the quorum that its commits wait for.

@@ -28,6 +28,7 @@ pub(super) fn render(report: &Report) -> String {
         ),
         nodes(report).to_string(),
     ];
+    lines.extend(super::link::table(&report.links));
     lines.extend(report.reasons.iter().take(REASONS_MAX).map(|reason| format!("- {reason}")));
     if report.reasons.len() > REASONS_MAX {
         lines.push(format!("- and {} more: -o json", report.reasons.len() - REASONS_MAX));

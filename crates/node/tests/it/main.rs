@@ -15,6 +15,7 @@ mod cluster_config;
 mod commit_scope;
 mod configuration;
 mod conflicts;
+mod console;
 mod convergence;
 mod corruption;
 mod databases;
@@ -24,6 +25,7 @@ mod ddl_lock;
 mod ddl_replay;
 mod deadlocks;
 mod degraded;
+mod demo;
 mod disk;
 mod doors;
 mod drift;
@@ -38,6 +40,7 @@ mod groups;
 mod guide;
 mod http;
 mod idle;
+mod import;
 mod incarnation;
 mod join;
 mod keyless;
@@ -45,6 +48,7 @@ mod lanes;
 mod large;
 mod large_objects;
 mod large_values;
+mod link;
 mod listening;
 mod machines;
 mod maintenance;
@@ -133,6 +137,14 @@ fn agent(node: &Node) -> Server {
     server.user = "synapsedb_agent".to_owned();
     server.password = password.trim().to_owned();
     server
+}
+
+/// The message of a command that must fail.
+fn failure(cluster: &Cluster, arguments: &[&str]) -> String {
+    let arguments = [arguments, &["--data", cluster.data().to_str().unwrap()]].concat();
+    let output = cluster.binary().run(&arguments);
+    assert!(!output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
 /// Says why a test shows nothing on this machine.

@@ -1,0 +1,134 @@
+//! Creates the source's schema in the cluster, and detects later changes of the source.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail};
+use synapsedb_jobs::Assignment;
+use synapsedb_pg::client::Client;
+use synapsedb_pg::sql::script::{Kind, ScriptStatement};
+
+use super::script;
+use crate::agent::Context;
+use crate::tables;
+
+const SECTIONS: [&str; 2] = ["pre-data", "post-data"];
+/// What `--clean` keeps, or drops together with a table.
+const NOT_DROPPED: [&str; 5] =
+    ["DROP EXTENSION", "DROP INDEX", "DROP POLICY", "DROP RULE", "DROP SCHEMA"];
+
+pub(super) async fn create_tables(
+    context: &Context,
+    step: &Assignment,
+    must_clean: bool,
+) -> Result<String> {
+    step.report(0, 0, "reading the schema");
+    table_names(context).await?;
+    let (mut statements, _) =
+        (section(context, SECTIONS[0]).await?, section(context, SECTIONS[1]).await?);
+    if must_clean {
+        let mut drops = script::stored(
+            context,
+            "clean",
+            dump(context, &["--schema-only", "--clean", "--if-exists"]),
+        )
+        .await?;
+        drops.retain(|it| {
+            it.tag.starts_with("DROP ")
+                && it.tag != "DROP TRIGGER"
+                && !NOT_DROPPED.contains(&it.tag)
+        });
+        drops
+            .iter_mut()
+            .filter(|it| it.tag != "DROP USER MAPPING")
+            .for_each(|it| it.text.push_str(" CASCADE"));
+        script::run(&context.local().await?, step, "clean", &drops).await?;
+    }
+    for statement in statements.iter_mut().filter(|it| it.tag == "CREATE SCHEMA") {
+        statement.text = statement.text.replacen("SCHEMA", "SCHEMA IF NOT EXISTS", 1);
+    }
+    let properties = async {
+        Ok(context
+            .remote()
+            .await?
+            .query_one(include_str!("database.sql"), &[&context.local.database])
+            .await?
+            .get(0))
+    };
+    statements.extend(script::stored(context, "database", properties).await?);
+    script::run(&without_draining(context).await?, step, SECTIONS[0], &statements).await?;
+    Ok("Created the schema.".to_owned())
+}
+
+/// The tables that the import creates.
+pub(super) async fn table_names(context: &Context) -> Result<BTreeSet<String>> {
+    let list = async {
+        let tables = tables::list(&context.remote().await?).await?;
+        Ok(serde_json::to_string(&Vec::from_iter(tables.iter().map(|table| &table.name)))?)
+    };
+    Ok(serde_json::from_str(&script::stored_text(context, "tables", list).await?)?)
+}
+
+pub(super) async fn create_indexes(context: &Context, step: &Assignment) -> Result<String> {
+    let (client, statements) =
+        (without_draining(context).await?, section(context, SECTIONS[1]).await?);
+    script::run(&client, step, SECTIONS[1], &statements).await?;
+    // Autovacuum would do this within minutes, and does it on the other nodes.
+    for table in table_names(context).await? {
+        client.batch_execute(&format!("analyze {table}")).await?;
+    }
+    Ok("Created the indexes, constraints and triggers.".to_owned())
+}
+
+/// Logical replication does not carry DDL.
+pub(super) async fn check_unchanged(context: &Context) -> Result<()> {
+    for name in SECTIONS {
+        let (before, now) = (
+            section(context, name).await?,
+            script::parse(dump(context, &["--section", name]).await?).await?,
+        );
+        for (one, other) in [(&now, &before), (&before, &now)] {
+            let known: BTreeSet<_> = other.iter().map(|it| &it.text).collect();
+            if let Some(changed) =
+                one.iter().find(|it| is_imported(it) && !known.contains(&it.text))
+            {
+                bail!(
+                    "the schema of the source has changed; its dump differs at \"{}\". Repeat the change at the \
+                     write endpoint, and specify --ignore-schema-changes",
+                    script::summary(changed)
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// No other node writes to the imported tables.
+async fn without_draining(context: &Context) -> Result<Client> {
+    let client = context.local().await?;
+    client.batch_execute("set synapsedb.ddl_drain = off").await?;
+    Ok(client)
+}
+
+async fn section(context: &Context, name: &str) -> Result<Vec<ScriptStatement>> {
+    let statements = script::stored(context, name, dump(context, &["--section", name])).await?;
+    Ok(statements.into_iter().filter(is_imported).collect())
+}
+
+/// The configuration of pglogical and the fence of an import belong to their server.
+fn is_imported(statement: &ScriptStatement) -> bool {
+    !matches!(&statement.kind, Kind::Extension { name, .. } if name == "pglogical")
+        && !statement.text.starts_with("COMMENT ON EXTENSION ")
+        && !statement.text.starts_with("CREATE TRIGGER synapsedb_import_")
+}
+
+async fn dump(context: &Context, selection: &[&str]) -> Result<String> {
+    let common = [
+        "--no-publications",
+        "--no-subscriptions",
+        "--no-tablespaces",
+        "--no-blobs",
+        "-N",
+        "pglogical|synapsedb_import_*",
+    ];
+    script::dump(context, "pg_dump", &[&common, selection].concat()).await
+}

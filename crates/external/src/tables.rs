@@ -1,0 +1,65 @@
+//! Lists tables, and compares their rows on two servers.
+
+use anyhow::Result;
+use synapsedb_pg::client::Client;
+
+/// How many names a message lists.
+const NAMES_MAX: usize = 8;
+
+pub(crate) struct Table {
+    /// Qualified and quoted.
+    pub(crate) name: String,
+    /// The quoted names of the columns that are not generated.
+    pub(crate) columns: String,
+    pub(crate) pages: u64,
+    /// Includes the TOAST table.
+    pub(crate) bytes: u64,
+    /// Whether a primary key is its replica identity.
+    pub(crate) has_key: bool,
+}
+
+pub(crate) async fn list(client: &Client) -> Result<Vec<Table>> {
+    let table = |row: tokio_postgres::Row| {
+        let [pages, bytes] =
+            [2, 3].map(|column| row.get::<_, Option<i64>>(column).unwrap_or(0).cast_unsigned());
+        Table { name: row.get(0), columns: row.get(1), pages, bytes, has_key: row.get(4) }
+    };
+    Ok(client.query(include_str!("tables.sql"), &[]).await?.into_iter().map(table).collect())
+}
+
+impl Table {
+    /// Returns the number of rows, or a description of the table if they differ.
+    pub(crate) async fn compare(
+        &self,
+        remote: &Client,
+        local: &Client,
+    ) -> Result<Result<i64, String>> {
+        // Unlike that of text, the hash of bytes does not depend on the encoding or on the byte order of the server.
+        let Self { name, columns, .. } = self;
+        let hash =
+            format!("('x' || md5(convert_to(row({columns})::text, 'UTF8')))::bit(64)::bigint");
+        let sql = format!("select count(*), coalesce(sum({hash}), 0)::text from only {name}");
+        let (there, here) =
+            tokio::try_join!(remote.query_one(&sql, &[]), local.query_one(&sql, &[]))?;
+        let [there, here] =
+            [there, here].map(|row| (row.get::<_, i64>(0), row.get::<_, String>(1)));
+        Ok(match there == here {
+            true => Ok(here.0),
+            false if there.0 == here.0 => Err(format!("{name} (different values)")),
+            false => Err(format!("{name} ({} rows in the cluster, {} outside)", here.0, there.0)),
+        })
+    }
+}
+
+/// The first few of a list of names.
+pub(crate) fn enumerate(names: &[String]) -> String {
+    match names.split_at_checked(NAMES_MAX) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+/// The first column of a query.
+pub(crate) async fn texts(client: &Client, sql: &str) -> Result<Vec<String>> {
+    Ok(client.query(sql, &[]).await?.iter().map(|row| row.get(0)).collect())
+}
