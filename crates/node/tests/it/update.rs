@@ -203,6 +203,23 @@ async fn an_update_ends_no_long_transaction_that_passes_the_agent() {
     long.rows("commit").await.unwrap();
 }
 
+/// Commits directly on a node while its agent stops, as the agent's own tasks can. Returns the number of commits.
+async fn write_until_shutdown(cluster: &Cluster, node: u16) -> tokio::task::JoinHandle<u32> {
+    let session = cluster.node(node).session().await;
+    let table = "create table late (id int primary key, n int); insert into late values (1, 0)";
+    session.rows(table).await.unwrap();
+    cluster.all_show("select n from late", &["0"]).await;
+    session.rows("set synchronous_commit = local").await.unwrap();
+    tokio::spawn(async move {
+        let mut commits = 0;
+        while session.rows("update late set n = n + 1").await.is_ok() {
+            commits += 1;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        commits
+    })
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
     let named = std::env::var(UPGRADE).unwrap_or_default();
@@ -236,7 +253,10 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
     cluster.all_show("select sum(v) || ' ' || sum(w) from kept", &[&format!("{written} 3")]).await;
 
     crate::databases::create_shop(cluster).await;
+    let late = write_until_shutdown(cluster, 3).await;
     cluster.command(&["update", "run", "--bin-dir", newer]);
+    let is_complete = format!("select n >= {} from late", late.await.unwrap());
+    cluster.all_show(&is_complete, &["t"]).await;
     crate::databases::assert_replicates(cluster, "shop", 100).await;
     cluster.all_show(&is_newer, &["t"]).await;
     for node in cluster.nodes() {

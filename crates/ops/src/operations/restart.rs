@@ -12,7 +12,7 @@ use synapsedb_cluster::os::process::own_program;
 use synapsedb_cluster::postgres::{self, Binaries, Mode};
 use synapsedb_cluster::raft::api::ChangeBody;
 use synapsedb_core::state::{Level, Maintenance};
-use synapsedb_replication::upgrade::block_global_commits;
+use synapsedb_replication::upgrade::{UnpublishedCommits, block_global_commits};
 
 use super::context::{Journal, LocalNode};
 use super::process::replace_agent;
@@ -32,6 +32,8 @@ const PREVIOUS: &str = "synapsedb.previous";
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// An agent is not replaced while a client's transaction is this old, because the handover might terminate it.
 const LONG_TRANSACTION_MS: u64 = 3_000;
+/// How long the agent runs before each repetition of an upgrade that has found unpublished commits.
+const UPGRADE_RETRY_SECONDS: [u64; 3] = [2, 5, 15];
 
 struct Restart<'a> {
     local: &'a LocalNode,
@@ -243,7 +245,24 @@ impl Restart<'_> {
         self.wait_healthy(node, self.timeout)
     }
 
+    /// Even a drained node can commit after its publisher has stopped, because the agent itself writes replicated
+    /// rows, such as the reservations of sequences. Only the old server can decode these commits.
     fn upgrade_binaries(&mut self, dir: &Path) -> Result<()> {
+        for seconds in UPGRADE_RETRY_SECONDS {
+            match self.try_upgrade_binaries(dir) {
+                Err(error) if error.is::<UnpublishedCommits>() => {
+                    self.journal
+                        .report(&format!("Publishing the last commits of node {}", self.node.id));
+                    std::thread::sleep(Duration::from_secs(seconds));
+                    self.prepare(&Scope::Binaries(dir.to_owned()))?;
+                }
+                result => return result,
+            }
+        }
+        self.try_upgrade_binaries(dir)
+    }
+
+    fn try_upgrade_binaries(&mut self, dir: &Path) -> Result<()> {
         let (local, config, node) = (self.local, &self.local.config, self.node);
         let binaries = Binaries::find(Some(dir), None)?;
         let major = postgres::major_of(&config.postgres.data_dir)?;

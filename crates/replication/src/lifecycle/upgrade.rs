@@ -26,6 +26,16 @@ pub struct UpgradeState {
     applied: DatabasePositions,
 }
 
+/// The old server has commits that are not in the spool. An agent publishes them when it runs on that server again.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "transactions were committed in database {database} while the agent was stopping. Stop the clients that write \
+     directly to the server, and try again"
+)]
+pub struct UnpublishedCommits {
+    database: String,
+}
+
 /// Keeps a running server from preparing global transactions until it is dropped or the server stops.
 pub struct GlobalCommitBlock {
     _session: Client,
@@ -63,7 +73,7 @@ fn not_finished(transaction: &prepared::PreparedTransaction) -> String {
 /// Makes the old server ready to be upgraded. An agent can still go on with it afterwards.
 ///
 /// # Errors
-/// It has something that the other nodes would never get, or refuses.
+/// It has [`UnpublishedCommits`], prepared transactions or subscriptions, or a query fails.
 pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Result<UpgradeState> {
     let client = client::connect(&old.named("synapsedb upgrade")).await?;
     if let Some(transaction) = prepared::list(&client).await?.first() {
@@ -108,14 +118,10 @@ async fn leave_database(
         .await?;
     let (unpublished, subscriptions): (i64, i64) = (found.get(0), found.get(1));
     ensure!(
-        unpublished == 0,
-        "{unpublished} transactions were committed while the agent was stopping. Stop the clients that write directly \
-         to the server, and try again"
-    );
-    ensure!(
         subscriptions == 0,
         "the server has subscriptions or pglogical links, which would lose their position. Remove them first"
     );
+    ensure!(unpublished == 0, UnpublishedCommits { database: database.config.database.clone() });
     client.batch_execute(include_str!("schema/reveal.sql")).await?;
     let mut applied = seed::positions(database).await?;
     applied.remove(identity.node);

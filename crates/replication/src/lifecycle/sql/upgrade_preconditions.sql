@@ -12,6 +12,7 @@ select (select pg_catalog.count(*) from (
                 select pg_catalog.oidsend(oid) from pg_catalog.pg_class
                 where relnamespace = 'synapsedb'::pg_catalog.regnamespace
                     and relname not in ('ddl', 'policy', 'global_object', 'sequence_taken', 'orphan', 'orphan_statement',
-                        'migration', 'copy_progress', 'large_object', 'large_object_attributes', 'large_object_page')))) unpublished),
+                        'migration', 'copy_progress', 'stream_control',
+                        'large_object', 'large_object_attributes', 'large_object_page')))) unpublished),
     (select pg_catalog.count(*) from pg_catalog.pg_subscription)
         + (select pg_catalog.count(*) from pg_catalog.pg_replication_slots where plugin = 'pglogical_output')
