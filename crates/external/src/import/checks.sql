@@ -24,7 +24,7 @@ finding (is_error, message, name) as (
         where not has_database_privilege(current_database(), 'create')
     union all select false, 'The cutover cannot stop the writes of these subscriptions; disable them before it', subname
         from pg_subscription join pg_database d on d.oid = subdbid where datname = current_database() and subenabled
-    union all select false, 'The cutover cannot stop the writes that arrive through extension', extname from pg_extension where extname = 'pglogical'
+    union all select false, 'Before the cutover, disable the subscriptions of extension', extname from pg_extension where extname = 'pglogical'
     union all select false, 'Passwords of roles are not copied, because this role is not a superuser', current_user from me where not rolsuper
     union all select false, 'Large objects are copied while writes are paused at the cutover. Count', count(*)::text
         from pg_largeobject_metadata having count(*) > 0

@@ -65,6 +65,7 @@ async fn cut_over(context: &Context, step: &Assignment, ignores_schema: bool) ->
     let (Sessions { remote, local, .. }, agent) = (&sessions, &context.agent);
     // An interrupted attempt may have closed it.
     fence::open(context, remote).await?;
+    fence::refuse_subscriptions(remote).await?;
     step.report(0, 0, "comparing the schemas");
     let check_schema =
         async || if ignores_schema { Ok(()) } else { schema::check_unchanged(context).await };
@@ -78,6 +79,7 @@ async fn cut_over(context: &Context, step: &Assignment, ignores_schema: bool) ->
     let paused = Instant::now();
     let drain = async {
         fence::close(context, remote).await?;
+        fence::refuse_subscriptions(remote).await?;
         sessions.check_published().await?;
         subscription::catch_up(context, remote, local).await
     };

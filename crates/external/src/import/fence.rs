@@ -4,14 +4,14 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 use tokio::time::sleep;
 use tokio_postgres::error::SqlState;
 
 use crate::agent::Context;
-use crate::tables::texts;
+use crate::tables::{enumerate, texts};
 
 /// How long open transactions can finish after the fence has closed.
 const GRACE: Duration = Duration::from_secs(2);
@@ -19,14 +19,28 @@ const GRACE: Duration = Duration::from_secs(2);
 pub(super) const BLOCKED_MAX: Duration = Duration::from_millis(1500);
 const LOCK_ATTEMPTS: u32 = 20;
 
-/// Creates an open fence.
+/// Apply workers fire no statement triggers, so the source would receive rows that the cluster never gets.
+pub(super) async fn refuse_subscriptions(remote: &Client) -> Result<()> {
+    let names = texts(remote, include_str!("subscriptions.sql")).await?;
+    ensure!(
+        names.is_empty(),
+        "the cutover cannot stop the writes of these subscriptions: {}. Disable them on the source",
+        enumerate(&names)
+    );
+    Ok(())
+}
+
+/// Creates an open fence. It exempts pglogical, which applies the truncations of a link without a snapshot and so
+/// cannot even call the function.
 pub(super) async fn create(Context { name, .. }: &Context, remote: &Client) -> Result<()> {
     remote.batch_execute(&quote::fill(include_str!("fence.sql"), &[("name", name)])).await?;
     for table in remote.query(include_str!("unfenced.sql"), &[name]).await? {
         let (table, events) = (table.get(0), "insert or update or delete or truncate");
         lock(remote, table, "share row exclusive").await?;
         let sql = format!(
-            "create trigger {name} before {events} on {table} execute function {name}.refuse_write(); commit"
+            "create trigger {name} before {events} on {table}
+            when (current_setting('application_name') !~ '^pglogical apply ') execute function {name}.refuse_write();
+            alter table only {table} enable always trigger {name}; commit"
         );
         remote.batch_execute(&sql).await?;
     }

@@ -119,6 +119,8 @@ fn is_imported(statement: &ScriptStatement) -> bool {
     !matches!(&statement.kind, Kind::Extension { name, .. } if name == "pglogical")
         && !statement.text.starts_with("COMMENT ON EXTENSION ")
         && !statement.text.starts_with("CREATE TRIGGER synapsedb_import_")
+        && !(statement.text.starts_with("ALTER TABLE ")
+            && statement.text.contains(" ENABLE ALWAYS TRIGGER synapsedb_import_"))
 }
 
 async fn dump(context: &Context, selection: &[&str]) -> Result<String> {

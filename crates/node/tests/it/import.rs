@@ -67,6 +67,7 @@ async fn a_database_under_load_moves_in_while_a_node_is_down_and_the_primary_cha
         "delete from audit",
         "begin read write; insert into reading default values",
         "truncate reading_low",
+        "set session_replication_role = replica; delete from audit",
     ] {
         assert_eq!(source.sqlstate(write).await, "25006", "{write}");
     }
@@ -102,6 +103,11 @@ async fn a_database_under_load_moves_in_while_a_node_is_down_and_the_primary_cha
 async fn differences_prevent_the_cutover(cluster: &Cluster, source: &Server) {
     let target = cluster.node(1).agent_server();
     let negate = "update \"Sh op\".reading set v = -v where id = 9";
+    let subscribe = "create subscription feed connection 'host=/nonexistent' publication p with (connect = false);
+        alter subscription feed enable";
+    let unsubscribe =
+        "alter subscription feed disable; alter subscription feed set (slot_name = none);
+        drop subscription feed";
     for (server, change, undo, message) in [
         (
             source,
@@ -109,6 +115,7 @@ async fn differences_prevent_the_cutover(cluster: &Cluster, source: &Server) {
             "drop index later",
             "differs at \"CREATE INDEX later",
         ),
+        (source, subscribe, unsubscribe, "cannot stop the writes of these subscriptions: feed"),
         (&target, negate, negate, "differ from the source: \"Sh op\".reading_low"),
     ] {
         server.sql(change).await;
