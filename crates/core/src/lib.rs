@@ -9,7 +9,7 @@
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
-//! | | | [`doctor`] |
+//! | | | [`doctor`], [`link`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`] |
 //!
@@ -34,6 +34,7 @@ pub mod history;
 pub mod ids;
 pub mod job;
 pub mod lease;
+pub mod link;
 pub mod lsn;
 pub mod outcome;
 pub mod policy;

@@ -5,7 +5,8 @@
 //! **Runs on:** every node. **Invariant:** a password leaves the agent's memory only encrypted, or for a server. Every
 //! object on the remote server is named after its job, and is dropped when the job has ended.
 //!
-//! **Layers:** `request` · `slots` · `tables` ← `agent` ← `import` · `link` ← `cleanup` ← `api` · `runner`
+//! **Layers:** `request` · `slots` · `tables` ← `sequences` · `agent` ← `import` · `link` ← `cleanup` ←
+//! `api` · `runner`
 
 mod agent;
 pub mod api;
@@ -14,6 +15,7 @@ mod import;
 mod link;
 pub mod request;
 mod runner;
+mod sequences;
 mod slots;
 mod tables;
 

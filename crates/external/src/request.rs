@@ -57,6 +57,10 @@ pub struct LinkOptions {
     pub name: String,
     /// Whether tables without a primary key are linked for inserts.
     pub allows_keyless: bool,
+    /// Whether a sequence may use the same range on both sides.
+    pub allows_shared_sequences: bool,
+    /// Whether the agent compares the rows of both sides by itself.
+    pub verifies_automatically: bool,
     /// The `host:port` of the nodes that the remote server reaches at another address than the agents do.
     pub addresses: BTreeMap<u16, String>,
 }

@@ -1,12 +1,14 @@
 //! Replication slots, which an SQL condition on `pg_replication_slots` selects.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use synapsedb_cluster::postgres::FLUSH_WAL;
 use synapsedb_pg::client::Client;
 use tokio_postgres::error::SqlState;
 
 const DROP_ATTEMPTS: u32 = 200;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Drops the slots, even if their consumer is connected.
 pub(crate) async fn drop(client: &Client, condition: &str) -> Result<()> {
@@ -44,4 +46,21 @@ pub(crate) async fn lag(client: &Client, condition: &str) -> Result<Option<(u64,
         .await?
         .first()
         .map(|row| (row.get::<_, i64>(0).cast_unsigned(), row.get(1))))
+}
+
+/// Waits until a slot's consumer has applied what the server has committed.
+pub(crate) async fn drain(client: &Client, condition: &str) -> Result<()> {
+    let started = Instant::now();
+    client.query(FLUSH_WAL, &[]).await?;
+    let end: String =
+        client.query_one("select pg_current_wal_flush_lsn()::text", &[]).await?.get(0);
+    let sql = format!(
+        "select from pg_replication_slots join pg_stat_replication on pid = active_pid
+        where {condition} and write_lsn >= $1::text::pg_lsn"
+    );
+    while client.query(&sql, &[&end]).await?.is_empty() {
+        ensure!(started.elapsed() < DRAIN_TIMEOUT, "a subscription is behind or down");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
 }

@@ -14,15 +14,15 @@ pub(crate) struct Table {
     pub(crate) pages: u64,
     /// Includes the TOAST table.
     pub(crate) bytes: u64,
-    /// Whether a primary key is its replica identity.
-    pub(crate) has_key: bool,
+    /// The quoted columns of the primary key, if that is its replica identity.
+    pub(crate) key: Option<String>,
 }
 
 pub(crate) async fn list(client: &Client) -> Result<Vec<Table>> {
     let table = |row: tokio_postgres::Row| {
         let [pages, bytes] =
             [2, 3].map(|column| row.get::<_, Option<i64>>(column).unwrap_or(0).cast_unsigned());
-        Table { name: row.get(0), columns: row.get(1), pages, bytes, has_key: row.get(4) }
+        Table { name: row.get(0), columns: row.get(1), pages, bytes, key: row.get(4) }
     };
     Ok(client.query(include_str!("tables.sql"), &[]).await?.into_iter().map(table).collect())
 }
@@ -34,21 +34,27 @@ impl Table {
         remote: &Client,
         local: &Client,
     ) -> Result<Result<i64, String>> {
-        // Unlike that of text, the hash of bytes does not depend on the encoding or on the byte order of the server.
-        let Self { name, columns, .. } = self;
-        let hash =
-            format!("('x' || md5(convert_to(row({columns})::text, 'UTF8')))::bit(64)::bigint");
+        let (name, hash) = (&self.name, hash(&self.columns));
         let sql = format!("select count(*), coalesce(sum({hash}), 0)::text from only {name}");
         let (there, here) =
             tokio::try_join!(remote.query_one(&sql, &[]), local.query_one(&sql, &[]))?;
         let [there, here] =
             [there, here].map(|row| (row.get::<_, i64>(0), row.get::<_, String>(1)));
-        Ok(match there == here {
-            true => Ok(here.0),
-            false if there.0 == here.0 => Err(format!("{name} (different values)")),
-            false => Err(format!("{name} ({} rows in the cluster, {} outside)", here.0, there.0)),
-        })
+        Ok(if there == here { Ok(here.0) } else { Err(self.describe_difference(here.0, there.0)) })
     }
+
+    /// Takes the number of rows on each side.
+    pub(crate) fn describe_difference(&self, local: i64, remote: i64) -> String {
+        match local == remote {
+            true => format!("{} (different values)", self.name),
+            false => format!("{} ({local} rows in the cluster, {remote} outside)", self.name),
+        }
+    }
+}
+
+/// A `bigint` expression that does not depend on the encoding or on the byte order of the server.
+pub(crate) fn hash(columns: &str) -> String {
+    format!("('x' || md5(convert_to(row({columns})::text, 'UTF8')))::bit(64)::bigint")
 }
 
 /// The first few of a list of names.

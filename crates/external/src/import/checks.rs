@@ -101,7 +101,7 @@ async fn common_extensions(context: &Context) -> Result<Vec<String>> {
 /// Without a key, the subscription finds a row by comparing all of its columns.
 async fn incomparable(remote: &Client, tables: &[Table]) -> Result<Option<String>> {
     let mut names = Vec::new();
-    for Table { name, columns, .. } in tables.iter().filter(|table| !table.has_key) {
+    for Table { name, columns, .. } in tables.iter().filter(|table| table.key.is_none()) {
         let key = "select from pg_index where indrelid = $1::text::regclass and indisprimary and indimmediate";
         let compared = remote.prepare(&format!("select distinct {columns} from only {name}")).await;
         if compared.is_err_and(|error| error.code() == Some(&SqlState::UNDEFINED_FUNCTION))

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use futures_util::future::try_join_all;
 use synapsedb_pg::client::Client;
 
 use crate::agent::{Agent, Context};
-use crate::tables::texts;
+use crate::sequences;
 
 const SERVICE: &str = "import.sequences";
 
@@ -20,22 +19,13 @@ pub(super) fn serve(agent: &Arc<Agent>) {
 
 /// Returns the number of sequences.
 pub(super) async fn copy(context: &Context, remote: &Client) -> Result<usize> {
-    let positions = read(remote).await?;
+    let positions: Vec<Position> = (sequences::list(remote).await?.into_iter())
+        .map(|(name, sequence)| (name, sequence.value, sequence.is_called))
+        .collect();
     let primary =
         context.agent.cluster.raft.state().primary.context("the cluster has no primary")?;
     context.call(primary, SERVICE, &positions, set(context, &positions)).await?;
     Ok(positions.len())
-}
-
-async fn read(remote: &Client) -> Result<Vec<Position>> {
-    let read = async |name: String| {
-        let row = remote
-            .query_typed(&format!("select last_value, is_called from {name}"), &[])
-            .await?
-            .remove(0);
-        anyhow::Ok((name, row.get(0), row.get(1)))
-    };
-    try_join_all(texts(remote, include_str!("sequences.sql")).await?.into_iter().map(read)).await
 }
 
 async fn set(context: &Context, positions: &[Position]) -> Result<()> {

@@ -1,8 +1,9 @@
 //! A pglogical link: the remote server subscribes to every node, and one node subscribes to the remote server. No
 //! subscription forwards changes that have a replication origin, so no change returns to its writer.
 //!
-//! **Layers:** `password_file` · `pglogical` ← `node` ← `setup` · `verify` ← `monitor`
+//! **Layers:** `password_file` · `pglogical` ← `node` ← `setup` · `verify` ← `differences` ← `monitor`
 
+mod differences;
 mod monitor;
 mod node;
 mod password_file;
@@ -38,8 +39,11 @@ impl Links {
         match name {
             "check" => setup::check(context, options).await,
             "subscribe" => setup::subscribe(context, options, step).await,
-            VERIFY => verify::run(context, step).await,
-            _ => self.monitor(context, options, step).await,
+            VERIFY => self.differences.verify(context, step).await,
+            _ => tokio::select! {
+                result = self.monitor(context, options, step) => result,
+                never = self.differences.watch(context), if options.verifies_automatically => match never {},
+            },
         }
     }
 }

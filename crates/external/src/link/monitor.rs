@@ -14,6 +14,7 @@ use synapsedb_pg::client::Client;
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
+use super::differences::Differences;
 use super::node::{self, Action};
 use super::{pglogical, setup};
 use crate::agent::{Agent, CALL_TIMEOUT, Context, home};
@@ -23,7 +24,7 @@ use crate::tables::{self, enumerate};
 
 const SERVICE: &str = "link.health";
 const INTERVAL: Duration = Duration::from_secs(3);
-/// The tables are listed once in this many intervals.
+/// The tables and sequences are listed once in this many intervals.
 const TABLES_EVERY: u64 = 20;
 
 /// A pglogical link.
@@ -59,6 +60,7 @@ pub(crate) struct Links {
     pub(crate) agent: Arc<Agent>,
     /// The links of this node, by job.
     health: Mutex<BTreeMap<String, LinkHealth>>,
+    pub(super) differences: Differences,
 }
 
 impl LinkHealth {
@@ -69,7 +71,11 @@ impl LinkHealth {
 
 impl Links {
     pub(crate) fn serve(agent: &Arc<Agent>) -> Arc<Self> {
-        let links = Arc::new(Self { agent: agent.clone(), health: Mutex::default() });
+        let links = Arc::new(Self {
+            agent: agent.clone(),
+            health: Mutex::default(),
+            differences: Differences::default(),
+        });
         agent.cluster.peers.serve_json(
             SERVICE,
             &links,
@@ -88,14 +94,14 @@ impl Links {
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let (table, health) = (self.agent.jobs.table(), self.health.lock());
-        let own = table
-            .unfinished_of(LINK)
-            .filter_map(|job| Some((&job.definition.title, health.get(&job.id)?)));
-        own.flat_map(|(title, health)| {
-            health.problems.iter().map(move |problem| format!("{title}: {problem}"))
-        })
-        .collect()
+        let mut warnings = Vec::new();
+        for job in self.agent.jobs.table().unfinished_of(LINK) {
+            let problems = self.own_health(&job.id).problems;
+            warnings.extend(
+                problems.iter().map(|problem| format!("{}: {problem}", job.definition.title)),
+            );
+        }
+        warnings
     }
 
     /// Returns only if the link cannot continue.
@@ -105,25 +111,23 @@ impl Links {
         options: &LinkOptions,
         step: &Assignment,
     ) -> Result<String> {
-        let (local, mut unlinked, mut round) = (context.local().await?, Vec::new(), 0);
+        let (local, mut schema_problems, mut round) = (context.local().await?, Vec::new(), 0);
         loop {
             let exists = !pglogical::subscriptions(&local, &context.name).await?.is_empty();
             ensure!(exists, "the subscription was dropped, or its node was reseeded");
             if round % TABLES_EVERY == 0 {
-                unlinked = unlinked_tables(context, &local).await.unwrap_or_default();
+                schema_problems =
+                    check_schema(context, options, &local).await.unwrap_or(schema_problems);
             }
             let measured = timeout(CALL_TIMEOUT, measure(context, options))
                 .await
                 .unwrap_or_else(|late| Err(late.into()));
             let mut health =
                 measured.unwrap_or_else(|error| LinkHealth::unknown(Context::describe(&error)));
-            if !unlinked.is_empty() {
-                health
-                    .problems
-                    .push(format!("new tables are not linked: {}", enumerate(&unlinked)));
-            }
-            step.report(0, 0, health.problems.first().map_or("replicating", String::as_str));
+            health.problems.extend_from_slice(&schema_problems);
             self.health.lock().insert(step.job.id.clone(), health);
+            let problems = self.own_health(&step.job.id).problems;
+            step.report(0, 0, problems.first().map_or("replicating", String::as_str));
             round += 1;
             tokio::time::sleep(INTERVAL).await;
         }
@@ -150,7 +154,9 @@ impl Links {
     }
 
     fn own_health(&self, id: &str) -> LinkHealth {
-        self.health.lock().get(id).cloned().unwrap_or_default()
+        let mut health = self.health.lock().get(id).cloned().unwrap_or_default();
+        health.problems.extend(self.differences.problem(id));
+        health
     }
 }
 
@@ -178,13 +184,31 @@ async fn measure(context: &Context, options: &LinkOptions) -> Result<LinkHealth>
     Ok(health)
 }
 
+async fn check_schema(
+    context: &Context,
+    options: &LinkOptions,
+    local: &Client,
+) -> Result<Vec<String>> {
+    let remote = context.remote().await?;
+    let mut problems = Vec::from_iter(setup::sequence_overlap(options, &remote, local).await?);
+    let unlinked = unlinked_tables(context, &remote, local).await?;
+    if !unlinked.is_empty() {
+        problems.push(format!("new tables are not linked: {}", enumerate(&unlinked)));
+    }
+    Ok(problems)
+}
+
 /// The tables that have been created on both sides since the link was added.
-async fn unlinked_tables(context: &Context, local: &Client) -> Result<Vec<String>> {
+async fn unlinked_tables(
+    context: &Context,
+    remote: &Client,
+    local: &Client,
+) -> Result<Vec<String>> {
     let mut names: BTreeSet<_> =
         tables::list(local).await?.into_iter().map(|table| table.name).collect();
     for (linked, _) in pglogical::published(local, &context.name).await? {
         names.remove(&linked);
     }
-    let there = tables::list(&context.remote().await?).await?;
+    let there = tables::list(remote).await?;
     Ok(there.into_iter().map(|table| table.name).filter(|name| names.contains(name)).collect())
 }

@@ -22,6 +22,8 @@ pub(super) enum Action {
     Publish(Vec<LinkedTable>),
     /// Returns the lag of the remote server's subscription to this node.
     Lag,
+    /// Waits until the remote server and the running nodes have applied this node's commits.
+    Drain,
 }
 
 pub(super) fn serve(agent: &Arc<Agent>) {
@@ -56,6 +58,10 @@ async fn act(context: &Context, action: &Action) -> Result<Option<(u64, bool)>> 
                 tables,
             )
             .await?;
+        }
+        Action::Drain => {
+            slots::drain(&client, &pglogical::slot(&own_name(context))).await?;
+            context.agent.await_nodes().await;
         }
         Action::Lag => return slots::lag(&client, &pglogical::slot(&own_name(context))).await,
     }

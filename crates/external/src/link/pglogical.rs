@@ -14,6 +14,24 @@ pub(super) async fn missing_settings(client: &Client) -> Result<Vec<String>> {
     texts(client, include_str!("settings.sql")).await
 }
 
+async fn is_installed(client: &Client) -> Result<bool> {
+    Ok(client
+        .query_opt("select from pg_extension where extname = 'pglogical'", &[])
+        .await?
+        .is_some())
+}
+
+/// Creates the extension. An existing one keeps its privileges.
+pub(super) async fn install(client: &Client) -> Result<()> {
+    if !is_installed(client).await? {
+        // TRUNCATE reads pglogical's catalogs as the current user. By default, only the schema protects the functions.
+        let sql = "create extension pglogical; revoke execute on all functions in schema pglogical from public;
+            grant usage on schema pglogical to public";
+        client.batch_execute(sql).await?;
+    }
+    Ok(())
+}
+
 /// Makes the database a pglogical node unless it is one, and creates the link's replication sets.
 pub(super) async fn publish(
     client: &Client,
@@ -86,7 +104,7 @@ pub(super) fn slot(subscription: &str) -> String {
 
 /// Drops the link's objects in this database, and the slot of the other side's subscription.
 pub(super) async fn remove(client: &Client, link: &str, subscription: &str) -> Result<()> {
-    if texts(client, "select '' from pg_extension where extname = 'pglogical'").await?.is_empty() {
+    if !is_installed(client).await? {
         return Ok(());
     }
     for name in subscriptions(client, link).await? {

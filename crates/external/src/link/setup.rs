@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_cluster::postgres::settings;
 use synapsedb_jobs::Assignment;
 use synapsedb_pg::client::{self, Client};
@@ -14,6 +14,7 @@ use super::password_file;
 use super::pglogical::{self, LinkedTable};
 use crate::agent::{Context, UNLOGGED};
 use crate::request::LinkOptions;
+use crate::sequences;
 use crate::tables::{self, enumerate, texts};
 
 /// A slot waits for open transactions.
@@ -58,6 +59,9 @@ pub(super) async fn check(context: &Context, options: &LinkOptions) -> Result<St
          or specify --allow-keyless",
         enumerate(&keyless)
     );
+    if let Some(overlap) = sequence_overlap(options, &remote, &local).await? {
+        bail!("{overlap}, or specify --allow-shared-sequences");
+    }
     Ok(match &others[..] {
         [] => format!("Linking {} tables.", linked.len()),
         others => format!(
@@ -66,6 +70,28 @@ pub(super) async fn check(context: &Context, options: &LinkOptions) -> Result<St
             enumerate(others)
         ),
     })
+}
+
+/// If both sides insert the same key, pglogical replaces one row by the other, which no comparison can detect.
+pub(super) async fn sequence_overlap(
+    options: &LinkOptions,
+    remote: &Client,
+    local: &Client,
+) -> Result<Option<String>> {
+    let closed_fences =
+        "select '' from pg_sequences where schemaname ~ '^synapsedb_import_' and last_value = 1";
+    if options.allows_shared_sequences || !texts(remote, closed_fences).await?.is_empty() {
+        return Ok(None);
+    }
+    let (there, mut here) = tokio::try_join!(sequences::list(remote), sequences::list(local))?;
+    here.retain(|name, sequence| there.get(name).is_some_and(|other| other.overlaps(sequence)));
+    Ok((!here.is_empty()).then(|| {
+        format!(
+            "these sequences can generate the same values on both sides: {}. Restart them on the remote server at a \
+             distant value, such as 1000000000",
+            enumerate(&Vec::from_iter(here.into_keys()))
+        )
+    }))
 }
 
 /// The tables that exist on both sides, and the others.
@@ -81,7 +107,7 @@ async fn common_tables(remote: &Client, local: &Client) -> Result<(Vec<LinkedTab
                     "table {} has other columns on the remote server",
                     table.name
                 );
-                linked.push((table.name, table.has_key && other.has_key));
+                linked.push((table.name, table.key.is_some() && other.key.is_some()));
             }
             None => others.push(table.name),
         }
@@ -99,7 +125,7 @@ pub(super) async fn subscribe(
         (remote_session(context).await?, context.unlogged().await?, &context.name);
     step.report(0, 0, "creating the subscriptions");
     for client in [&remote, &local] {
-        client.batch_execute("create extension if not exists pglogical").await?;
+        pglogical::install(client).await?;
     }
     if texts(&local, &format!("select '' from pg_roles where rolname = '{link}'")).await?.is_empty()
     {
@@ -115,6 +141,9 @@ pub(super) async fn subscribe(
         ))
         .await?;
     local.batch_execute(&format!("grant usage on schema pglogical to {link}")).await?;
+    local
+        .batch_execute(&format!("grant execute on all functions in schema pglogical to {link}"))
+        .await?;
     context.agent.await_nodes().await;
     let provider = context.request.remote()?;
     pglogical::publish(&remote, link, (link, &provider), &common_tables(&remote, &local).await?.0)

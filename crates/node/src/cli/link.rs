@@ -22,6 +22,12 @@ pub(super) enum Command {
         /// Replicate only the inserts into tables without a primary key
         #[arg(long)]
         allow_keyless: bool,
+        /// Accept sequences that use the same range on both sides; safe if only one side inserts
+        #[arg(long)]
+        allow_shared_sequences: bool,
+        /// Compare the rows of both sides only with `link verify`
+        #[arg(long)]
+        no_auto_verify: bool,
         /// Address at which the remote server reaches a node's server; can be repeated
         #[arg(long, value_name = "NODE=HOST:PORT", value_parser = parse_address)]
         address: Vec<(u16, String)>,
@@ -46,7 +52,15 @@ pub(super) struct Selection {
 
 pub(super) fn run(command: &Command) -> Result<ExitCode> {
     match command {
-        Command::Add { name, url, allow_keyless, address, target } => {
+        Command::Add {
+            name,
+            url,
+            allow_keyless,
+            allow_shared_sequences,
+            no_auto_verify,
+            address,
+            target,
+        } => {
             let cluster = target.data.cluster()?;
             let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
             // The message must not repeat a URL that was given in place of the name.
@@ -63,6 +77,8 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
             let task = Task::Link(LinkOptions {
                 name: name.clone(),
                 allows_keyless: *allow_keyless,
+                allows_shared_sequences: *allow_shared_sequences,
+                verifies_automatically: !no_auto_verify,
                 addresses,
             });
             job::narrate(&cluster, &external::start(target, url, task)?, Some(REPLICATE))?;

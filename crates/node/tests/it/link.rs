@@ -2,7 +2,8 @@
 
 use synapsedb_dev::bench::pglogical;
 use synapsedb_dev::client::Server;
-use synapsedb_dev::{Cluster, eventually};
+use synapsedb_dev::postgres::Postgres;
+use synapsedb_dev::{Cluster, HttpPort, eventually};
 
 use crate::sharding::faults::command;
 use crate::{NOTICED, failover, failure};
@@ -28,21 +29,77 @@ async fn await_totals(cluster: &Cluster, remote: &Server, writes: i32) {
     }
 }
 
+/// `None` if pglogical is not installed.
+async fn remote_server(cluster: &Cluster) -> Option<Postgres> {
+    let is_available = "select current_setting('server_version_num')::int / 10000
+        from pg_available_extensions where name = 'pglogical'";
+    let major = cluster.node(1).rows(is_available).await.pop()?;
+    let programs = pglogical::programs(major.parse().unwrap()).unwrap();
+    Some(pglogical::server("remote", &programs, SETTINGS).await.unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn differences_are_reported_under_load_and_after_a_failover() {
+    let cluster = crate::cluster(3).await;
+    let Some(postgres) = remote_server(&cluster).await else { return crate::skip("no pglogical") };
+    let remote = postgres.server();
+    load_pglogical(&cluster).await;
+    let table = "create table item (id serial primary key, v int); insert into item (v) select generate_series(1, 500)";
+    remote.sql(table).await;
+    cluster.write_endpoint().sql(table).await;
+    let add = ["link", "add", "old", &remote.url()];
+    let refused = failure(&cluster, &add);
+    assert!(refused.contains("same values on both sides: public.item_id_seq"), "{refused}");
+    remote
+        .sql("alter sequence item_id_seq restart 1000000000; insert into item (v) values (0)")
+        .await;
+    cluster.command(&add);
+    await_problem(&cluster, "public.item (500 rows in the cluster, 501 outside)").await;
+    remote.sql("delete from item where id > 500").await;
+
+    for sql in ["select pglogical.create_replication_set('own')", "table pglogical.node_interface"]
+    {
+        assert_eq!(cluster.write_endpoint().sqlstate(sql).await, "42501");
+    }
+
+    let session = remote.session().await;
+    let writer = tokio::spawn(async move {
+        while session.rows("update item set v = v + 1 where id <= 10").await.is_ok() {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    });
+    cluster.command(&["link", "verify", "old"]);
+    failover::make_primary(&cluster, 2).await;
+    command(&cluster, &["link", "ls"]).await;
+
+    // The link does not carry a change that has an origin.
+    let session = remote.session().await;
+    for sql in [
+        "select pg_replication_origin_create('other')",
+        "select pg_replication_origin_session_setup('other')",
+        "update item set v = -1 where id = 400",
+    ] {
+        session.rows(sql).await.unwrap();
+    }
+    failover::resume(&cluster).await;
+    cluster.node(2).kill_agent();
+    await_problem(&cluster, "these tables differ: public.item (different values)").await;
+    assert!(!writer.is_finished());
+    writer.abort();
+}
+
+async fn await_problem(cluster: &Cluster, problem: &str) {
+    eventually(problem, 2 * NOTICED, async || {
+        let links = cluster.node(1).http(HttpPort::Raft, "/links").await.to_string();
+        links.contains(problem).then_some(()).ok_or(links)
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn both_sides_write_through_a_switchover_a_join_and_a_node_that_is_down() {
     let mut cluster = crate::cluster(3).await;
-    let is_available = "select current_setting('server_version_num')::int / 10000
-        from pg_available_extensions where name = 'pglogical'";
-    let Some(major) = cluster.node(1).rows(is_available).await.pop() else {
-        return crate::skip("no pglogical");
-    };
-    let postgres = pglogical::server(
-        "remote",
-        &pglogical::programs(major.parse().unwrap()).unwrap(),
-        SETTINGS,
-    )
-    .await
-    .unwrap();
+    let Some(postgres) = remote_server(&cluster).await else { return crate::skip("no pglogical") };
     postgres.server().sql(&format!("alter role postgres password '{PASSWORD}'")).await;
     let remote = &Server { password: PASSWORD.into(), ..postgres.server().clone() };
     let tables = "create table item (id int primary key, v int); create table log (id int);
@@ -63,9 +120,11 @@ async fn both_sides_write_through_a_switchover_a_join_and_a_node_that_is_down() 
     cluster.command(&add);
 
     // The source is still read-only.
+    cluster.write_endpoint().sql("truncate log; insert into log values (1)").await;
     write(&cluster.write_endpoint(), 2).await;
     await_totals(&cluster, remote, 2).await;
     remote.sql(cutover.split('`').nth(1).unwrap()).await;
+    remote.sql("truncate log; insert into log values (1), (2)").await;
     write(remote, 3).await;
     await_totals(&cluster, remote, 3).await;
     let global = "begin; set local synapsedb.commit_scope = 'all'; delete from item; commit";
@@ -151,7 +210,7 @@ async fn a_failed_login_is_reported_without_the_password(cluster: &Cluster, remo
     session.rows("select pg_terminate_backend(pid) from pg_stat_replication").await.unwrap();
     eventually("pglogical and the link report the failure", NOTICED, async || {
         let log = std::fs::read_to_string(cluster.node(1).folder().join("postgres.log")).unwrap();
-        let links = cluster.node(2).http(synapsedb_dev::HttpPort::Raft, "/links").await.to_string();
+        let links = cluster.node(2).http(HttpPort::Raft, "/links").await.to_string();
         [&log, &links]
             .iter()
             .all(|text| text.contains("not permitted to log in"))
