@@ -116,11 +116,12 @@ async fn section(context: &Context, name: &str) -> Result<Vec<ScriptStatement>> 
 
 /// The configuration of pglogical and the fence of an import belong to their server.
 fn is_imported(statement: &ScriptStatement) -> bool {
+    let is_fence = statement.text.starts_with("CREATE TRIGGER synapsedb_import_")
+        || statement.text.starts_with("ALTER TABLE ")
+            && statement.text.contains(" ENABLE ALWAYS TRIGGER synapsedb_import_");
     !matches!(&statement.kind, Kind::Extension { name, .. } if name == "pglogical")
         && !statement.text.starts_with("COMMENT ON EXTENSION ")
-        && !statement.text.starts_with("CREATE TRIGGER synapsedb_import_")
-        && !(statement.text.starts_with("ALTER TABLE ")
-            && statement.text.contains(" ENABLE ALWAYS TRIGGER synapsedb_import_"))
+        && !is_fence
 }
 
 async fn dump(context: &Context, selection: &[&str]) -> Result<String> {
