@@ -14,12 +14,13 @@ use super::Config;
 use super::api::ErrorBody;
 
 /// The routes that wait for transactions or read much data, and the time that they get in addition.
-const SLOW_PATHS: [&str; 7] = [
+const SLOW_PATHS: [&str; 8] = [
     "/databases/adopt",
     "/switchover",
     "/maintenance",
     "/schema/diff",
     "/replication/orphans/export",
+    "/replication/orphans/dismiss",
     "/config",
     "/doctor",
 ];

@@ -53,7 +53,7 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
             let cluster = data.cluster()?;
             let (node, _) = first_page(&cluster)?;
             let request = json!({ "id": id.as_deref().unwrap_or("all") });
-            let body = api::post(node, &format!("{PATH}/dismiss"), &request)?;
+            let body = api::post_within(node, &format!("{PATH}/dismiss"), &request, api::LONG)?;
             super::print_line(format_args!(
                 "Dismissed {} transaction(s).",
                 field(&body, "dismissed")

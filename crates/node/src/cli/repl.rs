@@ -80,7 +80,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
             let Some(id) = id else { return retry_all(&cluster, *node) };
             let (node, number) = id.of(&cluster, *node)?;
             let path = format!("/replication/quarantine/{number}/retry");
-            api::post(node, &path, &json!({}))?;
+            Progress::during(&format!("retrying change {}/{number}", node.id), |_| {
+                api::post_until_done(node, &path, &json!({}))
+            })?;
             super::print_line(format_args!("Change {}/{number} is applied.", node.id));
             Ok(ExitCode::SUCCESS)
         }
@@ -110,7 +112,7 @@ fn retry_all(cluster: &Cluster, node: Option<u16>) -> Result<ExitCode> {
             let mut any = false;
             for (done, entry) in waiting.iter().enumerate() {
                 let path = format!("/replication/quarantine/{}/retry", field(entry, "id"));
-                if api::post(node, &path, &json!({})).is_ok() {
+                if api::post_until_done(node, &path, &json!({})).is_ok() {
                     (any, applied) = (true, applied + 1);
                 }
                 if done % PROGRESS_INTERVAL == PROGRESS_INTERVAL - 1 {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use synapsedb_dev::{Cluster, HttpPort, eventually};
 
+use crate::bad_input::only_here;
 use crate::{NOTICED, agent, binary, cluster};
 
 pub(crate) fn run(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> (i32, String, String) {
@@ -200,6 +201,55 @@ async fn a_quarantined_change_is_listed_and_given_up_on_request() {
     assert!(code == 0 && text.contains("Nothing is in quarantine"), "{text}");
     let (code, _, error) = run(&cluster, &["repl", "skip"], &[&id, "--yes"]);
     assert!(code == 1 && error.contains("does not exist in the quarantine"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_that_outlasts_the_request_timeout_runs_once_and_reports_its_result() {
+    let cluster = binary().lay_out(2);
+    let peer = cluster.node(2);
+    peer.configure("replication.row_timeout_ms", 600_000);
+    cluster.start().await;
+    let check = |body| {
+        format!(
+            "create or replace function is_valid(id int) returns bool language plpgsql as $$ begin {body}; end $$"
+        )
+    };
+    cluster.node(1).sql(&check("return true")).await;
+    cluster.node(1).sql("create table t (id int primary key check (is_valid(id)))").await;
+    cluster.all_show("select count(*) from t", &["0"]).await;
+    only_here(peer, &check("return false")).await;
+    cluster.node(1).sql("insert into t values (1), (2)").await;
+    eventually("node 2 quarantines the rows", NOTICED, async || {
+        peer.shows("select count(*) from synapsedb.quarantine", &["2"]).await
+    })
+    .await;
+    let id = format!("2/{}", peer.value("select min(id) from synapsedb.quarantine").await);
+
+    only_here(peer, &check("perform pg_sleep(11); return false")).await;
+    let (code, _, error) = run(&cluster, &["repl", "retry"], &[&id]);
+    assert!(code == 1 && error.contains("violates check constraint"), "{error}");
+    let retries = "select max(attempts) - min(attempts) from synapsedb.quarantine";
+    assert_eq!(peer.value(retries).await, "1");
+
+    only_here(peer, &check("perform pg_sleep(11); return true")).await;
+    let data = cluster.data().to_str().unwrap().to_owned();
+    let change = id.clone();
+    let retry = tokio::task::spawn_blocking(move || {
+        binary().run(&["repl", "retry", &change, "--data", &data])
+    });
+    eventually("the retry runs", NOTICED, async || {
+        agent(peer)
+            .shows("select count(*) from pg_stat_activity where wait_event = 'PgSleep'", &["1"])
+            .await
+    })
+    .await;
+    let (code, _, error) = run(&cluster, &["repl", "skip"], &[&id, "--yes"]);
+    assert!(code == 1 && error.contains("is being retried"), "{error}");
+    let output = retry.await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let (code, text, error) = run(&cluster, &["repl", "retry"], &["--all"]);
+    assert!(code == 0 && text.contains("1 changes applied, 0 still"), "{text}{error}");
+    assert_eq!(peer.value("select count(*) from t").await, "2");
 }
 
 /// A login costs the server some fifty times as much as a statement, and the stream stands still while a table is asked

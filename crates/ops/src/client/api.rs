@@ -43,6 +43,19 @@ pub fn post_within(node: &Node, path: &str, body: &Value, timeout: Duration) -> 
     parse(node, request(Method::POST, node, path).json(body).send(timeout))
 }
 
+/// Posts to a route whose work continues after the agent's request timeout, and repeats that until the work ends.
+pub fn post_until_done(node: &Node, path: &str, body: &Value) -> Result<Value> {
+    let is_timeout = |text: &str| {
+        serde_json::from_str::<Value>(text).is_ok_and(|body| body["code"] == "timeout")
+    };
+    loop {
+        match request(Method::POST, node, path).json(body).send(LONG) {
+            Ok((503, text)) if is_timeout(&text) => {}
+            response => return parse(node, response),
+        }
+    }
+}
+
 /// Posts to the first node that has a Raft leader. A node without one might be the reason for the command.
 pub fn post_to_any<'c>(cluster: &'c Cluster, path: &str, body: &Value) -> Result<Value> {
     let probe = |node: &'c Node| {

@@ -77,6 +77,15 @@ impl Retries {
         answered
     }
 
+    /// Removes the oldest queued retry of a quarantined change. Returns false if an apply worker has taken it.
+    pub(crate) fn withdraw(&self, id: i64) -> bool {
+        let is_wanted =
+            |retry: &Retry| matches!(retry.asked, RetryTarget::Quarantined(other) if other == id);
+        self.waiting.lock().values_mut().any(|queue| {
+            queue.iter().position(is_wanted).and_then(|index| queue.remove(index)).is_some()
+        })
+    }
+
     /// The next for a lane.
     pub(crate) fn take(&self, origin: NodeId) -> Option<Retry> {
         let mut waiting = self.waiting.lock();

@@ -6,12 +6,13 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use synapsedb_cluster::http::api::ErrorBody;
 use utoipa::{IntoParams, OpenApi, ToSchema};
 
+use super::running::RunningRetries;
 use super::{RetryOutcome, limit, list};
 use crate::recent::RecentWrites;
 use crate::repair::api::{EmptyBody, failed};
@@ -90,6 +91,7 @@ pub(crate) fn routes(recent: Arc<RecentWrites>) -> Router {
         .route("/replication/quarantine", get(quarantine))
         .route("/replication/quarantine/{id}/retry", post(retry))
         .route("/replication/quarantine/{id}/skip", post(skip))
+        .layer(Extension(RunningRetries::default()))
         .with_state(recent)
 }
 
@@ -119,13 +121,15 @@ async fn quarantine(
     (status = 200, description = "The change was applied", body = RetriedBody),
     (status = 404, description = "The change does not exist", body = ErrorBody),
     (status = 409, description = "The change still cannot be applied", body = ErrorBody),
-    (status = 503, description = "The change could not be retried", body = ErrorBody)))]
+    (status = 503, description = "The retry failed or, with code `timeout`, is still running", body = ErrorBody)))]
 async fn retry(
+    Extension(running): Extension<RunningRetries>,
     State(recent): State<Arc<RecentWrites>>,
     Path(id): Path<i64>,
     Json(EmptyBody {}): Json<EmptyBody>,
 ) -> Response {
-    match super::retry(&recent, id).await {
+    let owned = Arc::clone(&recent);
+    match running.join_or_start(id, async move { super::retry(&owned, id).await }).await {
         Ok(RetryOutcome::Applied) => Json(RetriedBody { id, applied: true }).into_response(),
         Ok(RetryOutcome::Refused(reason)) => {
             let message =
@@ -142,12 +146,20 @@ async fn retry(
     params(("id" = i64, Path, description = "The ID of the change on this node")), responses(
     (status = 200, description = "The skipped change", body = QuarantinedBody),
     (status = 404, description = "The change does not exist", body = ErrorBody),
+    (status = 409, description = "The change is being retried", body = ErrorBody),
     (status = 503, description = "The server does not respond", body = ErrorBody)))]
 async fn skip(
+    Extension(running): Extension<RunningRetries>,
     State(recent): State<Arc<RecentWrites>>,
     Path(id): Path<i64>,
     Json(EmptyBody {}): Json<EmptyBody>,
 ) -> Response {
+    if running.contains(id) {
+        let message = format!(
+            "change {id} is being retried and was not skipped; `synapsedb repl retry` waits for the result"
+        );
+        return ErrorBody::new("conflict", message).with(StatusCode::CONFLICT);
+    }
     match super::skip(&recent, id).await {
         Ok(Some(given_up)) => Json(given_up).into_response(),
         Ok(None) => unknown(&recent, id),

@@ -2,10 +2,11 @@
 
 pub mod api;
 pub(crate) mod auto_retry;
+mod running;
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::client::Client;
 
@@ -20,7 +21,7 @@ const LIMIT: u32 = 100;
 const LIMIT_MAX: u32 = 1000;
 
 /// The outcome of retrying a quarantined change.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum RetryOutcome {
     /// It is applied.
     Applied,
@@ -30,8 +31,8 @@ pub(crate) enum RetryOutcome {
     Unknown,
 }
 
-/// How long a lane may take to try a change again.
-const RETRY_LIMIT: Duration = Duration::from_secs(60);
+/// How long a retry may wait for its apply worker. Once it has started, only the worker's timeouts apply.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether nothing may be forgotten now, since a change waits here that can be tried again, or a row is still to be
 /// looked at beside a local write.
@@ -104,11 +105,16 @@ pub(crate) async fn retry(recent: &RecentWrites, id: i64) -> Result<RetryOutcome
     let Some(row) = client.query_opt(sql, &[&id]).await? else { return Ok(RetryOutcome::Unknown) };
     let origin = u16::try_from(row.get::<_, i32>(0)).ok().and_then(NodeId::new);
     let origin = origin.context("the origin of the change is not a node of this cluster")?;
-    let asked = recent.retries.ask(recent.node.identity.node, origin, RetryTarget::Quarantined(id));
-    let answer = tokio::time::timeout(RETRY_LIMIT, asked).await;
-    let answer = answer.with_context(|| {
-        format!("the apply worker for node {origin} is busy or not running; nothing was changed. Try again later")
-    })?;
+    drop(client);
+    let mut asked =
+        recent.retries.ask(recent.node.identity.node, origin, RetryTarget::Quarantined(id));
+    let answer = match tokio::time::timeout(QUEUE_TIMEOUT, &mut asked).await {
+        Ok(answer) => answer,
+        Err(_) if recent.retries.withdraw(id) => bail!(
+            "the apply worker for node {origin} is busy or not running; nothing was changed. Try again later"
+        ),
+        Err(_) => asked.await,
+    };
     Ok(match answer.context("the apply worker was restarted; try again")? {
         Ok(()) => RetryOutcome::Applied,
         Err(reason) => RetryOutcome::Refused(reason),
