@@ -22,6 +22,8 @@ const SCHEMA: &[(&str, &str)] = &[
     // Until the end it is seen by dumps, and may be changed.
     ("the removal of dump exclusions", include_str!("schema/reveal.sql")),
     ("schema synapsedb", include_str!("schema/schema.sql")),
+    ("the operators of keys", include_str!("schema/operators.sql")),
+    ("the identification of callers", include_str!("schema/caller.sql")),
     ("the list of databases", include_str!("schema/databases.sql")),
     ("the detection of user code", include_str!("schema/user_code.sql")),
     ("the lock on definitions", include_str!("schema/definition_lock.sql")),
