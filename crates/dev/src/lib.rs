@@ -12,6 +12,7 @@ pub mod chaos;
 pub mod client;
 pub mod clock;
 pub mod cluster;
+pub mod differential;
 pub mod digest;
 pub mod disk;
 pub mod eventually;

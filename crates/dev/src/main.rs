@@ -9,7 +9,8 @@ use clap::{Parser, Subcommand};
 use synapsedb_dev::causality::{self, Workload};
 use synapsedb_dev::chaos::{self, Fault};
 use synapsedb_dev::{
-    Binary, Cluster, HttpPort, bench, failover, mirror, monitoring, reach, regress, sim, tidy,
+    Binary, Cluster, HttpPort, bench, differential, failover, mirror, monitoring, reach, regress,
+    sim, tidy,
 };
 
 /// The developer's commands.
@@ -100,6 +101,8 @@ enum Task {
     Mirror(mirror::Options),
     /// Runs PostgreSQL's own regression tests through the router and compares with a direct connection.
     Regress(regress::Options),
+    /// Runs generated SQL with switchovers, and compares the nodes with each other and with a plain server.
+    Differential(differential::Options),
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -223,6 +226,7 @@ fn run(task: Task) -> Result<()> {
         Task::Bench { subject } => bench(subject),
         Task::Monitoring { ask: Some(url) } => monitoring::ask(&url),
         Task::Monitoring { ask: None } => monitoring::write(&synapsedb_dev::binary::root()),
+        Task::Differential(options) => async_run(differential::run(options, release_binary)),
         Task::Mirror(options) => async_run(mirror::run(release_binary()?, options)),
         Task::Regress(options) => async_run(regress::run(release_binary()?, options)),
     }

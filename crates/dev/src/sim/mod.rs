@@ -14,4 +14,5 @@ pub mod statement;
 mod tests;
 pub mod world;
 
+pub use chance::Chance;
 pub use world::{Config, Report, run};

@@ -1,0 +1,102 @@
+//! The command `cargo dev differential`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::campaign::{Campaign, count};
+use super::generator::{Grammar, generate};
+use super::harness::{Deployment, Harness};
+use super::reference::{Expectation, Reference};
+use super::script::Script;
+use super::statistics::Statistics;
+use crate::binary::Binary;
+
+/// The command's options.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    #[command(flatten)]
+    campaign: Campaign,
+    /// Directory of the PostgreSQL binaries [default: the newest installed version]
+    #[arg(long, value_name = "DIR")]
+    bin_dir: Option<PathBuf>,
+    /// Use the running, otherwise idle cluster in this directory; the test discards changes that it quarantines
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Run saved scripts instead of generating scenarios
+    #[arg(long, value_name = "FILE", num_args = 1..)]
+    replay: Vec<PathBuf>,
+    /// Read the grammar from this directory instead of using the built-in copy
+    #[arg(long, value_name = "DIR")]
+    grammar: Option<PathBuf>,
+    /// Omit these rules and data types, such as ddl.change_type,ltree
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    without: Vec<String>,
+    /// Print the scenarios with the plain server's errors, without a cluster
+    #[arg(long, conflicts_with_all = ["data", "replay"])]
+    print: bool,
+}
+
+/// Runs the command. `binary` is called only if a cluster must be started.
+///
+/// # Errors
+/// When a difference is found, or the test cannot run.
+pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> Result<()> {
+    let mut grammar = options.grammar.as_deref().map_or_else(Grammar::built_in, Grammar::read)?;
+    options.without.iter().try_for_each(|name| grammar.omit(name))?;
+    let bin_dir = match &options.bin_dir {
+        Some(directory) => std::path::absolute(directory)?,
+        None => crate::postgres::programs(None)?,
+    };
+    if options.print {
+        return print_scenarios(&options.campaign, &grammar, &bin_dir).await;
+    }
+    let read = |path: &PathBuf| {
+        fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))
+    };
+    let scripts = options.replay.iter().map(read).collect::<Result<Vec<_>>>()?;
+    let deployment = match options.data {
+        Some(data) => Deployment::Running(data),
+        // Durability is not under test, so the data may be kept in memory, as in the cluster tests.
+        None => Deployment::Temporary(crate::binary::binary(binary()?.path())),
+    };
+    let mut harness = Harness::start(deployment, &bin_dir).await?;
+    println!("PostgreSQL {}", harness.reference().major_version());
+    let mut failed = Vec::new();
+    if scripts.is_empty() {
+        let report = options.campaign.run(&mut harness, &grammar).await?;
+        println!("\n{}", report.statistics);
+        failed.extend(report.failed_seeds.iter().map(|seed| format!("seed {seed}")));
+    }
+    for (path, text) in options.replay.iter().zip(scripts) {
+        let script = Script::parse(&text);
+        if let Some(failure) = harness.replay(&script).await? {
+            let name = format!("{}-replayed", path.file_stem().unwrap_or_default().display());
+            options.campaign.report_failure(&mut harness, &name, script, failure).await?;
+            failed.push(path.display().to_string());
+        }
+    }
+    harness.finish().await?;
+    ensure!(failed.is_empty(), "found differences: {}", failed.join(", "));
+    println!("no differences");
+    Ok(())
+}
+
+async fn print_scenarios(campaign: &Campaign, grammar: &Grammar, bin_dir: &Path) -> Result<()> {
+    let reference = Reference::start(bin_dir).await?;
+    let mut statistics = Statistics::default();
+    let mut seed = campaign.seed;
+    while statistics.total.statements < campaign.statements {
+        let scenario = generate(grammar, &reference, seed).await?;
+        count(&mut statistics, &scenario);
+        println!("-- seed {seed}");
+        for Expectation { step, outcome, .. } in scenario {
+            print!("{}", Script { steps: vec![step] });
+            outcome.message.lines().take(1).for_each(|line| println!("--   {line}"));
+        }
+        seed = seed.wrapping_add(1);
+    }
+    eprintln!("{statistics}");
+    Ok(())
+}

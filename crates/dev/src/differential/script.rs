@@ -1,0 +1,63 @@
+//! The steps of a scenario, and their text form, which has one step per line.
+
+use std::fmt;
+
+const COMPARE: &str = "-- compare";
+const SWITCHOVER: &str = "-- switchover";
+
+/// A statement with this prefix is sent in the extended query protocol, and only its row count is compared.
+pub(super) const EXTENDED_PREFIX: &str = "/* extended */ ";
+
+/// One line of a script.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// A query string, in which `:schema` stands for the scenario's schema.
+    Sql(String),
+    /// Waits until all nodes have caught up, and compares them. Every script ends with an implicit comparison.
+    Compare,
+    /// Makes the next node the primary.
+    Switchover,
+}
+
+/// Steps that run in one session, starting with an empty schema.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Script {
+    /// The steps, in order.
+    pub steps: Vec<Step>,
+}
+
+impl Script {
+    /// Parses the text form. Empty lines and other comments are ignored.
+    pub fn parse(text: &str) -> Self {
+        let step = |line: &str| match line.trim() {
+            COMPARE => Some(Step::Compare),
+            SWITCHOVER => Some(Step::Switchover),
+            line if line.is_empty() || line.starts_with("--") => None,
+            line => Some(Step::Sql(line.strip_suffix(';').unwrap_or(line).to_owned())),
+        };
+        Self { steps: text.lines().filter_map(step).collect() }
+    }
+}
+
+impl fmt::Display for Script {
+    fn fmt(&self, output: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.steps.iter().try_for_each(|step| match step {
+            Step::Sql(sql) => writeln!(output, "{sql};"),
+            Step::Compare => writeln!(output, "{COMPARE}"),
+            Step::Switchover => writeln!(output, "{SWITCHOVER}"),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_form_round_trips() {
+        let text = "select 1; select 2;\n-- switchover\n-- compare\n";
+        let script = Script::parse(&format!("-- a comment\n\n{text}"));
+        assert_eq!(script.steps[1..], [Step::Switchover, Step::Compare]);
+        assert_eq!(script.to_string(), text);
+    }
+}
