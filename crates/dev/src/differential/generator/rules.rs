@@ -40,9 +40,17 @@ pub(super) struct Shape {
     pub(super) opening: Vec<String>,
     pub(super) actions: usize,
     pub(super) weights: BTreeMap<Action, u64>,
-    pub(super) transaction: Vec<String>,
-    pub(super) migration: Vec<String>,
+    pub(super) transaction: Block,
+    pub(super) migration: Block,
     pub(super) compare_after_ddl_percent: u64,
+}
+
+/// The contents of a transaction block or a migration.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Block {
+    pub(super) groups: Vec<String>,
+    pub(super) rules_max: i64,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,7 +130,7 @@ impl Grammar {
         let grammar: Self = toml::from_str(document).context("invalid grammar")?;
         let Shape { transaction, migration, .. } = &grammar.scenario;
         ensure!(
-            !transaction.is_empty() && !migration.is_empty(),
+            !transaction.groups.is_empty() && !migration.groups.is_empty(),
             "invalid grammar: transactions and migrations need at least one group of rules"
         );
         Ok(Self { catalog_query: catalog_query.to_owned(), ..grammar })

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 
 use super::expansion::Expander;
-use super::rules::{Action, Grammar};
+use super::rules::{Action, Block, Grammar};
 use crate::differential::reference::{Expectation, Reference};
 use crate::differential::sandbox::Outcome;
 use crate::differential::script::{EXTENDED_PREFIX, Step};
@@ -15,8 +15,7 @@ const BEGIN: [&str; 4] = [
     "begin isolation level repeatable read",
     "begin isolation level serializable",
 ];
-const BLOCK_RULES_MAX: i64 = 6;
-const SAVEPOINT_PERCENT: u64 = 20;
+const SAVEPOINT_PERCENT: u64 = 10;
 const ROLLBACK_PERCENT: u64 = 10;
 const EXTENDED_PERCENT: u64 = 25;
 
@@ -100,12 +99,12 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// Adds a transaction block with rules of these groups.
-    async fn block(&mut self, groups: &[String]) -> Result<()> {
+    /// Adds a transaction block.
+    async fn block(&mut self, block: &Block) -> Result<()> {
         let begin = *self.chance().one_of(&BEGIN);
         self.execute(None, begin).await?;
-        for _ in 0..self.chance().between(2, BLOCK_RULES_MAX + 1) {
-            let group = self.chance().one_of(groups);
+        for _ in 0..self.chance().between(2, block.rules_max + 1) {
+            let group = self.chance().one_of(&block.groups);
             if self.chance().percent(SAVEPOINT_PERCENT) {
                 self.execute(None, "savepoint s").await?;
                 let release = self.apply_rule(group, None).await? && self.chance().percent(50);
@@ -123,14 +122,14 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// Adds rules of these groups as one query string or `DO` block. Each statement depends on the effects of the
+    /// Adds a migration as one query string or `DO` block. Each statement depends on the effects of the
     /// previous ones, so they are generated in a transaction that is rolled back.
-    async fn single_request(&mut self, groups: &[String]) -> Result<()> {
+    async fn single_request(&mut self, block: &Block) -> Result<()> {
         let start = self.steps.len();
         let mut statements = Vec::new();
         self.expander.sandbox.execute("begin").await?;
-        for _ in 0..self.chance().between(2, BLOCK_RULES_MAX + 1) {
-            let group = self.chance().one_of(groups);
+        for _ in 0..self.chance().between(2, block.rules_max + 1) {
+            let group = self.chance().one_of(&block.groups);
             let succeeded = self.apply_rule(group, None).await?;
             let steps = self.steps.split_off(start);
             if succeeded || self.chance().percent(ROLLBACK_PERCENT) {
