@@ -228,14 +228,14 @@ async fn changed_certificates_are_shown_to_those_who_come_next() {
             line.rsplit(' ').next().unwrap().parse::<u32>().unwrap()
         };
         let known = failures();
-        std::fs::write(&files.key, key).unwrap();
-        std::fs::write(&files.certificate, certificate).unwrap();
+        replace(&files.key, key);
+        replace(&files.certificate, certificate);
         running.eventually("it is refused", |_| failures() > known).await;
         assert_eq!(certificate_shown(&running).await, old, "step {failed}");
     }
     assert!(running.metrics().contains(&count("reloads", 0)), "{}", running.metrics());
-    std::fs::write(&files.certificate, &new.certificate).unwrap();
-    std::fs::write(&files.key, &new.key).unwrap();
+    replace(&files.certificate, &new.certificate);
+    replace(&files.key, &new.key);
     running.eventually("it is taken", |_| running.metrics().contains(&count("reloads", 1))).await;
     assert_ne!(certificate_shown(&running).await, old);
     let expires = "synapsedb_router_certificate_expires_timestamp_seconds 2524608000";
@@ -276,7 +276,7 @@ async fn a_revoked_certificate_is_refused_from_the_moment_on_in_which_it_is_list
         let (fine, said) = ask(shown).await;
         assert!(fine, "{said}");
     }
-    std::fs::write(lists.path(), authority.revocations(&[&bad])).unwrap();
+    replace(lists.path(), authority.revocations(&[&bad]));
     let taken = "synapsedb_router_certificate_reloads_total 1";
     running.eventually("it is taken", |_| running.metrics().contains(taken)).await;
     let (fine, said) = ask(&bad_shown).await;
@@ -284,9 +284,14 @@ async fn a_revoked_certificate_is_refused_from_the_moment_on_in_which_it_is_list
     let (fine, said) = ask(&good_shown).await;
     assert!(fine, "{said}");
     // A list that cannot be read lets nobody in who was revoked before.
-    std::fs::write(lists.path(), "nonsense").unwrap();
+    replace(lists.path(), "nonsense");
     let failed = "synapsedb_router_certificate_reload_failures_total 1";
     running.eventually("it is refused", |_| running.metrics().contains(failed)).await;
     assert!(!ask(&bad_shown).await.0);
     running.end().await;
+}
+
+/// Replaces a file atomically. The router polls it, and would count a truncated version as a reload or a failure.
+fn replace(path: &std::path::Path, text: impl AsRef<[u8]>) {
+    synapsedb_cluster::os::files::write_atomic(path, text.as_ref(), 0o600).unwrap();
 }
