@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} cannot apply a transaction of another node and keeps retrying"
           manual: docs/monitoring.md#rowsarestuck
+      - alert: NodeIncomplete
+        expr: "synapsedb_replication_incomplete > 0"
+        for: 0s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} lacks part of an acknowledged transaction: see synapsedb status"
+          manual: docs/monitoring.md#nodeincomplete
       - alert: ChangesInQuarantine
         expr: "increase(synapsedb_replication_quarantined_rows_total[1h]) > 0"
         for: 0s

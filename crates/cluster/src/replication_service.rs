@@ -35,6 +35,10 @@ pub trait ReplicationService: Send + Sync {
         query: &'a OutcomeQuery,
     ) -> BoxFuture<'a, Result<CommitStatus, CallError>>;
 
+    /// Completes the wait of a commit that the agent of `node` canceled to release its locks. Returns whether the
+    /// members have confirmed the commit of process `pid`; `false` at once if somebody else canceled the wait.
+    fn confirm_commit(&self, node: NodeId, pid: u32) -> BoxFuture<'_, bool>;
+
     /// The default `synchronous_commit` at the write and split endpoints, if it differs from the server's.
     fn endpoint_synchronous_commit(&self) -> Option<&'static str>;
 

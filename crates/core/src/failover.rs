@@ -22,11 +22,13 @@ pub struct Config {
     pub unready_ms: u64,
     /// How long after a change of the primary the next one waits, in milliseconds, unless it is down or cut off.
     pub cooldown_ms: u64,
+    /// How long a failed primary is awaited if all its possible successors are incomplete, in milliseconds.
+    pub incomplete_wait_ms: u64,
 }
 
 impl Default for Config {
     fn default() -> Self {
-        Self { unready_ms: 500, cooldown_ms: 5_000 }
+        Self { unready_ms: 500, cooldown_ms: 5_000, incomplete_wait_ms: 30_000 }
     }
 }
 
@@ -90,7 +92,8 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
         return Decision::Keep;
     }
     let must = must_replace(facts, config);
-    if !must && !should_give_way(facts, config) {
+    let is_blocked = facts.state.primary.is_some_and(|primary| facts.state.gaps.blocks(primary));
+    if !must && !is_blocked && !should_give_way(facts, config) {
         return Decision::Keep;
     }
     let mut eligible: Vec<NodeId> = facts
@@ -100,10 +103,18 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
             facts.nodes.get(node).is_some_and(can_serve) && !facts.state.is_fenced(*node)
         })
         .collect();
+    let is_complete = |node: &NodeId| facts.state.gaps.is_complete(*node);
+    if eligible.iter().any(is_complete) {
+        eligible.retain(is_complete);
+    } else if !must {
+        return Decision::Keep;
+    } else if !is_blocked && awaits_primary(facts, config) {
+        return Decision::NobodyEligible;
+    }
     let is_wanted = |node: &NodeId| !is_last_resort(facts, *node);
     if eligible.iter().any(is_wanted) {
         eligible.retain(is_wanted);
-    } else if !must {
+    } else if !must && !is_blocked {
         // Nobody is better off.
         return Decision::Keep;
     }
@@ -117,6 +128,14 @@ pub fn failed_owner(facts: &Facts<'_>, config: &Config) -> Option<NodeId> {
         .all_owners()
         .into_iter()
         .find(|owner| !facts.state.paused && has_failed(facts, config, *owner))
+}
+
+/// Whether the failed primary may still return before an incomplete node replaces it.
+fn awaits_primary(facts: &Facts<'_>, config: &Config) -> bool {
+    facts.state.primary.is_some_and(|primary| {
+        let since_ms = facts.nodes.get(&primary).map_or(0, |node| node.since_ms);
+        facts.now_ms.saturating_sub(since_ms) < config.incomplete_wait_ms
+    })
 }
 
 fn can_serve(node: &NodeFacts) -> bool {
@@ -239,7 +258,7 @@ mod tests {
         nodes: &BTreeMap<NodeId, NodeFacts>,
         changed_ms: Option<u64>,
     ) -> Decision {
-        let config = Config { unready_ms: 1_000, cooldown_ms: 5_000 };
+        let config = Config { unready_ms: 1_000, ..Config::default() };
         decide(&Facts { state, nodes, changed_ms, now_ms }, &config)
     }
 
@@ -333,6 +352,38 @@ mod tests {
         assert_eq!(at(0, &state, &nodes, None), Decision::Appoint(node(3)));
         nodes.insert(node(2), well(&[(1, 11), (2, 900)]));
         assert_eq!(at(0, &state, &nodes, None), Decision::Appoint(node(2)));
+    }
+
+    fn report_gap(state: &mut ClusterState, number: u16, is_serving: bool) {
+        let gap = Some(crate::gap::Gap { cause: String::new(), is_serving });
+        state.apply(&Command::SetGap { node: node(number), database: Default::default(), gap });
+    }
+
+    #[test]
+    fn an_incomplete_node_takes_over_last_and_after_a_wait() {
+        let (mut state, mut nodes) = (cluster(Some(1)), all_well());
+        nodes.get_mut(&node(1)).unwrap().has_failed = true;
+        nodes.insert(node(2), well(&[(1, 10)]));
+        nodes.get_mut(&node(3)).unwrap().short_of_space = true;
+        report_gap(&mut state, 2, false);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
+        report_gap(&mut state, 3, false);
+        assert_eq!(at(29_999, &state, &nodes, None), Decision::NobodyEligible);
+        assert_eq!(at(30_000, &state, &nodes, None), Decision::Appoint(node(2)));
+    }
+
+    #[test]
+    fn a_gap_ends_a_takeover_but_does_not_depose_a_serving_primary() {
+        let (mut state, nodes) = (cluster(Some(1)), all_well());
+        report_gap(&mut state, 1, true);
+        report_gap(&mut state, 1, false);
+        assert_eq!(at(9_000, &state, &nodes, None), Decision::Keep);
+        state.apply(&Command::SetPrimary { node: node(2), expected: state.epoch });
+        assert!(state.gaps.blocks(node(1)));
+        report_gap(&mut state, 2, false);
+        assert_eq!(at(1, &state, &nodes, Some(0)), Decision::Appoint(node(3)));
+        report_gap(&mut state, 3, false);
+        assert_eq!(at(90_000, &state, &nodes, None), Decision::Keep);
     }
 
     #[test]

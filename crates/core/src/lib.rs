@@ -9,7 +9,7 @@
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
-//! | | | [`doctor`], [`link`] |
+//! | | | [`doctor`], [`gap`], [`link`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`] |
 //!
@@ -28,6 +28,7 @@ pub mod doctor;
 pub mod drift;
 pub mod durability;
 pub mod failover;
+pub mod gap;
 pub mod group;
 pub mod guard;
 pub mod history;

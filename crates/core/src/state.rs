@@ -14,6 +14,7 @@ pub use self::refusal::Refusal;
 use crate::configuration::Configuration;
 use crate::database::{DatabasePositions, Databases};
 use crate::ddl_lock::DdlLock;
+use crate::gap::Gaps;
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::lsn::Lsn;
 use crate::shard::ShardMap;
@@ -35,8 +36,10 @@ impl Level {
     /// Failover is atomic: terms are recorded, and endpoint transactions are stamped with them. Raft records
     /// the decisions on global transactions.
     pub const TERMS: Self = Self(3);
+    /// Raft records the incomplete nodes. Verification covers generated columns and the rows of keyless tables.
+    pub const GAPS: Self = Self(4);
     /// That of this version.
-    pub const OWN: Self = Self::TERMS;
+    pub const OWN: Self = Self::GAPS;
 }
 
 impl Default for Level {
@@ -101,6 +104,9 @@ pub struct ClusterState {
     /// The additional databases.
     #[serde(default, skip_serializing_if = "Databases::is_unused")]
     pub databases: Databases,
+    /// The members that lack part of an acknowledged transaction.
+    #[serde(default, skip_serializing_if = "Gaps::is_empty")]
+    pub gaps: Gaps,
 }
 
 /// A node as it registered last.
@@ -211,10 +217,14 @@ impl ClusterState {
             Command::Shards { expected, change } => Ok(changed(
                 *expected == self.shards.version && self.change_shards(change).is_some(),
             )),
+            Command::SetGap { node, database, gap } => self
+                .known_present(*node)
+                .map(|()| changed(self.gaps.set(*node, *database, gap.as_ref()))),
             Command::Decide { .. } | Command::Job(_) => Ok(Outcome::Unchanged),
         };
         if outcome == Ok(Outcome::Applied) {
             self.update_replicas();
+            self.prune_gaps();
             self.slot_node = self.slot_node.filter(|node| self.known_present(*node).is_ok());
         }
         outcome.unwrap_or_else(Outcome::Refused)
@@ -273,7 +283,7 @@ impl ClusterState {
         self.maintenance.get(&node) == Some(&Maintenance::Fenced)
     }
 
-    /// Whether the two states differ only in their terms, DDL lock, shard map, databases and configuration.
+    /// Whether the two states differ only in their terms, DDL lock, shard map, databases, gaps and configuration.
     pub fn equals_but_for_terms(&self, other: &Self) -> bool {
         *self
             == Self {
@@ -283,8 +293,17 @@ impl ClusterState {
                 configuration: self.configuration.clone(),
                 shards: self.shards.clone(),
                 databases: self.databases.clone(),
+                gaps: self.gaps.clone(),
                 ..other.clone()
             }
+    }
+
+    fn prune_gaps(&mut self) {
+        let mut gaps = std::mem::take(&mut self.gaps);
+        gaps.prune(self.primary, |node, database| {
+            self.known_present(node).is_ok() && !self.databases.dropped.contains(&database)
+        });
+        self.gaps = gaps;
     }
 
     fn begin_term(

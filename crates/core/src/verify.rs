@@ -140,6 +140,46 @@ pub fn faults(look: &RowSample) -> BTreeMap<NodeId, Fault> {
     look.keys().filter_map(|node| Some((*node, fault(content(look, *node))?))).collect()
 }
 
+/// The nodes whose row is not that of `reference`.
+pub fn differing_from(look: &RowSample, reference: NodeId) -> impl Iterator<Item = NodeId> {
+    look.keys().copied().filter(move |node| {
+        look.contains_key(&reference) && content(look, *node) != content(look, reference)
+    })
+}
+
+/// Limits background verification to a share of the time. All times are in milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub struct Budget {
+    percent: u64,
+    /// When the work done so far has fallen to that share.
+    balanced_at_ms: u64,
+}
+
+impl Budget {
+    /// How much urgent work may be done in advance.
+    const ADVANCE_MS: u64 = 2_000;
+
+    /// A budget of 1 to 100 percent.
+    pub fn new(percent: u64) -> Self {
+        Self { percent: percent.clamp(1, 100), balanced_at_ms: 0 }
+    }
+
+    /// Accounts for work that began at `started_ms`. Unused time is not saved up.
+    pub fn spend(&mut self, started_ms: u64, work_ms: u64) {
+        self.balanced_at_ms = self.balanced_at_ms.max(started_ms) + work_ms * 100 / self.percent;
+    }
+
+    /// Whether routine work may begin.
+    pub fn allows(&self, now_ms: u64) -> bool {
+        self.balanced_at_ms <= now_ms
+    }
+
+    /// Whether urgent work may begin.
+    pub fn allows_urgent(&self, now_ms: u64) -> bool {
+        self.allows(now_ms + Self::ADVANCE_MS * 100 / self.percent)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -170,6 +210,22 @@ mod tests {
             (node, Digest { rows: *rows, sum: (*sum).to_owned() })
         };
         digests.iter().enumerate().map(digest).collect()
+    }
+
+    #[test]
+    fn background_work_stays_within_its_share() {
+        for (allows, expected) in
+            [(Budget::allows as fn(&Budget, u64) -> bool, 100), (Budget::allows_urgent, 120)]
+        {
+            let (mut budget, mut rounds) = (Budget::new(1), 0);
+            for now_ms in (0..1_000_000).step_by(100) {
+                if allows(&budget, now_ms) {
+                    budget.spend(now_ms, 100);
+                    rounds += 1;
+                }
+            }
+            assert_eq!(rounds, expected);
+        }
     }
 
     #[test]

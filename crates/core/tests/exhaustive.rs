@@ -371,7 +371,8 @@ fn clusters() -> Vec<ClusterState> {
 
 #[test]
 fn every_failover_decision_that_is_applied_leads_to_keep() {
-    let config = failover::Config { unready_ms: 500, cooldown_ms: 300 };
+    let config =
+        failover::Config { unready_ms: 500, cooldown_ms: 300, ..failover::Config::default() };
     let (facts, clusters) = (all_facts(), clusters());
     let mut appointed = 0;
     for first in &facts {

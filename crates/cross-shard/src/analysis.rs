@@ -11,6 +11,7 @@ use crate::parameters::{Key, Parameters};
 use crate::pushdown::Pushdown;
 use crate::references::{self, Access, Finder, Reference, References};
 use crate::refusal::Refusal;
+use crate::system_columns;
 use crate::tree::{self, lacks, list, open, text};
 
 /// How deeply views are expanded.
@@ -131,6 +132,29 @@ impl Analysis {
         needs
     }
 
+    /// Checks the statement for a node that has the shards `stored`.
+    ///
+    /// # Errors
+    /// It uses a system column of rows that other nodes store.
+    pub fn check_system_columns(
+        &self,
+        parameters: &Parameters<'_>,
+        stored: ShardSet,
+    ) -> Result<(), Refusal> {
+        for (place, reference) in self.references.all.iter().enumerate() {
+            let mut used = reference.system_columns.iter();
+            if let Some(view) = self.views.get(&place) {
+                view.check_system_columns(&[], stored)?;
+            } else if let Some(column) =
+                used.find(|it| reference.access == Access::Read || !it.accepts_copy)
+                && !self.shards(reference, parameters).without(stored).is_empty()
+            {
+                return Err(Refusal::system_column(&reference.name, &column.name));
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn shards(&self, reference: &Reference, parameters: &Parameters<'_>) -> ShardSet {
         let shards = |keys: &Vec<Key>| {
             keys.iter()
@@ -188,7 +212,9 @@ impl Analysis {
             this.query_start = sql.to_ascii_lowercase().find("select").unwrap_or_default();
             statement = &explain["query"];
         }
-        this.examine(Finder { schema, found: References::default(), access }, statement)?;
+        let compared =
+            system_columns::may_occur(sql).then(|| system_columns::compared_locations(statement));
+        this.examine(Finder { schema, found: References::default(), access, compared }, statement)?;
         for (place, reference) in this.references.all.iter().enumerate() {
             if let Some(query) = schema.views.get(&reference.name) {
                 this.views.insert(place, Self::parse(schema, query, reference.access, depth + 1)?);

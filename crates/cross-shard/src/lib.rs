@@ -4,8 +4,8 @@
 //!
 //! What is not understood widens the selection of rows or is refused; it never narrows a result.
 //!
-//! **Layers:** `tree` · `parameters` · `refusal` ← `expression` ← `scope` ← `references` · `pushdown` ← `analysis` ←
-//! `connections` · `definitions` · `rewrite`
+//! **Layers:** `tree` · `parameters` · `refusal` ← `expression` ← `scope` · `system_columns` ← `references` ·
+//! `pushdown` ← `analysis` ← `connections` · `definitions` · `rewrite`
 
 mod analysis;
 mod connections;
@@ -17,6 +17,7 @@ mod references;
 mod refusal;
 mod rewrite;
 mod scope;
+mod system_columns;
 #[cfg(test)]
 mod tests;
 mod tree;

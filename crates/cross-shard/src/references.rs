@@ -8,6 +8,7 @@ use crate::expression;
 use crate::parameters::Key;
 use crate::refusal::Refusal;
 use crate::scope::{self, Item, Scope};
+use crate::system_columns::{self, SystemColumn};
 use crate::tree::{self, fields, lacks, list, names, open, text};
 
 /// What a statement does with the rows of a relation.
@@ -35,6 +36,7 @@ pub(crate) struct Reference {
     pub(crate) copied: Option<String>,
     /// See [`Scope::dependent_columns`].
     pub(crate) grouped: Option<(usize, String)>,
+    pub(crate) system_columns: Vec<SystemColumn>,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +64,8 @@ pub(crate) struct Finder<'a> {
     pub(crate) found: References,
     /// The access of the tables in a FROM clause.
     pub(crate) access: Access,
+    /// See [`system_columns::compared_locations`]; `None` if the statement names no system column.
+    pub(crate) compared: Option<Vec<usize>>,
 }
 
 type Visited = Result<(), Refusal>;
@@ -160,7 +164,7 @@ impl Finder<'_> {
             if *kind == "RangeVar" {
                 let access =
                     if place == 0 && target.is_object() { Access::Change } else { self.access };
-                if let Some(reference) = self.add(fields, access)? {
+                if let Some(reference) = self.add(query, fields, access)? {
                     (reference.keys, reference.filters) = (keys.clone(), scope.filters(place));
                     reference.grouped = scope.dependent_columns(place, query);
                 }
@@ -187,9 +191,11 @@ impl Finder<'_> {
         self.note(name, Use::Write)?;
         self.found.borrows_children &= borrows_children || is_upsert;
         self.found.has_upsert |= is_upsert;
-        if let Some(reference) =
-            self.add(&insert["relation"], if is_upsert { Access::Change } else { Access::Insert })?
-            && let Some(table) = table
+        if let Some(reference) = self.add(
+            insert,
+            &insert["relation"],
+            if is_upsert { Access::Change } else { Access::Insert },
+        )? && let Some(table) = table
             && let Some(values) = inserted_keys(insert, table)
         {
             reference.keys = values.iter().map(|value| scope::key(value, table.r#type)).collect();
@@ -228,14 +234,19 @@ impl Finder<'_> {
         {
             self.found.without_policies = Some(tree::relation_sql(relation));
         }
-        if let Some(reference) = self.add(relation, Access::Read)? {
+        if let Some(reference) = self.add(copy, relation, Access::Read)? {
             reference.copied =
                 Some(if columns.is_empty() { "*".to_owned() } else { columns.join(", ") });
         }
         Ok(())
     }
 
-    fn add(&mut self, relation: &Value, access: Access) -> Result<Option<&mut Reference>, Refusal> {
+    fn add(
+        &mut self,
+        query: &Value,
+        relation: &Value,
+        access: Access,
+    ) -> Result<Option<&mut Reference>, Refusal> {
         let name = text(&relation["relname"]);
         if self.found.without_policies.is_none() {
             self.note(name, Use::Read)?;
@@ -254,6 +265,11 @@ impl Finder<'_> {
             filters: Vec::new(),
             copied: None,
             grouped: None,
+            system_columns: self
+                .compared
+                .iter()
+                .flat_map(|compared| system_columns::of(query, relation, compared))
+                .collect(),
         });
         Ok(self.found.all.last_mut())
     }

@@ -45,6 +45,16 @@ impl Refusal {
         }
     }
 
+    pub(crate) fn system_column(table: &str, column: &str) -> Self {
+        Self {
+            sqlstate: UNSUPPORTED,
+            message: format!(
+                "cannot use system column \"{column}\" for rows of table \"{table}\" that other nodes store"
+            ),
+            hint: "Use the primary key or a version column, or restrict the transaction to one value of the shard key.",
+        }
+    }
+
     pub(crate) fn indirect(name: &str) -> Self {
         Self {
             sqlstate: UNSUPPORTED,

@@ -168,14 +168,8 @@ fn run(task: Task) -> Result<()> {
             check_tidy()
         }
         Task::Fix => {
-            cargo(&[
-                "clippy",
-                "--workspace",
-                "--all-targets",
-                "--fix",
-                "--allow-dirty",
-                "--allow-staged",
-            ])?;
+            let fix = ["--fix", "--allow-dirty", "--allow-staged"];
+            cargo(&[["clippy", "--workspace", "--all-targets"], fix].concat())?;
             cargo(&["fmt", "--all"])
         }
         Task::Tidy => check_tidy(),

@@ -244,6 +244,10 @@ pub struct VerifyConfig {
     pub looks_max: usize,
     /// Comparisons whose results are kept.
     pub jobs_max: usize,
+    /// The share of the time that background verification may use, in percent. 0 disables it, except for suspect tables.
+    pub background_percent: u64,
+    /// The minimum time between two passes.
+    pub background_interval_ms: u64,
 }
 
 impl Default for VerifyConfig {
@@ -259,6 +263,8 @@ impl Default for VerifyConfig {
             confirmations: 2,
             looks_max: 10,
             jobs_max: 16,
+            background_percent: 1,
+            background_interval_ms: 30_000,
         }
     }
 }

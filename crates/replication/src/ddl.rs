@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, anyhow};
 use serde::{Deserialize, Serialize};
+use synapsedb_pg::quote;
 use synapsedb_pg::sql::{self, SqlError, Statement, StatementPosition};
 
 /// The prefix of the messages that carry DDL in the spool.
@@ -73,7 +74,7 @@ impl Ddl {
         } else {
             StatementPosition::Fired(self.ordinal)
         };
-        ParsedQuery::of(&self.query).find(&self.tag, place)
+        ParsedQuery::of(&self.query, None).find(&self.tag, place)
     }
 
     /// Whether the rows of a table are in the stream before this statement, which makes it.
@@ -152,7 +153,8 @@ impl SentTexts {
             let place =
                 number.map_or(StatementPosition::Fired(ddl.ordinal), StatementPosition::Statement);
             self.last.take_if(|last| last.text != text);
-            match self.last.get_or_insert_with(|| ParsedQuery::of(&text)).find(&ddl.tag, place) {
+            let parse = || ParsedQuery::of(&text, ddl.settings.as_ref());
+            match self.last.get_or_insert_with(parse).find(&ddl.tag, place) {
                 Ok(Some(found)) => ddl.query = found,
                 Ok(None) => return Ok(None),
                 // The peers keep it in quarantine, with the reason.
@@ -169,19 +171,13 @@ impl SentTexts {
                 Err(_) => {}
             }
         }
-        if let Some(bound) = bound {
-            ddl.query = sql::with_bound(&ddl.query, &bound);
-        }
-        if !computed.is_empty() {
-            ddl.query = sql::with_defaults(&ddl.query, &computed);
+        if ddl.settings.is_some() {
+            ddl.query = with_computed_values(&ddl.query, bound.as_deref(), &computed);
         }
         if is_optional && ddl.settings.is_some() {
             ddl.query = sql::ignoring_missing_relation(&ddl.query);
         } else if ddl.tag == "ALTER TABLE" && ddl.settings.is_some() {
             ddl.query = sql::detaching_in_any_state(&ddl.query);
-        }
-        if let Some(then) = then {
-            ddl.query = format!("{}; {then}", ddl.query);
         }
         if ddl.tag == "CREATE TABLE" {
             // It has created the table here, so a peer that has one already must compare the two.
@@ -191,11 +187,38 @@ impl SentTexts {
             // Not all that a DROP names need be there: something may have been made on one node only.
             ddl.query = sql::dropping_what_exists(&ddl.query);
         }
+        if let Some(then) = then {
+            // The statement can end with a comment.
+            ddl.query = format!("{}\n; {then}", ddl.query);
+        }
         if ddl.settings.is_some() {
             (ddl.whole, ddl.ordinal) = (true, 1);
         }
         Ok(Some(serde_json::to_vec(&ddl)?))
     }
+}
+
+/// The statement with the values that it has computed on this node. If they cannot be inserted, the result is a
+/// statement that fails, so that the peers quarantine it instead of computing their own values.
+fn with_computed_values(
+    query: &str,
+    bound: Option<&str>,
+    defaults: &BTreeMap<String, Option<String>>,
+) -> String {
+    let rewritten = match bound {
+        Some(bound) => sql::with_bound(query, bound),
+        None if defaults.is_empty() => Ok(query.to_owned()),
+        None => sql::with_defaults(query, defaults),
+    };
+    rewritten.unwrap_or_else(|error| {
+        let message =
+            format!("could not replicate the values that a statement has computed: {error}");
+        let (message, query) = (quote::literal(&message), quote::literal(query));
+        let block = format!(
+            "begin raise feature_not_supported using message = {message}, detail = {query}; end"
+        );
+        format!("do {}", quote::literal(&block))
+    })
 }
 
 /// A query string, split into statements.
@@ -206,8 +229,21 @@ struct ParsedQuery {
 }
 
 impl ParsedQuery {
-    fn of(text: &str) -> Self {
-        let split = || sql::split(text);
+    /// Reads the text as the server did, whose version and `settings` were captured with it.
+    fn of(text: &str, settings: Option<&BTreeMap<String, String>>) -> Self {
+        let setting = |name: &str| Some(settings?.get(name)?.as_str());
+        let version = setting("synapsedb.server_version").and_then(|number| number.parse().ok());
+        let major = version.unwrap_or(u32::MAX) / 10_000;
+        // A query string is parsed before a SET in it takes effect.
+        let has_escapes = setting("standard_conforming_strings") == Some("off")
+            && !sql::mentions(text, "standard_conforming_strings");
+        let split = || {
+            let escaped = has_escapes.then(|| sql::with_escape_strings(text));
+            sql::split_accepted(&sql::quoting_later_keywords(
+                escaped.as_deref().unwrap_or(text),
+                major,
+            ))
+        };
         let statements =
             if text.len() > LONG_BYTES { tokio::task::block_in_place(split) } else { split() };
         Self { text: text.to_owned(), statements }

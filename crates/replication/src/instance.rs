@@ -44,13 +44,13 @@ pub(crate) fn create(
     }
     let mut registry = Registry::default();
     let recent = open(config, cluster, postgres, scope, writes, &mut registry)?;
-    let (node, spools) = (recent.node.clone(), recent.spools.clone());
+    let node = recent.node.clone();
     let parts = Arc::new(Subsystems {
         two_phase: Arc::new(TwoPhase::new(recent.clone(), &mut registry)),
         sequences: repair::sequences::Sequences::new(recent.clone()),
+        durability: Arc::new(Durability::new(node, &mut registry)),
+        comparisons: Arc::new(Comparisons::new(recent.clone(), &mut registry)),
         recent,
-        durability: Arc::new(Durability::new(node.clone(), &mut registry)),
-        comparisons: Arc::new(Comparisons::new(node, spools, &mut registry)),
         positions: position::PositionSession::new(),
     });
     registry.register_collector(Box::new(lag::Metrics { parts: parts.clone() }));
@@ -92,6 +92,9 @@ pub(crate) fn open(
         raft,
         postgres,
         applied: AppliedPositions::default(),
+        gaps: Default::default(),
+        taken_over: Default::default(),
+        table_writes: Default::default(),
         writes,
         clock: OwnClock::new(registry),
         space: DiskSpace::new(spools.folder()),

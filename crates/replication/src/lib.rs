@@ -7,7 +7,7 @@
 //! The path of a row: local WAL → [`publish`] → own [`spool`] → [`stream`] → (mTLS) → the peer's spool of this origin →
 //! [`apply`]. Every node stores the spools of all origins, so a peer can forward the transactions of a failed origin.
 //!
-//! **Layers:** `spool` · `placement` · `user_message` · `wal_entries` ← `config` ←
+//! **Layers:** `spool` · `placement` · `user_message` · `wal_entries` · `writer_settings` ← `config` ←
 //! `ddl` · `this_node` ← `global` ← `terms` ← `recent` ← `durability` ← `lifecycle` ←
 //! `publish` · `stream` · `apply` ← `repair` · `replay` ← `two_phase` ← `monitoring` ← `orphans` ← `task` ←
 //! `instance` · `wal_scanner` ← `databases` · `offline`
@@ -37,6 +37,7 @@ mod two_phase;
 mod user_message;
 pub mod wal_entries;
 pub mod wal_scanner;
+mod writer_settings;
 
 use anyhow::Result;
 use synapsedb_cluster::component::Component;

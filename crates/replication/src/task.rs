@@ -21,7 +21,7 @@ use super::lifecycle::{bootstrap, guard, removal};
 use super::monitoring::{Handle, Subsystems, lag, position, probe, write_detector};
 use super::orphans::{api::count_unresolved, resolve, revert, snapshot};
 use super::recent::{self, RecentWrites, outcome, rebuild, rewrites};
-use super::repair::{foreign_keys, globals, quarantine, recheck, verify};
+use super::repair::{foreign_keys, gaps, globals, quarantine, recheck, verify};
 use super::spool::SpoolError;
 use super::stream::{self, fetch};
 use super::this_node::activity::{ActivityTracker, UnreplicatedObjects};
@@ -105,16 +105,19 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     position::serve(parts);
     super::monitoring::late_transactions::serve(parts);
     verify::serve(comparisons);
+    super::this_node::gaps::serve(&recent.node);
     super::repair::obsolete::serve(&recent.node);
     apply::row_transfer::serve(&recent.node);
     guard::serve(recent);
     outcome::serve(recent);
+    super::durability::interrupted::serve(&parts.durability);
     parts.two_phase.serve();
     parts.sequences.serve();
     snapshot::serve(recent, &Handle::new(parts.clone()));
     let mut loops = JoinSet::new();
     loops.spawn(verify::run(comparisons.clone(), stop.clone()));
-    loops.spawn(verify::automatic::run(comparisons.clone(), stop.clone()));
+    loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Verification));
+    loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Gaps));
     loops.spawn(publisher(parts.clone(), stop.clone()));
     loops.spawn(fetchers(recent.clone(), stop.clone()));
     loops.spawn(generations(recent.clone(), stop.clone()));
@@ -376,6 +379,8 @@ enum SessionTask {
     WriteDetector,
     Progress,
     Sequences,
+    Verification,
+    Gaps,
     Unanswered,
     Globals,
     ResolveOrphans,
@@ -395,6 +400,8 @@ async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> 
                     SessionTask::Progress => progress(&recent).await,
                     SessionTask::Sequences => parts.sequences.run().await,
                     SessionTask::Unanswered => quarantine::auto_retry::run(&recent).await,
+                    SessionTask::Verification => Box::pin(verify::background::run(&parts.comparisons)).await,
+                    SessionTask::Gaps => Box::pin(gaps::run(&parts.comparisons)).await,
                     SessionTask::Globals => globals::run(&recent.node).await,
                     SessionTask::ResolveOrphans => resolve::run(&recent, &handle).await,
                     SessionTask::RevertOrphans => revert::run(&recent, &handle).await,
@@ -429,6 +436,8 @@ async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> 
 
 async fn progress(recent: &RecentWrites) -> Result<()> {
     let client = recent.node.sql("progress").await?;
+    // The node must know its gaps before it reports that it is ready.
+    super::this_node::gaps::load(&recent.node).await?;
     let mut trimmed = Instant::now();
     let mut looked: Option<Instant> = None;
     let [mut writes, mut catalog_writes, mut conflict_writes] =

@@ -63,6 +63,9 @@ const ALWAYS_OPEN: [&str; 8] = [
     "/read-only",
 ];
 
+/// Top-level domains in which no site can register a name.
+const PRIVATE_DOMAINS: [&str; 3] = ["internal", "local", "localhost"];
+
 /// The access rules of one agent.
 #[derive(Clone, Debug)]
 pub(super) struct AccessPolicy {
@@ -147,6 +150,17 @@ fn is_from_here(caller: Option<IpAddr>, headers: &HeaderMap) -> bool {
         && caller.is_some_and(|caller| caller.to_canonical().is_loopback())
 }
 
+/// Whether the request names a host that another site could resolve to this agent (DNS rebinding). Programs may also
+/// use the names of containers and of private networks.
+fn names_another_site(headers: &HeaderMap) -> bool {
+    let Some(name) = text(headers, "host").map(host_name) else { return false };
+    let is_browser =
+        headers.contains_key(header::ACCEPT_LANGUAGE) || headers.contains_key(header::ORIGIN);
+    let is_private =
+        name.rsplit_once('.').is_none_or(|(_, domain)| PRIVATE_DOMAINS.contains(&domain));
+    name != "localhost" && name.parse::<IpAddr>().is_err() && (is_browser || !is_private)
+}
+
 /// Whether a browser sent the request on behalf of a page that this port has not served.
 fn is_cross_site(headers: &HeaderMap) -> bool {
     let is_foreign =
@@ -155,9 +169,13 @@ fn is_cross_site(headers: &HeaderMap) -> bool {
         || text(headers, "origin").is_some_and(is_foreign)
 }
 
-fn is_loopback(address: &str) -> bool {
+fn host_name(address: &str) -> String {
     let address = address.parse::<Uri>().unwrap_or_default();
-    let name = address.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
+    address.host().unwrap_or_default().trim_matches(['[', ']']).to_ascii_lowercase()
+}
+
+fn is_loopback(address: &str) -> bool {
+    let name = host_name(address);
     name == "localhost" || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
@@ -177,7 +195,8 @@ fn refuse(what: &str, why: &TokenError) -> Response {
 impl AccessPolicy {
     /// Whether the client may do everything; if not, why.
     fn authorize(&self, caller: Option<IpAddr>, headers: &HeaderMap) -> Result<(), TokenError> {
-        if !is_cross_site(headers) && (self.development || is_from_here(caller, headers)) {
+        let is_open = self.development && !names_another_site(headers);
+        if !is_cross_site(headers) && (is_open || is_from_here(caller, headers)) {
             Ok(())
         } else {
             self.admits(headers)
@@ -234,6 +253,36 @@ mod tests {
         }
         assert!(is_from_here(Some(here), &HeaderMap::new()));
         assert!(!is_from_here(None, &HeaderMap::new()));
+    }
+
+    #[test]
+    fn development_mode_refuses_the_host_names_of_other_sites() {
+        let access = AccessPolicy {
+            token_file: PathBuf::new(),
+            reads: ReadAccess::Open,
+            development: true,
+            tls_required: false,
+            has_console: false,
+        };
+        let gateway = "192.0.2.1".parse().ok();
+        for (host, expected) in [
+            ("localhost:8083", [true, true]),
+            ("192.0.2.7:8083", [true, true]),
+            ("[::1]:8083", [true, true]),
+            ("cluster-manager1:8083", [true, false]),
+            ("host.docker.internal:8083", [true, false]),
+            ("rebound.example:8083", [false, false]),
+            ("localhost.rebound.example.", [false, false]),
+        ] {
+            let origin = format!("http://{host}");
+            let sent = [(header::HOST, host), (header::ORIGIN, origin.as_str())];
+            let program_and_browser = [headers(&sent[..1]), headers(&sent)];
+            assert_eq!(
+                program_and_browser.map(|it| access.authorize(gateway, &it).is_ok()),
+                expected,
+                "{host}"
+            );
+        }
     }
 
     #[test]

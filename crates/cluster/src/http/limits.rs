@@ -14,7 +14,8 @@ use super::Config;
 use super::api::ErrorBody;
 
 /// The routes that wait for transactions or read much data, and the time that they get in addition.
-const SLOW_PATHS: [&str; 8] = [
+const SLOW_PATHS: [&str; 9] = [
+    "/replication/quarantine/skip",
     "/databases/adopt",
     "/switchover",
     "/maintenance",

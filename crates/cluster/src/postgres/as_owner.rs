@@ -33,6 +33,8 @@ pub struct OwnerStatement {
     always: bool,
     deferred: bool,
     search_path: Option<String>,
+    settings: Option<String>,
+    skips_checks: bool,
 }
 
 impl OwnerStatement {
@@ -52,6 +54,8 @@ impl OwnerStatement {
             always: casts_to_user_type(sql),
             deferred: false,
             search_path: None,
+            settings: None,
+            skips_checks: false,
         }
     }
 
@@ -78,6 +82,17 @@ impl OwnerStatement {
         Self { search_path: Some(path), ..self }
     }
 
+    /// Runs as the owner, with the settings of the rows' writer in the JSON form of `writer_settings.sql`.
+    pub fn with_settings(self, settings: String) -> Self {
+        Self { settings: Some(settings), ..self }
+    }
+
+    /// Runs as the owner, without the table's checks that can reject a row which another node has accepted. The
+    /// transaction must be able to write, and keeps the catalog rows of those checks locked.
+    pub fn skipping_checks(self) -> Self {
+        Self { skips_checks: true, ..self }
+    }
+
     /// A query that returns the number of processed rows as a `bigint`, or no row if that number is zero.
     pub fn count(&self) -> String {
         format!("select n from {} as r (n bigint) where n > 0", self.call("null"))
@@ -91,11 +106,14 @@ impl OwnerStatement {
     }
 
     fn call(&self, columns: &str) -> String {
+        let (function, option, settings) = match (self.settings.as_deref(), self.skips_checks) {
+            (None, false) => ("as_owner", self.always, String::new()),
+            (settings, skips) => ("as_owner_with", skips, format!(", {}", literal(settings))),
+        };
         format!(
-            "synapsedb.as_owner({}, {}, {columns}, {}, {}, {})",
+            "synapsedb.{function}({}, {}, {columns}, {option}, {}, {}{settings})",
             quote::literal(&array(self.tables.iter().map(|table| Some(table.as_str())))),
             self.statement,
-            self.always,
             self.deferred,
             literal(self.search_path.as_deref()),
         )

@@ -50,6 +50,9 @@ pub struct NodeFacts {
     pub configuration_problems: Vec<String>,
     /// The other warnings of the node, such as a failing WAL archive.
     pub warnings: Vec<String>,
+    /// The checks and other expressions whose results can differ between nodes, and the databases that could not be
+    /// searched for them.
+    pub unstable_expressions: Vec<String>,
     /// The server, if it could be queried.
     pub server: Option<ServerFacts>,
     /// The backups.

@@ -67,6 +67,10 @@ pub fn examine(cluster: &ClusterFacts) -> Vec<Finding> {
         for warning in &node.warnings {
             report.add(Warning, "health", warning, "synapsedb status");
         }
+        for expression in &node.unstable_expressions {
+            let command = "synapsedb verify  # and make the expression immutable, or replace it with a trigger";
+            report.add(Warning, "schema", expression, command);
+        }
         match &node.server {
             Some(server) => {
                 report.server(node, server);

@@ -135,6 +135,15 @@ pub enum Command {
     },
     /// Changes an additional database.
     Database(DatabaseId, database::Change),
+    /// A node reports whether it is complete in a database.
+    SetGap {
+        /// The node.
+        node: NodeId,
+        /// The database.
+        database: DatabaseId,
+        /// `None` if the node is complete.
+        gap: Option<crate::gap::Gap>,
+    },
 }
 
 impl Command {
@@ -155,6 +164,7 @@ impl Command {
             Self::BeginTerm { .. } | Self::PruneTerm { .. } | Self::Decide { .. } => Level::TERMS,
             Self::ClaimSlots { .. } | Self::ReleaseSlots { .. } => Level::TERMS,
             Self::RaiseLevel { level } => *level,
+            Self::SetGap { .. } => Level::GAPS,
             Self::Database(..) => Level::TERMS,
             Self::GrantDdlLock { .. } | Self::Configure { .. } => Level::TERMS,
             Self::Job(_) | Self::Shards { .. } => Level::TERMS,

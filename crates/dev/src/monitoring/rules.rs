@@ -69,6 +69,15 @@ pub const ALERTS: &[Alert] = &[
         quiet: "",
     },
     Alert {
+        name: "NodeIncomplete",
+        watched: "synapsedb_replication_incomplete",
+        condition: "> 0",
+        lasting: "0s",
+        severity: "critical",
+        summary: "{{ $labels.node }} lacks part of an acknowledged transaction: see synapsedb status",
+        quiet: "",
+    },
+    Alert {
         name: "ChangesInQuarantine",
         watched: "increase(synapsedb_replication_quarantined_rows_total[1h])",
         condition: "> 0",

@@ -18,6 +18,10 @@ finding (is_error, message, name) as (
         where relreplident <> 'f' and not exists (select from pg_index where indexrelid = pg_get_replica_identity_index(t.oid) and indisprimary)
     union all select true, 'These tables have a key with a generated column, which is not replicated', name from t
         join pg_index on indrelid = t.oid and indisprimary join pg_attribute on attrelid = t.oid and attnum = any (indkey) and attgenerated <> ''
+    union all select true, 'Publishing these tables would stop their updates, because REPLICA IDENTITY FULL includes a generated column; '
+        'use a primary key as their replica identity', name from t
+        where current_setting('server_version_num')::integer >= 180000 and relreplident = 'f'
+            and exists (select from pg_attribute where attrelid = t.oid and attgenerated <> '' and not attisdropped)
     union all select true, 'The role must be a superuser or own these tables', name from t where not pg_has_role(relowner, 'usage')
     union all select true, 'The role needs BYPASSRLS for these tables', name from t where row_security_active(t.oid)
     union all select true, 'The role needs the CREATE privilege on database', current_database()

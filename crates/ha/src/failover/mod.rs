@@ -14,6 +14,7 @@ use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::peers::BoxFuture;
 use synapsedb_cluster::{gossip, postgres};
+use synapsedb_core::gap::IncompletePolicy;
 use synapsedb_core::state::{Addresses, Command, Outcome};
 use synapsedb_core::{backoff, failover};
 use synapsedb_replication as replication;
@@ -43,6 +44,10 @@ pub struct Config {
     pub unready_ms: u64,
     /// How long after a change of the primary the next one waits, unless the primary is down or cut off.
     pub cooldown_ms: u64,
+    /// What an incomplete node does if it must take over.
+    pub incomplete: IncompletePolicy,
+    /// Under `reject`: how long a failed primary is awaited if all its possible successors are incomplete.
+    pub incomplete_wait_ms: u64,
     /// A node is reachable by another if its last heartbeat there is no older than this.
     pub reachable_age_ms: u64,
     /// For how long the primary takes writes after a majority has answered it last.
@@ -68,6 +73,8 @@ impl Default for Config {
             round_ms: 100,
             unready_ms: core.unready_ms,
             cooldown_ms: core.cooldown_ms,
+            incomplete: IncompletePolicy::default(),
+            incomplete_wait_ms: core.incomplete_wait_ms,
             reachable_age_ms: 500,
             lease_ms: 800,
             catch_up_ms: 5_000,
@@ -82,7 +89,15 @@ impl Default for Config {
 
 impl Config {
     fn core(&self) -> failover::Config {
-        failover::Config { unready_ms: self.unready_ms, cooldown_ms: self.cooldown_ms }
+        let incomplete_wait_ms = match self.incomplete {
+            IncompletePolicy::Serve => 0,
+            IncompletePolicy::Reject => self.incomplete_wait_ms,
+        };
+        failover::Config {
+            incomplete_wait_ms,
+            unready_ms: self.unready_ms,
+            cooldown_ms: self.cooldown_ms,
+        }
     }
 
     fn backoff(&self) -> backoff::Config {

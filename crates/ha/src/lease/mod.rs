@@ -5,9 +5,10 @@
 //! in two epochs concurrently, and a primary accepts no write before it has applied the previous term to its recorded
 //! end.
 //!
-//! **Layers:** `member` ← `databases` ← `term` · `unlogged` ← `takeover` ← `task`
+//! **Layers:** `member` ← `databases` ← `gaps` · `term` · `unlogged` ← `takeover` ← `task`
 
 mod databases;
+mod gaps;
 mod member;
 mod takeover;
 mod task;

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use super::member::{Member, RENEW, Renewal, RenewalResponse};
 use super::unlogged::UnloggedTables;
-use super::{takeover, term};
+use super::{gaps, takeover, term};
 use crate::failover;
 
 /// How often the lease is renewed within its length.
@@ -49,7 +49,9 @@ pub(super) async fn run(
                 return follow(&member, &gossip, &mut unlogged).await;
             }
             if taken != Some(state.epoch) {
-                if let Some(news) = takeover::run(&member, state.epoch).await {
+                let news = takeover::run(&member, state.epoch).await;
+                gaps::admit(&member, &gossip).await;
+                if let Some(news) = news {
                     tracing::info!("{news}");
                     failover.note(news);
                 }

@@ -23,14 +23,18 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often the primary checks that the open term matches the configuration.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Whether failover is atomic: writes need a majority, and every agent knows terms. The level is not raised while a
-/// node is drained, because a rolling update may still return that node to the previous version.
+/// Whether failover is atomic: writes need a majority, and every agent knows terms.
 pub(super) fn is_wanted(member: &Member) -> bool {
+    member.needs_majority()
+        && (member.raft.state().level >= Level::TERMS || may_raise(member, Level::TERMS))
+}
+
+/// The level is not raised while a node is drained, because a rolling update may still return that node to the previous
+/// version.
+fn may_raise(member: &Member, level: Level) -> bool {
     let state = member.raft.state();
-    let knows_terms = |node| node == member.me || member.peers.level_of(node) >= Some(Level::TERMS);
-    let may_raise =
-        || state.maintenance.is_empty() && state.present().all(|(node, _)| knows_terms(node));
-    member.needs_majority() && (state.level >= Level::TERMS || may_raise())
+    let supports = |node| node == member.me || member.peers.level_of(node) >= Some(level);
+    state.maintenance.is_empty() && state.present().all(|(node, _)| supports(node))
 }
 
 /// Whether this node's term is recorded for `epoch`.
@@ -81,7 +85,7 @@ pub(super) async fn begin(
 pub(super) async fn maintain(member: &Member, epoch: Epoch) {
     loop {
         let done = match is_wanted(member) {
-            true if has_begun(&member.raft.state(), epoch) => Ok(()),
+            true if has_begun(&member.raft.state(), epoch) => raise_level(member).await,
             true => record(member, epoch, BTreeMap::new(), BTreeMap::new()).await,
             false => abandon(member).await,
         };
@@ -90,6 +94,14 @@ pub(super) async fn maintain(member: &Member, epoch: Epoch) {
         }
         tick::rest(INTERVAL).await;
     }
+}
+
+/// Enables the recording of gaps before it is needed, because the level cannot rise while a member is down.
+async fn raise_level(member: &Member) -> Result<()> {
+    if member.raft.state().level < Level::GAPS && may_raise(member, Level::GAPS) {
+        propose(member, Command::RaiseLevel { level: Level::GAPS }).await?;
+    }
+    Ok(())
 }
 
 /// Prunes the open terms. Their transactions are then applied under the rules for direct writes.

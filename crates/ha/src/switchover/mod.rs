@@ -360,6 +360,9 @@ impl Switchover {
             self.databases
                 .wait_for(to, &self.databases.committed(from, left()).await?, left())
                 .await?;
+            if let Some(reason) = self.incompleteness(to, force) {
+                bail!(reason);
+            }
             self.hold(HoldRequest { for_ms: for_ms(AGREED_WITHIN), ..hold }).await?;
             // If the first time was over anywhere before the second one began, something may have been written.
             match left().is_zero() {
@@ -374,6 +377,16 @@ impl Switchover {
                 Err(error)
             }
         }
+    }
+
+    /// Why a node lacks the data to become the primary. `force` overrides that only if no complete node is running.
+    fn incompleteness(&self, node: NodeId, force: bool) -> Option<String> {
+        let (state, view) = (self.raft.state(), self.gossip.view());
+        let (_, gap) = state.gaps.of(node).next()?;
+        let is_better =
+            |other| state.gaps.is_complete(other) && lag_ms(&view, other, self.me).is_some();
+        (!force || state.active_nodes().any(is_better))
+            .then(|| format!("node {node} is incomplete: {} (see synapsedb status)", gap.cause))
     }
 
     /// The primary, and the one that is to follow it.
@@ -410,11 +423,13 @@ impl Switchover {
             Some(to) if !fit.values().any(|node| *node == to) => {
                 refused(format!("node {to} is not ready to accept writes (see synapsedb status)"))
             }
-            Some(to) => Ok((state.primary, to)),
-            None => match fit.into_values().next() {
-                Some(to) => Ok((state.primary, to)),
-                None => refused("no other node is ready to accept writes".to_owned()),
-            },
+            wanted => {
+                let best = || fit.into_values().min_by_key(|node| !state.gaps.is_complete(*node));
+                let Some(to) = wanted.or_else(best) else {
+                    return refused("no other node is ready to accept writes".to_owned());
+                };
+                self.incompleteness(to, request.force).map_or(Ok((state.primary, to)), refused)
+            }
         }
     }
 }

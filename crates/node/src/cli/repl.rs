@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use synapsedb_ops::layout::Cluster;
+use synapsedb_ops::layout::{Cluster, Node};
 
 use super::entry_id::EntryId;
 use super::output::{self, DatabaseOptions, Output, field};
@@ -52,12 +52,16 @@ enum Command {
         #[arg(long)]
         node: Option<u16>,
     },
-    /// Discard a quarantined change
+    /// Discard one quarantined change, or accept the loss of all that a node lacks
     Skip {
         #[command(flatten)]
         data: DatabaseSelection,
         /// Change identifier: node and number, such as 2/17
-        id: EntryId,
+        #[arg(required_unless_present = "all")]
+        id: Option<EntryId>,
+        /// Discard all changes and gaps of the node, so that it counts as complete
+        #[arg(long, conflicts_with = "id", requires = "node")]
+        all: bool,
         /// Node ID, if the identifier does not include it
         #[arg(long)]
         node: Option<u16>,
@@ -86,8 +90,12 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
             super::print_line(format_args!("Change {}/{number} is applied.", node.id));
             Ok(ExitCode::SUCCESS)
         }
-        Some(Command::Skip { data, id, node, yes }) => {
-            skip(&data.or(before).cluster()?, *id, *node, *yes)?;
+        Some(Command::Skip { data, id, all: _, node, yes }) => {
+            let cluster = data.or(before).cluster()?;
+            match id {
+                Some(id) => skip(&cluster, *id, *node, *yes)?,
+                None => skip_all(cluster.node(node.unwrap_or_default())?, *yes)?,
+            }
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -136,6 +144,21 @@ fn retry_all(cluster: &Cluster, node: Option<u16>) -> Result<ExitCode> {
         super::eprint_line("`synapsedb repl quarantine` shows why");
     }
     Ok(if left == 0 { ExitCode::SUCCESS } else { ExitCode::from(DEGRADED) })
+}
+
+fn skip_all(node: &Node, yes: bool) -> Result<()> {
+    if !yes {
+        output::confirm(&format!(
+            "Discard all changes that node {} lacks? If it is or becomes the primary, they are lost on all nodes.",
+            node.id
+        ))?;
+    }
+    let body = api::post_within(node, "/replication/quarantine/skip", &json!({}), api::LONG)?;
+    super::print_line(format_args!(
+        "Discarded {} change(s); `synapsedb conflicts ls` lists them.",
+        field(&body, "skipped")
+    ));
+    Ok(())
 }
 
 fn skip(cluster: &Cluster, id: EntryId, node: Option<u16>, yes: bool) -> Result<()> {

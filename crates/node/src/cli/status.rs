@@ -46,6 +46,8 @@ pub(super) struct Report {
     pub(super) split_port: Option<u16>,
     pub(super) nodes: Vec<NodeReport>,
     pub(super) links: Vec<LinkBody>,
+    /// The state of background verification, from the node that knows the latest full pass.
+    pub(super) verification: Option<Value>,
 }
 
 /// What is known of a node.
@@ -244,9 +246,17 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
         read_port: cluster.read_port,
         write_port: cluster.write_port,
         split_port: super::endpoints::split_port(cluster),
+        verification: verification(&nodes),
         links: links(cluster, &nodes).unwrap_or_default(),
         nodes,
     }
+}
+
+fn verification(nodes: &[NodeReport]) -> Option<Value> {
+    let all = nodes
+        .iter()
+        .filter_map(|node| component(node.status.as_ref()?, "replication")?.get("verification"));
+    all.min_by_key(|state| state["last_pass_age_s"].as_u64().unwrap_or(u64::MAX)).cloned()
 }
 
 fn links(cluster: &Cluster, reports: &[NodeReport]) -> Option<Vec<LinkBody>> {
@@ -262,6 +272,10 @@ fn accepts_writes(cluster: &Cluster, reports: &[NodeReport], primary: u64) -> bo
     };
     let replication = report.status.as_ref().and_then(|status| component(status, "replication"));
     if replication.is_some_and(|status| status["durability"]["state"] == "lost") {
+        return false;
+    }
+    let gap = format!("/state/gaps/{primary}/0/is_serving");
+    if report.raft.as_ref().and_then(|raft| raft.pointer(&gap)?.as_bool()) == Some(false) {
         return false;
     }
     match report.answers.then(|| get(node, node.ports.raft, "/primary")) {

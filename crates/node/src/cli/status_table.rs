@@ -28,6 +28,7 @@ pub(super) fn render(report: &Report) -> String {
         ),
         nodes(report).to_string(),
     ];
+    lines.extend(report.verification.as_ref().map(verification));
     lines.extend(super::link::table(&report.links));
     lines.extend(report.reasons.iter().take(REASONS_MAX).map(|reason| format!("- {reason}")));
     if report.reasons.len() > REASONS_MAX {
@@ -43,6 +44,22 @@ pub(super) fn render(report: &Report) -> String {
     }
     lines.extend(report.hints.iter().take(REASONS_MAX).map(|hint| format!("next: {hint}")));
     lines.join("\n")
+}
+
+fn verification(state: &serde_json::Value) -> String {
+    let mut line = match state["last_pass_age_s"].as_u64() {
+        None => "verification: no full pass yet".to_owned(),
+        Some(age @ ..120) => format!("verification: last full pass {age} s ago"),
+        Some(age @ ..7200) => format!("verification: last full pass {} min ago", age / 60),
+        Some(age) => format!("verification: last full pass {} h ago", age / 3600),
+    };
+    if let Some(tables @ [first, ..]) = state["skipped_tables"].as_array().map(Vec::as_slice) {
+        line += &format!(", except {} table(s) such as {first}", tables.len());
+    }
+    if let Some(difference) = state["last_difference"].as_str() {
+        line += &format!("; last difference: {difference}");
+    }
+    line
 }
 
 fn nodes(report: &Report) -> Table {

@@ -53,9 +53,10 @@ async fn sessions_of_all_nodes_are_listed_and_signaled_by_permitted_roles() {
         stranger.rows("select distinct usename from synapsedb.activity").await,
         ["stranger"]
     );
-    for denied in
-        [format!("cancel({routed})"), format!("signal_session({direct}, 'terminate', 'synapsedb')")]
-    {
+    for denied in [
+        format!("cancel({routed})"),
+        format!("signal_session_as('synapsedb', {direct}, 'terminate')"),
+    ] {
         assert_eq!(stranger.sqlstate(&format!("select synapsedb.{denied}")).await, "42501");
     }
     admin.sql("grant pg_read_all_stats, pg_signal_backend to stranger").await;

@@ -455,6 +455,12 @@ const FAMILIES: &str = "
     create table bereaved_by_truncate (id int primary key, parent int references emptied_parents);
     create table rivals (id int primary key, name text unique);
     create table bereaved_by_rivals (id int primary key, parent int references rivals);
+    create extension if not exists citext;
+    create extension if not exists ltree;
+    create table named_parents (id citext, path ltree, primary key (id, path));
+    create table named_children (id int primary key, parent citext, path ltree,
+        foreign key (parent, path) references named_parents);
+    insert into named_parents values ('a', 'x.y'), ('b', 'x.y');
     insert into parents_that_go select n, 'old' from generate_series(1, 6) n;
     insert into parts_that_go values (1), (2);
     insert into emptied_parents values (1), (2)";
@@ -474,6 +480,9 @@ const APART: &[(u16, &str)] = &[
     (1, "delete from parents_that_go where id = 6"),
     (1, "insert into parents_that_go values (6, 'again')"),
     (3, "insert into bereaved values (16, 6)"),
+    // Equal keys with different texts.
+    (1, "delete from named_parents where id = 'a'"),
+    (2, "insert into named_children values (1, 'A', 'x.y'), (2, 'B', 'x.y')"),
     // Between partitions, and by a truncate.
     (1, "delete from parts_that_go where id = 1"),
     (2, "insert into bereaved_parts values (1, 1), (2, 2)"),
@@ -504,6 +513,8 @@ async fn a_child_whose_parent_goes_concurrently_stays_and_every_node_tells() {
         "bereaved_parts|1|1|2|1|1|t|t",
     ];
     all_tell(&cluster, &expected).await;
+    let named = "select key ->> 'id' from synapsedb.conflict where table_name = 'named_children'";
+    cluster.all_show(named, &["1"]).await;
     let counted = cluster
         .node(3)
         .metric(

@@ -108,9 +108,13 @@ async fn a_concurrent_detach_reaches_all_nodes_with_its_constraint() {
     let (detached, ()) = tokio::join!(detach, cancel);
     assert!(detached.is_err());
     reader.rows("commit").await.unwrap();
-    node.sql("alter table aging detach partition aging_1 finalize").await;
-
+    // The interrupted statement has hidden the partition and added its constraint. Any node can finish it.
     cluster.all_show("select count(*) from aging", &["10"]).await;
+    let added = "select count(*) from pg_constraint where conname = 'aging_1_day_check'";
+    cluster.all_show_as(1, added).await;
+    cluster.node(2).sql("alter table aging detach partition aging_1 finalize").await;
+
+    cluster.all_show("select count(*) from pg_partition_tree('aging')", &["2"]).await;
     let checks = "select conname, convalidated, pg_get_constraintdef(oid) from pg_constraint
         where contype = 'c' and conname ~ '^aging' order by 1";
     let expected = [

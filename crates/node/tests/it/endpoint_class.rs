@@ -88,3 +88,24 @@ async fn a_cancelled_wait_for_the_quorum_is_an_error() {
     let (result, ()) = tokio::join!(session.execute(insert, &[]), cancel_the_wait(node));
     assert_eq!(result.unwrap_err().code().map(|code| code.code()), Some("08007"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_that_blocks_decoding_is_confirmed() {
+    let cluster = crate::cluster(3).await;
+    let create = "create type p as (a int); create table t (id int primary key, v p); insert into t values (1, '(1)')";
+    let alter =
+        "begin; alter type p add attribute b int; insert into t values (2, '(2,2)'); commit";
+    let rename = "alter type p rename attribute b to c; insert into t values (3, '(3,3)')";
+    for (id, sql) in [(1, create), (2, alter), (3, rename)] {
+        let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
+        let response = tokio::time::timeout(NOTICED, wire.query(sql)).await.unwrap();
+        assert!(response.iter().all(|message| message.starts_with(['C', 'Z'])), "{response:?}");
+        let mut copies = 0;
+        for node in cluster.nodes() {
+            copies +=
+                usize::from(node.shows("select max(id) from t", &[&id.to_string()]).await.is_ok());
+        }
+        assert!(copies >= 2, "{sql}");
+    }
+    cluster.assert_equal_rows().await;
+}

@@ -4,7 +4,7 @@ use synapsedb_dev::{Cluster, eventually};
 
 use crate::bad_input::only_here;
 use crate::conflicts::concurrently;
-use crate::{NOTICED, cluster};
+use crate::{NOTICED, unverified_cluster};
 
 const SLOW: &str = "synapsedb_replication_slow_transactions_total";
 
@@ -35,7 +35,7 @@ async fn rows_read(cluster: &Cluster, table: &str, sql: &str) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_are_applied_as_sets_or_through_an_index() {
     const ROWS: u64 = 5000;
-    let cluster = cluster(2).await;
+    let cluster = unverified_cluster(2).await;
     let load = format!(
         "create table plain (n int, note text); create table indexed (n int, note text, gone date);
          create index on indexed (gone); create index on indexed (n);
@@ -73,7 +73,7 @@ async fn changes_are_applied_as_sets_or_through_an_index() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sets_change_exactly_the_rows_that_single_statements_would() {
-    let cluster = cluster(2).await;
+    let cluster = unverified_cluster(2).await;
     let node = cluster.node(1);
     node.sql(
         "create collation folded (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
@@ -125,7 +125,7 @@ async fn sets_change_exactly_the_rows_that_single_statements_would() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_slow_path_applies_sets_and_finds_the_change_that_fails() {
     const ROWS: u64 = 5000;
-    let cluster = cluster(2).await;
+    let cluster = unverified_cluster(2).await;
     let load =
         format!("create table plain (n int); insert into plain select generate_series(1, {ROWS})");
     cluster.node(1).sql(&load).await;

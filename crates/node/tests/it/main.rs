@@ -23,9 +23,11 @@ mod ddl;
 mod ddl_differences;
 mod ddl_lock;
 mod ddl_replay;
+mod ddl_values;
 mod deadlocks;
 mod degraded;
 mod demo;
+mod differential;
 mod disk;
 mod doors;
 mod drift;
@@ -33,6 +35,7 @@ mod drivers;
 mod dumps;
 mod durability;
 mod endpoint_class;
+mod expressions;
 mod failover;
 mod globals;
 mod gossip;
@@ -42,7 +45,9 @@ mod http;
 mod idle;
 mod import;
 mod incarnation;
+mod incomplete;
 mod join;
+mod key_types;
 mod keyless;
 mod lanes;
 mod large;
@@ -112,6 +117,8 @@ fn binary() -> Binary {
 async fn shared() -> Borrowed {
     let configure = |cluster: &Cluster| {
         cluster.switch_split_on();
+        // Some of its tests make the nodes differ on purpose.
+        disable_verification(cluster);
         for node in cluster.nodes() {
             node.configure("router.write_wait_ms", 60_000);
             node.configure("router.read_wait_ms", 60_000);
@@ -128,6 +135,20 @@ async fn shared() -> Borrowed {
 /// A cluster of a test's own.
 async fn cluster(nodes: u16) -> Cluster {
     binary().cluster(nodes).await
+}
+
+/// A cluster without background verification, for a test that counts reads or repairs rows itself.
+async fn unverified_cluster(nodes: u16) -> Cluster {
+    let cluster = binary().lay_out(nodes);
+    disable_verification(&cluster);
+    cluster.start().await;
+    cluster
+}
+
+fn disable_verification(cluster: &Cluster) {
+    for node in cluster.nodes() {
+        node.configure("replication.verify.background_percent", 0);
+    }
 }
 
 /// A node's server with the role of its agent.

@@ -27,6 +27,7 @@ const CONTENTS: &str = "
     union all select string_agg(t::text, ' ' order by id) from seats t
     union all select string_agg(t::text, ' ' order by id) from parents t
     union all select string_agg(t::text, ' ' order by id) from children t
+    union all select string_agg(t::text, ' ' order by name) from labels t
     union all select string_agg(concat(id, title, md5(body)), ' ' order by id) from documents
     union all select count(*) || ' ' || md5(string_agg(t::text, ' ' order by id)) from wide t";
 
@@ -50,7 +51,8 @@ async fn write_every_kind(bank: &Bank, old: &Stalled<'_>) {
         "update documents set title = 'second' where id = 1; update documents set body = body || 'x' where id = 2;
          delete from documents where id = 3; insert into documents values (4, 'new', repeat('long', 20000))",
         "update wide set c750 = id, c1499 = -id",
-        "update parents set id = 3 where id = 2",
+        "update parents set id = 3 where id = 2;
+         update labels set name = 'A' where name = 'a'; delete from labels where name = 'b'",
         "call deposit_each(2, 3, 4)",
         // The router closes the procedure's bracket after its response. Until then, direct writes are orphans too.
         "select",

@@ -16,7 +16,7 @@ static TURN: Mutex<()> = Mutex::const_new(());
 
 async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'static, ()>) {
     let turn = TURN.lock().await;
-    (CLUSTER.configured(binary(), |_| {}).await, turn)
+    (CLUSTER.configured(binary(), crate::disable_verification).await, turn)
 }
 
 pub fn admin(node: &Node) -> Server {
@@ -38,20 +38,45 @@ async fn every_function_pins_its_search_path() {
     let exceptions = [
         // Contains only qualified names.
         "canonical|f|t",
-        // Reads the caller's search_path, with the caller's privileges.
-        "capture_ddl|f|t",
+        // Like capture_ddl.
+        "capture_writer_settings|f|f",
         // Contains no names.
         "cast_like|f|t",
+        // These read the caller's search_path, with the caller's privileges.
+        "client_capture_ddl|f|t",
+        "client_start_ddl|f|t",
         // Runs a part of the caller's query, with the caller's privileges.
         "gather_shards|f|t",
         // Commits, which a SET clause forbids. Only the agent can call it.
         "look_at_sequences|f|f",
         // Like gather_shards.
         "scan_shards|f|t",
-        // Like capture_ddl.
-        "start_ddl|f|t",
     ];
     assert_eq!(cluster.node(1).rows(unpinned).await, exceptions);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn functions_check_the_calling_role_instead_of_the_session() {
+    let (cluster, _turn) = cluster().await;
+    let (node, admin) = (cluster.node(1), admin(cluster.node(1)));
+    node.sql("create schema callers").await;
+    admin.sql("create table callers.other (id int primary key, n int)").await;
+    admin.sql("create function callers.other_function() returns int return 1").await;
+    node.sql(include_str!("privileges/callers.sql")).await;
+    for sql in [
+        // Autovacuum evaluates the index expression in the same way.
+        "analyze callers.own",
+        "select callers.as_definer()",
+        "set role synapsedb; select callers.try_all()",
+        "set quote_all_identifiers = on; select synapsedb.set_policy('callers.other', 'last_write_wins')",
+        "drop schema callers cascade",
+    ] {
+        admin.session().await.rows(sql).await.expect(sql);
+    }
+    let session_checks =
+        "select proname from pg_proc where pronamespace = 'synapsedb'::regnamespace
+        and prosrc ~ 'session_user' and prosrc ~ 'has_role|_privilege[(]'";
+    assert_eq!(node.rows(session_checks).await, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -47,6 +47,7 @@ async fn data_of_earlier_releases_opens_whole() {
         match commit {
             "111f9a1" => data_of_111f9a1(&nodes).await,
             "83bfbad" => data_of_83bfbad(&released, &nodes).await,
+            "a509d863" => data_of_a509d863(&released, &nodes).await,
             _ => skip(&format!("{name} opens, but this test does not know its contents")),
         }
     }
@@ -65,6 +66,41 @@ fn archives(directory: &Path) -> Vec<PathBuf> {
     }
     found.sort();
     found
+}
+
+async fn data_of_a509d863(released: &Released, nodes: &[Server]) {
+    let notes = "53|7f85620e387c95561f9e7536af1028f4";
+    let (purchases, tree) = ("select count(*), sum(amount) from purchase", "select n from tree");
+    let endpoints = ENDPOINTS.map(|port| Server::new(format!("the endpoint at {port}"), port));
+    let shops =
+        endpoints.clone().map(|it| Server { user: "shop".into(), password: "shop".into(), ..it });
+    let stores = endpoints.clone().map(|it| Server { database: "store".into(), ..it });
+    for servers in [nodes, &endpoints, &shops] {
+        all_show(servers, NOTES, notes).await;
+    }
+    all_show(&endpoints, "select encode(lo_get(424242), 'escape')", "a large object").await;
+    all_show(&endpoints, "show work_mem", "5MB").await;
+    assert!(released.run(&["schema", "ls"]).contains("001_notes.sql"));
+    all_show(&stores, purchases, "500|125750").await;
+    let distributed = "select string_agg(relation::text, ' ' order by relation::text),
+        (select string_agg(distinct relation::text, ' ') from synapsedb.shard_replicas)
+        from synapsedb.distributed_tables";
+    all_show(&stores, distributed, "customer purchase|purchase").await;
+    // That release could not apply an update by a key of type ltree.
+    assert_eq!(nodes[0].value(tree).await, "70");
+    released.run(&["repl", "retry", "--all"]);
+    all_show(nodes, tree, "70").await;
+    all_show(nodes, "select count(*) from synapsedb.quarantine", "0").await;
+    new_rows_replicate(nodes).await;
+    released.run(&["restore", "kept", "--yes"]);
+    all_show(nodes, "select count(*) from notes", "43").await;
+    all_show(&stores, purchases, "600|180900").await;
+}
+
+async fn all_show(servers: &[Server], sql: &str, expected: &str) {
+    for server in servers {
+        eventually(sql, NOTICED, async || server.shows(sql, &[expected]).await).await;
+    }
 }
 
 async fn data_of_83bfbad(released: &Released, nodes: &[Server]) {
@@ -155,12 +191,13 @@ impl Released {
         released
     }
 
-    fn run(&self, arguments: &[&str]) {
+    fn run(&self, arguments: &[&str]) -> String {
         let output = binary().run(&[arguments, &["--data", DATA]].concat());
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{arguments:?}: {text}");
         let supervisor = std::fs::read_to_string(Path::new(DATA).join("supervisor.pid")).unwrap();
         self.0.started(supervisor.trim().parse().unwrap());
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }
 

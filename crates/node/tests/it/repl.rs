@@ -211,7 +211,8 @@ async fn a_retry_that_outlasts_the_request_timeout_runs_once_and_reports_its_res
     cluster.start().await;
     let check = |body| {
         format!(
-            "create or replace function is_valid(id int) returns bool language plpgsql as $$ begin {body}; end $$"
+            "create or replace function is_valid(id int) returns bool language plpgsql immutable
+             as $$ begin {body}; end $$"
         )
     };
     cluster.node(1).sql(&check("return true")).await;

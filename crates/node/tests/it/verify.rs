@@ -9,7 +9,7 @@ use synapsedb_dev::{Cluster, Node, eventually};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use crate::{NOTICED, agent, binary, cluster, shared};
+use crate::{NOTICED, agent, binary, shared, unverified_cluster};
 
 mod cancelled;
 
@@ -332,13 +332,8 @@ async fn keyless_and_different_tables_are_told_apart() {
     assert_eq!(code, 4, "{job:#}");
     assert_eq!(found(table(&job)), [" different 3"], "{job:#}");
     let (code, job) = verify(&cluster, &["verified_keyless", "--repair", "--from", "1", "--yes"]);
-    assert_eq!(code, 4, "{job:#}");
-    assert!(job.to_string().contains("no primary key"), "{job:#}");
-    spoil(
-        cluster.node(3),
-        "update verified_keyless set b = 'x' where b = 'y'; alter table verified_drift add column w int",
-    )
-    .await;
+    assert_eq!((code, &job["verdict"]), (0, &"repaired".into()), "{job:#}");
+    spoil(cluster.node(3), "alter table verified_drift add column w int").await;
     let (code, job) = verify(&cluster, &["verified_keyless"]);
     assert_eq!(code, 0, "{job:#}");
     let (code, job) = verify(&cluster, &["verified_drift"]);
@@ -355,7 +350,7 @@ async fn keyless_and_different_tables_are_told_apart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_equal_cluster_is_equal_while_it_is_written_and_a_large_table_takes_bounded_time() {
-    let cluster = cluster(3).await;
+    let cluster = unverified_cluster(3).await;
     cluster
         .node(1)
         .sql(
@@ -413,7 +408,7 @@ async fn an_equal_cluster_is_equal_while_it_is_written_and_a_large_table_takes_b
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_away_is_said_and_the_others_are_compared() {
-    let cluster = cluster(3).await;
+    let cluster = unverified_cluster(3).await;
     cluster
         .node(1)
         .sql("create table apart (id int primary key); insert into apart values (1)")

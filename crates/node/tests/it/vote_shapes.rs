@@ -191,6 +191,29 @@ async fn every_kind_of_column_and_key_is_prepared_as_the_origin_wrote_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn expressions_are_evaluated_with_the_settings_of_the_writer() {
+    let votes = Votes::with(
+        "create function local_hour(timestamptz) returns int immutable language plpgsql
+             as 'begin return extract(hour from $1); end';
+         create table zoned (at timestamptz primary key, other timestamptz, n int,
+             hour int generated always as (local_hour(other)) stored);
+         create table zoned_keyless (at timestamptz references zoned, n int, check (local_hour(at) = 9))",
+    )
+    .await;
+    votes.commit(
+            "set local timezone = 'Asia/Tokyo'; set local datestyle = 'SQL, DMY';
+             insert into zoned values ('2020-01-02 09:00', '2020-01-02 09:00', 1);
+             insert into zoned_keyless select at, n from zoned; update zoned_keyless set n = 2;
+             set local timezone = 'America/Lima'; insert into zoned values ('2020-01-03', '2020-01-03 07:00', 2);
+             update zoned set n = n + 10",
+        ).await;
+    votes.cluster.all_show("select n, hour from zoned order by n", &["11|9", "12|7"]).await;
+    votes.commit("set local timezone = 'Asia/Tokyo'; update zoned set other = other").await;
+    votes.cluster.all_show("select hour from zoned order by n", &["9", "21"]).await;
+    votes.assert_equal(&["zoned_keyless"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn large_and_interleaved_changes_are_prepared() {
     let votes = Votes::with(
         "create table orders (id int primary key, n int);

@@ -294,7 +294,7 @@ impl<'a> Agents<'a> {
     ) -> Result<&'a Node> {
         let unchanged = "nothing was changed; `synapsedb status` shows what is wrong";
         let asked = asked.map(|asked| self.cluster.node(asked)).transpose()?;
-        let fit: Vec<&Node> = (self.cluster.nodes.iter())
+        let mut fit: Vec<&Node> = (self.cluster.nodes.iter())
             .filter(|node| asked.is_none_or(|asked| asked.id == node.id))
             .filter(|node| node.id != not && state.active(node.id).is_some())
             .collect();
@@ -307,6 +307,7 @@ impl<'a> Agents<'a> {
                 None => bail!("no other member is active; {unchanged}"),
             }
         }
+        fit.sort_by_key(|node| !state.gaps.is_complete(node.id));
         let mut source = fit[0];
         self.wait(progress, "Selecting a source node", SOURCE_TIMEOUT, |_| {
             let mut reasons = Vec::new();

@@ -21,6 +21,7 @@ use synapsedb_router::WithoutMajority;
 use time::OffsetDateTime;
 use tokio::time::timeout;
 
+use super::expressions;
 use crate::cluster_config::{self, Agent, key_fingerprint};
 use crate::config::{AgentConfig, flat};
 
@@ -70,9 +71,10 @@ async fn clock_offset_ms(agent: &Agent, node: NodeId) -> Option<(NodeId, u64)> {
 
 async fn of_node(agent: Arc<Agent>, warnings: Warnings) -> Result<NodeFacts> {
     let config = agent.running();
-    let (status, server, backup) = tokio::join!(
+    let (status, server, unstable_expressions, backup) = tokio::join!(
         cluster_config::status(agent.clone(), ()),
         timeout(TIMEOUT, of_server(&agent.postgres)),
+        expressions::unstable(&agent.postgres, TIMEOUT),
         of_backups(&agent, &config)
     );
     let (status, durability) = (status?, &config.replication.durability);
@@ -100,6 +102,7 @@ async fn of_node(agent: Arc<Agent>, warnings: Warnings) -> Result<NodeFacts> {
             .filter(|text| !status.problems.contains(text))
             .collect(),
         configuration_problems: status.problems,
+        unstable_expressions,
         server: server.ok().and_then(Result::ok),
         backup,
     })

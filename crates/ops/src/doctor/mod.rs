@@ -2,9 +2,10 @@
 //!
 //! **Runs on:** every node. **Invariant:** it changes nothing, and whatever cannot be checked becomes a finding.
 //!
-//! **Layers:** `facts` ← `api`
+//! **Layers:** `expressions` ← `facts` ← `api`
 
 mod api;
+mod expressions;
 mod facts;
 
 use synapsedb_cluster::component::{Component, Port, WarningSource};

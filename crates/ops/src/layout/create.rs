@@ -182,6 +182,7 @@ fn save_intent(
         nodes: nodes.collect(),
         http_token,
         quorum_by_default: true,
+        rejects_incomplete: true,
         data: options.data.clone(),
     };
     write_json(&cluster.data.join(CLUSTER_FILE), &cluster, 0o600)?;

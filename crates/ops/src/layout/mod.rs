@@ -88,6 +88,9 @@ pub struct Cluster {
     /// Whether the configuration of new nodes sets `endpoint_class = "quorum"`. False in clusters of earlier versions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     quorum_by_default: bool,
+    /// The same for `failover.incomplete = "reject"`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    rejects_incomplete: bool,
     /// The nodes, node 1 first.
     pub nodes: Vec<Node>,
     /// The cluster's directory: where the file was found.

@@ -4,54 +4,100 @@
 use std::collections::BTreeMap;
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{self, AConst, ConstrType, Node, PartitionBoundSpec, a_const};
+use pg_query::protobuf::{
+    self, AConst, AlterTableType, ColumnDef, ConstrType, Constraint, Node, PartitionBoundSpec,
+    a_const,
+};
 
-use super::{deparse, guarded, parse};
+use super::{SqlError, deparse, guarded, mentions, parse};
 
-/// `CREATE TABLE … PARTITION OF …` with the bound that PostgreSQL tells (`FOR VALUES …`). Anything else comes back as
-/// it is.
-pub fn with_bound(sql: &str, bound: &str) -> String {
-    let told = format!("CREATE TABLE a PARTITION OF b {bound}");
-    let told = first(&told).and_then(|node| match node {
-        NodeEnum::CreateStmt(create) => create.partbound,
-        _ => None,
-    });
-    let Some(told) = told else { return sql.to_owned() };
-    change(sql, |node| put_bound(node, told))
+/// The strings that date and time types read as the current time.
+const CLOCK_WORDS: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
+
+/// `CREATE TABLE … PARTITION OF` or `ATTACH PARTITION` with the bound that PostgreSQL has stored (`FOR VALUES …`).
+/// Other statements, and those whose bound has only literals, are returned unchanged.
+///
+/// # Errors
+/// The statement or the bound cannot be parsed.
+pub fn with_bound(sql: &str, bound: &str) -> Result<String, SqlError> {
+    change(sql, |node| {
+        let Some(written) = bound_of(node) else { return Ok(false) };
+        let datums = [&written.listdatums, &written.lowerdatums, &written.upperdatums];
+        if datums.into_iter().flatten().all(is_literal) {
+            return Ok(false);
+        }
+        let mut stored = first(&format!("CREATE TABLE a PARTITION OF b {bound}"));
+        let stored = stored.as_mut().and_then(bound_of);
+        std::mem::swap(written, stored.ok_or(SqlError::OtherKind("has a partition bound"))?);
+        Ok(true)
+    })
 }
 
-fn put_bound(node: &mut NodeEnum, told: PartitionBoundSpec) -> bool {
-    match node {
-        NodeEnum::CreateStmt(create) if create.partbound.is_some() => {
-            create.partbound = Some(told);
-            true
+/// `ALTER TABLE … ADD COLUMN` with the values that the existing rows have received as defaults, by column. Other
+/// statements are returned unchanged.
+///
+/// # Errors
+/// The statement cannot be parsed.
+pub fn with_defaults(
+    sql: &str,
+    values: &BTreeMap<String, Option<String>>,
+) -> Result<String, SqlError> {
+    change(sql, |node| {
+        let NodeEnum::AlterTableStmt(alter) = node else { return Ok(false) };
+        let mut changed = false;
+        for command in &mut alter.cmds {
+            if let Some(NodeEnum::AlterTableCmd(command)) = &mut command.node
+                && command.subtype == AlterTableType::AtAddColumn as i32
+                && let Some(NodeEnum::ColumnDef(column)) =
+                    command.def.as_mut().and_then(|node| node.node.as_mut())
+                && let Some(value) = values.get(&column.colname)
+            {
+                changed |= put_default(column, value.as_deref());
+            }
         }
-        _ => false,
+        Ok(changed)
+    })
+}
+
+fn bound_of(node: &mut NodeEnum) -> Option<&mut PartitionBoundSpec> {
+    match node {
+        NodeEnum::CreateStmt(create) => create.partbound.as_mut(),
+        NodeEnum::AlterTableStmt(alter) => bound_of(alter.cmds.first_mut()?.node.as_mut()?),
+        NodeEnum::AlterTableCmd(command) => bound_of(command.def.as_mut()?.node.as_mut()?),
+        NodeEnum::PartitionCmd(partition) => partition.bound.as_mut(),
+        _ => None,
     }
 }
 
-/// `ALTER TABLE … ADD COLUMN … DEFAULT …` with the values that the rows there have got, by column. Anything else
-/// comes back as it is.
-pub fn with_defaults(sql: &str, values: &BTreeMap<String, Option<String>>) -> String {
-    change(sql, |node| {
-        let NodeEnum::AlterTableStmt(alter) = node else { return false };
-        let mut changed = false;
-        for command in &mut alter.cmds {
-            let Some(NodeEnum::AlterTableCmd(command)) = &mut command.node else { continue };
-            let definition = command.def.as_mut().and_then(|node| node.node.as_mut());
-            let Some(NodeEnum::ColumnDef(column)) = definition else { continue };
-            let Some(value) = values.get(&column.colname) else { continue };
-            for constraint in &mut column.constraints {
-                if let Some(NodeEnum::Constraint(constraint)) = &mut constraint.node
-                    && constraint.contype == ConstrType::ConstrDefault as i32
-                {
-                    constraint.raw_expr = Some(Box::new(constant(value.as_deref())));
-                    changed = true;
-                }
+/// Returns whether the definition has changed.
+fn put_default(column: &mut ColumnDef, value: Option<&str>) -> bool {
+    let (contype, raw_expr) = (ConstrType::ConstrDefault as i32, Some(Box::new(constant(value))));
+    for constraint in &mut column.constraints {
+        if let Some(NodeEnum::Constraint(constraint)) = &mut constraint.node
+            && constraint.contype == contype
+        {
+            let is_computed = !constraint.raw_expr.as_deref().is_some_and(is_literal);
+            if is_computed {
+                constraint.raw_expr = raw_expr;
             }
+            return is_computed;
         }
-        changed
-    })
+    }
+    // The value came from the default of a domain.
+    let default = Constraint { contype, raw_expr, location: -1, ..Constraint::default() };
+    column.constraints.push(Node { node: Some(NodeEnum::Constraint(Box::new(default))) });
+    true
+}
+
+fn is_literal(node: &Node) -> bool {
+    match &node.node {
+        Some(NodeEnum::AConst(AConst { val: Some(a_const::Val::Sval(text)), .. })) => {
+            !CLOCK_WORDS.iter().any(|word| mentions(&text.sval, word))
+        }
+        // MINVALUE and MAXVALUE are parsed as columns.
+        Some(NodeEnum::AConst(_) | NodeEnum::ColumnRef(_)) => true,
+        _ => false,
+    }
 }
 
 fn constant(value: Option<&str>) -> Node {
@@ -65,25 +111,31 @@ fn first(sql: &str) -> Option<NodeEnum> {
     parsed.stmts.into_iter().next()?.stmt?.node
 }
 
-fn change(sql: &str, work: impl FnOnce(&mut NodeEnum) -> bool) -> String {
-    let parsed = guarded(sql, parse).ok().flatten();
-    let changed = parsed.and_then(|mut parsed| {
-        let node = parsed.stmts.first_mut()?.stmt.as_mut()?.node.as_mut()?;
-        if work(node) { deparse(&parsed).ok() } else { None }
-    });
-    changed.unwrap_or_else(|| sql.to_owned())
+fn change(
+    sql: &str,
+    work: impl FnOnce(&mut NodeEnum) -> Result<bool, SqlError>,
+) -> Result<String, SqlError> {
+    let mut parsed =
+        guarded(sql, parse)?.ok_or_else(|| SqlError::TooDeep(sql.chars().take(80).collect()))?;
+    let node = parsed.stmts.first_mut().and_then(|raw| raw.stmt.as_mut()?.node.as_mut());
+    if node.map_or(Ok(false), work)? { deparse(&parsed) } else { Ok(sql.to_owned()) }
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
     fn a_bound_is_the_one_that_was_computed() {
         let sql = "create table p partition of t for values from (minvalue) to (current_timestamp)";
-        let told = with_bound(sql, "FOR VALUES FROM (MINVALUE) TO ('2026-01-01 00:00:00+00')");
+        let told =
+            with_bound(sql, "FOR VALUES FROM (MINVALUE) TO ('2026-01-01 00:00:00+00')").unwrap();
         assert!(told.ends_with("(minvalue) TO ('2026-01-01 00:00:00+00')"), "{told}");
-        assert_eq!(with_bound("create table t (i int)", "DEFAULT"), "create table t (i int)");
+        assert_eq!(
+            with_bound("create table t (i int)", "DEFAULT").unwrap(),
+            "create table t (i int)"
+        );
     }
 
     #[test]
@@ -91,7 +143,7 @@ mod tests {
         let sql =
             "alter table t add column at timestamptz not null default now(), add i int default 7";
         let values = [("at".to_owned(), Some("2026-01-01 00:00:00+00".to_owned()))].into();
-        let told = with_defaults(sql, &values);
+        let told = with_defaults(sql, &values).unwrap();
         assert!(told.contains("DEFAULT '2026-01-01 00:00:00+00'"), "{told}");
         assert!(told.contains("DEFAULT 7") && told.to_lowercase().contains("not null"), "{told}");
     }

@@ -160,7 +160,8 @@ impl<'a> Lexer<'a> {
         Kind::String
     }
 
-    fn string_with_backslashes(&mut self, at: usize) -> Kind {
+    /// Moves past a string with escapes whose contents start at `at`.
+    pub(super) fn string_with_backslashes(&mut self, at: usize) -> Kind {
         self.at = at;
         while let Some(byte) = self.text.get(self.at) {
             self.at += 1;

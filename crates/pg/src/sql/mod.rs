@@ -1,15 +1,16 @@
 //! Analyzes SQL with PostgreSQL's parser: splits a query string, classifies each statement, and rewrites the few
 //! statements that cannot be replayed unchanged.
 //!
-//! The parser is that of PostgreSQL 18, which also accepts the syntax of versions 15 to 17. Statements whose
-//! expressions nest too deeply for the serialized parse tree (about 50 levels, such as a long chain of `||`) are
-//! analyzed by their tokens instead ([`fallback`]).
+//! The parser is that of PostgreSQL 18, which also accepts the syntax of versions 15 to 17 once the names that it
+//! reserves are quoted. Statements whose expressions nest too deeply for the serialized parse tree (about 50 levels,
+//! such as a long chain of `||`) are analyzed by their tokens instead ([`fallback`]).
 
 pub mod advisory;
 pub mod commits;
 mod computed_values;
 mod conditional;
 mod created_object;
+mod dialect;
 mod dynamic;
 pub mod effects;
 mod event_trigger;
@@ -39,6 +40,7 @@ use std::panic::catch_unwind;
 pub use computed_values::{with_bound, with_defaults};
 pub use conditional::{detaching_in_any_state, ignoring_missing_relation};
 pub use created_object::{CreatedObject, without_if_not_exists};
+pub use dialect::{quoting_later_keywords, with_escape_strings};
 pub use event_trigger::{StatementPosition, fired};
 pub use fallback::mentions;
 use pg_query::NodeEnum;
@@ -94,7 +96,15 @@ pub enum SqlError {
 ///
 /// Errors when PostgreSQL's parser refuses any part of it.
 pub fn split(sql: &str) -> Result<Vec<Statement>, SqlError> {
-    within(SPLIT_BYTES_MAX, sql, split_here)
+    within(SPLIT_BYTES_MAX, sql, |sql| in_any_version(sql, split_here))
+}
+
+/// Splits a text that a server has accepted. Statements that the parser rejects are classified by their tokens.
+///
+/// # Errors
+/// The text is too long, or has an invalid token.
+pub fn split_accepted(sql: &str) -> Result<Vec<Statement>, SqlError> {
+    split(sql).or_else(|_| within(SPLIT_BYTES_MAX, sql, split_by_tokens))
 }
 
 /// Rewrites `CREATE TABLE … AS`, `SELECT … INTO` and `CREATE MATERIALIZED VIEW` so that they make the same relation
@@ -130,6 +140,18 @@ fn within<T>(max: usize, sql: &str, work: fn(&str) -> Result<T, SqlError>) -> Re
 
 /// A parse tree, or `None` for one that is too deep or too large to be handed over.
 fn parse(sql: &str) -> Result<Option<ParseResult>, SqlError> {
+    in_any_version(sql, parse_verbatim)
+}
+
+/// Retries a text that the parser rejects as earlier versions would read it.
+fn in_any_version<T>(sql: &str, work: fn(&str) -> Result<T, SqlError>) -> Result<T, SqlError> {
+    work(sql).or_else(|error| {
+        dialect::earlier_readings(sql).find_map(|sql| work(&sql).ok()).ok_or(error)
+    })
+}
+
+/// Like [`parse`], but the tree's locations always refer to `sql`.
+fn parse_verbatim(sql: &str) -> Result<Option<ParseResult>, SqlError> {
     if sql.len() > TEXT_BYTES_MAX {
         return Ok(None);
     }
@@ -150,7 +172,7 @@ fn syntax(error: pg_query::Error) -> SqlError {
 }
 
 fn split_here(sql: &str) -> Result<Vec<Statement>, SqlError> {
-    let Some(parsed) = parse(sql)? else {
+    let Some(parsed) = parse_verbatim(sql)? else {
         let parts = pg_query::split_with_parser(sql).map_err(syntax)?;
         return parts.into_iter().map(split_deep).collect();
     };
@@ -165,16 +187,28 @@ fn split_here(sql: &str) -> Result<Vec<Statement>, SqlError> {
     Ok(statements)
 }
 
+fn split_by_tokens(mut rest: &str) -> Result<Vec<Statement>, SqlError> {
+    let mut statements = Vec::new();
+    let is_start = |token: &lexer::Token| token.kind != lexer::Kind::Symbol(b';');
+    while let Some(first) = lexer::Lexer::new(rest.as_bytes()).find(is_start) {
+        let start = &rest[first.start..];
+        let (text, after) = start.split_at(script::statement_bytes(start));
+        statements.push(split_deep(text)?);
+        rest = after;
+    }
+    Ok(statements)
+}
+
 fn statement_of(text: String, node: Option<&NodeEnum>) -> Statement {
     let tag = node.map_or(tag::UNKNOWN, tag::of);
     let temporary = node.is_some_and(temporary::is);
     Statement { text, tag, temporary, shared: node.is_some_and(event_trigger::is_shared) }
 }
 
-/// One statement of a text whose parse tree is too deep: its neighbours may have trees, it may have none.
+/// One statement of a text that has no parse tree: its neighbours may have trees, it may have none.
 fn split_deep(text: &str) -> Result<Statement, SqlError> {
     let text = text.trim();
-    match parse(text)? {
+    match parse(text).ok().flatten() {
         Some(parsed) => {
             let node = parsed.stmts.first().and_then(|raw| raw.stmt.as_ref()?.node.as_ref());
             Ok(statement_of(text.to_owned(), node))

@@ -189,7 +189,7 @@ fn line_breaks(text: &str) -> usize {
 }
 
 /// The length of the first statement. A semicolon in parentheses or in a `BEGIN ATOMIC` body does not end it.
-fn statement_bytes(text: &str) -> usize {
+pub(super) fn statement_bytes(text: &str) -> usize {
     let (mut parentheses, mut blocks, mut end, mut follows_begin) = (0_usize, 0_usize, 0, false);
     for token in Lexer::new(text.as_bytes()) {
         let is = |word: &str| {

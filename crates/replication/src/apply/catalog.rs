@@ -12,7 +12,7 @@ use synapsedb_core::time::Timestamp;
 use synapsedb_pg::pgoutput::Message;
 use synapsedb_pg::{quote, sql};
 
-use super::column::{Access, LocalColumn, LocalTable};
+use super::column::{Access, Expressions, LocalColumn, LocalTable};
 use super::plan::Plan;
 use super::row_by_row::ChangeError;
 use super::session::{Parameter, Purpose, text};
@@ -32,7 +32,7 @@ struct DroppedColumn {
 impl ApplyWorker<'_> {
     pub(super) async fn ddl(&mut self, ddl: &Ddl) -> ApplyResult<()> {
         let index = self.ddl.push(&ddl.tag);
-        if self.ddl.was_run_ahead(ddl) {
+        if self.ddl.reach(ddl) {
             return Ok(());
         }
         match ddl.statement() {
@@ -165,9 +165,15 @@ impl ApplyWorker<'_> {
         let gone: Vec<String> = gone.map(|column| column.name.clone()).collect();
         let is_here_anew = dropped.iter().any(|column| is_here(&column.name));
         local.gone = gone;
+        let table = quote::qualified(&described.schema, &described.name);
+        let skips_checks = self.row_by_row.skipped_checks.contains(&table);
+        if skips_checks {
+            local.access = Access::Owner;
+        }
         let mut plan = Plan::new(number, &described, &local, keys, self.check.clone())
             .map_err(|error| self.refuse(error.to_string()))?;
         plan.searches_schema = self.row_by_row.searches_schema(plan.table());
+        plan.skips_checks = skips_checks;
         plan.foreign = ForeignKeys::new(&described, &concerns);
         // Where a column is here anew, the next transaction may need another plan.
         Ok(self.plans.add(plan, raw, !is_here_anew))
@@ -201,6 +207,8 @@ impl ApplyWorker<'_> {
     /// The local table, if there is one.
     async fn local_table(&mut self, relation: &Relation) -> ApplyResult<Option<LocalTable>> {
         let rows = self.look_up("table", relation).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        let expressions: Expressions = serde_json::from_str(text(row, 16)?)?;
         let columns = rows.iter().filter(|row| row[1].is_some()).map(|row| {
             Ok(LocalColumn {
                 name: text(row, 1)?.to_owned(),
@@ -208,12 +216,13 @@ impl ApplyWorker<'_> {
                 always_identity: text(row, 3)? == "t",
                 generated: text(row, 4)? == "t",
                 in_primary_key: text(row, 5)? == "t",
+                equality: row[15].as_deref().map(serde_json::from_slice).transpose()?,
+                uses_settings: expressions.uses_settings,
                 missing: row[6].as_ref().map(|_| text(row, 6).map(str::to_owned)).transpose()?,
                 is_initially_null: text(row, 13).is_ok_and(|value| value == "t"),
             })
         });
         let columns = columns.collect::<Result<_>>()?;
-        let Some(row) = rows.first() else { return Ok(None) };
         let ever = text(row, 7)?.parse().context("could not parse the column count of a table")?;
         let is = |at: usize| text(row, at).map(|told| told == "t");
         Ok(Some(LocalTable {
@@ -225,6 +234,7 @@ impl ApplyWorker<'_> {
             key_is_deferrable: is(10)?,
             is_partitioned: is(11)?,
             search_indexes: Vec::new(),
+            expressions,
             shards: row[14].as_deref().map(serde_json::from_slice).transpose()?,
             access: match &row[12] {
                 Some(_) => Access::Guarded(text(row, 12)?.to_owned()),
@@ -252,7 +262,7 @@ impl ApplyWorker<'_> {
             if let Some(name) = change.strip_prefix('-') {
                 dropped.push(DroppedColumn { name: name.to_owned(), seen });
             } else if !seen && change.strip_prefix('=').is_none_or(is_relevant) {
-                let table = synapsedb_pg::quote::qualified(&relation.schema, &relation.name);
+                let table = (relation.schema.clone(), relation.name.clone());
                 self.recent.node.late_rows.send_if_modified(|tables| tables.insert(table));
             }
         }
@@ -281,7 +291,7 @@ impl ApplyWorker<'_> {
         let rows = self.look_up("keys", relation).await?;
         let indexes = rows.iter().map(|row| {
             let flags = [text(row, 1)? == "t", text(row, 2)? == "t", text(row, 3)? == "t"];
-            UniqueIndex::new(text(row, 0)?, flags, text(row, 4)?)
+            UniqueIndex::new(text(row, 0)?, flags, text(row, 4)?, text(row, 6)?)
         });
         let indexes = indexes.collect::<Result<_>>()?;
         let policy = rows.first().and_then(|row| text(row, 5).ok());
@@ -303,6 +313,7 @@ impl ApplyWorker<'_> {
     async fn create_ahead(&mut self, relation: &Relation) -> ApplyResult<bool> {
         Box::pin(self.await_complete()).await?;
         let wanted = (relation.schema.clone(), relation.name.clone());
+        let mut earlier = self.ddl.creations(&wanted);
         let mut ahead = self.source.spool.reader_after(self.cursor.sent())?;
         while let Some(frame) = ahead.try_next()? {
             for message in frame.messages().filter(|message| message.first() == Some(&b'M')) {
@@ -312,7 +323,9 @@ impl ApplyWorker<'_> {
                     continue;
                 };
                 let ddl = Ddl::parse(content).map_err(|error| self.unreadable(&error))?;
-                if ddl.makes(&wanted) {
+                if ddl.makes(&wanted) && earlier > 0 {
+                    earlier -= 1;
+                } else if ddl.makes(&wanted) {
                     // Its role may have come just before.
                     self.flush_batch()?;
                     self.run_ddl(&ddl, &ddl.query, 0).await?;

@@ -1,8 +1,16 @@
 //! Matches the columns of an origin's relation with the local columns of the same names, which may have been added or
 //! dropped since.
 
+use serde::Deserialize;
+use synapsedb_pg::quote;
+
+use super::generated::GeneratedColumn;
 use crate::placement::filter::LocalShards;
+use crate::recent::equality::Equality;
 use crate::recent::keys;
+
+/// The leading columns of an index, and how it compares them.
+pub(crate) type SearchIndex = Vec<(String, Option<Equality>)>;
 
 /// A column of the local table.
 #[derive(Clone, Debug, Default)]
@@ -15,6 +23,10 @@ pub(crate) struct LocalColumn {
     /// `GENERATED ALWAYS AS (…) STORED`: computed here.
     pub(crate) generated: bool,
     pub(crate) in_primary_key: bool,
+    /// How the primary key compares it.
+    pub(crate) equality: Option<Equality>,
+    /// Whether statements on its table run with the writer's settings.
+    pub(crate) uses_settings: bool,
     /// What it is in rows from before it was added, as text.
     pub(crate) missing: Option<String>,
     /// It is null in those rows, although it may have a default by now.
@@ -38,11 +50,23 @@ pub(crate) struct LocalTable {
     /// Whether its rows are those of its partitions.
     pub(crate) is_partitioned: bool,
     /// Without a primary key: the columns of the indexes that can find its rows, the most selective index first.
-    pub(crate) search_indexes: Vec<Vec<String>>,
+    pub(crate) search_indexes: Vec<SearchIndex>,
     /// With whose privileges it is read and written.
     pub(crate) access: Access,
     /// Present if it is partially stored.
     pub(crate) shards: Option<LocalShards>,
+    pub(crate) expressions: Expressions,
+}
+
+/// What the expressions of a table need in order to have the same results as on the origin.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub(crate) struct Expressions {
+    /// Whether they can depend on the writer's settings.
+    pub(crate) uses_settings: bool,
+    /// Whether a check can reject a row that the origin has accepted.
+    pub(crate) has_skippable_checks: bool,
+    /// The generated columns that can get another value from the same inputs.
+    pub(crate) generated: Vec<GeneratedColumn>,
 }
 
 /// With whose privileges statements on a table run.
@@ -59,7 +83,8 @@ impl LocalTable {
     /// The same table as if it had no primary key, but for the index.
     pub(super) fn without_key(&self) -> Self {
         let key = self.columns.iter().filter(|column| column.in_primary_key);
-        let search_indexes = vec![key.map(|column| column.name.clone()).collect()];
+        let search_indexes =
+            vec![key.map(|column| (column.name.clone(), column.equality.clone())).collect()];
         let mut without = Self { key_is_deferrable: false, search_indexes, ..self.clone() };
         without.columns.iter_mut().for_each(|column| column.in_primary_key = false);
         without
@@ -84,7 +109,18 @@ impl PlanColumn {
 
     /// SQL for its value in the row `t`, as the stream has it.
     pub(super) fn text_sql(&self) -> String {
-        if self.gone { "null::text".to_owned() } else { keys::text_sql("t", &self.local.name) }
+        if self.gone { "null::text".to_owned() } else { self.text_in("t") }
+    }
+
+    /// The same for the row with this alias, if the column exists.
+    pub(super) fn text_in(&self, row: &str) -> String {
+        let LocalColumn { name, type_name, uses_settings, .. } = &self.local;
+        let has_one_text =
+            matches!(type_name.as_str(), "text" | "integer" | "bigint" | "uuid" | "boolean");
+        match *uses_settings && !has_one_text {
+            true => format!("synapsedb.stream_text({row}.{})", quote::ident(name)),
+            false => keys::text_sql(row, name),
+        }
     }
 
     /// Whether its values are written.

@@ -9,6 +9,8 @@ pub(super) struct DdlState {
     tags: Vec<String>,
     /// The tables, by schema and name, that were created before their statement was reached.
     created_ahead: Vec<(String, String)>,
+    /// The tables of the statements that have been reached. A name can be used again after a rename or a drop.
+    created: Vec<(String, String)>,
 }
 
 impl DdlState {
@@ -16,6 +18,7 @@ impl DdlState {
     pub(super) fn begin(&mut self) {
         self.tags.clear();
         self.created_ahead.clear();
+        self.created.clear();
     }
 
     /// The command tag of the statement at `index`.
@@ -34,8 +37,14 @@ impl DdlState {
         self.created_ahead.push(table);
     }
 
-    /// Whether the statement creates a table that was created ahead, so that it must not run again.
-    pub(super) fn was_run_ahead(&self, ddl: &Ddl) -> bool {
-        self.created_ahead.iter().any(|table| ddl.makes(table))
+    /// The number of statements so far that have created and filled a table of this name.
+    pub(super) fn creations(&self, table: &(String, String)) -> usize {
+        self.created.iter().filter(|created| *created == table).count()
+    }
+
+    /// Records that a statement has been reached. Returns whether it was run ahead, so that it must not run again.
+    pub(super) fn reach(&mut self, ddl: &Ddl) -> bool {
+        self.created.extend(ddl.creates.iter().chain(&ddl.fills).cloned());
+        self.created_ahead.extract_if(.., |table| ddl.makes(table)).count() > 0
     }
 }

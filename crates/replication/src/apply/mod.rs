@@ -19,6 +19,7 @@ mod delivery;
 mod element;
 mod failure;
 mod feed;
+mod generated;
 mod keyless;
 mod mode;
 mod other_shards;

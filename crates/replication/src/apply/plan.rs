@@ -12,7 +12,7 @@ use synapsedb_pg::quote;
 
 use super::array::Array;
 use super::bind::SHARED_BYTES_MIN;
-use super::column::{Access, LocalColumn, LocalTable, PlanColumn};
+use super::column::{Access, Expressions, LocalColumn, LocalTable, PlanColumn, SearchIndex};
 use super::element::Element;
 use super::keyless;
 use super::session::Parameter;
@@ -20,10 +20,12 @@ use super::shape::ValueSource;
 pub(crate) use super::shape::{RowChange, Shape};
 use super::version_check::VersionCheck;
 use crate::placement::filter::RowFilter;
+use crate::recent::equality::equal;
 use crate::recent::foreign_keys::ForeignKeys;
 use crate::recent::keys::{LocalKeys, RowKeys, UniqueIndex, table_digest};
 use crate::recent::old_values;
 use crate::recent::policies::is_policy;
+use crate::writer_settings::WriterSettings;
 
 /// The statements for one relation as one origin describes it.
 pub(crate) struct Plan {
@@ -42,7 +44,7 @@ pub(crate) struct Plan {
     /// Whether anything of the user's runs with a change that is applied.
     pub(super) fires: bool,
     /// See [`LocalTable::search_indexes`].
-    pub(super) search_indexes: Vec<Vec<String>>,
+    pub(super) search_indexes: Vec<SearchIndex>,
     /// Where two rows may have the same primary key for a while: the statements that find a row by all of its values.
     pub(super) exact: Option<Box<Self>>,
     /// Whether its rows are those of its partitions.
@@ -50,6 +52,11 @@ pub(crate) struct Plan {
     access: Access,
     /// Whether its functions need its schema and `public` in the `search_path`.
     pub(super) searches_schema: bool,
+    /// Whether its statements run without the checks that can reject a row which the origin has accepted.
+    pub(super) skips_checks: bool,
+    pub(super) expressions: Expressions,
+    /// The settings of the current rows' writer, if the table uses them.
+    pub(super) settings: Option<WriterSettings>,
     pub(super) check: VersionCheck,
     prepared: HashMap<Shape, String>,
     /// Where the keys stand in the origin's tuples; `None` without a primary key.
@@ -116,6 +123,9 @@ impl Plan {
             number,
             access,
             searches_schema: false,
+            skips_checks: false,
+            expressions: described.expressions.clone(),
+            settings: None,
             added: added.collect(),
             schema: relation.schema.clone(),
             name: relation.name.clone(),
@@ -137,6 +147,14 @@ impl Plan {
             check,
             prepared: HashMap::new(),
         })
+    }
+
+    /// Makes the following statements run with these settings, if the table uses them.
+    pub(super) fn adopt(&mut self, settings: Option<&WriterSettings>) {
+        if self.expressions.uses_settings && self.has_user_code() {
+            self.settings = settings.cloned();
+            self.exact.iter_mut().for_each(|exact| exact.adopt(settings));
+        }
     }
 
     /// The name of the prepared statement for `shape`, and its SQL if it is not prepared yet.
@@ -261,6 +279,12 @@ impl Plan {
         if self.searches_schema {
             statement = statement.searching(&self.schema);
         }
+        if self.skips_checks {
+            statement = statement.skipping_checks();
+        }
+        if let Some(settings) = &self.settings {
+            statement = settings.apply_to(statement);
+        }
         Ok((statement, large))
     }
 
@@ -269,8 +293,9 @@ impl Plan {
         let keys = self.columns.iter().filter(|column| column.key);
         if self.primary_key {
             let matches = keys.enumerate().map(|(index, column)| {
-                let value = place.value(first + index, &column.local.type_name);
-                format!("t.{} = {value}", quote::ident(&column.local.name))
+                let LocalColumn { name, type_name, equality, .. } = &column.local;
+                let value = place.value(first + index, type_name);
+                equal(equality.as_ref(), &format!("t.{}", quote::ident(name)), &value, type_name)
             });
             let found = matches.collect::<Vec<_>>().join(" and ");
             if self.exact.is_none() {
@@ -308,7 +333,8 @@ impl Plan {
     }
 
     fn update(&self, present: &[bool], place: ValueSource) -> String {
-        let (mut sql, parameters) = self.update_found(present, place, &[]);
+        let (mut sql, parameters) =
+            self.update_found(present, place, &[], |column| self.is_unassigned(column));
         if self.primary_key {
             if let ValueSource::Group { .. } = place {
                 // What a later transaction of the group writes again is left to that one.
@@ -320,34 +346,39 @@ impl Plan {
         sql
     }
 
-    /// An update of the row that has the key, whoever wrote it; and the number of its parameters.
+    /// An update of the row that has the key, whoever wrote it; and the number of its parameters. A column that
+    /// `is_kept` is not assigned, and must have its value already.
     fn update_found(
         &self,
         present: &[bool],
         place: ValueSource,
         constants: &[(String, String)],
+        is_kept: impl Fn(&PlanColumn) -> bool,
     ) -> (String, usize) {
         let updated: Vec<usize> =
             (0..self.columns.len()).filter(|index| self.is_sent(*index, present)).collect();
-        let parts = updated.iter().enumerate().map(|(number, index)| {
-            let column = &self.columns[*index].local;
-            let (name, value) =
-                (quote::ident(&column.name), place.value(number + 1, &column.type_name));
-            (*index, format!("{name} = {value}"))
-        });
-        // An update may not set them: a row with another value is looked at closely.
-        let (compared, sets): (Vec<_>, Vec<_>) =
-            parts.partition(|(index, _)| self.columns[*index].compared());
-        let compared: String = compared.iter().map(|(_, same)| format!(" and t.{same}")).collect();
+        let (mut sets, mut compared) = (Vec::new(), String::new());
+        for (number, column) in (1..).zip(updated.iter().map(|index| &self.columns[*index])) {
+            let LocalColumn { name, type_name, .. } = &column.local;
+            let (name, value) = (quote::ident(name), place.value(number, type_name));
+            if column.compared() {
+                // An update may not set it: a row with another value takes the slow path.
+                let _ = write!(compared, " and t.{name} = {value}");
+            } else if is_kept(column) && !self.primary_key {
+                // The old row, by which it is found, has the value. The parameter must still be used.
+                let _ = write!(compared, " and pg_catalog.num_nulls({value}::text) >= 0");
+            } else if is_kept(column) {
+                // Not every type has an equality operator.
+                let _ = write!(
+                    compared,
+                    " and pg_catalog.record_image_eq(row(t.{name}), row({value}::{type_name}))"
+                );
+            } else {
+                sets.push(format!("{name} = {value}"));
+            }
+        }
         let constants = constants.iter().map(|(name, value)| format!("{name} = {value}"));
-        let sets = list(sets.into_iter().map(|(_, set)| set).chain(constants));
-        let sets = if sets.is_empty() {
-            let first = self.columns.iter().find(|column| column.updatable());
-            let first = first.map(|column| quote::ident(&column.local.name));
-            first.map(|name| format!("{name} = t.{name}")).unwrap_or_default()
-        } else {
-            sets
-        };
+        let sets = self.set_list(sets.into_iter().chain(constants));
         let found = self.find(updated.len() + 1, place);
         let rows = self.rows(&Shape::UpdateMany(present.to_vec()), place);
         let from = rows.map(|rows| format!(" from {rows}")).unwrap_or_default();
@@ -389,7 +420,7 @@ impl Plan {
         match shape {
             Shape::Insert | Shape::InsertMany => self.insert(ValueSource::Statement),
             Shape::Update(present) | Shape::UpdateMany(present) => {
-                self.update_found(present, ValueSource::Statement, &[]).0
+                self.update_found(present, ValueSource::Statement, &[], |_| false).0
             }
             Shape::Delete | Shape::DeleteMany => {
                 format!(
@@ -409,7 +440,7 @@ impl Plan {
         if let Shape::Update(present) = shape
             && !has_policy
         {
-            return self.update_found(present, ValueSource::Statement, &self.added).0;
+            return self.update_found(present, ValueSource::Statement, &self.added, |_| false).0;
         }
         self.unchecked(shape)
     }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::plan::Plan;
 use crate::recent::relation_id;
+use crate::writer_settings::WriterSettings;
 
 /// How many outdated plans an apply worker keeps, with their prepared statements, before it drops all plans.
 const OUTDATED_MAX: usize = 1000;
@@ -25,6 +26,8 @@ pub(super) struct PlanCache {
     known: BTreeMap<Bytes, usize>,
     /// The relations that the current transaction has named, by OID of the origin; without a plan until one is needed.
     named: HashMap<u32, (Bytes, Option<usize>)>,
+    /// The settings that the current transaction has sent last.
+    settings: Option<WriterSettings>,
     /// The state of the catalogs upon which the plans were made.
     catalog: u64,
     /// When the server was last told to plan its statements anew.
@@ -38,6 +41,7 @@ impl PlanCache {
             made: Vec::new(),
             known: BTreeMap::new(),
             named: HashMap::new(),
+            settings: None,
             catalog: 0,
             planned: Instant::now(),
         }
@@ -51,11 +55,23 @@ impl PlanCache {
     /// A transaction begins: it has named nothing.
     pub(super) fn begin(&mut self) {
         self.named.clear();
+        self.settings = None;
+    }
+
+    /// The following rows of the current transaction were written with these settings.
+    pub(super) fn adopt(&mut self, settings: WriterSettings) {
+        for plan in self.named.values().filter_map(|(_, plan)| *plan) {
+            self.made[plan].adopt(Some(&settings));
+        }
+        self.settings = Some(settings);
     }
 
     /// The current transaction names a relation.
     pub(super) fn name(&mut self, relation: Bytes) {
         let plan = self.known(&relation);
+        if let Some(plan) = plan {
+            self.made[plan].adopt(self.settings.as_ref());
+        }
         self.named.insert(relation_id(&relation), (relation, plan));
     }
 
@@ -74,6 +90,7 @@ impl PlanCache {
     pub(super) fn add(&mut self, plan: Plan, relation: Bytes, kept: bool) -> usize {
         let number = self.made.len();
         self.made.push(plan);
+        self.made[number].adopt(self.settings.as_ref());
         if kept {
             // A copy: a slice would keep its whole block of the spool in memory.
             self.known.insert(Bytes::copy_from_slice(&relation), number);

@@ -210,6 +210,10 @@ fn statements<'f>(cache: &PlanCache, frame: &'f Frame) -> Option<Vec<Statement<'
             // It was noted when it came, and changes nothing: with it the transaction is of the same shape.
             continue;
         }
+        if pgoutput::logical_content(raw, crate::writer_settings::PREFIX).is_some() {
+            // Only tables with user code use the settings.
+            continue;
+        }
         let Ok(Message::Change(change)) = pgoutput::decode(raw) else { return None };
         let (relation, width) = match &change {
             Change::Insert { relation, new } | Change::Update { relation, new, .. } => {

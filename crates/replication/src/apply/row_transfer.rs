@@ -15,6 +15,7 @@ use synapsedb_pg::quote;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use crate::recent::equality::{Equality, equal};
 use crate::recent::keys;
 use crate::spool::LARGE_BYTES;
 use crate::this_node::ThisNode;
@@ -170,7 +171,10 @@ async fn read(this: &ThisNode, asked: &RowKey, limit: Option<usize>) -> Result<O
         selected.push(keys::text_sql("t", name));
         if let Some(value) = asked.key.get(name) {
             values.push(Some(value.as_str()));
-            found.push(format!("t.{} = ${}::text::{type_name}", quote::ident(name), values.len()));
+            let equality: Option<Equality> =
+                column.get::<_, Option<&str>>(15).map(serde_json::from_str).transpose()?;
+            let (name, value) = (format!("t.{}", quote::ident(name)), format!("${}", values.len()));
+            found.push(equal(equality.as_ref(), &name, &value, type_name));
         }
     }
     if found.is_empty() || found.len() != asked.key.len() {

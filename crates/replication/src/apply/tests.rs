@@ -23,11 +23,8 @@ fn local(name: &str, type_name: &str, in_primary_key: bool) -> LocalColumn {
     LocalColumn {
         name: name.into(),
         type_name: type_name.into(),
-        always_identity: false,
-        generated: false,
         in_primary_key,
-        missing: None,
-        is_initially_null: false,
+        ..LocalColumn::default()
     }
 }
 
@@ -360,7 +357,7 @@ fn what_the_origin_does_not_have_yet_is_filled_in_and_what_is_gone_here_is_left_
 
 fn index(is_primary: bool, name: &str) -> UniqueIndex {
     let flags = [is_primary, true, false];
-    UniqueIndex::new(name, flags, &format!("[\"{name}\"]")).unwrap()
+    UniqueIndex::new(name, flags, &format!("[\"{name}\"]"), "[false, []]").unwrap()
 }
 
 /// A table of a number and a text with these unique indexes.

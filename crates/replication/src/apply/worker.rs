@@ -433,6 +433,9 @@ impl<'a> ApplyWorker<'a> {
         self.await_delivery(header).await?;
         // What it had seen may have changed a table.
         self.notice_catalog().await?;
+        if self.row_by_row.skipped_checks.expire() {
+            self.plans.forget();
+        }
         self.mode.begun();
         self.cursor.open(header);
         self.ddl.begin();

@@ -14,6 +14,7 @@ use crate::ddl::{Ddl, PREFIX as DDL_PREFIX};
 use crate::recent::{self, WriteSource, relation_id};
 use crate::spool::LARGE_BYTES;
 use crate::user_message;
+use crate::writer_settings::WriterSettings;
 
 /// Rows from which on a run of changes goes as arrays: below, the single statements cost less.
 const BATCH_ROWS_MIN: usize = 4;
@@ -114,7 +115,7 @@ impl ApplyWorker<'_> {
                 let ddl = Ddl::parse(content).map_err(|error| self.unreadable(&error))?;
                 self.ddl(&ddl).await
             }
-            Message::LogicalMessage { .. } => Ok(self.repeat_user_message(raw)?),
+            Message::LogicalMessage { .. } => Ok(self.logical_message(raw)?),
             // Changes of rows do not come here; the rest is no part of a spooled transaction.
             Message::Change(
                 Change::Insert { .. } | Change::Update { .. } | Change::Delete { .. },
@@ -127,8 +128,11 @@ impl ApplyWorker<'_> {
         }
     }
 
-    /// Emits a logical message again if it is a user's.
-    pub(super) fn repeat_user_message(&mut self, raw: &[u8]) -> anyhow::Result<()> {
+    /// Adopts a writer's settings, or emits a user's message again. No rows may be waiting to be sent.
+    pub(super) fn logical_message(&mut self, raw: &[u8]) -> anyhow::Result<()> {
+        if let Some(settings) = WriterSettings::decode(raw) {
+            self.plans.adopt(settings);
+        }
         let Some((prefix, content)) = user_message::decode(raw) else { return Ok(()) };
         let parameters = [prefix, &content].map(|text| Parameter::Text(text.as_bytes()));
         self.session.queue(user_message::EMIT, &parameters)
@@ -148,6 +152,11 @@ impl ApplyWorker<'_> {
         }
         if changes.iter().any(|change| self.plans[plan].renumbers(change)) {
             return Err(self.refuse("the transaction updates an identity column".to_owned()));
+        }
+        if changes.iter().any(|change| self.plans[plan].changes_unassigned(change)) {
+            return Err(
+                self.refuse("a trigger has changed the input of a generated column".to_owned())
+            );
         }
         if let Some(early) = &mut self.streamed {
             early.insert(&self.plans[plan], changes);

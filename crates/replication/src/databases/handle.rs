@@ -264,6 +264,15 @@ impl ReplicationService for Database {
         })
     }
 
+    fn confirm_commit(&self, node: NodeId, pid: u32) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            match self.replication().await {
+                Ok(replication) => replication.confirm_commit(node, pid).await,
+                Err(_) => false,
+            }
+        })
+    }
+
     fn endpoint_synchronous_commit(&self) -> Option<&'static str> {
         self.manager.main.endpoint_synchronous_commit()
     }

@@ -208,6 +208,8 @@ fn has_work(entry: &Entry, instance: &Instance) -> bool {
         || *node.scope.is_sharded.lock() == Some(true)
         || !recent.terms.is_checked()
         || instance.defect().is_some()
+        || node.gaps.cause().is_some()
+        || node.is_blocked()
         || !recent.rechecks.are_done()
         || !recent.branches.is_empty()
         || !node.background_ddl.pending.lock().is_empty()

@@ -29,6 +29,10 @@ pub struct StatusBody {
     pub lanes: Vec<LaneBody>,
     /// What commits here wait for.
     pub durability: DurabilityBody,
+    /// What this node lacks of acknowledged transactions, a phrase for each table. Empty if the node is complete.
+    pub gaps: Vec<String>,
+    /// The state of background verification.
+    pub verification: verify::api::BackgroundBody,
     /// What is on this node only.
     pub not_replicated: NotReplicatedBody,
     /// The concurrent index builds and drops of other nodes that have not completed here. The first is running.
@@ -187,7 +191,7 @@ pub fn routes(handle: Handle) -> Router {
     let routes = Router::new().route("/replication/status", get(status)).with_state(handle);
     routes
         .merge(conflicts::api::routes(parts.recent.node.clone()))
-        .merge(quarantine::api::routes(parts.recent.clone()))
+        .merge(quarantine::api::routes(parts.comparisons.clone()))
         .merge(verify::api::routes(parts.comparisons.clone()))
 }
 

@@ -103,7 +103,9 @@ impl Handle {
 
     /// Like [`Self::has_caught_up`], also if a member has been down since the database was created.
     pub fn can_own_shards(&self) -> bool {
-        self.not_ready().is_none() && status::follows_running_members(&self.parts)
+        self.not_ready().is_none()
+            && self.parts.recent.node.gaps.cause().is_none()
+            && status::follows_running_members(&self.parts)
     }
 
     /// What is wrong though this node does its work, a sentence each: rows that it has otherwise than the others.
@@ -252,6 +254,10 @@ impl ReplicationService for Handle {
         query: &'a OutcomeQuery,
     ) -> BoxFuture<'a, Result<CommitStatus, CallError>> {
         Box::pin(outcome::ask(&self.parts.recent, node, query))
+    }
+
+    fn confirm_commit(&self, node: NodeId, pid: u32) -> BoxFuture<'_, bool> {
+        Box::pin(super::durability::interrupted::confirm(&self.parts.durability, node, pid))
     }
 
     fn endpoint_synchronous_commit(&self) -> Option<&'static str> {

@@ -75,6 +75,8 @@ pub(crate) fn collect(parts: &Subsystems) -> StatusBody {
         },
         lanes: lanes.collect(),
         durability,
+        gaps: node.gaps.stored().into_iter().map(|gap| gap.cause).collect(),
+        verification: parts.comparisons.journal.status(),
         not_replicated: inner.not_replicated.clone().into(),
         pending_ddl: node.background_ddl.pending.lock().iter().map(Into::into).collect(),
         applied: visible.iter().map(|(node, lsn)| (node.to_string(), lsn.to_string())).collect(),
@@ -109,7 +111,7 @@ fn describe(state: &LaneState) -> (&'static str, Option<String>) {
 
 /// What is wrong though this node does its work.
 pub(crate) fn warnings(parts: &Subsystems) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(crate::repair::gaps::warning(&parts.recent.node));
     let (quarantined, unsettled) = {
         let noted = parts.recent.node.activity.lock();
         (noted.quarantined, noted.unsettled.clone())

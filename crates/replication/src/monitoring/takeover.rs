@@ -53,6 +53,14 @@ impl Handle {
         }
     }
 
+    /// Ensures that the cluster state shows whether this node is complete.
+    ///
+    /// # Errors
+    /// Raft has no majority.
+    pub async fn report_gaps(&self) -> Result<()> {
+        crate::this_node::gaps::report(&self.parts.recent.node).await
+    }
+
     /// Makes the sequences continue after the values of the earlier primaries.
     ///
     /// # Errors

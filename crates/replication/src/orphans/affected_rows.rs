@@ -219,20 +219,20 @@ impl AffectedRows {
                 clear_quarantine(client, name, rows).await?;
                 continue;
             }
-            let (quoted, columns) = (table.quoted(), table.stored_columns());
+            let columns = table.copied_columns();
             // All rows are deleted first, because they may hold each other's unique values.
             for keys in batches(rows) {
-                let filter =
-                    keys.map(|keys| table.has_key_in(rows.columns(), &keys)).transpose()?;
-                let filter = filter.as_deref().unwrap_or("true");
-                let delete = format!("delete from only {quoted} t where {filter}");
-                table::execute(client, staging::statement(&quoted, &delete, &[])).await?;
+                delete_rows(client, table, rows.columns(), keys.as_deref()).await?;
             }
-            for keys in batches(rows) {
+            for (number, keys) in batches(rows).enumerate() {
+                // An earlier batch can have inserted a row whose key is equal but has another text.
+                if number > 0 {
+                    delete_rows(client, table, rows.columns(), keys.as_deref()).await?;
+                }
                 let (columns, key_columns) = (columns.clone(), rows.columns().to_vec());
                 let read = ReadRequest { table: name.clone(), columns, key_columns, keys };
                 snapshot.request(&read).await?;
-                inserted += insert_rows(client, snapshot, &quoted, &read.columns).await?;
+                inserted += insert_rows(client, snapshot, table).await?;
             }
             clear_quarantine(client, name, rows).await?;
         }
@@ -240,13 +240,21 @@ impl AffectedRows {
     }
 }
 
-/// Inserts the rows that were requested from the snapshot, and returns their number.
-async fn insert_rows(
+/// Deletes the rows with these keys, or all rows.
+async fn delete_rows(
     client: &Client,
-    snapshot: &mut Snapshot,
-    quoted: &str,
+    table: &Table,
     columns: &[String],
-) -> Result<usize> {
+    keys: Option<&[Key]>,
+) -> Result<()> {
+    let filter = keys.map(|keys| table.has_key_in(columns, keys)).transpose()?;
+    let (quoted, filter) = (table.quoted(), filter.as_deref().unwrap_or("true"));
+    let delete = format!("delete from only {quoted} t where {filter}");
+    table::execute(client, staging::statement(&quoted, &delete, &[])).await
+}
+
+/// Inserts the rows that were requested from the snapshot, and returns their number.
+async fn insert_rows(client: &Client, snapshot: &mut Snapshot, table: &Table) -> Result<usize> {
     let (mut inserted, mut chunks) = (0, StagedChunks::default());
     loop {
         let (rows, staged) = match snapshot.next_rows().await? {
@@ -260,8 +268,7 @@ async fn insert_rows(
                 (vec!["$1".to_owned()], vec![std::mem::take(&mut chunks).expression()])
             }
         };
-        let insert = table::insert(quoted, columns, &rows);
-        table::execute(client, staging::statement(quoted, &insert, &staged)).await?;
+        table.insert(client, &rows, &staged).await?;
         inserted += rows.len();
     }
 }

@@ -52,7 +52,7 @@ impl PartialRows {
         other: Option<(NodeId, &Header)>,
     ) -> Result<()> {
         let is_same = (&relation.schema, &relation.name) == (&table.schema, &table.name)
-            && relation.columns.iter().map(|column| &column.name).eq(&table.stored_columns());
+            && table.has_columns(relation.columns.iter().map(|column| &column.name));
         ensure!(
             is_same && !matches!(change, Change::Truncate { .. }),
             "partially stored table {} was altered or truncated; reseed this node",

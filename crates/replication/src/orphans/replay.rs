@@ -89,6 +89,7 @@ impl<'a> Replayer<'a> {
         while let Some(raw) = reader.next_message().await? {
             match pgoutput::decode(&raw)? {
                 Message::LogicalMessage { prefix: ddl::PREFIX, .. } => bail!("it contains DDL"),
+                Message::LogicalMessage { .. } if self.replay.adopt_settings(&raw) => {}
                 Message::LogicalMessage { .. } => self.replay.repeat_user_message(&raw).await?,
                 Message::Change(Change::Truncate { .. }) => bail!("it contains TRUNCATE"),
                 Message::Change(change) => {

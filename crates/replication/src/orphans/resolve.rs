@@ -91,7 +91,9 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
 
 impl Resolver<'_> {
     fn may_write(&self) -> bool {
-        self.recent.terms.takes_writes() && self.recent.terms.own_orphans().is_none()
+        self.recent.terms.takes_writes()
+            && !self.recent.node.is_blocked()
+            && self.recent.terms.own_orphans().is_none()
     }
 
     async fn term(&mut self, term: &Term) -> Result<()> {

@@ -125,6 +125,7 @@ async fn session(
     let OpenRequest { tables, contains } = stream.receive_json().await?;
     let (here, peer) = (recent.node.identity.node, stream.peer);
     ensure!(recent.terms.takes_writes(), "node {here} does not take writes yet");
+    ensure!(!recent.node.is_blocked(), "the primary, node {here}, is incomplete");
     let mut resolved = recent.terms.resolved.subscribe();
     let caught_up = async {
         replication

@@ -10,7 +10,7 @@ use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 use tokio_postgres::types::ToSql;
 
-use crate::replay::staging::literal;
+use crate::replay::staging::{self, literal};
 use crate::terms::rows::{Key, RowSet};
 use crate::this_node::ThisNode;
 
@@ -21,6 +21,8 @@ pub(super) struct Table {
     pub(super) name: String,
     has_identity_index: bool,
     pub(super) has_policy: bool,
+    /// Whether its checks and generated columns can give other results than they gave the writer of a row.
+    depends_on_session: bool,
     columns: Vec<Column>,
     #[serde(skip)]
     places: HashMap<String, usize>,
@@ -31,10 +33,11 @@ pub(super) struct Table {
 pub(super) struct Column {
     pub(super) name: String,
     type_name: String,
-    /// The equality operator of an index on the column. Without one, values are compared as text.
+    /// The condition that an index finds it equal in the rows `t` and `k`. Without one, values are compared as text.
     equal: Option<String>,
     in_primary_key: bool,
     is_generated: bool,
+    is_virtual: bool,
 }
 
 impl Column {
@@ -80,10 +83,48 @@ impl Table {
         Ok(&self.columns[*self.places.get(name).with_context(missing)?])
     }
 
-    /// The names of the columns that an INSERT specifies.
-    pub(super) fn stored_columns(&self) -> Vec<String> {
+    /// The names of the columns that [`Table::insert`] needs.
+    pub(super) fn copied_columns(&self) -> Vec<String> {
+        let is_copied = |column: &&Column| {
+            !column.is_generated || self.depends_on_session && !column.is_virtual
+        };
+        self.columns.iter().filter(is_copied).map(|column| column.name.clone()).collect()
+    }
+
+    /// Inserts rows of another node, each a list of literals. The only row can be `$1`, which stands for the result of
+    /// the expression in `staged`. The caller must hold an exclusive lock, and end the transaction with [`commit`].
+    pub(super) async fn insert(
+        &self,
+        client: &Client,
+        rows: &[String],
+        staged: &[String],
+    ) -> Result<()> {
+        let quoted = self.quoted();
+        let sql = insert(&quoted, &self.copied_columns(), rows);
+        if !self.depends_on_session {
+            return execute(client, staging::statement(&quoted, &sql, staged)).await;
+        }
+        let statement = match staged.first().zip(sql.strip_suffix("$1)")) {
+            Some((row, start)) => format!("{} || {row} || ')'", quote::literal(start)),
+            None => quote::literal(&sql),
+        };
+        let name = quote::literal(&quoted);
+        let call = format!(
+            "select synapsedb.move_rows({name}, {statement}, synapsedb.table_search_path({name}))"
+        );
+        Ok(client.batch_execute(&call).await?)
+    }
+
+    /// The names of the columns that are not generated.
+    fn stored_columns(&self) -> Vec<String> {
         let stored = self.columns.iter().filter(|column| !column.is_generated);
         stored.map(|column| column.name.clone()).collect()
+    }
+
+    /// Whether these are all columns, in order. Only PostgreSQL 18 and later publish generated columns.
+    pub(super) fn has_columns<'n>(&self, names: impl Iterator<Item = &'n String>) -> bool {
+        let is_generated = |name: &str| self.column(name).is_ok_and(|column| column.is_generated);
+        names.filter(|name| !is_generated(name)).cloned().eq(self.stored_columns())
     }
 
     /// The columns by which the rows in changes of `relation` are found here. Where the changes contain whole rows,
@@ -108,7 +149,7 @@ impl Table {
             && columns.iter().all(is_current)
             && (self.has_primary_key()
                 || self.has_identity_index
-                || self.stored_columns() == columns)
+                || self.has_columns(columns.iter()))
     }
 
     /// Whether the table has a primary key that the replication stream contains.
@@ -135,12 +176,10 @@ impl Table {
             let names = columns.iter().map(|column| column.name.as_str());
             return Ok(format!("{} in (values {rows})", literals_of(names)));
         }
-        let equal = columns.iter().zip(1..).map(|(column, number)| {
-            let operator = column.equal.as_deref().unwrap_or_default();
-            format!("t.{} {operator} k.column{number}", quote::ident(&column.name))
-        });
-        let equal = equal.collect::<Vec<_>>().join(" and ");
-        Ok(format!("exists (select from (values {rows}) k where {equal})"))
+        let equal: Vec<_> = columns.iter().filter_map(|column| column.equal.as_deref()).collect();
+        let names: Vec<_> = columns.iter().map(|column| quote::ident(&column.name)).collect();
+        let (equal, names) = (equal.join(" and "), names.join(", "));
+        Ok(format!("exists (select from (values {rows}) k ({names}) where {equal})"))
     }
 }
 
@@ -155,7 +194,7 @@ pub(super) fn literals_of<'n>(columns: impl Iterator<Item = &'n str>) -> String 
 }
 
 /// An INSERT of `rows`, each a list of literals, under the alias `t`.
-pub(super) fn insert(table: &str, columns: &[String], rows: &[String]) -> String {
+fn insert(table: &str, columns: &[String], rows: &[String]) -> String {
     if columns.is_empty() {
         let count = rows.len();
         return format!(

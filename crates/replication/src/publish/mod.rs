@@ -14,6 +14,7 @@ mod origin;
 mod position;
 mod relations;
 mod rows;
+mod settings_messages;
 mod staging;
 mod stamp;
 mod streamed;
@@ -47,6 +48,7 @@ use self::origin::StreamOrigin;
 use self::position::StreamPosition;
 use self::relations::RelationCache;
 pub(crate) use self::relations::RelationKind;
+use self::settings_messages::SettingsMessages;
 use self::streamed::StreamedTransactions;
 use self::syncer::Syncer;
 use crate::ddl::{self, SentTexts};
@@ -193,7 +195,10 @@ struct Publisher<'a> {
     is_paused: bool,
     /// The markers of the open transaction.
     marks: Vec<(Id, CommitDurability)>,
+    /// The tables that the open transaction has written.
+    written: Vec<u32>,
     endpoint: EndpointMarks,
+    settings: SettingsMessages,
     /// Rows that were written here before a remote transaction met their place, unseen by it.
     rechecks: Vec<Recheck>,
     /// What clients have sent, where the open transaction holds DDL.
@@ -237,6 +242,8 @@ impl<'a> Publisher<'a> {
             is_paused: false,
             marks: Vec::new(),
             endpoint: EndpointMarks::load(&spool_dir.join("brackets"))?,
+            written: Vec::new(),
+            settings: SettingsMessages::default(),
             rechecks: Vec::new(),
             ddl_texts: SentTexts::default(),
         })
@@ -433,6 +440,7 @@ impl<'a> Publisher<'a> {
                 self.transactions += 1;
                 self.is_paused = false;
                 self.marks.clear();
+                self.settings = SettingsMessages::default();
                 self.endpoint.begin(commit_lsn);
                 self.rechecks.clear();
                 self.origin.begin();
@@ -469,6 +477,7 @@ impl<'a> Publisher<'a> {
                     (endpoint_ranges::PREFIX, false) => {
                         self.endpoint.ranges.message(lsn, content)?
                     }
+                    (crate::writer_settings::PREFIX, true) => self.settings.receive(content),
                     (marker::PREFIX, _) => self.term_marker(body)?,
                     _ if crate::user_message::decode(body).is_some() => self.spool(body)?,
                     // DDL comes through a table, which users cannot write.
@@ -598,6 +607,8 @@ impl<'a> Publisher<'a> {
         match std::mem::replace(&mut self.open, OpenTransaction::Idle) {
             OpenTransaction::Local { header, spooled: true } => {
                 self.recent.own_commits.committed(header.commit_lsn, header.xid);
+                let is_direct = !self.is_copy && self.endpoint.promise().is_none();
+                self.recent.node.table_writes.record(self.written.drain(..), is_direct);
                 if !self.origin.is_external() {
                     self.recent.node.clock.committed(header.commit_time);
                 }

@@ -41,6 +41,9 @@ impl Publisher<'_> {
         match self.spool_relation(id)? {
             RelationKind::Replicated => {
                 self.note(id, body)?;
+                if let Some(settings) = self.settings.take_due() {
+                    self.spool(&settings)?;
+                }
                 self.spool(body)
             }
             RelationKind::Ddl => self.ddl(body),
@@ -143,6 +146,7 @@ impl Publisher<'_> {
         let kind = relation.kind;
         if kind == RelationKind::Replicated && relation.spooled_in != self.transactions {
             relation.spooled_in = self.transactions;
+            self.written.push(id);
             let raw = relation.raw.clone();
             self.spool(&raw)?;
         }

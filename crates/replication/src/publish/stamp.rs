@@ -15,7 +15,9 @@ impl Publisher<'_> {
         let is_spooled = matches!(self.open, OpenTransaction::Local { spooled: true, .. });
         let Some(promise) = self.endpoint.promise().filter(|_| is_spooled) else { return Ok(()) };
         let (state, own) = (self.recent.node.raft.state(), &self.recent.node.identity);
-        let Some(term) = state.terms.latest_of(own.node, own.incarnation) else { return Ok(()) };
+        let Some(term) = state.terms.latest_of(own.node, own.incarnation) else {
+            return self.spool(&Marker::Endpoint.encode());
+        };
         if let Some(lsn) = self.endpoint.prepared_at {
             return self.spool(&Marker::PreparedStamp(term.id, lsn).encode());
         }

@@ -37,9 +37,13 @@ pub(crate) struct ForeignKey {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub(crate) struct ColumnPair {
     pub(crate) child: String,
-    /// The child's type, as SQL.
-    pub(crate) r#type: String,
     pub(crate) parent: String,
+    /// The condition that the child `c` refers to the parent `p`.
+    pub(crate) has_parent: String,
+    /// The condition that the child `c` refers to the text `k.vN`, where N is the pair's position from 1.
+    pub(crate) has_value: String,
+    /// Whether equal values of both columns have the same text.
+    has_unique_text: bool,
 }
 
 /// A foreign key and a table's role in it: child, parent or both.
@@ -163,7 +167,8 @@ impl KeySide {
         // NULL refers to nobody.
         let parent = self.values.digest(new)?;
         let unnamed = !history.untold(self.unnamed, writer).is_empty();
-        if !unnamed && !history.is_deleted_unseen(parent, writer) {
+        let has_unique_text = self.key.columns.iter().all(|pair| pair.has_unique_text);
+        if has_unique_text && !unnamed && !history.is_deleted_unseen(parent, writer) {
             return None;
         }
         let gone = history.tombstone(parent).filter(|gone| !writer.has_seen(gone));
@@ -321,7 +326,8 @@ mod tests {
     use super::*;
 
     const JSON: &str = r#"{"name": "fk", "child": ["public", "child"], "parent": ["public", "parent"],
-        "columns": [{"child": "parent", "type": "integer", "parent": "id"}], "child_key": ["id"]}"#;
+        "columns": [{"child": "parent", "parent": "id", "has_parent": "", "has_value": "", "has_unique_text": true}],
+        "child_key": ["id"]}"#;
 
     fn foreign_keys(columns: &[&str], is_child: bool) -> ForeignKeys {
         let column = |name: &&str| Column {

@@ -1,5 +1,6 @@
 //! The digests that identify rows and their unique values, computed identically by every node from the stream.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher as _};
 
@@ -11,6 +12,7 @@ use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 
 use super::RecentWrites;
+use super::equality::Equality;
 
 /// `numeric`, whose equal values may differ in trailing zeros.
 const NUMERIC_OID: u32 = 1700;
@@ -18,6 +20,8 @@ const NUMERIC_OID: u32 = 1700;
 const BPCHAR_OID: u32 = 1042;
 /// `real` and `double precision`, which have two zeros.
 const FLOAT_OIDS: [u32; 2] = [700, 701];
+/// Stands for `citext`, which has no fixed OID. No type has this one.
+const CASELESS_OID: u32 = 1;
 
 /// A unique index of a local table, of plain columns and without a predicate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +36,10 @@ pub(crate) struct UniqueIndex {
     pub(crate) nulls_equal: bool,
     /// Its columns.
     pub(crate) columns: Vec<String>,
+    /// How it compares each column; empty while it is being built.
+    pub(crate) equalities: Vec<Option<Equality>>,
+    /// `WITHOUT OVERLAPS`: it also rejects rows whose values are not equal.
+    pub(crate) is_exclusion: bool,
 }
 
 impl UniqueIndex {
@@ -39,11 +47,24 @@ impl UniqueIndex {
     ///
     /// # Errors
     /// The columns are not the JSON that the query makes.
-    pub(crate) fn new(name: &str, flags: [bool; 3], columns: &str) -> Result<Self> {
+    pub(crate) fn new(
+        name: &str,
+        flags: [bool; 3],
+        columns: &str,
+        comparison: &str,
+    ) -> Result<Self> {
         let [is_primary, is_immediate, nulls_equal] = flags;
         let columns =
             serde_json::from_str(columns).context("could not parse the columns of an index")?;
-        Ok(Self { name: name.to_owned(), is_primary, is_immediate, nulls_equal, columns })
+        let (is_exclusion, equalities) = serde_json::from_str(comparison)
+            .context("could not parse the operators of an index")?;
+        let name = name.to_owned();
+        Ok(Self { name, is_primary, is_immediate, nulls_equal, columns, equalities, is_exclusion })
+    }
+
+    /// How it compares a column.
+    pub(crate) fn equality(&self, column: &str) -> Option<&Equality> {
+        self.equalities.get(self.columns.iter().position(|name| name == column)?)?.as_ref()
     }
 }
 
@@ -96,7 +117,7 @@ pub(crate) async fn load(
 ) -> Result<LocalKeys> {
     let rows = client.query_again(include_str!("sql/table_keys.sql"), &[&schema, &table]).await?;
     let index = |row: &tokio_postgres::Row| {
-        UniqueIndex::new(row.get(0), [row.get(1), row.get(2), row.get(3)], row.get(4))
+        UniqueIndex::new(row.get(0), [row.get(1), row.get(2), row.get(3)], row.get(4), row.get(6))
     };
     let indexes = rows.iter().map(index).collect::<Result<_>>()?;
     let policy: Option<&str> = rows.first().and_then(|row| row.get(5));
@@ -145,6 +166,7 @@ impl KeyHasher {
                 Value::Null if self.nulls_equal => None,
                 Value::Null | Value::Unchanged | Value::Binary(_) => return None,
             };
+            let text = text.as_deref();
             for hasher in &mut hashers {
                 hasher.write_u64(text.map_or(u64::MAX, |text| text.len() as u64));
                 hasher.write(text.unwrap_or_default());
@@ -242,7 +264,13 @@ fn unique(relation: &Relation, index: &UniqueIndex) -> Option<KeyHasher> {
     let mut places = Vec::with_capacity(columns.len());
     for name in &columns {
         let place = relation.columns.iter().position(|column| column.name == *name)?;
-        places.push((place, relation.columns[place].type_oid));
+        let type_oid = match index.equality(name) {
+            Some(equality) if equality.ignores_case => CASELESS_OID,
+            // The stream names a domain, not its base type.
+            Some(equality) => equality.operand_type,
+            None => relation.columns[place].type_oid,
+        };
+        places.push((place, type_oid));
     }
     let what = if index.is_primary { "row" } else { "unique value" };
     let names = [relation.schema.as_str(), &relation.name].into_iter().chain(columns.clone());
@@ -250,8 +278,9 @@ fn unique(relation: &Relation, index: &UniqueIndex) -> Option<KeyHasher> {
 }
 
 /// The one text of all equal values, where a type has several.
-fn canonical(text: &[u8], type_oid: u32) -> &[u8] {
-    match type_oid {
+fn canonical(text: &[u8], type_oid: u32) -> Cow<'_, [u8]> {
+    Cow::Borrowed(match type_oid {
+        CASELESS_OID => return text.to_ascii_lowercase().into(),
         NUMERIC_OID if text.contains(&b'.') => {
             let end = text.iter().rposition(|byte| *byte != b'0').map_or(0, |last| last + 1);
             text[..end].strip_suffix(b".").unwrap_or(&text[..end])
@@ -262,7 +291,7 @@ fn canonical(text: &[u8], type_oid: u32) -> &[u8] {
         }
         oid if FLOAT_OIDS.contains(&oid) && text == b"-0" => b"0",
         _ => text,
-    }
+    })
 }
 
 #[cfg(test)]
@@ -293,6 +322,8 @@ mod tests {
             is_primary,
             is_immediate: true,
             nulls_equal: false,
+            equalities: Vec::new(),
+            is_exclusion: false,
             columns: columns.iter().map(|&column| column.to_owned()).collect(),
         }
     }

@@ -2,6 +2,7 @@
 //! from the spools at startup. A write is pruned when every member has seen it.
 
 pub(crate) mod duplicates;
+pub(crate) mod equality;
 pub(crate) mod foreign_keys;
 pub(crate) mod inherited;
 pub(crate) mod keys;

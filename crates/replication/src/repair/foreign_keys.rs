@@ -141,7 +141,6 @@ async fn look_at(
 /// The query that finds the children of some parents, or all children, that have no parent.
 fn find(key: &ForeignKey, all: bool, parameters: &[Option<&str>]) -> String {
     let join = |parts: Vec<String>, between: &str| parts.join(between);
-    let numbered = || key.columns.iter().enumerate();
     let child = quote::qualified(&key.child.0, &key.child.1);
     let parent = quote::qualified(&key.parent.0, &key.parent.1);
     let width = key.columns.len();
@@ -158,9 +157,7 @@ fn find(key: &ForeignKey, all: bool, parameters: &[Option<&str>]) -> String {
         ]);
         let names = (1..=width).map(|n| format!("v{n}"));
         let names = names.chain(["node", "lsn", "at"].map(str::to_owned));
-        let found = numbered().map(|(at, pair)| {
-            format!("c.{} = k.v{}::{}", quote::ident(&pair.child), at + 1, pair.r#type)
-        });
+        let found = key.columns.iter().map(|pair| pair.has_value.clone());
         format!(
             "unnest({}) as k ({}) join {child} as c on {}",
             join(arrays.collect(), ", "),
@@ -168,13 +165,12 @@ fn find(key: &ForeignKey, all: bool, parameters: &[Option<&str>]) -> String {
             join(found.collect(), " and ")
         )
     };
-    let values = numbered().map(|(_, pair)| {
-        format!("{}, c.{}", quote::literal(&pair.parent), quote::ident(&pair.child))
-    });
-    let referring = numbered().map(|(_, pair)| format!("c.{}", quote::ident(&pair.child)));
-    let matches = numbered().map(|(_, pair)| {
-        format!("p.{} = c.{}", quote::ident(&pair.parent), quote::ident(&pair.child))
-    });
+    let values = key
+        .columns
+        .iter()
+        .map(|pair| format!("{}, c.{}", quote::literal(&pair.parent), quote::ident(&pair.child)));
+    let referring = key.columns.iter().map(|pair| format!("c.{}", quote::ident(&pair.child)));
+    let matches = key.columns.iter().map(|pair| pair.has_parent.clone());
     let parts = [
         ("parent_values", join(values.collect(), ", ")),
         ("children", children),

@@ -3,6 +3,7 @@
 
 pub(crate) mod api;
 pub(crate) mod foreign_keys;
+pub(crate) mod gaps;
 pub(crate) mod globals;
 pub(crate) mod obsolete;
 pub(crate) mod quarantine;

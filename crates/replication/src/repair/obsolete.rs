@@ -90,7 +90,8 @@ async fn discard_statements(node: &ThisNode, position: &VersionVector) -> Result
     move_to_conflict_log(node, &ids, "All nodes have the same schema").await
 }
 
-async fn move_to_conflict_log(node: &ThisNode, ids: &[i64], reason: &str) -> Result<()> {
+/// Moves quarantined changes to the conflict log.
+pub(super) async fn move_to_conflict_log(node: &ThisNode, ids: &[i64], reason: &str) -> Result<()> {
     if ids.is_empty() {
         return Ok(());
     }
@@ -101,7 +102,8 @@ async fn move_to_conflict_log(node: &ThisNode, ids: &[i64], reason: &str) -> Res
     Ok(())
 }
 
-async fn dropped_relations(node: &ThisNode, relations: &[u32]) -> Result<Vec<u32>> {
+/// Those of the OIDs that are not in `pg_class`.
+pub(super) async fn dropped_relations(node: &ThisNode, relations: &[u32]) -> Result<Vec<u32>> {
     let client = node.shared_sql().await?;
     let rows = client.query(include_str!("sql/dropped_relations.sql"), &[&relations]).await?;
     Ok(rows.iter().map(|row| row.get(0)).collect())

@@ -411,33 +411,26 @@ impl RowRecheck<'_> {
         indexes: &[(&UniqueIndex, bool)],
     ) -> Result<Option<(String, Vec<String>)>> {
         let Self { client, relation, row, .. } = self;
-        let types = client
-            .query(
-                include_str!("../apply/sql/replica_table.sql"),
-                &[&relation.schema, &relation.name],
-            )
-            .await?;
-        let mut values: Vec<String> = Vec::new();
-        let mut condition = |index: &UniqueIndex| -> Option<String> {
-            let mut parts = Vec::new();
-            for name in &index.columns {
-                let at = relation.columns.iter().position(|column| column.name == *name)?;
-                let Value::Text(text) = row.get(at)? else { return None };
-                let column =
-                    types.iter().find(|column| column.get::<_, Option<&str>>(1) == Some(name))?;
-                values.push(String::from_utf8(text.to_vec()).ok()?);
-                let type_name: &str = column.get(2);
-                parts.push(format!(
-                    "t.{} = ${}::text::{type_name}",
-                    quote::ident(name),
-                    values.len()
-                ));
-            }
-            Some(parts.join(" and "))
+        let value = |name: &String| {
+            let at = relation.columns.iter().position(|column| column.name == *name)?;
+            let Value::Text(text) = row.get(at)? else { return None };
+            String::from_utf8(text.to_vec()).ok()
         };
-        let mut found = Vec::new();
+        let (mut found, mut values) = (Vec::new(), Vec::new());
         for (index, has) in indexes {
-            let Some(condition) = condition(index) else { return Ok(None) };
+            let Some(own) = index.columns.iter().map(value).collect::<Option<Vec<_>>>() else {
+                return Ok(None);
+            };
+            let (sql, before) =
+                (include_str!("sql/index_condition.sql"), i64::try_from(values.len())?);
+            let described = client
+                .query_one(
+                    sql,
+                    &[&relation.schema, &relation.name, &index.name, &index.columns, &before],
+                )
+                .await?;
+            let Some(condition) = described.get::<_, Option<&str>>(0) else { return Ok(None) };
+            values.extend(own);
             found.push(format!("{}({condition})", if *has { "" } else { "not " }));
         }
         Ok(Some((found.join(" and "), values)))

@@ -11,6 +11,7 @@ use synapsedb_core::change::{Change, Value};
 
 use super::target::Target;
 use crate::recent::old_values;
+use crate::writer_settings::WriterSettings;
 
 /// The largest number of rows in a statement.
 pub(super) const ROWS_MAX: usize = 1000;
@@ -42,11 +43,12 @@ pub(super) struct RowChange<'a> {
     pub(super) new: Option<&'a [Value<'a>]>,
 }
 
-/// Changes of one table and shape, in their original order.
+/// Changes of one table with the same shape and settings, in their original order.
 pub(super) struct Batch {
     /// The number of the table within the transaction.
     pub(super) table: usize,
     pub(super) shape: Shape,
+    pub(super) settings: Option<WriterSettings>,
     pub(super) messages: Vec<Bytes>,
 }
 
@@ -95,7 +97,9 @@ impl PendingBatches {
         (table, target): (usize, &Target),
         row: RowChange<'_>,
         raw: &Bytes,
+        settings: Option<&WriterSettings>,
     ) -> bool {
+        let settings = settings.filter(|_| target.definition.uses_writer_settings).cloned();
         let shape = row.shape(target);
         let old = row.old.map(|old| key_hash(target, old, old));
         let new = row.new.map(|new| key_hash(target, new, row.old.unwrap_or(new)));
@@ -112,11 +116,14 @@ impl PendingBatches {
             if is_scanned { SCANNED_ROWS_MAX } else { ROWS_MAX.min(VALUES_MAX / width.max(1)) };
         let fits = |at: &usize| {
             let batch = &self.batches[*at];
-            batch.table == table && batch.shape == shape && batch.messages.len() < rows_max
+            batch.table == table
+                && batch.shape == shape
+                && batch.settings == settings
+                && batch.messages.len() < rows_max
         };
         let position = (first..self.batches.len()).find(fits).unwrap_or(self.batches.len());
         if position == self.batches.len() {
-            self.batches.push(Batch { table, shape, messages: Vec::new() });
+            self.batches.push(Batch { table, shape, settings, messages: Vec::new() });
         }
         if target.definition.fires {
             self.barrier = position;

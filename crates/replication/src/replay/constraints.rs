@@ -148,7 +148,8 @@ async fn query_side(
     sql: &str,
 ) -> Result<Vec<TextRow>> {
     let table = quote::qualified(&side.schema, &side.name);
-    let access = Access { schema: &side.schema, table: &table, has_user_code: false };
+    let access =
+        Access { schema: &side.schema, table: &table, has_user_code: false, settings: None };
     session.query_table(access, sql, &LargeValues::default(), 1).await
 }
 

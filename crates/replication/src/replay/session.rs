@@ -12,6 +12,7 @@ use tokio_postgres::{Row, SimpleQueryMessage, SimpleQueryRow};
 use super::prepared::PreparedStatements;
 use super::staging::{self, LargeValues};
 use crate::this_node::ThisNode;
+use crate::writer_settings::WriterSettings;
 
 /// See the [module](self).
 pub(super) struct Session {
@@ -49,6 +50,8 @@ pub(super) struct Access<'a> {
     pub(super) table: &'a str,
     /// Whether the statement is known to run code of the table's owner. If not, the server checks.
     pub(super) has_user_code: bool,
+    /// The settings with which the statement runs instead of the agent's.
+    pub(super) settings: Option<&'a WriterSettings>,
 }
 
 /// Opens a session in which triggers and foreign keys are disabled, as in an apply worker.
@@ -147,6 +150,9 @@ impl Session {
             let mut statement = staging::statement(access.table, sql, &staged).deferred();
             if access.has_user_code {
                 statement = statement.always();
+            }
+            if let Some(settings) = access.settings {
+                statement = settings.apply_to(statement);
             }
             if self.searching.contains(access.table) {
                 return self

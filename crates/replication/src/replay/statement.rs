@@ -16,7 +16,7 @@ use super::refusal::Refusal;
 use super::session::{TextRow, text};
 use super::staging::LargeValues;
 use super::target::{Check, ForeignKeySide, Target};
-use crate::recent::keys::text_sql;
+use crate::recent::equality;
 
 const BYTEWISE: &str = "collate pg_catalog.\"C\"";
 
@@ -78,11 +78,13 @@ impl StoredVersion {
 
 impl<'a> Statement<'a> {
     /// An update skips a change that gives an identity column another value, which only an insert can do. It is `None`
-    /// if the table has no other column.
+    /// if the table has no other column. It does not assign the `unassigned` places,
+    /// and skips a change of their values.
     pub(super) fn new(
         target: &Target,
         shape: &Shape,
         rows: &[RowChange<'a>],
+        unassigned: &[usize],
         may_prepare: bool,
     ) -> Result<Option<Self>> {
         let guard = target.guard.as_deref();
@@ -105,10 +107,12 @@ impl<'a> Statement<'a> {
         let mut sql = match shape {
             Shape::Insert => format!("{} where {shaped}", insert(target, rows, &mut values)?),
             Shape::Update(sent) => {
-                let Some((set, same_identity)) = assignments(target, sent) else { return Ok(None) };
+                let Some((set, same_values)) = assignments(target, sent, unassigned) else {
+                    return Ok(None);
+                };
                 let old = find(target, sent, rows, "for no key update", &mut values)?;
                 format!(
-                    "update only {table} t set {set} from ({old}) o where {same_row}{same_identity}"
+                    "update only {table} t set {set} from ({old}) o where {same_row}{same_values}"
                 )
             }
             Shape::Delete(_) => {
@@ -121,7 +125,8 @@ impl<'a> Statement<'a> {
             width += 1 + StoredVersion::WIDTH;
         }
         if let Shape::Delete(returned) = shape {
-            results.extend(returned.iter().map(|place| text_sql("t", &target.column(*place).name)));
+            results
+                .extend(returned.iter().map(|place| target.text_sql(&target.column(*place).name)));
             width += returned.len();
         }
         if width > 0 {
@@ -175,14 +180,18 @@ fn insert<'a>(target: &Target, rows: &[RowChange<'a>], bound: &mut Values<'a>) -
     ))
 }
 
-/// The SET list, and the conditions that the identity columns keep their values.
-fn assignments(target: &Target, sent: &[usize]) -> Option<(String, String)> {
-    let (mut set, mut same_identity) = (Vec::new(), String::new());
+/// The SET list, and the conditions that the identity columns and the `unassigned` places keep their values.
+fn assignments(target: &Target, sent: &[usize], unassigned: &[usize]) -> Option<(String, String)> {
+    let (mut set, mut same_values) = (Vec::new(), String::new());
     for place in sent {
         let column = target.column(*place);
         let name = quote::ident(&column.name);
         match column.is_always_identity {
-            true => same_identity.push_str(&format!(" and t.{name} = o.c{place}")),
+            true => same_values.push_str(&format!(" and t.{name} = o.c{place}")),
+            false if unassigned.contains(place) => same_values.push_str(&format!(
+                " and synapsedb.stream_text(t.{name}) {BYTEWISE} \
+                 is not distinct from synapsedb.stream_text(o.c{place})"
+            )),
             false => set.push(format!("{name} = o.c{place}")),
         }
     }
@@ -190,11 +199,12 @@ fn assignments(target: &Target, sent: &[usize]) -> Option<(String, String)> {
         // The row still needs a new version.
         let assignable =
             target.columns().filter(|(_, it)| !it.is_generated && !it.is_always_identity);
-        let (_, column) = assignable.min_by_key(|(_, column)| column.equal.is_some())?;
+        let (_, column) = assignable
+            .min_by_key(|(place, column)| (unassigned.contains(place), column.equal.is_some()))?;
         let name = quote::ident(&column.name);
         set.push(format!("{name} = t.{name}"));
     }
-    Some((set.join(", "), same_identity))
+    Some((set.join(", "), same_values))
 }
 
 /// A query for the changes, each with the `location` and the `writer` of its row and the old values of the checks.
@@ -229,33 +239,42 @@ fn same_key(target: &Target, key: &[usize]) -> Result<String> {
         let column = target.column(*place);
         let Some(equal) = &column.equal else { bail!(Refusal::redefined(&target.table)) };
         let name = format!("t.{}", quote::ident(&column.name));
-        conditions.push(equal.apply(&name, &format!("s.k{place}"), None));
+        conditions.push(equal.apply(
+            &name,
+            &format!("s.k{place}"),
+            column.key_collation.as_deref(),
+        ));
     }
     Ok(conditions.join(" and "))
 }
 
 /// A query for the values and the location of every row that a change in `s` may replace.
 fn candidates(target: &Target, rows: &[RowChange<'_>]) -> String {
-    let values = target.columns().map(|(_, it)| format!("{} {BYTEWISE}", text_sql("t", &it.name)));
+    let values =
+        target.columns().map(|(_, it)| format!("{} {BYTEWISE}", target.text_sql(&it.name)));
     let (values, table) = (values.collect::<Vec<_>>().join(", "), &target.table);
     let scan =
         format!("select array[{values}]::text[] as key, t.ctid as location from only {table} t");
     // The operator finds no null values.
-    let is_present = |place: &&usize| {
-        rows.iter().all(|row| row.old.is_some_and(|old| old[**place] != Value::Null))
-    };
+    let is_present =
+        |place: usize| rows.iter().all(|row| row.old.is_some_and(|old| old[place] != Value::Null));
     let (mut wanted, mut equal) = (Vec::new(), Vec::new());
-    for place in target.search_index.iter().take_while(is_present) {
+    for (place, by) in target.search_index.iter().take_while(|(place, _)| is_present(*place)) {
         let column = target.column(*place);
-        wanted.push(format!("key[{}]::{} as v{place}", place + 1, column.type_name));
-        equal.push(format!("t.{} = d.v{place}", quote::ident(&column.name)));
+        wanted.push(format!("key[{}] as v{place}", place + 1));
+        let (name, value) = (
+            format!("t.{}", quote::ident(&column.name)),
+            format!("d.v{place}::{}", column.type_name),
+        );
+        equal.push(equality::equal(by.as_ref(), &name, &value, &column.type_name));
     }
     if wanted.is_empty() {
         return scan;
     }
     let (wanted, equal) = (wanted.join(", "), equal.join(" and "));
     format!(
-        "select t.* from (select distinct {wanted} from s) d, lateral ({scan} where {equal} offset 0) t"
+        "select distinct on (t.location) t.* from (select distinct {wanted} from s) d, \
+         lateral ({scan} where {equal} offset 0) t"
     )
 }
 
@@ -335,8 +354,8 @@ fn checked_values(target: &Target, shape: &Shape) -> Vec<String> {
 fn watched(target: &Target, check: Check) -> String {
     let definition = &target.definition;
     match check {
-        Check::Referencing(key) => key_literals(&definition.foreign_keys[key].child),
-        Check::Referenced(key) => key_literals(&definition.foreign_keys[key].parent),
+        Check::Referencing(key) => key_literals(target, &definition.foreign_keys[key].child),
+        Check::Referenced(key) => key_literals(target, &definition.foreign_keys[key].parent),
         Check::Deferrable(constraint) => {
             let columns = definition.deferrable[constraint].columns.iter();
             let columns: Vec<_> = columns.map(|name| format!("t.{}", quote::ident(name))).collect();
@@ -346,11 +365,17 @@ fn watched(target: &Target, check: Check) -> String {
 }
 
 /// SQL for the values of a foreign key as a list of untyped literals, or null if one of them is null.
-fn key_literals(side: &ForeignKeySide) -> String {
+fn key_literals(target: &Target, side: &ForeignKeySide) -> String {
     let names = side.columns.iter().map(|column| format!("t.{}", quote::ident(&column.name)));
     let names = names.collect::<Vec<_>>().join(", ");
+    let texts: Vec<_> = side
+        .columns
+        .iter()
+        .map(|column| format!("{} {BYTEWISE}", target.text_sql(&column.name)))
+        .collect();
+    let texts = texts.join(", ");
     let pattern = vec!["%L"; side.columns.len()].join(", ");
     format!(
-        "case pg_catalog.num_nulls({names}) when 0 then pg_catalog.format('{pattern}', {names}) {BYTEWISE} end"
+        "case pg_catalog.num_nulls({names}) when 0 then pg_catalog.format('{pattern}', {texts}) {BYTEWISE} end"
     )
 }

@@ -13,7 +13,9 @@ use super::refusal::Refusal;
 use super::session::{Access, Session};
 use crate::placement::filter::{LocalShards, RowFilter};
 use crate::recent::RecentWrites;
+use crate::recent::equality::Equality;
 use crate::recent::keys::{self, LocalKeys, RowKeys};
+use crate::writer_settings::WriterSettings;
 
 /// See the [module](self). A *place* is the position of a column in the relation's tuples.
 pub(super) struct Target {
@@ -29,8 +31,8 @@ pub(super) struct Target {
     added: Vec<usize>,
     /// The places of the key; `None` if rows are identified by all their values.
     pub(super) key: Option<Vec<usize>>,
-    /// Without a key, the places of an index that narrows the search, if any.
-    pub(super) search_index: Vec<usize>,
+    /// Without a key, the places and operators of an index that narrows the search, if any.
+    pub(super) search_index: Vec<(usize, Option<Equality>)>,
     pub(super) local_keys: LocalKeys,
     /// Computes the digests by which the conflict history knows the rows.
     pub(super) row_keys: Option<RowKeys>,
@@ -49,6 +51,10 @@ pub(super) struct Definition {
     pub(super) columns_ever: i16,
     /// `None` if the table has user code.
     plain_signature: Option<String>,
+    /// Whether its expressions can depend on the [`WriterSettings`].
+    pub(super) uses_writer_settings: bool,
+    /// The generated columns with such expressions, and the columns that they read.
+    generated_inputs: Vec<(String, Vec<String>)>,
     shards: Option<LocalShards>,
     /// Whether a trigger or rule runs in a replica session, and could observe the order of changes.
     pub(super) fires: bool,
@@ -67,6 +73,8 @@ pub(super) struct Column {
     pub(super) type_name: String,
     /// The equality operator of the primary key or of the replica identity.
     pub(super) equal: Option<Operator>,
+    /// The collation of that index, if it is not the collation of the column.
+    pub(super) key_collation: Option<String>,
     /// Whether it is part of a primary key that is not deferrable.
     in_primary_key: bool,
     /// Whether equal values have the same text.
@@ -242,8 +250,11 @@ impl Target {
         };
         (target.key, target.guard) = (target.find_key()?, target.find_guard());
         // A borrowed row can be older than the origin's position, so all of its values must match.
-        target.key.take_if(|_| target.filter.is_some());
-        if target.key.is_none() {
+        if let Some(key) = target.key.take_if(|_| target.filter.is_some()) {
+            let primary = target.local_keys.indexes.iter().find(|index| index.is_primary);
+            let equality = |place: usize| primary?.equality(&relation.columns[place].name).cloned();
+            target.search_index = key.into_iter().map(|place| (place, equality(place))).collect();
+        } else if target.key.is_none() {
             target.search_index = target.find_search_index(session).await?;
         }
         Ok(target)
@@ -268,7 +279,26 @@ impl Target {
         // The default of an omitted column is the owner's code too.
         let uses_default = self.added_columns().any(|column| column.missing.is_none());
         let has_user_code = self.definition.plain_signature.is_none() || uses_default;
-        Access { schema: &self.relation.schema, table: &self.table, has_user_code }
+        Access { schema: &self.relation.schema, table: &self.table, has_user_code, settings: None }
+    }
+
+    /// The places whose assignment would recompute a generated column that the writer's update has not recomputed.
+    pub(super) fn unassigned_inputs(&self, settings: &WriterSettings) -> Vec<usize> {
+        let kept =
+            self.definition.generated_inputs.iter().filter(|(name, _)| !settings.recomputes(name));
+        let inputs: Vec<_> = kept.flat_map(|(_, inputs)| inputs).collect();
+        self.columns()
+            .filter(|(_, column)| inputs.contains(&&column.name))
+            .map(|(place, _)| place)
+            .collect()
+    }
+
+    /// SQL for a column of the row `t` as the stream has it.
+    pub(super) fn text_sql(&self, column: &str) -> String {
+        match self.definition.uses_writer_settings {
+            true => format!("synapsedb.stream_text(t.{})", quote::ident(column)),
+            false => keys::text_sql("t", column),
+        }
     }
 
     /// The types must be built in, because the name of another type can come to denote a domain.
@@ -301,13 +331,16 @@ impl Target {
         Ok((!key.is_empty()).then_some(key))
     }
 
-    async fn find_search_index(&self, session: &Session) -> Result<Vec<usize>> {
+    async fn find_search_index(&self, session: &Session) -> Result<Vec<(usize, Option<Equality>)>> {
         let Relation { schema, name, columns, .. } = &self.relation;
         let sql = include_str!("../apply/sql/keyless_indexes.sql");
         let rows = session.client.query_again(sql, &[schema, name]).await?;
         let Some(row) = rows.first() else { return Ok(Vec::new()) };
-        let names: Vec<String> = serde_json::from_str(row.get(0))?;
+        let indexed: Vec<(String, Option<Equality>)> = serde_json::from_str(row.get(0))?;
         let place = |name: &String| columns.iter().position(|column| column.name == *name);
-        Ok(names.iter().map_while(place).collect())
+        Ok(indexed
+            .into_iter()
+            .map_while(|(name, equality)| Some((place(&name)?, equality)))
+            .collect())
     }
 }

@@ -14,12 +14,13 @@ use super::batch::{Batch, PendingBatches, RowChange, Shape};
 use super::check_queue::CheckQueue;
 use super::constraints;
 use super::refusal::Refusal;
-use super::session::{Session, TextRow, text};
+use super::session::{Access, Session, TextRow, text};
 use super::statement::{Statement, StoredVersion, Values};
 use super::target::{Definition, Target, signatures};
 use crate::placement::filter::RowFilter;
 use crate::recent::RecentWrites;
 use crate::user_message;
+use crate::writer_settings::WriterSettings;
 
 /// Replays transactions one after the other. The caller begins and ends each of them in the session, and must run
 /// [`as_owner::FINISH`](synapsedb_cluster::postgres::as_owner::FINISH) before the end.
@@ -33,6 +34,8 @@ pub(crate) struct Replay {
     /// By OID at the origin, the relation as it was last given and the number of its table.
     numbers: HashMap<u32, (Arc<Relation>, usize)>,
     pending: PendingBatches,
+    /// The settings for the next changes.
+    settings: Option<WriterSettings>,
     checks: CheckQueue,
     /// Whether small batches use [`Session::query_prepared`], whose lock the caller then takes in each transaction.
     pub(super) may_prepare: bool,
@@ -73,13 +76,14 @@ impl Replay {
             numbers: HashMap::new(),
             pending: PendingBatches::default(),
             checks: CheckQueue::default(),
+            settings: None,
             may_prepare: false,
         }
     }
 
     /// Discards what remains of the previous transaction.
     pub(crate) fn reset(&mut self, recent: &RecentWrites) {
-        (self.tables, self.numbers, self.pending, self.checks) = Default::default();
+        (self.tables, self.numbers, self.pending, self.checks, self.settings) = Default::default();
         let catalog = recent.catalog();
         if std::mem::replace(&mut self.catalog, catalog) != catalog {
             self.described.clear();
@@ -109,7 +113,7 @@ impl Replay {
             "a change of table {} has the wrong number of columns",
             target.table
         );
-        match self.pending.push((table, target), row, raw) {
+        match self.pending.push((table, target), row, raw, self.settings.as_ref()) {
             true => self.flush(recent).await,
             false => Ok(Vec::new()),
         }
@@ -128,6 +132,13 @@ impl Replay {
     /// Whether the open transaction has written a partially stored table with this name.
     pub(super) fn is_partially_stored(&self, name: &str) -> bool {
         self.tables.iter().any(|target| target.filter.is_some() && target.relation.name == name)
+    }
+
+    /// Returns whether a logical message has the writer's settings, which then apply to the following changes.
+    pub(crate) fn adopt_settings(&mut self, raw: &[u8]) -> bool {
+        let Some(settings) = WriterSettings::decode(raw) else { return false };
+        self.settings = Some(settings);
+        true
     }
 
     /// Emits a logical message again if it is a user's.
@@ -155,9 +166,17 @@ impl Replay {
                 claimed: Vec::new(),
             };
             let (session, checks) = (&mut self.session, &mut self.checks);
-            let (table, may_prepare) = (batch.table, self.may_prepare);
-            let writer =
-                BatchWriter { recent, session, checks, table, may_prepare, written: &mut rows };
+            let (table, settings) = (batch.table, batch.settings.as_ref());
+            let may_prepare = self.may_prepare && settings.is_none();
+            let writer = BatchWriter {
+                recent,
+                session,
+                checks,
+                table,
+                may_prepare,
+                settings,
+                written: &mut rows,
+            };
             writer.write(&batch).await?;
             written.push(rows);
         }
@@ -212,6 +231,7 @@ struct BatchWriter<'a> {
     checks: &'a mut CheckQueue,
     table: usize,
     may_prepare: bool,
+    settings: Option<&'a WriterSettings>,
     written: &'a mut WrittenRows,
 }
 
@@ -250,16 +270,40 @@ impl BatchWriter<'_> {
         Ok(())
     }
 
-    /// Runs one statement. For an update or a delete, returns each change's result, or `None` if it was skipped.
+    /// For an update or a delete, returns each change's result, or `None` if it was skipped.
     async fn run(&mut self, shape: &Shape, rows: &[RowChange<'_>]) -> Result<Vec<Option<TextRow>>> {
+        let settings = self.settings.filter(|_| matches!(shape, Shape::Update(_)));
+        let unassigned =
+            settings.map(|it| self.written.target.unassigned_inputs(it)).unwrap_or_default();
+        let mut results = self.run_statement(shape, rows, &unassigned).await?;
+        // Any role can forge the settings, so the values of the changes take precedence.
+        if !unassigned.is_empty() && results.iter().any(Option::is_none) {
+            let skipped =
+                rows.iter().copied().zip(&mut results).filter(|(_, result)| result.is_none());
+            let (rows, missing): (Vec<_>, Vec<_>) = skipped.unzip();
+            let repeated = self.run_statement(shape, &rows, &[]).await?;
+            for (missing, result) in missing.into_iter().zip(repeated) {
+                *missing = result;
+            }
+        }
+        Ok(results)
+    }
+
+    async fn run_statement(
+        &mut self,
+        shape: &Shape,
+        rows: &[RowChange<'_>],
+        unassigned: &[usize],
+    ) -> Result<Vec<Option<TextRow>>> {
         let target = self.written.target.clone();
         let mut results = Vec::new();
         results.resize_with(if *shape == Shape::Insert { 0 } else { rows.len() }, || None);
-        let statement = Statement::new(&target, shape, rows, self.may_prepare)?;
+        let statement = Statement::new(&target, shape, rows, unassigned, self.may_prepare)?;
         let Some(Statement { sql, values, width }) = statement else { return Ok(results) };
         let returned = match &values {
             Values::Literals(large) => {
-                self.session.query_table(target.access(), &sql, large, width).await?
+                let access = Access { settings: self.settings, ..target.access() };
+                self.session.query_table(access, &sql, large, width).await?
             }
             Values::Parameters(parameters) => self.session.query_prepared(&sql, parameters).await?,
         };

@@ -36,7 +36,8 @@ pub(super) async fn truncate(
     for row in tables {
         let table = quote::qualified(row.get(0), row.get(1));
         if !has_seen_all {
-            let access = Access { schema: row.get(0), table: &table, has_user_code: false };
+            let access =
+                Access { schema: row.get(0), table: &table, has_user_code: false, settings: None };
             check_rows(recent, session, versions, access, row.get(3)).await?;
         }
         if table != *first {

@@ -227,6 +227,7 @@ impl OpenVote {
                 }
             }
             Message::Type { .. } => {}
+            Message::LogicalMessage { .. } if replay.adopt_settings(raw) => {}
             Message::LogicalMessage { .. } => {
                 self.flush(recent, replay).await?;
                 replay.repeat_user_message(raw).await?;

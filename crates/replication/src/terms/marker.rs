@@ -30,6 +30,8 @@ pub(crate) enum Marker {
     /// A stamp for a transaction that was prepared at this position. Another session committed it, and may have been
     /// told so.
     PreparedStamp(Epoch, Lsn),
+    /// The transaction went through the endpoint in a cluster without terms, such as one of two nodes.
+    Endpoint,
     /// The node no longer contains any earlier orphan.
     Reverted,
     /// No session can still commit a transaction of this term.
@@ -44,6 +46,7 @@ impl Marker {
             Self::Stamp(term, Acknowledgment::Impossible) => format!("quorum {term}"),
             Self::Stamp(term, Acknowledgment::Replay) => format!("replay {term}"),
             Self::PreparedStamp(term, lsn) => format!("prepared {term} {lsn}"),
+            Self::Endpoint => "endpoint 0".to_owned(),
             Self::Reverted => "reverted 0".to_owned(),
             Self::Closed(term) => format!("closed {term}"),
         }
@@ -64,6 +67,7 @@ impl Marker {
             "quorum" => Some(Self::Stamp(term, Acknowledgment::Impossible)),
             "replay" => Some(Self::Stamp(term, Acknowledgment::Replay)),
             "prepared" => Some(Self::PreparedStamp(term, words.next()?.parse().ok()?)),
+            "endpoint" => Some(Self::Endpoint),
             "reverted" => Some(Self::Reverted),
             "closed" => Some(Self::Closed(term)),
             _ => None,
@@ -82,6 +86,7 @@ mod tests {
             Marker::Stamp(Epoch(8), Acknowledgment::Impossible),
             Marker::Stamp(Epoch(9), Acknowledgment::Replay),
             Marker::PreparedStamp(Epoch(9), Lsn(1 << 33)),
+            Marker::Endpoint,
             Marker::Reverted,
             Marker::Closed(Epoch(10)),
         ] {

@@ -190,7 +190,7 @@ impl Scan {
                 None
             }
             // A direct write that builds on an orphan cannot take effect without it.
-            Some(Marker::Stamp(..) | Marker::PreparedStamp(..)) | None => {
+            Some(Marker::Stamp(..) | Marker::PreparedStamp(..) | Marker::Endpoint) | None => {
                 let last = self.unreverted().next_back().filter(|_| summary.touches_orphan);
                 last.map(|(_, last)| acknowledged(last.term, lsn))
             }

@@ -55,8 +55,6 @@ pub struct TermTracker {
     confirmed: ConfirmedPosition,
     /// Up to where a majority has acknowledged this node's own stream.
     replicated: AtomicU64,
-    /// The latest epoch for which this member has had a valid permit.
-    taken_over: AtomicU64,
     scans: Mutex<BTreeMap<(NodeId, Incarnation), SharedScan>>,
     pub(crate) limit: ApplyLimit,
     pub(crate) own: watch::Sender<OwnState>,
@@ -75,7 +73,6 @@ impl TermTracker {
             spools,
             confirmed: ConfirmedPosition::default(),
             replicated: AtomicU64::new(0),
-            taken_over: AtomicU64::new(0),
             scans: Mutex::default(),
             limit: ApplyLimit::default(),
             own: watch::Sender::default(),
@@ -89,20 +86,19 @@ impl TermTracker {
     pub(crate) fn set_permit(&self, epoch: Epoch, until_ms: u64) {
         self.confirmed.set_permit(epoch, until_ms);
         if self.confirmed.permits(epoch) {
-            self.taken_over.fetch_max(epoch.0, Ordering::AcqRel);
+            self.node.taken_over.fetch_max(epoch.0, Ordering::AcqRel);
         }
         self.confirm();
     }
 
     /// Whether this node is the primary and has completed its takeover. Its lease may have lapsed since.
     pub(crate) fn takes_writes(&self) -> bool {
-        let state = self.node.raft.state();
-        state.primary == Some(self.node.identity.node) && self.is_taken_over(state.epoch)
+        self.node.is_serving_primary()
     }
 
     /// Whether this node knows that the primary of an epoch has completed its takeover.
     pub(crate) fn is_taken_over(&self, epoch: Epoch) -> bool {
-        self.taken_over.load(Ordering::Acquire) == epoch.0
+        self.node.taken_over.load(Ordering::Acquire) == epoch.0
     }
 
     /// A majority has acknowledged this node's own stream up to `lsn`.
@@ -158,8 +154,17 @@ impl TermTracker {
         };
         Ok(match marker {
             Some(Marker::Stamp(term, _) | Marker::PreparedStamp(term, _)) => Some(term),
-            Some(Marker::Reverted | Marker::Closed(_)) | None => None,
+            Some(Marker::Endpoint | Marker::Reverted | Marker::Closed(_)) | None => None,
         })
+    }
+
+    /// Whether a complete transaction went through an endpoint.
+    ///
+    /// # Errors
+    /// The spool cannot be read.
+    pub(crate) async fn is_from_endpoint(spool: &Spool, lsn: Lsn) -> Result<bool> {
+        let marker = last_frame(spool, lsn).await?.message_slices().last().and_then(Marker::decode);
+        Ok(matches!(marker, Some(Marker::Stamp(..) | Marker::PreparedStamp(..) | Marker::Endpoint)))
     }
 
     /// Decides on the next transaction of another node.

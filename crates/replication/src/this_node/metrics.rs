@@ -38,6 +38,7 @@ pub(crate) struct Metrics {
     pub(crate) unresolved_orphans: Gauge,
     pub(crate) sequence_overruns: Counter,
     remembered_writes: Gauge,
+    pub(crate) incomplete: Gauge,
     quarantined_changes: Gauge,
     large_objects: Gauge,
     unlogged_tables: Gauge,
@@ -132,6 +133,11 @@ impl Metrics {
             "synapsedb_replication_quarantined_changes",
             "Changes of other nodes that wait in quarantine, at most 1000 counted",
             self.quarantined_changes.clone(),
+        );
+        registry.register(
+            "synapsedb_replication_incomplete",
+            "1 if this node lacks part of an acknowledged transaction in any database",
+            self.incomplete.clone(),
         );
         for (name, help, gauge) in [
             (

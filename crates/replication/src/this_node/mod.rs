@@ -4,11 +4,13 @@ pub(crate) mod activity;
 pub(crate) mod background_ddl;
 pub(crate) mod clock;
 pub(crate) mod disk_space;
+pub(crate) mod gaps;
 mod last_ddl;
 pub(crate) mod metrics;
 pub(crate) mod origin;
 pub(crate) mod progress;
 pub(crate) mod scope;
+pub(crate) mod table_writes;
 pub(crate) mod tablespace;
 pub(crate) mod temporary_files;
 pub(crate) mod timing;
@@ -16,6 +18,7 @@ pub(crate) mod user_writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Result;
 use synapsedb_cluster::identity::Identity;
@@ -45,6 +48,8 @@ pub(crate) struct ThisNode {
     pub(crate) raft: raft::Handle,
     pub(crate) postgres: postgres::Handle,
     pub(crate) applied: AppliedPositions,
+    pub(crate) gaps: gaps::GapTracker,
+    pub(crate) table_writes: table_writes::TableWrites,
     pub(crate) writes: user_writes::UserWrites,
     pub(crate) clock: OwnClock,
     pub(crate) space: DiskSpace,
@@ -56,7 +61,9 @@ pub(crate) struct ThisNode {
     /// Of whom stragglers may still come, and in which epoch this node has taken the writes.
     pub(crate) stragglers: watch::Sender<BTreeMap<NodeId, Epoch>>,
     /// The tables that have received rows written for an earlier definition, and have not been verified since.
-    pub(crate) late_rows: watch::Sender<BTreeSet<String>>,
+    pub(crate) late_rows: watch::Sender<BTreeSet<gaps::Table>>,
+    /// The latest epoch for which this member has had a valid permit.
+    pub(crate) taken_over: AtomicU64,
     /// See [`ThisNode::shared_sql`].
     pub(crate) shared_session: tokio::sync::Mutex<Option<Arc<client::Client>>>,
 }
@@ -70,6 +77,18 @@ impl ThisNode {
     /// Whether this node is the primary, and `origin` may still send what was begun before that.
     pub(crate) fn expects_stragglers_of(&self, origin: NodeId) -> bool {
         self.stragglers.borrow().get(&origin) == Some(&self.raft.state().epoch)
+    }
+
+    /// Whether this node is the primary and has completed its takeover.
+    pub(crate) fn is_serving_primary(&self) -> bool {
+        let state = self.raft.state();
+        state.primary == Some(self.identity.node)
+            && self.taken_over.load(Ordering::Acquire) == state.epoch.0
+    }
+
+    /// Whether a gap keeps this node from serving the database.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.raft.state().gaps.blocking(self.identity.node, self.database()).is_some()
     }
 
     /// Whether several nodes own shards. Their transactions wait for replication, which must then not delay rows.

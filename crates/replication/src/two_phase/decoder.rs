@@ -261,7 +261,10 @@ impl Reader<'_> {
             None => match raw.first() {
                 Some(b'R') => self.describe(raw)?,
                 Some(b'I' | b'U' | b'D') => self.change(raw, &[relation_id(raw)])?,
-                Some(b'M') if crate::user_message::decode(raw).is_some() => {
+                Some(b'M')
+                    if crate::user_message::decode(raw).is_some()
+                        || crate::writer_settings::WriterSettings::decode(raw).is_some() =>
+                {
                     self.change(raw, &[])?
                 }
                 Some(b'T') => {

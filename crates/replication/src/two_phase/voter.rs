@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use synapsedb_cluster::transaction_service::{BranchActivity, CommitFailure};
 use synapsedb_core::ids::NodeId;
+use synapsedb_pg::pgoutput::{self, Message};
 use tokio::time::{sleep, timeout};
 
 use super::change_set::Reassembly;
@@ -17,6 +18,7 @@ use super::{TwoPhase, failure};
 use crate::global::branches::VoteControl;
 use crate::global::server;
 use crate::replay::VoteError;
+use crate::this_node::ThisNode;
 
 /// How long a cancelled vote may still run without progress. Interrupting it costs its session with all its plans, and
 /// a vote that is merely late saves the apply worker its work.
@@ -58,6 +60,20 @@ async fn respond(two_phase: &Arc<TwoPhase>, request: VoteRequest, start: Bytes) 
         // The transaction was decided without this vote.
         None => Ballot::No(failure::aborted()),
     }
+}
+
+/// Fails if the message describes a table in which this node has a gap, because its vote could then be wrong.
+fn check_complete(node: &ThisNode, message: &[u8]) -> Result<()> {
+    if message.first() == Some(&b'R')
+        && let Some(cause) = node.gaps.cause()
+        && let Message::Relation(relation) = pgoutput::decode(message)?
+    {
+        ensure!(
+            !node.gaps.concerns(&(relation.schema, relation.name)),
+            "it is incomplete: {cause}"
+        );
+    }
+    Ok(())
 }
 
 /// One vote.
@@ -153,6 +169,7 @@ impl Vote<'_> {
         changes.push(&start);
         loop {
             while let Some(message) = changes.next_message() {
+                check_complete(&two_phase.recent.node, &message).map_err(VoteError::Failed)?;
                 session.write(message).await?;
                 self.control.advance();
             }

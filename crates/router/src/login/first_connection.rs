@@ -124,7 +124,8 @@ async fn open(
     // The slot node must have the publications that were created on the primary.
     let is_at_slots = only.is_some() && wish.replicates && wish.endpoint != Endpoint::Read;
     let home = routes.cluster.state.borrow().primary.filter(|_| is_at_slots);
-    let reading = ReadState { only, home, ..ReadState::default() };
+    let database = if is_at_slots { String::new() } else { account.database.clone() };
+    let reading = ReadState { database, only, home, ..ReadState::default() };
     let patience = (Requester::Newcomer, routes.servers.config().node_wait(to));
     let first = reach(routes, to, &reading, patience, async |address| {
         let begun = async {

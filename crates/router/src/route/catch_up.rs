@@ -42,7 +42,8 @@ pub(crate) async fn find(
     let positions = routes.query_positions(&reading.database).await;
     let (preferred, mut others) = match place {
         Placement::Preferred(address) => {
-            let others = routes.readers_but(address.node);
+            let mut others = routes.readers_but(address.node);
+            others.retain(|other| routes.check_complete(reading, other.node).is_ok());
             (address, others)
         }
         Placement::Only(address) => (address, Vec::new()),

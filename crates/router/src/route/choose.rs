@@ -48,6 +48,15 @@ pub enum RouteError {
     NoMajority,
     /// The primary has not begun to take writes, or has not renewed its lease.
     NoLease(NodeId),
+    /// The only nodes that could serve the database lack part of a transaction.
+    Incomplete {
+        /// One of them, the primary if possible.
+        node: NodeId,
+        /// The name of the database.
+        database: String,
+        /// What the node lacks.
+        cause: String,
+    },
     /// Another node is about to be the primary.
     Switchover,
     /// The agent is stopping.
@@ -120,6 +129,9 @@ impl fmt::Display for RouteError {
                 "this agent has no lease for the primary, node {node}: the primary is still catching up, or cannot \
                  reach this agent or a majority of nodes"
             ),
+            Self::Incomplete { node, database, cause } => {
+                write!(f, "database \"{database}\" is incomplete on node {node}: {cause}")
+            }
             Self::Switchover => f.write_str("a switchover is in progress"),
             Self::Draining => f.write_str("this agent is stopping"),
             Self::NoneReady(members) if members.is_empty() => {

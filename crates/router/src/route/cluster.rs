@@ -15,6 +15,7 @@ use synapsedb_core::state::ClusterState;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::choose::RouteError;
 use super::permit::Permit;
 use super::schema_version::SchemaVersion;
 use super::write_pause::WritePause;
@@ -104,6 +105,19 @@ impl Cluster {
         database: &str,
     ) -> Option<DatabaseId> {
         if self.is_main(database) { Some(DatabaseId::MAIN) } else { state.databases.find(database) }
+    }
+
+    /// The error for a client of a database that a node must not serve, because it lacks part of a transaction.
+    pub(crate) fn check_complete(&self, database: &str, node: NodeId) -> Result<(), RouteError> {
+        let state = self.state.borrow();
+        match self.database_id_in(&state, database).and_then(|id| state.gaps.blocking(node, id)) {
+            Some(gap) => Err(RouteError::Incomplete {
+                node,
+                database: database.to_owned(),
+                cause: gap.cause.clone(),
+            }),
+            None => Ok(()),
+        }
     }
 
     /// The replication whose positions apply to a database.

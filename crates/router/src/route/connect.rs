@@ -85,6 +85,10 @@ pub(crate) async fn reach<T>(
         };
         let passing = match &unreached {
             ConnectFailure::Connect(_, error) => error.is_passing(),
+            // The takeover has found no complete node.
+            ConnectFailure::Nobody(RouteError::Incomplete { node, .. }) => {
+                !routes.cluster.permit.allows(*node)
+            }
             ConnectFailure::Nobody(_) | ConnectFailure::Busy { .. } => true,
         };
         if Instant::now() >= deadline || !passing {
@@ -141,6 +145,13 @@ impl ConnectFailure {
                 waited.as_millis()
             ),
         };
+        if let Self::Nobody(RouteError::Incomplete { node, database, .. }) = self {
+            let hint = format!(
+                "Start a node that has all transactions, or repair this one (see `synapsedb status`). To accept the \
+                 loss, run `synapsedb repl skip --all --node {node} --database {database}`."
+            );
+            return Failure { sqlstate: "57P03", message, hint };
+        }
         let sqlstate = match (self, endpoint) {
             (Self::Nobody(RouteError::Stale(..) | RouteError::PositionsUnknown(_)), _) => "SY002",
             (Self::Connect(..), Endpoint::Read) => "08006",

@@ -16,7 +16,7 @@ use crate::servers::breaker::BreakerState;
 use crate::servers::connect_error::ConnectError;
 use crate::servers::dial::Address;
 use crate::servers::pool::CheckoutError;
-use crate::servers::session_entry::SessionEntry;
+use crate::servers::session_entry::{EndRequest, SessionEntry};
 use choose::{Choice, RouteError, Target, behind, choose, hears_majority};
 use cluster::Cluster;
 use positions::PositionPollers;
@@ -57,6 +57,8 @@ struct RoutingTable {
     readers: Result<Vec<Reader>, RouteError>,
     /// The shard owners other than the primary.
     owners: Vec<Rc<Address>>,
+    /// Whether any node is incomplete.
+    has_gaps: bool,
 }
 
 struct Reader {
@@ -73,6 +75,7 @@ impl Routes {
             primary: Err(RouteError::NoPrimary),
             readers: Err(RouteError::NoPrimary),
             owners: Vec::new(),
+            has_gaps: false,
         };
         let routes = Self {
             servers,
@@ -116,6 +119,7 @@ impl Routes {
             Endpoint::Read => table.readers.as_ref().map_err(RouteError::clone)?,
         };
         if let Some(only) = reading.only {
+            self.check_complete(reading, only)?;
             let mut named = readers.iter().filter(|reader| reader.address.node == only);
             return named.next().map(|one| Rc::clone(&one.address)).ok_or_else(|| {
                 match self.cluster.state.borrow().slot_node == Some(only) {
@@ -124,11 +128,13 @@ impl Routes {
                 }
             });
         }
+        let is_complete =
+            |reader: &&Reader| self.check_complete(reading, reader.address.node).is_ok();
         let is_home = |reader: &Reader| Some(reader.address.node) == reading.home;
         if (reading.consistency.keeps_home() || reading.listens)
             && !reading.leaves
             && !reading.roams
-            && let Some(home) = readers.iter().find(|reader| is_home(reader))
+            && let Some(home) = readers.iter().find(|reader| is_home(reader)).filter(is_complete)
             // What it listens to is heard there and nowhere else.
             && (home.behind_ms.is_none() || reading.listens)
             && self.servers.passage(home.address.node) == BreakerState::Closed
@@ -147,11 +153,29 @@ impl Routes {
                 reader.homed.get() / nearness,
             )
         };
-        let best = readers.iter().min_by_key(rank).ok_or(RouteError::NoneReady(Vec::new()))?;
+        let Some(best) = readers.iter().filter(is_complete).min_by_key(rank) else {
+            for address in table.primary.iter().chain(readers.iter().map(|reader| &reader.address))
+            {
+                self.check_complete(reading, address.node)?;
+            }
+            return Err(RouteError::NoneReady(Vec::new()));
+        };
         if self.servers.passage(best.address.node) == BreakerState::HalfOpen {
             self.servers.try_out(best.address.node);
         }
         Ok(Rc::clone(&best.address))
+    }
+
+    /// Fails if a node lacks part of a transaction in the session's database.
+    pub(crate) fn check_complete(
+        &self,
+        reading: &ReadState,
+        node: NodeId,
+    ) -> Result<(), RouteError> {
+        if !self.table.borrow().has_gaps {
+            return Ok(());
+        }
+        self.cluster.check_complete(&reading.database, node)
     }
 
     /// The nodes that are not read from since they are too far behind, each with by how many milliseconds.
@@ -187,7 +211,7 @@ impl Routes {
                 !self.is_held(reading)
                     && self.writer(reading).is_ok_and(|writer| writer.node == node)
             }
-            Endpoint::Read => true,
+            Endpoint::Read => self.check_complete(reading, node).is_ok(),
         }
     }
 
@@ -203,7 +227,10 @@ impl Routes {
                 Some(owner) => (owner, self.cluster.permit.covers_owners()),
                 None => (primary, self.cluster.permit.allows(primary.node)),
             };
-        is_leased.then(|| Rc::clone(writer)).ok_or(RouteError::NoLease(primary.node))
+        if !is_leased {
+            return Err(RouteError::NoLease(primary.node));
+        }
+        self.check_complete(reading, primary.node).map(|()| Rc::clone(writer))
     }
 
     /// Interrupts a session whose node no longer serves it.
@@ -211,6 +238,16 @@ impl Routes {
         entry.interrupt_unless(state.primary, |node| {
             self.cluster.is_writer(state, &entry.client.database, node)
         });
+        // A client of the write endpoint is at another node only for its replication slot.
+        if !state.gaps.is_empty()
+            && entry.route.get().to == Endpoint::Read
+            && entry.client.endpoint != Endpoint::Write
+            && let Some((node, database)) =
+                entry.node().zip(self.cluster.database_id_in(state, &entry.client.database))
+            && state.gaps.blocking(node, database).is_some()
+        {
+            entry.tell(EndRequest::Incomplete);
+        }
     }
 
     /// Whether a switchover holds the session's next write.
@@ -332,7 +369,8 @@ impl Routes {
             Some(address(&Target { node, address: state.active(node)?.addresses.postgres.clone() }))
         };
         let owners = state.all_owners().into_iter().filter_map(owner).collect();
-        *self.table.borrow_mut() = RoutingTable { primary, readers, owners };
+        *self.table.borrow_mut() =
+            RoutingTable { primary, readers, owners, has_gaps: !state.gaps.is_empty() };
         let others = view.members.keys().copied().filter(|node| !state.is_any_writer(*node));
         self.servers.give_up(others.filter(|node| self.has_failed(*node)).collect());
     }

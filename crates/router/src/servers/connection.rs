@@ -382,6 +382,8 @@ async fn login(
     let end_point = io.end_point_of_server();
     let mut out = BytesMut::new();
     let pairs = parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    // The event triggers capture an endpoint's DDL even under `session_replication_role = replica`.
+    let pairs = pairs.chain([("synapsedb.endpoint", "on")]);
     frontend::startup(&mut out, pairs).map_err(|error| unreachable(error.to_string()))?;
     io.say(&out).await.map_err(broken)?;
 

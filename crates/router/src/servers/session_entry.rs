@@ -22,6 +22,8 @@ use crate::wire::messages::Failure;
 pub(crate) enum EndRequest {
     /// The primary is another node now, or none: the transaction on the old one must end.
     PrimaryChanged(Option<NodeId>),
+    /// The node from which it reads is about to commit only part of a transaction.
+    Incomplete,
     /// The agent stops.
     Draining,
     /// An operator has ended it.
@@ -195,9 +197,8 @@ impl SessionEntry {
         match self.end.get() {
             Some(EndRequest::Draining | EndRequest::Killed | EndRequest::Deaf) => {}
             _ if end == EndRequest::Missed => self.missed.set(true),
-            Some(EndRequest::PrimaryChanged(_) | EndRequest::Missed) | None => {
-                self.end.set(Some(end))
-            }
+            Some(EndRequest::PrimaryChanged(_) | EndRequest::Incomplete | EndRequest::Missed)
+            | None => self.end.set(Some(end)),
         }
         self.wake();
     }
@@ -281,7 +282,7 @@ impl SessionEntry {
 
     /// The session has let go of the old primary.
     pub(crate) fn settled(&self) {
-        if let Some(EndRequest::PrimaryChanged(_)) = self.end.get() {
+        if let Some(EndRequest::PrimaryChanged(_) | EndRequest::Incomplete) = self.end.get() {
             self.end.set(None);
         }
     }

@@ -315,9 +315,13 @@ pub(super) async fn wait_for_resume(
     let told = std::future::poll_fn(|cx| match entry.told(cx) {
         Some(EndRequest::Draining) => std::task::Poll::Ready(draining()),
         Some(EndRequest::Killed) => std::task::Poll::Ready(killed()),
-        Some(EndRequest::PrimaryChanged(_) | EndRequest::Deaf | EndRequest::Missed) | None => {
-            std::task::Poll::Pending
-        }
+        Some(
+            EndRequest::PrimaryChanged(_)
+            | EndRequest::Incomplete
+            | EndRequest::Deaf
+            | EndRequest::Missed,
+        )
+        | None => std::task::Poll::Pending,
     });
     tokio::select! {
         failure = told => Err(failure),

@@ -1,21 +1,48 @@
 //! Reports a commit whose wait for other members was cancelled as an error. PostgreSQL reports a warning and success,
-//! but the transaction may still be discarded in a failover.
+//! but the transaction may still be discarded in a failover. If the agent itself canceled the wait, it is asked to
+//! confirm the commit, and the client sees an ordinary success.
+
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use synapsedb_pg::wire::backend;
 
+use super::Session;
+use crate::servers::connection::Connection;
 use crate::wire::messages::{Failure, error_field};
 
 /// The function that raises the warning. Unlike the message, its name does not depend on `lc_messages`.
 const ROUTINE: &str = "SyncRepWaitForLSN";
 
 /// The state of the request in progress with respect to that warning.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct CommitWarnings {
     /// A marker has lowered `client_min_messages` for the commit: the client did not ask for warnings.
     are_unwanted: bool,
     /// The client has received the error, so the rest of the response is dropped.
     has_failed: bool,
+    /// The request to the agent. The server's response waits for it, beginning with the warning.
+    confirmation: Option<LocalBoxFuture<'static, bool>>,
+    /// The result of that request, until the warning is processed.
+    is_confirmed: Option<bool>,
+}
+
+impl Session {
+    /// Whether this NoticeResponse must be processed again after [`CommitWarnings::poll_confirmation`].
+    pub(super) fn awaits_confirmation(&mut self, server: &Connection, notice: &[u8]) -> bool {
+        if self.warnings.is_confirmed.is_some() || !is_canceled_wait(notice) {
+            return false;
+        }
+        let cluster = &self.worker.routes.cluster;
+        let Some(replication) = cluster.replication_of(&self.account.database) else {
+            return false;
+        };
+        let (node, pid) = (server.node(), server.cancel.pid());
+        self.warnings.confirmation =
+            Some(Box::pin(async move { replication.confirm_commit(node, pid).await }));
+        true
+    }
 }
 
 impl CommitWarnings {
@@ -29,11 +56,28 @@ impl CommitWarnings {
         self.are_unwanted = false;
     }
 
+    /// Waits for the agent, if it was asked. Returns whether it was.
+    pub(super) fn poll_confirmation(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        let Some(confirmation) = &mut self.confirmation else { return Poll::Ready(false) };
+        self.is_confirmed = Some(ready!(confirmation.as_mut().poll(cx)));
+        self.confirmation = None;
+        Poll::Ready(true)
+    }
+
+    /// Treats the commit as unconfirmed, for a caller that cannot wait. Returns whether the agent was asked.
+    pub(super) fn abandon_confirmation(&mut self) -> bool {
+        self.is_confirmed = self.confirmation.take().map(|_| false);
+        self.is_confirmed.is_some()
+    }
+
+    /// Whether the current NoticeResponse is obsolete because its commit has been confirmed.
+    pub(super) fn take_confirmed(&mut self) -> bool {
+        self.is_confirmed.take().unwrap_or(false)
+    }
+
     /// The error that replaces this NoticeResponse, if it reports a cancelled wait.
     pub(super) fn error_for(&mut self, notice: &[u8]) -> Option<Bytes> {
-        // If the session was terminated instead, the connection is lost next, and that is reported.
-        let is_cancel = is_warning(notice) && error_field(notice, b'C') != Some("57P01");
-        if !is_cancel || error_field(notice, b'R') != Some(ROUTINE) {
+        if !is_canceled_wait(notice) {
             return None;
         }
         self.has_failed = true;
@@ -63,6 +107,13 @@ impl CommitWarnings {
                     | backend::COPY_IN_RESPONSE
             )
     }
+}
+
+fn is_canceled_wait(notice: &[u8]) -> bool {
+    // If the session was terminated instead, the connection is lost next, and that is reported.
+    is_warning(notice)
+        && error_field(notice, b'C') != Some("57P01")
+        && error_field(notice, b'R') == Some(ROUTINE)
 }
 
 fn is_warning(notice: &[u8]) -> bool {

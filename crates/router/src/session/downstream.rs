@@ -76,6 +76,11 @@ pub(super) fn take<'a>(
             continue;
         }
         let Some(message) = data.get(at..at + whole) else { break };
+        if tag == backend::NOTICE_RESPONSE
+            && session.awaits_confirmation(server, &message[HEADER_BYTES..])
+        {
+            break;
+        }
         let fate = look(session, server, tag, &message[HEADER_BYTES..]);
         match (if is_dropped { Action::Drop } else { fate }, session.wrapper.withholds(tag)) {
             (Action::Pass, None) => {}
@@ -99,6 +104,9 @@ pub(super) fn inject(session: &mut Session, server: &mut Connection, messages: &
     let mut out = Vec::new();
     if let Ok(taken) = take(session, server, messages, &mut out) {
         session.unsent.extend_from_slice(taken.onward);
+        if session.warnings.abandon_confirmation() {
+            inject(session, server, &messages[taken.used..]);
+        }
     }
 }
 
@@ -127,7 +135,8 @@ pub(super) enum Action {
 }
 
 fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) -> Action {
-    if server.expected.is_prelude() && answers_prelude(server, tag, body)
+    if tag == backend::NOTICE_RESPONSE && session.warnings.take_confirmed()
+        || server.expected.is_prelude() && answers_prelude(server, tag, body)
         || answers_marker(session, server, tag, body)
     {
         return Action::Drop;

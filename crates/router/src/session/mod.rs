@@ -403,7 +403,7 @@ impl Session {
             Some(EndRequest::Deaf | EndRequest::Missed) => {
                 return Poll::Ready(Some(self.deafened()));
             }
-            Some(EndRequest::PrimaryChanged(_)) => self.entry.settled(),
+            Some(EndRequest::PrimaryChanged(_) | EndRequest::Incomplete) => self.entry.settled(),
             None => {}
         }
         let worker = Rc::clone(&self.worker);

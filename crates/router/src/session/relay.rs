@@ -303,7 +303,8 @@ impl Session {
                 Poll::Pending => return Ok(false),
             }
         }
-        if server.io.poll_readable(cx).is_pending() {
+        let Poll::Ready(resumes) = self.warnings.poll_confirmation(cx) else { return Ok(false) };
+        if !resumes && server.io.poll_readable(cx).is_pending() {
             return Ok(false);
         }
         let worker = Rc::clone(&self.worker);
@@ -316,6 +317,7 @@ impl Session {
             }
             Poll::Ready(Ok(read)) => read,
             Poll::Ready(Err(error)) => return Err(lost(error)),
+            Poll::Pending if resumes => 0,
             Poll::Pending => return Ok(false),
         };
         let mut inbox = std::mem::take(&mut server.inbox);

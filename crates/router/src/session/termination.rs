@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use synapsedb_core::gap::READER_GRACE_MS;
 use synapsedb_pg::sql::traits::Flags;
 use tokio::time::sleep;
 
@@ -16,6 +17,7 @@ use crate::servers::connection::Connection;
 use crate::servers::pool::Pool;
 use crate::servers::session_entry::{EndRequest, Termination, draining, killed, primary_changed};
 use crate::servers::traffic::Flow;
+use crate::wire::messages::Failure;
 
 impl Session {
     /// What follows from a turn that is no plain end of a transaction.
@@ -97,6 +99,7 @@ impl Session {
                 Some(config.primary_change_grace_ms)
             }
             EndRequest::Draining => Some(config.drain_ms),
+            EndRequest::Incomplete => Some(READER_GRACE_MS),
             EndRequest::Killed => Some(0),
             EndRequest::Missed => None,
         };
@@ -119,7 +122,9 @@ impl Session {
             checkout.server.io.discard_unsent();
         }
         match (turn, end) {
-            (Some(StopReason::Quiet), EndRequest::PrimaryChanged(_)) if !self.keeps_server() => {
+            (Some(StopReason::Quiet), EndRequest::PrimaryChanged(_) | EndRequest::Incomplete)
+                if !self.keeps_server() =>
+            {
                 self.entry.settled();
                 self.close_checkout(checkout);
                 Ok(None)
@@ -168,6 +173,17 @@ impl Session {
                 Termination::telling(EndedBy::PrimaryChanged, &primary_changed(primary))
             }
             EndRequest::Draining => Termination::telling(EndedBy::Draining, &draining()),
+            EndRequest::Incomplete => Termination::telling(
+                EndedBy::Killed,
+                &Failure {
+                    sqlstate: "57P01",
+                    message: "terminating connection because its node has become incomplete"
+                        .to_owned(),
+                    hint:
+                        "Reconnect to read from another node. `synapsedb status` shows the cause."
+                            .to_owned(),
+                },
+            ),
             EndRequest::Killed => Termination::telling(EndedBy::Killed, &killed()),
             EndRequest::Deaf | EndRequest::Missed => self.deafened(),
         }

@@ -17,6 +17,8 @@ const COLUMNS: &[u8] = b"\0\x01value\0\0\0\0\0\0\0\0\0\0\x19\xff\xff\xff\xff\xff
 pub(super) struct Request {
     /// The branch to start; `None` to fetch the rows of the last one.
     pub(super) branch: Option<String>,
+    /// Identifies the function call that starts a branch and may fetch its rows.
+    pub(super) reader: Option<String>,
     pub(super) shards: i64,
     pub(super) pid: i32,
     pub(super) is_repeatable: bool,

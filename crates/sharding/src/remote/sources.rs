@@ -33,12 +33,15 @@ pub(super) struct Sources {
     snapshots: Option<Result<Assignment, Failure>>,
     /// The nodes that run the last branch.
     running: Vec<NodeId>,
+    /// The reader that has started it. Its rows outlast a canceled statement.
+    reader: Option<String>,
 }
 
 impl Sources {
     pub(super) async fn open(pool: Arc<Pool>, request: TicketRequest) -> Result<Self, Failure> {
         let (links, holding, running) = Default::default();
-        let mut this = Self { pool, request, links, holding, snapshots: None, running };
+        let mut this =
+            Self { pool, request, links, holding, snapshots: None, running, reader: None };
         if let Some(shards) = this.request.snapshot {
             this.take_snapshots(shards).await?;
         }
@@ -76,7 +79,13 @@ impl Sources {
         }
         if let Some(branch) = request.branch {
             self.running.clear();
+            self.reader = request.reader;
             return self.start(&branch, ShardSet(request.shards.cast_unsigned())).await;
+        }
+        if request.reader != self.reader {
+            let message =
+                "permission denied for rows that another statement has requested".to_owned();
+            return Err(Failure { sqlstate: "42501".to_owned(), message });
         }
         let deadline = Instant::now() + RESPONSE_MAX;
         while let Some(node) = self.running.last() {
@@ -163,12 +172,15 @@ pub(super) async fn choose(
 ) -> Result<Assignment, Failure> {
     let placements = catalog::placements(agent).await.map_err(Failure::transient)?;
     let (mut replicas, state) = (agent::replicas(&agent.cluster, &placements), agent.state());
+    replicas.retain(|(node, _)| {
+        state.is_writer(agent.database, *node) || state.gaps.get(*node, agent.database).is_none()
+    });
     replicas.sort_by_key(|(node, _)| is_preferred(node));
     let mut writers = replicas.clone();
     writers.retain(|(node, _)| state.is_writer(agent.database, *node));
     cover(&writers, shards).or_else(|_| cover(&replicas, shards)).map_err(|missing| {
         Failure::transient(format_args!(
-            "{} shards have no running replica; see `synapsedb status`",
+            "{} shards have no running replica that is complete; see `synapsedb status`",
             missing.len()
         ))
     })

@@ -106,5 +106,5 @@ async fn a_store_without_decisions_keeps_the_released_format() {
         assert!(!stored.contains("decisions"), "{stored}");
     }
     commit_all(&alone, 0..1).await;
-    assert_eq!(alone.raft.state().level, synapsedb_core::state::Level::OWN);
+    assert_eq!(alone.raft.state().level, synapsedb_core::state::Level::TERMS);
 }

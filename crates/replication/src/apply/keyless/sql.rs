@@ -10,10 +10,13 @@ use crate::apply::column::PlanColumn;
 use crate::apply::element::Element;
 use crate::apply::plan::Plan;
 use crate::apply::shape::ValueSource;
-use crate::recent::keys::text_sql;
+use crate::recent::equality::{Equality, equal};
 
 /// A column that identifies rows, and its position among those.
 type KeyColumn<'p> = (usize, &'p PlanColumn);
+
+/// The same in an index, with the index's equality.
+type IndexColumn<'p> = (usize, &'p PlanColumn, Option<&'p Equality>);
 
 /// The condition that `t` is one of the rows with the given values, whose parameter numbers start at `first`.
 pub(in crate::apply) fn find_one(plan: &Plan, first: usize, source: ValueSource) -> String {
@@ -22,26 +25,21 @@ pub(in crate::apply) fn find_one(plan: &Plan, first: usize, source: ValueSource)
         format!("{} is not distinct from {}", text(column), value(position))
     });
     let same = join(same, " and ").unwrap_or_else(|| "true".to_owned());
-    let search = |index: &[KeyColumn<'_>]| {
-        let equal = index.iter().map(|(position, column)| {
-            let (name, type_name) = (quote::ident(&column.local.name), &column.local.type_name);
-            format!("k.{name} = {}::{type_name} and ", value(*position))
-        });
+    let search = |index: &[IndexColumn<'_>]| {
+        let equal = index.iter().map(|column| matches(column, &value(column.0)) + " and ");
         let equal: String = equal.collect();
         format!("(select k.ctid from only {} as k where {equal}{same} limit 1)", plan.table())
     };
     let mut indexes = indexes(plan);
     if indexes.len() > 1 {
         // With conditions for all indexes, the planner chooses by its current statistics.
-        let is_indexed = |(position, _): &KeyColumn<'_>| {
-            indexes.iter().flatten().any(|(indexed, _)| indexed == position)
-        };
-        let all = key_columns(plan).filter(is_indexed).collect();
+        let all = indexes.concat();
         indexes.insert(0, all);
     }
     // The operator finds no null values.
     let branches = indexes.iter().filter_map(|index| {
-        let present = index.iter().map(|(position, _)| format!("{} is not null", value(*position)));
+        let present =
+            index.iter().map(|(position, ..)| format!("{} is not null", value(*position)));
         Some(format!("when {} then {}", join(present, " and ")?, search(index)))
     });
     match join(branches, " ") {
@@ -60,14 +58,15 @@ pub(in crate::apply) fn apply_set(plan: &Plan, set: &ChangeSet) -> String {
                 let element = Element::of(&column.local.type_name).sql();
                 format!(", unnest(${number}::{element}[]) as c{number}")
             });
-            let assignments = columns().map(|(number, column)| {
+            let assigned = columns().filter(|(_, column)| !plan.is_unassigned(column));
+            let assignments = assigned.map(|(number, column)| {
                 let value = ValueSource::Many.value(number, &column.local.type_name);
                 format!("{} = {value}", quote::ident(&column.local.name))
             });
             format!(
                 "update only {table} as t set {} from (select unnest((table found)) as location{}) as s \
                  where {} and t.ctid = s.location",
-                join(assignments, ", ").unwrap_or_default(),
+                plan.set_list(assignments),
                 arrays.collect::<String>(),
                 plan.shaped()
             )
@@ -93,18 +92,17 @@ fn candidates(plan: &Plan) -> String {
     let scan =
         format!("select array[{key}] as key, k.ctid as location from only {} as k", plan.table());
     let Some(index) = indexes(plan).into_iter().next() else { return scan };
-    let list = |part: fn(usize, &PlanColumn) -> String, separator| {
-        let parts = index.iter().map(|(position, column)| part(position + 1, column));
-        join(parts, separator).unwrap_or_default()
+    let list = |part: fn(usize, &IndexColumn<'_>) -> String, separator| {
+        join(index.iter().map(|column| part(column.0 + 1, column)), separator).unwrap_or_default()
     };
-    let values = list(|at, column| format!("key[{at}]::{} as v{at}", column.local.type_name), ", ");
-    let equal =
-        list(|at, column| format!("k.{} = d.v{at}", quote::ident(&column.local.name)), " and ");
+    let values = list(|at, _| format!("key[{at}] as v{at}"), ", ");
+    let equal = list(|at, column| matches(column, &format!("d.v{at}")), " and ");
     let null = list(|at, _| format!("key[{at}] is null"), " or ");
     let any_null = format!("exists (select from wanted where {null})");
+    // Different texts can be equal for the index, and then find the same rows.
     format!(
-        "select k.* from (select distinct {values} from wanted) as d, lateral ({scan} where {equal} offset 0) as k \
-         where not {any_null} union all {scan} where {any_null}"
+        "select distinct k.* from (select distinct {values} from wanted) as d, \
+         lateral ({scan} where {equal} offset 0) as k where not {any_null} union all {scan} where {any_null}"
     )
 }
 
@@ -113,15 +111,26 @@ fn key_columns(plan: &Plan) -> impl Iterator<Item = KeyColumn<'_>> {
 }
 
 /// For each usable index, its leading columns for which the stream has values.
-fn indexes(plan: &Plan) -> Vec<Vec<KeyColumn<'_>>> {
-    let column = |name: &String| key_columns(plan).find(|(_, column)| column.local.name == *name);
-    let leading = |names: &Vec<String>| names.iter().map_while(column).collect::<Vec<_>>();
-    plan.search_indexes.iter().map(leading).filter(|index| !index.is_empty()).collect()
+fn indexes(plan: &Plan) -> Vec<Vec<IndexColumn<'_>>> {
+    let leading = plan.search_indexes.iter().map(|index| {
+        let columns = index.iter().map_while(|(name, equality)| {
+            let (position, column) = key_columns(plan).find(|(_, it)| it.local.name == *name)?;
+            Some((position, column, equality.as_ref()))
+        });
+        columns.collect::<Vec<_>>()
+    });
+    leading.filter(|index| !index.is_empty()).collect()
+}
+
+/// The condition that a column of `k` equals a value in text form.
+fn matches((_, column, equality): &IndexColumn<'_>, text: &str) -> String {
+    let name = format!("k.{}", quote::ident(&column.local.name));
+    equal(*equality, &name, text, &column.local.type_name)
 }
 
 /// The text form of a column of `k`. The column's own collation might consider different texts equal.
 fn text(column: &PlanColumn) -> String {
-    format!("{} collate pg_catalog.\"C\"", text_sql("k", &column.local.name))
+    format!("{} collate pg_catalog.\"C\"", column.text_in("k"))
 }
 
 fn join(parts: impl Iterator<Item = String>, separator: &str) -> Option<String> {

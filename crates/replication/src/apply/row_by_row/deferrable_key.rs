@@ -35,8 +35,7 @@ impl ApplyWorker<'_> {
             return Ok(false);
         }
         let Some(exact) = &self.plans[plan].exact else { return Ok(false) };
-        let (sql, parameters) =
-            (exact.unchecked(&row_change.shape()), exact.parameters(&row_change, None));
+        let (sql, parameters) = exact.by_old_row(&row_change);
         Ok(self.query_table(plan, &sql, &parameters, 0).await?.affected > 0)
     }
 

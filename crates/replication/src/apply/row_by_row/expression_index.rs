@@ -23,12 +23,12 @@ use crate::recent::keys::UniqueIndex;
 use crate::recent::retries::UNANSWERED;
 
 impl Plan {
-    /// The index of this name, if the stream tells all of its values.
+    /// The index of this name, if it rejects only equal values and the stream has all of them.
     pub(super) fn plain_index(&self, name: &str) -> Option<&UniqueIndex> {
         let is_told = |name: &String| {
             self.columns.iter().any(|column| column.local.name == *name && column.insertable())
         };
-        let found = self.indexes.iter().find(|known| known.name == name);
+        let found = self.indexes.iter().find(|known| known.name == name && !known.is_exclusion);
         found.filter(|found| found.is_primary || found.columns.iter().all(is_told))
     }
 
@@ -97,6 +97,9 @@ impl ApplyWorker<'_> {
             }
             if version.is_none() && !is_written {
                 continue;
+            }
+            if version.is_none() {
+                self.ensure_may_remove_seen_row(index).await?;
             }
             let conflict = Conflict::new("unique", "apply_remote").remote(new).local(Some(&holder));
             let conflict = conflict.detail("by a partial index, an expression or an exclusion");
@@ -169,7 +172,8 @@ impl ApplyWorker<'_> {
             let (value, nulls_are_equal) = (of_new(expression), column(row, 3)?);
             condition.push(format!(
                 "(({expression}) {operator} {value} \
-                 or {nulls_are_equal} and ({expression}) is null and {value} is null)"
+                 or {nulls_are_equal} and ({expression}) is not distinct from null \
+                 and {value} is not distinct from null)"
             ));
             if condition.len() == 1 {
                 let predicate = column(row, 2)?;

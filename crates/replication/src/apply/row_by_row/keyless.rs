@@ -5,8 +5,27 @@ use synapsedb_core::change::Change;
 use super::conflict_log::Conflict;
 use super::row::completed;
 use super::{ChangeError, ChangeResult};
-use crate::apply::plan::{RowChange, Shape};
+use crate::apply::plan::{Plan, RowChange, Shape};
+use crate::apply::session::Parameter;
 use crate::apply::worker::ApplyWorker;
+
+impl Plan {
+    /// The statement for a change that has the whole old row, and its parameters.
+    pub(super) fn by_old_row<'v>(
+        &self,
+        change: &RowChange<'_, 'v>,
+    ) -> (String, Vec<Parameter<'v>>) {
+        let statement = |change: &RowChange<'_, 'v>| {
+            (self.unchecked(&change.shape()), self.parameters(change, None))
+        };
+        match change {
+            RowChange::Update(old, new) => {
+                statement(&RowChange::Update(old, &self.assigned(old, new)))
+            }
+            RowChange::Insert(_) | RowChange::Delete(_) => statement(change),
+        }
+    }
+}
 
 impl ApplyWorker<'_> {
     /// A row of a table without a primary key: one of the equal rows is changed, or there is none.
@@ -29,8 +48,7 @@ impl ApplyWorker<'_> {
             let new = completed(Some(old), new);
             return Box::pin(self.keyless(plan, &Change::Insert { relation, new })).await;
         }
-        let sql = self.plans[plan].unchecked(&shape);
-        let parameters = self.plans[plan].parameters(&row_change, None);
+        let (sql, parameters) = self.plans[plan].by_old_row(&row_change);
         let answer = self.query_table(plan, &sql, &parameters, 0).await?;
         if answer.affected == 0 && shape != Shape::Insert {
             let conflict = Conflict::new("missing", "skipped").remote(told);

@@ -15,6 +15,7 @@ mod local_writes;
 mod logged_row;
 mod merge;
 mod name_clash;
+mod original_transaction;
 mod policy;
 mod quarantine;
 mod recheck;
@@ -24,6 +25,7 @@ mod retry;
 mod row;
 mod row_images;
 mod search_path;
+mod skipped_checks;
 mod statement;
 mod table_rewrite;
 mod toast;
@@ -64,6 +66,7 @@ pub(super) struct RowByRowState {
     awaits: VersionVector,
     row_images: RowImageCache,
     search_path: SearchPathTables,
+    pub(super) skipped_checks: skipped_checks::SkippedChecks,
     flusher: WalFlusher,
     local_writes: local_writes::LocalWrites,
     sets: keyless_sets::KeylessSets,
@@ -448,7 +451,12 @@ impl ApplyWorker<'_> {
                 return Ok(false);
             }
             Err(ChangeError::Row { sqlstate, .. })
-                if self.row_by_row.search_path.learn(&self.plans, raw, sqlstate.as_deref()) =>
+                if self.row_by_row.search_path.learn(&self.plans, raw, sqlstate.as_deref())
+                    || self.row_by_row.skipped_checks.learn(
+                        &self.plans,
+                        raw,
+                        sqlstate.as_deref(),
+                    ) =>
             {
                 return Ok(false);
             }
@@ -486,7 +494,7 @@ impl ApplyWorker<'_> {
                 self.truncate_row_by_row(&relations).await
             }
             Message::Change(change) => {
-                let plan = self.plan(change.relation()).await?;
+                let plan = self.plan_of_change(change.relation(), raw).await?;
                 if self.take_other_shard(plan, raw)? {
                     return Ok(self.flush_other_shards()?);
                 }
@@ -499,7 +507,7 @@ impl ApplyWorker<'_> {
                 let ddl = Ddl::parse(content).map_err(|error| self.unreadable(&error))?;
                 self.apply_ddl_once(&ddl).await
             }
-            Message::LogicalMessage { .. } => Ok(self.repeat_user_message(raw)?),
+            Message::LogicalMessage { .. } => Ok(self.logical_message(raw)?),
             Message::Begin { .. }
             | Message::Commit { .. }
             | Message::Origin { .. }

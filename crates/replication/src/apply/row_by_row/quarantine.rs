@@ -17,7 +17,9 @@ use crate::ddl::{Ddl, PREFIX as DDL_PREFIX};
 use crate::recent::keys::{LocalKeys, RowKeys};
 use crate::recent::old_values;
 use crate::spool::LARGE_BYTES;
+use crate::terms::TermTracker;
 use crate::this_node::clock::sql_time;
+use crate::this_node::gaps;
 
 /// A change in human-readable form.
 #[derive(Default)]
@@ -28,6 +30,22 @@ struct ChangeDescription {
     new: Option<String>,
     statement: Option<String>,
     relation: Option<Bytes>,
+}
+
+impl ChangeDescription {
+    /// Whether clients can notice that the change is missing.
+    fn affects_results(&self) -> bool {
+        if let Some(statement) = &self.statement {
+            return !statement
+                .split_whitespace()
+                .take(2)
+                .map(str::to_lowercase)
+                .eq(["create", "index"]);
+        }
+        self.table
+            .as_ref()
+            .is_none_or(|(schema, name)| schema != "synapsedb" || name.starts_with("large_object"))
+    }
 }
 
 impl ApplyWorker<'_> {
@@ -43,6 +61,7 @@ impl ApplyWorker<'_> {
         if let Some(table) = &described.table {
             self.wait_for_index_drop(table, None).await?;
         }
+        let is_gap = Box::pin(self.announce_gap(&described, sqlstate)).await?;
         let header = self.cursor.header().context("no transaction is open")?;
         let (lsn, time) = (header.commit_lsn.to_string(), sql_time(header.commit_time));
         let spool = self.recent.spools.get(self.writer());
@@ -69,6 +88,7 @@ impl ApplyWorker<'_> {
         .into();
         parameters.push(described.relation.as_deref().map_or(Parameter::Null, Parameter::Binary));
         parameters.push(Parameter::Binary(raw));
+        parameters.push(Parameter::Text(if is_gap { b"t" } else { b"f" }));
         let answer = self.session.run(include_str!("sql/insert_quarantine.sql"), &parameters);
         if let Err(error) = answer.await? {
             let reason = format!("{reason}; could not quarantine the change: {error}");
@@ -84,6 +104,32 @@ impl ApplyWorker<'_> {
             described.kind);
         self.recent.node.metrics.quarantined_rows.inc();
         Ok(())
+    }
+
+    /// Returns whether the node is incomplete without this change. If so, its readers are moved elsewhere first.
+    async fn announce_gap(
+        &mut self,
+        change: &ChangeDescription,
+        sqlstate: Option<&str>,
+    ) -> ApplyResult<bool> {
+        if self.source.is_restored
+            || self.row_by_row.replay.is_active()
+            || !change.affects_results()
+        {
+            return Ok(false);
+        }
+        let (node, origin, lsn) = (&self.recent.node, self.source.origin, self.cursor.current());
+        if let Some(is_gap) = node.gaps.classified(origin, lsn) {
+            return Ok(is_gap);
+        }
+        if self.feed.is_open()? {
+            self.feed.whole().await?;
+        }
+        let is_gap = self.copy.as_ref().is_some_and(|(copy, _)| *copy == lsn)
+            || TermTracker::is_from_endpoint(&self.source.spool, lsn).await?;
+        let cause = is_gap.then(|| gaps::cause(change.kind, change.table.as_ref(), sqlstate));
+        gaps::announce(node, origin, lsn, cause).await;
+        Ok(is_gap)
     }
 
     /// Makes the transaction wait if the index, or any index of the table, is still being dropped in the background.

@@ -125,6 +125,7 @@ impl ApplyWorker<'_> {
             true => self.change(message).await?,
             false => self.resolve_again(message).await?,
         }
+        self.query(include_str!("sql/keep_gap.sql"), &parameters[..1]).await?;
         self.query(include_str!("sql/unquarantine.sql"), &parameters[..1]).await?;
         self.commit_replay(&header).await
     }

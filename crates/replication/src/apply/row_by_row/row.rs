@@ -420,11 +420,12 @@ impl ApplyWorker<'_> {
         };
         // Only an insert may say the number of a row.
         let before = here.map(LocalRow::tuple);
+        let assigned = self.plans[plan].assigned(before.as_deref().unwrap_or_default(), &new);
         let before = before.as_ref().filter(|row| self.plans[plan].has_other_numbers(row, &new));
         let numbered_anew = before.map(|row| filled(&new, row));
         let change = match (&numbered_anew, here) {
             (Some(row), _) => RowChange::Insert(row),
-            (None, Some(_)) => RowChange::Update(&new, &new),
+            (None, Some(_)) => RowChange::Update(&new, &assigned),
             (None, None) => RowChange::Insert(&new),
         };
         let parameters = self.plans[plan].parameters(&change, None);
@@ -529,7 +530,14 @@ fn met(verb: &str, here: Option<&LocalRow>, unseen_delete: bool) -> Option<&'sta
 pub(super) fn completed<'a>(old: Option<&OldTuple<'a>>, new: &Tuple<'a>) -> Tuple<'a> {
     match old {
         Some(OldTuple::Full(old)) => filled(new, old),
-        Some(OldTuple::Key(_)) | None => new.clone(),
+        // A key that is stored out of line is sent only as the old key, whose other columns are null.
+        Some(OldTuple::Key(key)) => {
+            let sent = key
+                .iter()
+                .map(|value| if *value == Value::Null { Value::Unchanged } else { *value });
+            filled(new, &sent.collect::<Vec<_>>())
+        }
+        None => new.clone(),
     }
 }
 

@@ -5,7 +5,10 @@ use std::fmt::Write as _;
 use synapsedb_core::change::Value;
 use synapsedb_pg::quote;
 
-use crate::apply::plan::Plan;
+use crate::apply::plan::{Plan, parameter};
+use crate::apply::session::Parameter;
+use crate::recent::equality::equal;
+use crate::recent::keys::UniqueIndex;
 use crate::spool::LARGE_BYTES;
 
 /// Columns of a row that [`read`] puts before its values: `xmin`, the number of the writer's origin, its commit time in
@@ -48,19 +51,35 @@ pub(super) fn read_width(plan: &Plan) -> usize {
     VALUES_FROM + plan.width()
 }
 
-/// The condition that a unique index finds a row which is not the one of the key; the values of the index come first
-/// among the parameters, then those of the key.
-pub(super) fn holder(plan: &Plan, columns: &[String]) -> String {
-    let type_of = |name: &str| {
-        let column = plan.columns.iter().find(|column| column.local.name == *name);
-        column.map_or("text", |column| column.local.type_name.as_str())
-    };
-    let held = columns.iter().enumerate().map(|(index, name)| {
-        let (ident, type_name) = (quote::ident(name), type_of(name));
-        format!("t.{ident} is not distinct from ${}::{type_name}", index + 1)
-    });
-    let held: Vec<_> = held.collect();
-    format!("{} and not ({})", held.join(" and "), plan.found(columns.len() + 1))
+/// The condition that another row has the values of `new` in a unique index, and its parameters. `None` if no row can
+/// have them, or if the change lacks one of them.
+pub(super) fn holder<'v>(
+    plan: &Plan,
+    index: &UniqueIndex,
+    new: &[Value<'v>],
+) -> Option<(String, Vec<Parameter<'v>>)> {
+    let (mut conditions, mut parameters) = (Vec::new(), Vec::new());
+    for name in &index.columns {
+        let (column, value) = plan
+            .columns
+            .iter()
+            .zip(new)
+            .find(|(column, _)| column.local.name == *name && !column.gone)?;
+        let held = format!("t.{}", quote::ident(name));
+        conditions.push(match value {
+            // Unlike IS NULL, this is false for a composite value whose fields are null.
+            Value::Null if index.nulls_equal => format!("{held} is not distinct from null"),
+            Value::Null | Value::Unchanged => return None,
+            Value::Text(_) | Value::Binary(_) => {
+                parameters.push(parameter(*value));
+                let value = format!("${}", parameters.len());
+                equal(index.equality(name), &held, &value, &column.local.type_name)
+            }
+        });
+    }
+    conditions.push(format!("not ({})", plan.found(parameters.len() + 1)));
+    plan.push_key(new, &mut parameters);
+    Some((conditions.join(" and "), parameters))
 }
 
 /// A row of the stream as a JSON object of texts; what an update did not send is left out.

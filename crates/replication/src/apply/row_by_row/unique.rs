@@ -7,9 +7,9 @@ use synapsedb_core::version::{RowVersion, VersionVector};
 
 use super::conflict_log::Conflict;
 use super::row::LocalRow;
-use super::{ChangeResult, statement};
-use crate::apply::plan::parameter;
+use super::{ChangeError, ChangeResult, statement};
 use crate::apply::worker::ApplyWorker;
+use crate::recent::keys::UniqueIndex;
 
 impl ApplyWorker<'_> {
     /// Removes the rows that hold a unique value of the incoming row and were written earlier, unseen. Whether the
@@ -26,7 +26,7 @@ impl ApplyWorker<'_> {
             if index.is_primary {
                 continue;
             }
-            let Some(holder) = self.holder(plan, new, &index.columns).await? else { continue };
+            let Some(holder) = self.holder(plan, new, &index).await? else { continue };
             let Some(version) = holder.version.filter(|_| holder.concurrent) else { continue };
             if version > incoming {
                 taken = taken.max(Some(version));
@@ -76,16 +76,32 @@ impl ApplyWorker<'_> {
             // Another session inserted the key since it was looked for: the row is read again.
             return Ok(None);
         }
-        let columns = found.columns.clone();
-        let Some(holder) = self.holder(plan, new, &columns).await? else { return Ok(None) };
+        let found = found.clone();
+        let Some(holder) = self.holder(plan, new, &found).await? else { return Ok(None) };
         if holder.concurrent {
             return Ok(None);
         }
+        self.ensure_may_remove_seen_row(index).await?;
         self.delete_here(plan, &holder.tuple()).await?;
         let conflict = Conflict::new("unique", "apply_remote").remote(new).local(Some(&holder));
         self.log(plan, conflict.detail("the writer had seen the other row let the value go"))
             .await?;
         Ok(None)
+    }
+
+    /// Fails if the open transaction must be the same on every node. Its writer had seen the row that the index finds
+    /// in the way, so the origin may well have both rows, and removing one would lose an acknowledged write.
+    pub(super) async fn ensure_may_remove_seen_row(&mut self, index: &str) -> ChangeResult<()> {
+        if self.source.is_restored || self.is_direct_write().await {
+            return Ok(());
+        }
+        Err(ChangeError::Row {
+            reason: format!(
+                "the row conflicts in index \"{index}\" with an existing row that was not written concurrently; \
+                 the existing row is unchanged"
+            ),
+            sqlstate: Some("23505".to_owned()),
+        })
     }
 
     /// A row loses its place to the write of this version, unseen: its children are orphans, also those that come
@@ -110,26 +126,17 @@ impl ApplyWorker<'_> {
         }
     }
 
-    /// Reads and locks the row that holds the values of `columns` in the place of the new one.
+    /// Reads and locks the row that holds the values of an index in the place of the new one.
     async fn holder(
         &mut self,
         plan: usize,
         new: &[Value<'_>],
-        columns: &[String],
+        index: &UniqueIndex,
     ) -> ChangeResult<Option<LocalRow>> {
-        let condition = statement::holder(&self.plans[plan], columns);
+        let Some((condition, parameters)) = statement::holder(&self.plans[plan], index, new) else {
+            return Ok(None);
+        };
         let sql = statement::read(&self.plans[plan], &condition);
-        let mut parameters = Vec::with_capacity(columns.len() + 1);
-        for name in columns {
-            let places = &self.plans[plan].columns;
-            let at = places.iter().position(|column| column.local.name == *name);
-            let value = at.and_then(|at| new.get(at)).copied().unwrap_or(Value::Null);
-            if matches!(value, Value::Null | Value::Unchanged) {
-                return Ok(None);
-            }
-            parameters.push(parameter(value));
-        }
-        self.plans[plan].push_key(new, &mut parameters);
         self.read_one(plan, &sql, &parameters).await
     }
 }

@@ -51,16 +51,6 @@ begin
 end
 $call$;
 
--- A SECURITY DEFINER function cannot determine its caller. The caller names itself, which counts if the session can become that
--- role. Code of table owners in the agent's sessions has no role.
-create or replace function synapsedb.verified_role(claimed name) returns name
-language sql set search_path = pg_catalog, pg_temp as $role$
-    select case when synapsedb.in_owner_code() then null
-        when pg_has_role(session_user, claimed, case when current_setting('server_version_num')::integer >= 160000
-            then 'set' else 'member' end) then claimed
-        else session_user end
-$role$;
-
 create or replace function synapsedb.all_sessions() returns setof json
 language plpgsql set search_path = pg_catalog, pg_temp as $sessions$
 declare
@@ -75,15 +65,26 @@ end
 $sessions$;
 
 -- The sessions whose details pg_stat_activity would show to the role.
-create or replace function synapsedb.visible_sessions(claimed name) returns setof json
-language sql security definer set search_path = pg_catalog, pg_temp as $visible$
-    select session from synapsedb.verified_role(claimed) viewer, synapsedb.all_sessions() session
-    where pg_has_role(viewer, 'pg_read_all_stats', 'usage')
-        or pg_has_role(viewer, to_regrole(quote_ident(session ->> 'usename')), 'usage')
+create or replace function synapsedb.visible_sessions() returns json[]
+language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
+begin
+    return synapsedb.visible_sessions_as(current_user);
+end
+$invoker$;
+
+create or replace function synapsedb.visible_sessions_as(claimed name) returns json[]
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $visible$
+declare
+    caller constant name := synapsedb.verified_caller(claimed);
+begin
+    return array(select session from synapsedb.all_sessions() session
+        where pg_has_role(caller, 'pg_read_all_stats', 'usage')
+            or pg_has_role(caller, to_regrole(quote_ident(session ->> 'usename')), 'usage'));
+end
 $visible$;
 
 call synapsedb.ensure_view('synapsedb.activity', $query$
-    select s.* from synapsedb.visible_sessions(current_user) session, pg_catalog.json_to_record(session) s (
+    select s.* from pg_catalog.unnest(synapsedb.visible_sessions()) session, pg_catalog.json_to_record(session) s (
         id bigint, node integer, pid integer, router integer, endpoint text, datname name, usename name, application_name text,
         client_addr inet, client_port integer, session_start timestamptz, xact_start timestamptz, query_start timestamptz,
         state text, wait_event_type text, wait_event text, query text)
@@ -91,10 +92,17 @@ $query$);
 grant select on synapsedb.activity to public;
 
 -- Requires the same privileges as pg_cancel_backend() and pg_terminate_backend().
-create or replace function synapsedb.signal_session(id bigint, signal text, claimed name) returns boolean
+create or replace function synapsedb.signal_session(id bigint, signal text) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
+begin
+    return synapsedb.signal_session_as(current_user, id, signal);
+end
+$invoker$;
+
+create or replace function synapsedb.signal_session_as(claimed name, id bigint, signal text) returns boolean
 language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $signal$
 declare
-    caller constant name := synapsedb.verified_role(claimed);
+    caller constant name := synapsedb.verified_caller(claimed);
     target constant text := (select s ->> 'usename' from synapsedb.all_sessions() s where (s ->> 'id')::bigint = id limit 1);
     response json;
 begin
@@ -121,9 +129,10 @@ end
 $signal$;
 
 create or replace function synapsedb.cancel(id bigint) returns boolean language sql
-    return synapsedb.signal_session(id, 'cancel', current_user);
+    return synapsedb.signal_session(id, 'cancel');
 create or replace function synapsedb.terminate(id bigint) returns boolean language sql
-    return synapsedb.signal_session(id, 'terminate', current_user);
+    return synapsedb.signal_session(id, 'terminate');
+drop function if exists synapsedb.visible_sessions(name), synapsedb.signal_session(bigint, text, name), synapsedb.verified_role(name);
 
 revoke all on function synapsedb.write_message(text, text, bytea), synapsedb.read_message(text), synapsedb.call_agent(json),
-    synapsedb.verified_role(name), synapsedb.all_sessions() from public;
+    synapsedb.all_sessions() from public;

@@ -16,16 +16,7 @@ language plpgsql security definer set search_path = pg_catalog, pg_temp as $note
 begin
     insert into synapsedb.altered (id, relation) overriding system value
         select synapsedb.entry_number(), oid from pg_class where oid = pg_event_trigger_table_rewrite_oid() and relpersistence = 'p';
-    -- Every row gets a value of its own: from a volatile default, or from a conversion that can create large objects.
-    if found and current_setting('session_replication_role') <> 'replica' and (pg_event_trigger_table_rewrite_reason() & 2 <> 0
-        or pg_event_trigger_table_rewrite_reason() & 4 <> 0 and synapsedb.replicates_large_objects() and exists (
-            select from pg_attribute a join pg_type t on t.oid = a.atttypid
-            where a.attrelid = pg_event_trigger_table_rewrite_oid() and a.attnum > 0 and synapsedb.is_own_xid(a.xmin)
-                and 'oid'::regtype in (t.oid, t.typbasetype, t.typelem)))
-    then
-        perform set_config('synapsedb.valued', concat_ws(' ', nullif(current_setting('synapsedb.valued', true), ''),
-            pg_event_trigger_table_rewrite_oid()), true);
-    elsif not found and pg_event_trigger_table_rewrite_reason() & 1 <> 0 then
+    if not found and pg_event_trigger_table_rewrite_reason() & 1 <> 0 then
         -- SET LOGGED: see table_copy.sql.
         perform set_config('synapsedb.logged', pg_event_trigger_table_rewrite_oid()::text, true);
     end if;
@@ -36,7 +27,7 @@ $note$;
 create or replace function synapsedb.note_dropped_columns() returns event_trigger
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $note$
 begin
-    if current_setting('session_replication_role') = 'replica' and not pg_replication_origin_session_is_setup() then
+    if not synapsedb.captures_ddl() and not pg_replication_origin_session_is_setup() then
         return;
     end if;
     insert into synapsedb.altered (id, relation, dropped_column) overriding system value

@@ -231,6 +231,7 @@ begin
     if pg_my_temp_schema() <> 0 then
         discard temp;
     end if;
+    perform synapsedb.restore_checks();
     unlisten *;
     perform pg_advisory_unlock_all(), set_config('synapsedb.pending_role', '', true);
 end

@@ -1,15 +1,18 @@
 -- The capture of DDL: which statement ran, and under what it has its meaning. Three triggers note it: before those statements
--- that need it (note_start), when one drops something (note_drop), and at the end of each (capture_ddl). What they note in
--- settings of the class synapsedb a rollback takes back with the statement.
+-- that need it (client_note_start), when one drops something (client_note_drop), and at the end of each (client_capture_ddl). A
+-- rollback also undoes what they note in settings of the class synapsedb.
 --
 -- It runs with every statement of a migration. PL/pgSQL computes an assignment without a query itself; a PERFORM, or an
 -- expression with a SELECT, costs ten times as much. So does a trigger, even an empty one, beside a function.
 
 -- The statements of an extension's script come with CREATE EXTENSION, which the other nodes repeat. What has changed outside
 -- of DDL is told before the rows that a query puts into its new table, and before DROP OWNED changes whose objects are.
-create or replace function synapsedb.note_start() returns event_trigger language plpgsql
+create or replace function synapsedb.client_note_start() returns event_trigger language plpgsql
 set search_path = pg_catalog, pg_temp as $start$
 begin
+    if not synapsedb.captures_ddl() then
+        return;
+    end if;
     if tg_tag in ('CREATE EXTENSION', 'ALTER EXTENSION') then
         -- One character per level: a script can itself contain ALTER EXTENSION.
         perform pg_catalog.set_config('synapsedb.in_extension',
@@ -27,11 +30,15 @@ $start$;
 
 -- Notes what a DROP has met: only temporary objects or this product's own (it stays local), or also others, which are then
 -- told by their names.
-create or replace function synapsedb.note_drop() returns event_trigger language plpgsql
+create or replace function synapsedb.client_note_drop() returns event_trigger language plpgsql
 set search_path = pg_catalog, pg_temp as $note$
 declare
     dropped record;
 begin
+    if not synapsedb.captures_ddl() then
+        perform synapsedb.warn_of_local_ddl(tg_event, tg_tag);
+        return;
+    end if;
     if tg_tag not like 'DROP %' or pg_catalog.current_setting('synapsedb.in_extension', true) <> '' then
         return;
     end if;
@@ -52,19 +59,26 @@ end
 $note$;
 
 -- Puts every DDL statement into the stream, in commit order with the rows. It has no SET clause, so that it sees the
--- caller's search_path; it runs with the caller's privileges and qualifies every name.
-create or replace function synapsedb.capture_ddl() returns event_trigger language plpgsql as $capture$
+-- caller's search_path; it runs with the caller's privileges and qualifies every name. It is stable for the sake of
+-- note_table_changes().
+create or replace function synapsedb.client_capture_ddl() returns event_trigger language plpgsql stable as $capture$
 declare
     recorded boolean;
 begin
+    if not synapsedb.captures_ddl() then
+        recorded := synapsedb.warn_of_local_ddl(tg_event, tg_tag);
+        return;
+    elsif tg_tag operator(pg_catalog.=) any ('{ALTER TABLE, ALTER FOREIGN TABLE, ALTER TYPE}') then
+        recorded := synapsedb.note_table_changes(tg_tag);
+    end if;
     recorded := synapsedb.hand_ddl(tg_tag, pg_catalog.current_setting('search_path'));
 end
 $capture$;
 
--- SECURITY INVOKER: it must see the caller's role. The SET clause makes PostgreSQL write its name with the schema wherever it
--- is named.
+-- SECURITY INVOKER: it must see the caller's role. The SET clauses make PostgreSQL write its name with the schema and
+-- without quotes wherever it is named.
 create or replace function synapsedb.hand_ddl(tag text, path text) returns boolean
-language plpgsql set search_path = pg_catalog, pg_temp as $hand$
+language plpgsql set search_path = pg_catalog, pg_temp set quote_all_identifiers = off as $hand$
 declare
     recorded boolean;
 begin
@@ -86,6 +100,7 @@ create or replace function synapsedb.meaning(creator integer, role text) returns
     return pg_catalog.json_build_object(
         'synapsedb.creator', creator::text,
         'synapsedb.ordinary_role', (not pg_catalog.pg_has_role(role::name, 10::oid, 'usage'))::text,
+        'synapsedb.server_version', pg_catalog.current_setting('server_version_num'),
         'TimeZone', pg_catalog.current_setting('TimeZone'),
         'DateStyle', pg_catalog.current_setting('DateStyle'),
         'IntervalStyle', pg_catalog.current_setting('IntervalStyle'),
@@ -183,11 +198,14 @@ declare
     large_objects boolean := true;
     told jsonb;
     bound text;
+    changes json;
+    manifest jsonb;
     computed jsonb;
     afterwards text;
     is_long boolean;
     logged regclass;
     is_optional boolean;
+    is_detach boolean;
     entry bigint;
 begin
     get diagnostics stack = pg_context;
@@ -199,7 +217,7 @@ begin
         noted := set_config('lc_messages', language, true);
     end if;
     if split_part(stack, E'\n', 2) not like E'PL/pgSQL function synapsedb.hand\\_ddl(text,text) line %'
-        or split_part(stack, E'\n', 3) not like E'PL/pgSQL function %capture\\_ddl() line %' then
+        or replace(split_part(stack, E'\n', 3), '"', '') not like E'PL/pgSQL function %capture\\_ddl() line %' then
         raise exception 'synapsedb.record_ddl() can only be called by the event trigger';
     end if;
     caller := substr(stack, length(split_part(stack, E'\n', 1)) + length(split_part(stack, E'\n', 2))
@@ -217,7 +235,7 @@ begin
     -- How many with this tag the text has met so far, also of those that stay here.
     if caller = '' then
         source := current_query();
-        seen := case when strpos(rtrim(source, E'; \n\t'), ';') > 0 then statement_timestamp()::text end;
+        seen := case when strpos(rtrim(source, E'; \n\t'), ';') > 0 then extract(epoch from statement_timestamp())::text end;
     elsif caller like 'SQL statement "%' then
         source := substr(caller, 16, least(nullif(strpos(caller, E'"\nPL/'), 0), nullif(strpos(caller, E'"\nSQL '), 0),
             length(caller)) - 16);
@@ -238,6 +256,9 @@ begin
         is_plain := strpos(folded, 'owner') + strpos(folded, 'tablespace') + strpos(folded, 'partition') + strpos(folded, 'exists')
             + strpos(folded, 'concurrently') + strpos(folded, 'synapsedb') + strpos(folded, 'including') = 0
             and strpos(folded, 'create') > 0
+            -- It has no expression that must be examined.
+            and strpos(folded, 'check') + strpos(folded, 'stored') + strpos(folded, '''now') + strpos(folded, '''to')
+                + strpos(folded, '''yesterday') = 0 and (tag = 'CREATE TABLE' or folded not like '%(%(%')
             -- The access method of an extension can have parameters of its own.
             and strpos(folded, 'using') = strpos(folded, 'using btree');
     end if;
@@ -252,6 +273,9 @@ begin
         end if;
         statement := nullif(nullif(dropped, 'all'), '');
     elsif not is_plain then
+        if tag in ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE') then
+            changes := nullif(current_setting('synapsedb.changed_columns', true), '');
+        end if;
         for command in select * from pg_event_trigger_ddl_commands() loop
             kind := command.object_type;
             object := command.objid;
@@ -284,6 +308,10 @@ begin
                 statement := synapsedb.described(command.objid, false);
             end if;
         end loop;
+        if pg_my_temp_schema() <> 0 then
+            perform synapsedb.reject_temporary_dependencies(tag, changes, source)
+                where exists (select from pg_event_trigger_ddl_commands() where schema_name is distinct from 'pg_temp');
+        end if;
         -- IF NOT EXISTS, and there was one.
         if kind is null or is_local then
             return false;
@@ -320,6 +348,12 @@ begin
             detail = 'The statement ran in an SQL function that cannot be distinguished from another function of the same name, '
                 'or in a C function that does not use SPI. The statement was rolled back.',
             hint = 'Give the SQL function a unique name, or run the statement directly or in a PL/pgSQL function.';
+    elsif statement is null and octet_length(source) > 64 * 1024 * 1024 and seen is not null then
+        raise exception 'cannot replicate % because its query string is longer than 64 MiB', tag
+            using errcode = 'program_limit_exceeded', detail = 'The statement was rolled back.',
+            hint = 'Send the statements separately.';
+    elsif statement is null and seen is not null and fired = 1 and source ~* 'reset[[:space:]]+all' then
+        perform synapsedb.reject_reset_between(tag, source);
     end if;
     if tag in ('CREATE INDEX', 'ALTER INDEX', 'ALTER TABLE', 'COMMENT') and not is_plain then
         is_optional := synapsedb.check_invalid_indexes(tag);
@@ -341,16 +375,33 @@ begin
         perform synapsedb.settle_globals_if_changed(true, false, true);
     end if;
     -- What the statement has computed, it would compute otherwise elsewhere.
-    if tag = 'CREATE TABLE' and not is_plain and source ~* E'\\mpartition\\s+of\\M.*(current_|\\mnow\\M|\\mlocaltime|today|tomorrow|yesterday)' then
-        select pg_get_expr(relpartbound, oid) into bound from pg_class where oid = object and relispartition;
+    if tag = 'CREATE TABLE' and not is_plain then
+        select synapsedb.partition_bound(objid) into bound from pg_event_trigger_ddl_commands() where command_tag = tag;
+        perform synapsedb.reject_hashed_oids(objid) from pg_event_trigger_ddl_commands()
+            where command_tag = tag and (select partstrat = 'h' from pg_partitioned_table where partrelid = objid);
     elsif tag = 'ALTER TABLE' then
-        select json_object_agg(a.attname, (a.attmissingval::text::text[])[1]),
-            string_agg(format('alter table %s alter column %I set default %s', a.attrelid::regclass, a.attname,
-                pg_get_expr(d.adbin, d.adrelid)), '; ')
-            into computed, afterwards
-            from pg_attribute a join pg_attrdef d on (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
-            where a.attrelid = object and a.atthasmissing and pg_get_expr(d.adbin, d.adrelid) ~ E'\\w\\(|CURRENT_|LOCALTIME'
-                and synapsedb.is_own_xid(a.xmin);
+        bound := synapsedb.partition_bound(nullif(current_setting('synapsedb.attached', true), '')::oid);
+        if current_setting('synapsedb.logged', true) <> '' then
+            logged := synapsedb.newly_logged();
+        end if;
+    end if;
+    if changes is not null then
+        if logged is null then
+            select * into computed, afterwards from synapsedb.initial_values(tag, changes, source);
+        end if;
+        if changes::jsonb @> '[{"is_rewritten": true}]' then
+            manifest := synapsedb.publish_computed_rows(changes, source, role, path);
+        end if;
+    end if;
+    if not is_plain and tag in ('CREATE TABLE', 'ALTER TABLE', 'CREATE DOMAIN', 'ALTER DOMAIN', 'CREATE INDEX', 'CREATE VIEW',
+        'CREATE MATERIALIZED VIEW', 'CREATE SCHEMA')
+    then
+        if statement is null and (octet_length(source) > 10000 or synapsedb.has_clock_literal(source)) then
+            afterwards := nullif(concat_ws('; ', afterwards, synapsedb.pin_clock_literals(tag, source)), '');
+        end if;
+        if octet_length(source) > 10000 or source ~* 'check|generated|expression|including|index|materialized|exclude' then
+            perform synapsedb.warn_of_unstable_expressions();
+        end if;
     end if;
     -- A GRANT does not tell what it names.
     if tag in ('GRANT', 'REVOKE') and pg_my_temp_schema() <> 0 then
@@ -373,29 +424,37 @@ begin
         'search_path', path,
         'settings', synapsedb.meaning(this_node, role),
         'bound', bound,
-        'computed', computed,
         'then', afterwards,
         'optional', nullif(is_optional, false),
         'temporary', temporary));
     told := synapsedb.complete_ddl(told, object);
+    if computed is not null then
+        -- A computed value can be null.
+        told := told || jsonb_build_object('computed', computed);
+    end if;
+    if manifest is not null then
+        told := jsonb_set(told, '{settings, synapsedb.computed_rows}', to_jsonb(manifest::text));
+    end if;
     -- A long text goes into a transaction once, however many statements it has.
     is_long := caller = '' and statement is null and octet_length(source) > 1000;
     if is_long then
-        seen := concat_ws(' ', pg_current_xact_id(), statement_timestamp());
+        seen := concat_ws(' ', pg_current_xact_id(), extract(epoch from statement_timestamp()));
         if split_part(current_setting('synapsedb.told', true), '#', 1) = seen then
             entry := split_part(current_setting('synapsedb.told'), '#', 2);
             told := told - 'query' || jsonb_build_object('query_of', entry);
             is_long := false;
         end if;
     end if;
-    if tag = 'ALTER TABLE' and current_setting('synapsedb.logged', true) <> '' then
-        logged := synapsedb.newly_logged();
-        perform synapsedb.publish_discard(logged) where logged is not null;
+    if logged is not null then
+        perform synapsedb.publish_discard(logged);
+    elsif tag = 'ALTER TABLE' and source ~* 'detach.*(concurrently|finalize)' then
+        is_detach := true;
+        perform synapsedb.publish_pending_detach(object);
     end if;
     entry := synapsedb.tell_ddl(told::text);
     if logged is not null then
         perform synapsedb.publish_rows(logged, null);
-    elsif tag = 'ALTER TABLE' and source ~* 'detach.*(concurrently|finalize)' then
+    elsif is_detach then
         perform synapsedb.publish_detach_constraints();
     elsif tag = 'CREATE TABLE' and (octet_length(source) > 100000 or source ~* 'including') then
         perform synapsedb.publish_copied_indexes();
@@ -403,13 +462,13 @@ begin
     if is_long then
         perform set_config('synapsedb.told', seen || '#' || entry, false);
     end if;
-    if tag = 'ALTER TABLE' and current_setting('synapsedb.valued', true) <> '' then
-        perform synapsedb.tell_values(valued::oid) from regexp_split_to_table(current_setting('synapsedb.valued'), ' ') valued;
-        perform set_config('synapsedb.valued', '', true);
+    if manifest is not null then
+        perform synapsedb.publish_legacy_replacement(manifest);
     end if;
     return true;
 end
 $record$;
+drop function if exists synapsedb.tell_values(oid);
 
 -- The tables of an extension that its script has filled: those rows are in the stream.
 create or replace function synapsedb.filled_by(extension oid) returns json

@@ -158,8 +158,8 @@ $lock$;
 
 -- Whether the session's DDL is coordinated. The agent's own statements follow from DDL that was coordinated. A
 -- migration runs a user's statements, even if it was submitted with the agent's role.
-create or replace function synapsedb.coordinates_ddl() returns boolean language sql stable
-    return pg_catalog.current_setting('session_replication_role') <> 'replica'
+create or replace function synapsedb.coordinates_ddl() returns boolean language sql volatile
+    return synapsedb.captures_ddl()
         and not (session_user = current_user and pg_catalog.current_setting('application_name') like 'synapsedb %'
             and pg_catalog.current_setting('application_name') <> 'synapsedb migration');
 
@@ -234,7 +234,7 @@ end
 $temporary$;
 
 -- Obtains the lock and drains tables before a statement takes its own locks. This is only an attempt, because the text of a
--- statement is not always known: require_ddl_lock() and drain_changed() catch up afterwards.
+-- statement is not always known: require_ddl_lock() and client_drain_changed() catch up afterwards.
 create or replace function synapsedb.prepare_ddl(tag text, path text, schemas name[]) returns boolean
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $prepare$
 declare
@@ -249,7 +249,7 @@ begin
     caller := substr(stack, length(split_part(stack, E'\n', 1)) + length(split_part(stack, E'\n', 2)) + 3);
     if caller = '' then
         source := current_query();
-    elsif strpos(caller, 'function synapsedb.') > 0 then
+    elsif strpos(caller, 'function synapsedb.') + strpos(caller, 'function "synapsedb".') > 0 then
         return false;
     elsif caller like 'SQL statement "%' then
         source := substr(caller, 16, least(nullif(strpos(caller, E'"\nPL/'), 0), nullif(strpos(caller, E'"\nSQL '), 0),
@@ -274,7 +274,7 @@ end
 $prepare$;
 
 -- It has no SET clause, so that it sees the caller's search_path.
-create or replace function synapsedb.start_ddl() returns event_trigger language plpgsql as $start$
+create or replace function synapsedb.client_start_ddl() returns event_trigger language plpgsql as $start$
 declare
     drained boolean;
 begin

@@ -65,7 +65,7 @@ begin
     end if;
     if is_long then
         -- A long text is searched once, however many statements it has.
-        text_key := concat_ws(' ', statement_timestamp(), octet_length(source), hashtext(source));
+        text_key := concat_ws(' ', extract(epoch from statement_timestamp()), octet_length(source), hashtext(source));
         if split_part(current_setting('synapsedb.parameters', true), '#', 1) is distinct from text_key then
             perform set_config('synapsedb.parameters', text_key || '#' || synapsedb.parameters_in(source)::text, false);
         end if;

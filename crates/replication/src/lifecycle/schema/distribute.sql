@@ -61,12 +61,8 @@ create or replace function synapsedb.change_distribution(relation regclass, key 
 set search_path = pg_catalog, pg_temp as $change$
 #variable_conflict use_variable
 declare
-    caller constant name := coalesce(nullif(current_setting('role'), 'none'), session_user);
     obstacle text;
 begin
-    if pg_has_role(caller, (select relowner from pg_class where oid = relation), 'usage') is not true or synapsedb.in_owner_code() then
-        raise exception 'must be owner of table %', relation using errcode = 'insufficient_privilege';
-    end if;
     obstacle := case
         when synapsedb.acquire_ddl_lock(false) is null then 'the agent cannot reach a majority, or the cluster is being updated'
         when current_setting('transaction_isolation') <> 'read committed' then 'the isolation level must be READ COMMITTED'
@@ -89,7 +85,8 @@ begin
 end
 $change$;
 
-create or replace function synapsedb.distribute(relation regclass, key text) returns void language plpgsql security definer
+-- Sets the key on all nodes, and reports the consequences.
+create or replace function synapsedb.distribute_by(relation regclass, key text) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $distribute$
 declare
     note text;
@@ -104,9 +101,40 @@ begin
 end
 $distribute$;
 
-create or replace function synapsedb.undistribute(relation regclass) returns void language plpgsql security definer
-set search_path = pg_catalog, pg_temp as $undistribute$
+create or replace function synapsedb.distribute(relation regclass, key text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    ignored text;
 begin
+    ignored := synapsedb.distribute_as(current_user, relation, key);
+end
+$invoker$;
+
+create or replace function synapsedb.distribute_as(claimed name, relation regclass, key text) returns void
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $distribute$
+declare
+    caller constant name := synapsedb.verified_caller(claimed);
+begin
+    perform synapsedb.require_table_owner(caller, relation);
+    perform synapsedb.distribute_by(relation, key);
+end
+$distribute$;
+
+create or replace function synapsedb.undistribute(relation regclass) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    ignored text;
+begin
+    ignored := synapsedb.undistribute_as(current_user, relation);
+end
+$invoker$;
+
+create or replace function synapsedb.undistribute_as(claimed name, relation regclass) returns void
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $undistribute$
+declare
+    caller constant name := synapsedb.verified_caller(claimed);
+begin
+    perform synapsedb.require_table_owner(caller, relation);
     perform synapsedb.change_distribution(relation, null);
 end
 $undistribute$;
@@ -130,4 +158,4 @@ end
 $estimate$;
 
 revoke all on function synapsedb.set_distribution(regclass, name), synapsedb.change_distribution(regclass, name),
-    synapsedb.estimate_shard_rows() from public;
+    synapsedb.distribute_by(regclass, text), synapsedb.estimate_shard_rows() from public;

@@ -103,7 +103,7 @@ begin
 end
 $named$;
 
--- The running statement has not been examined, so drain_changed() must assume the worst.
+-- The running statement has not been examined, so client_drain_changed() must assume the worst.
 create or replace function synapsedb.forget_ddl_text() returns boolean language sql
     return pg_catalog.set_config('synapsedb.ddl_text', '', true) || pg_catalog.set_config('synapsedb.ddl_keeps', '', true) <> '';
 
@@ -113,7 +113,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $named$
 declare
     -- A text of several statements is examined once.
     key constant text := case when not is_nested and strpos(source, ';') > 0
-        then concat(statement_timestamp(), octet_length(source), path) end;
+        then concat(extract(epoch from statement_timestamp()), octet_length(source), path) end;
     noted text;
     folded text;
     tables oid[];
@@ -174,7 +174,7 @@ $tables$;
 
 -- Drains what a statement has changed, where drain_named() could not. The statement holds its locks by now, so it fails with
 -- 40001 if rows were still on their way.
-create or replace function synapsedb.drain_changed() returns event_trigger language plpgsql security definer
+create or replace function synapsedb.client_drain_changed() returns event_trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $changed$
 declare
     kept constant text := coalesce(current_setting('synapsedb.ddl_keeps', true), '');

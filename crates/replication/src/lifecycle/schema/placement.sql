@@ -71,6 +71,26 @@ begin
 end
 $sql$;
 
+-- The columns of the primary key: each as a column of the row `t`, and as an element of `key`, an expression for a key's text.
+create or replace function synapsedb.key_columns(target regclass, key text)
+returns table (index oid, place integer, type oid, stored text, given text) language plpgsql stable
+set search_path = pg_catalog, pg_temp as $columns$
+begin
+    return query select c.conindid, n::integer, a.atttypid, format('t.%I', a.attname) collate "default",
+        format('(%s::text[])[%s]::%s', key, n, format_type(a.atttypid, a.atttypmod))
+    from pg_constraint c, unnest(c.conkey) with ordinality u (attnum, n), pg_attribute a
+    where c.conrelid = target and c.contype = 'p' and (a.attrelid, a.attnum) = (target, u.attnum);
+end
+$columns$;
+
+-- A condition that the row `t` has the key in the text `k`.
+create or replace function synapsedb.has_key(target regclass) returns text language plpgsql stable
+set search_path = pg_catalog, pg_temp as $key$
+begin
+    return string_agg(synapsedb.index_equality(index, place, stored, given), ' and ') from synapsedb.key_columns(target, 'k.k');
+end
+$key$;
+
 -- A condition that the shard in this SQL expression is in the set.
 create or replace function synapsedb.in_shards(shard text, shards bigint) returns text language sql stable
     return pg_catalog.format('(%L::bigint >> %s & 1 <> 0)', shards, shard);
@@ -127,28 +147,49 @@ create or replace function synapsedb.consumer_slots() returns setof name languag
 $slots$;
 
 -- Like distribute(relation, key), and stores each shard on `replicas` nodes, or on all if that is null.
-create or replace function synapsedb.distribute(relation regclass, key text, replicas integer) returns void language plpgsql
+create or replace function synapsedb.distribute(relation regclass, key text, replicas integer) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    ignored text;
+begin
+    ignored := synapsedb.distribute_as(current_user, relation, key, replicas);
+end
+$invoker$;
+
+create or replace function synapsedb.distribute_as(claimed name, relation regclass, key text, replicas integer) returns void language plpgsql
 security definer set search_path = pg_catalog, pg_temp as $distribute$
 #variable_conflict use_variable
 declare
+    caller constant name := synapsedb.verified_caller(claimed);
     known jsonb;
     dependent record;
 begin
+    perform synapsedb.require_table_owner(caller, relation);
     if replicas not between 2 and 64 then
         raise exception 'replicas must be between 2 and 64, or null for all nodes' using errcode = 'invalid_parameter_value';
     end if;
     perform from synapsedb.shard_archive for update;
-    perform synapsedb.distribute(relation, key);
+    perform synapsedb.distribute_by(relation, key);
     known := synapsedb.placements();
     if replicas is not distinct from (known #>> array[relation::text, 'replicas'])::integer then
         return;
     end if;
     -- Equal keys of different tables stay together, so the number applies to every partially stored table.
+    for dependent in
+        select p.relation, p.replicas from synapsedb.placement p join pg_class c on c.oid = p.relation
+        where p.replicas <> replicas and not pg_has_role(caller, c.relowner, 'usage')
+    loop
+        raise exception 'must be owner of table % to change its number of replicas', dependent.relation
+            using errcode = 'insufficient_privilege',
+                detail = 'The number applies to all partially stored tables of the database. Nothing was changed.',
+                hint = format('Use replicas => %s, or a role with the privileges of all their owners.', dependent.replicas);
+    end loop;
     perform synapsedb.change_placements(known, (
         select jsonb_object_agg(p.key, p.value || jsonb_build_object('replicas', replicas))
         from jsonb_each(jsonb_build_object(relation::text, '{"version": 0, "nodes": {}}'::jsonb) || known) p
         where p.key = relation::text or replicas is not null and p.value ->> 'replicas' is not null));
     if not known ? relation::text then
+        perform synapsedb.refuse_placement(relation, synapsedb.placement_obstacle(relation));
         perform synapsedb.check_serial_keys(relation);
         perform synapsedb.refuse_unnamed_calls();
         for dependent in select * from synapsedb.consumer_slots() name loop

@@ -36,6 +36,10 @@ begin
                 then 'it has no updatable column'
             when exists (select from synapsedb.cross_shard_constraints(target, null) join pg_sequence on seqrelid = sequence where seqcycle)
                 then 'the sequence of a unique column cycles'
+            -- PostgreSQL would reject updates. A column that an earlier release has accepted must not stop the moves.
+            when exists (select from pg_attribute a, synapsedb.placement p
+                    where (attrelid, attgenerated, p.relation) = (target, 'v', target) and (nodes = '{}' or attnum::text <> all (columns)))
+                then 'it has a virtual generated column'
             when exists (select from pg_rewrite where ev_class = target) then 'it has a rule'
             when exists (select from pg_trigger where tgrelid = target and tgenabled in ('R', 'A') and not tgisinternal)
                 then 'it has a trigger that fires on replicas' end
@@ -46,16 +50,27 @@ begin
         (select format('table %s references it, and must be stored partially too', k.conrelid::regclass)
             from pg_constraint k join synapsedb.placement parent on parent.relation = k.confrelid
             left join synapsedb.placement child on child.relation = k.conrelid
-            where k.confrelid = target and (child.relation is null or child.replicas is null and parent.replicas is not null) limit 1));
+            where k.confrelid = target and synapsedb.is_enforced(k)
+                and (child.relation is null or child.replicas is null and parent.replicas is not null) limit 1));
 end
 $obstacle$;
+
+-- Does nothing if the obstacle is null.
+create or replace function synapsedb.refuse_placement(target regclass, obstacle text) returns void language plpgsql strict
+set search_path = pg_catalog, pg_temp as $refuse$
+begin
+    raise exception 'table % cannot be stored partially: %', target, obstacle
+        using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
+        hint = 'To store a table on all nodes, call synapsedb.distribute() with replicas => null.';
+end
+$refuse$;
 
 -- Whether the current transaction has changed the table in a way that the rows of other nodes could violate.
 create or replace function synapsedb.needs_all_rows(target regclass, known text[]) returns boolean language plpgsql
 set search_path = pg_catalog, pg_temp as $needs$
 begin
-    return exists (select from pg_constraint
-            where conrelid = target and contype in ('c', 'f') and synapsedb.is_own_xid(xmin))
+    return exists (select from pg_constraint k
+            where conrelid = target and contype in ('c', 'f') and synapsedb.is_enforced(k) and synapsedb.is_own_xid(xmin))
         or exists (select from pg_index where indrelid = target and synapsedb.is_own_xid(xmin)
             and (indisunique or indisexclusion or indexprs is not null or indpred is not null))
         or exists (select from unnest(synapsedb.column_rules(target)) rule
@@ -123,14 +138,19 @@ begin
     from pg_constraint k join synapsedb.distribution d on d.relation = case when is_child then k.confrelid else k.conrelid end
     join synapsedb.placement using (relation), lateral (
         select string_agg(format('old.%I', own.attname), ', ') as before, string_agg(format('new.%I', own.attname), ', ') as after,
-            string_agg(format('%L || synapsedb.literal(%s)', format('t.%I = ', other.attname), value), ', ') as conditions,
+            -- The names of other operators, types and collations can change without DDL on the tables, so they are found at run time.
+            string_agg(case when greatest(own.atttypid, other.atttypid, own.attcollation, other.attcollation) < 16384
+                then format('%L || synapsedb.literal(%s)', format('t.%I = ', other.attname), value)
+                else format(case when is_child then 'synapsedb.foreign_key_equality(%s, %s, %L, synapsedb.literal(%s), false)'
+                    else 'synapsedb.foreign_key_equality(%s, %s, synapsedb.literal(%4$s), %3$L, true)' end,
+                    k.oid, place, format('t.%I', other.attname), value) end, ', ') as conditions,
             min(format('1::bigint << synapsedb.shard_of(%s)', value))
                 filter (where other.attnum = d.key and synapsedb.key_type(own.atttypid) = synapsedb.key_type(other.atttypid)) as shards
-        from unnest(k.conkey, k.confkey) u (child, parent)
+        from unnest(k.conkey, k.confkey) with ordinality u (child, parent, place)
         join pg_attribute own on (own.attrelid, own.attnum) = (target, case when is_child then child else parent end)
         join pg_attribute other on (other.attrelid, other.attnum) = (d.relation, case when is_child then parent else child end),
             format('%s.%I', case when is_child then 'new' else 'old' end, own.attname) value) c
-    where k.contype = 'f' and target = case when is_child then k.conrelid else k.confrelid end;
+    where k.contype = 'f' and synapsedb.is_enforced(k) and target = case when is_child then k.conrelid else k.confrelid end;
 end
 $code$;
 
@@ -146,11 +166,7 @@ begin
     if placed.relation is not null then
         obstacle := coalesce(synapsedb.placement_obstacle(target),
             case when placed.nodes <> '{}' and synapsedb.needs_all_rows(target, placed.columns) then 'this change must examine all rows' end);
-        if obstacle is not null and current_setting('session_replication_role') <> 'replica' then
-            raise exception 'table % cannot be stored partially: %', target, obstacle
-                using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
-                hint = 'To store a table on all nodes, call synapsedb.distribute() with replicas => null.';
-        end if;
+        perform synapsedb.refuse_placement(target, obstacle) where synapsedb.captures_ddl();
         update synapsedb.placement set columns = synapsedb.column_rules(target), initial_values = initial_values || (
             select coalesce(jsonb_object_agg(attnum, array_to_string(attmissingval, '')), '{}') from pg_attribute
             where attrelid = target and atthasmissing and not attisdropped)

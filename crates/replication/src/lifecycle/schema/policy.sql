@@ -1,18 +1,26 @@
 -- What settles concurrent writes on a table: set and shown by these functions, replicated like rows. A new replica identity
 -- invalidates no write, so the table is not drained.
 create or replace function synapsedb.set_policy(relation regclass, policy text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    ignored text;
+begin
+    ignored := synapsedb.set_policy_as(current_user, relation, policy);
+end
+$invoker$;
+
+create or replace function synapsedb.set_policy_as(claimed name, relation regclass, policy text) returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp set synapsedb.ddl_drain = off as $policy$
 declare
+    caller constant name := synapsedb.verified_caller(claimed);
     described record;
     wanted text := btrim(policy);
     -- Any write may decide a row again, later: then it has to tell all of it.
     full_rows boolean := wanted <> 'last_write_wins';
 begin
-    select n.nspname, c.relname, c.relowner, c.relkind, c.relreplident into strict described
+    select n.nspname, c.relname, c.relkind, c.relreplident into strict described
         from pg_class c join pg_namespace n on n.oid = c.relnamespace where c.oid = relation;
-    if not pg_has_role(session_user, described.relowner, 'USAGE') or synapsedb.in_owner_code() then
-        raise exception 'must be owner of table %', relation using errcode = 'insufficient_privilege';
-    end if;
+    perform synapsedb.require_table_owner(caller, relation);
     if described.relkind <> 'r' then
         raise exception '% is not an ordinary table', relation
             using hint = 'Set the policy on each partition.', errcode = 'wrong_object_type';
@@ -25,6 +33,7 @@ begin
         raise exception 'invalid conflict policy "%"', policy using errcode = 'invalid_parameter_value',
             hint = 'last_write_wins, first_write_wins, origin_wins(NODE), merge_columns, function(SCHEMA.NAME) of two jsonb.';
     end if;
+    perform synapsedb.refuse_virtual_columns(relation) where full_rows;
     if full_rows and described.relreplident <> 'f' then
         execute format('alter table %s replica identity full', relation);
     elsif not full_rows and described.relreplident = 'f' then

@@ -130,10 +130,20 @@ $check$;
 
 -- Called by a router before the commit. `locks` is an array of [table name, {column: [values]}]: the locked rows are among those
 -- with these values. A null name stands for every table.
-create or replace function synapsedb.claim_row_locks(locks jsonb) returns void language plpgsql security definer
+create or replace function synapsedb.claim_row_locks(locks jsonb) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    ignored text;
+begin
+    ignored := synapsedb.claim_row_locks_as(current_user, locks);
+end
+$invoker$;
+
+create or replace function synapsedb.claim_row_locks_as(claimed name, locks jsonb) returns void language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $claim$
 declare
-    claimed record;
+    caller constant name := synapsedb.verified_caller(claimed);
+    locked record;
 begin
     if locks @> '[[null]]' then
         perform synapsedb.check_table_locks();
@@ -141,7 +151,7 @@ begin
     if pg_current_xact_id_if_assigned() is null then
         return;
     end if;
-    for claimed in
+    for locked in
         with recursive named (relation, ancestor) as (
             select relation, relation from pg_lock_status() where pid = pg_backend_pid() and mode = 'RowShareLock'
             union select relation, inhparent from named join pg_inherits on inhrelid = ancestor)
@@ -149,21 +159,21 @@ begin
         from named n
         join jsonb_array_elements(locks) l on l ->> 0 is null or (l ->> 0)::name = (select relname from pg_class where oid = n.ancestor)
         cross join lateral (
-            select string_agg(format('%I::%s in (%s)', a.attname, case when a.atttypid < 16384 then a.atttypid::regtype::text
-                else replace(type, 'integer', 'bigint') end, list.text), ' and ') as text
+            select string_agg(format('%I%s in (%s)', a.attname, synapsedb.operand_cast(a.atttypid, 'anyelement'::regtype),
+                list.text), ' and ') as text
             from jsonb_each(l -> 1) e join pg_attribute a on (a.attrelid, a.attname) = (n.relation, e.key::name),
                 synapsedb.key_type(a.atttypid) type,
                 lateral (select string_agg(decoded, ', ') as text
                     from jsonb_array_elements_text(e.value) v, synapsedb.decode_key(v, type) decoded
                     having count(decoded) = count(*) and count(*) > 0) list
             -- The effect must not reveal values that the role cannot read.
-            where type is not null and has_column_privilege(coalesce(nullif(current_setting('role'), 'none'), session_user),
+            where type is not null and has_column_privilege(caller,
                 n.ancestor, (select attnum from pg_attribute where (attrelid, attname) = (n.ancestor, a.attname)), 'select')) conditions
         where (select relkind = 'r' and relpersistence = 'p' and oid >= 16384 and relnamespace <> 'synapsedb'::regnamespace
             from pg_class where oid = n.relation)
         group by n.relation order by n.relation
     loop
-        perform synapsedb.write_locked_rows(claimed.relation, '(' || claimed.condition || ')');
+        perform synapsedb.write_locked_rows(locked.relation, '(' || locked.condition || ')');
     end loop;
 end
 $claim$;

@@ -109,6 +109,10 @@ begin
         return;
     end if;
     perform synapsedb.prepare_for_ddl(statement);
+    if settings -> 'synapsedb.computed_rows' is not null then
+        perform synapsedb.run_with_computed_rows(as_role, with_path, statement, settings::jsonb);
+        return;
+    end if;
     before := synapsedb.adopt_settings(as_role, statement, settings::jsonb, true);
     if not alters_sequence then
         perform synapsedb.run_with_lock_retries(as_role, with_path, statement);

@@ -2,9 +2,20 @@
 
 -- The given local state of a sequence, or a state above the ranges that other nodes have started to use.
 create or replace function synapsedb.sequence_position(target oid, inout last_value bigint, inout is_called boolean)
+language plpgsql stable strict set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    above constant bigint := synapsedb.sequence_position_as(current_user, target, last_value);
+begin
+    last_value := coalesce(above, last_value);
+    is_called := is_called or above is not null;
+end
+$invoker$;
+
+-- Null if no range of another node lies above the value.
+create or replace function synapsedb.sequence_position_as(claimed name, target oid, last_value bigint) returns bigint
 language plpgsql stable strict security definer set search_path = pg_catalog, pg_temp as $position$
 declare
-    caller constant name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    caller constant name := synapsedb.verified_caller(claimed);
     above bigint;
 begin
     select greatest(s.seqmin, least(s.seqmax, t.upto::numeric + s.seqincrement)) into above
@@ -16,10 +27,7 @@ begin
     where s.seqrelid = target and t.node / 100000 in (0, 2) and t.node <> (select node from synapsedb.node)
         and (t.upto::numeric - last_value) * s.seqincrement > 0 and has_table_privilege(caller, target, 'select')
     order by t.upto::numeric * s.seqincrement desc limit 1;
-    if found then
-        last_value := above;
-        is_called := true;
-    end if;
+    return above;
 end
 $position$;
 

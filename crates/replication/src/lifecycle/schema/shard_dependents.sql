@@ -4,15 +4,24 @@
 create table if not exists synapsedb.shard_local_routine (signature text primary key);
 
 create or replace function synapsedb.set_shard_local(routine regprocedure, is_local boolean default true) returns void
+language plpgsql strict set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    ignored text;
+begin
+    ignored := synapsedb.set_shard_local_as(current_user, routine, is_local);
+end
+$invoker$;
+
+create or replace function synapsedb.set_shard_local_as(claimed name, routine regprocedure, is_local boolean) returns void
 language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $local$
 declare
-    caller constant name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    caller constant name := synapsedb.verified_caller(claimed);
     statement constant text := format(case when is_local
         then 'insert into synapsedb.shard_local_routine values (%L) on conflict do nothing'
         else 'delete from synapsedb.shard_local_routine where signature = %L' end, routine)
         || '; select synapsedb.refresh_definitions(true)';
 begin
-    if pg_has_role(caller, (select proowner from pg_proc where oid = routine), 'usage') is not true or synapsedb.in_owner_code() then
+    if pg_has_role(caller, (select proowner from pg_proc where oid = routine), 'usage') is not true then
         raise exception 'must be owner of routine %', routine using errcode = 'insufficient_privilege';
     end if;
     perform synapsedb.tell_statement('ALTER FUNCTION', statement, current_user);
@@ -63,7 +72,7 @@ begin
         union select 1259, inhrelid, 1259, inhparent, 'parent' from pg_inherits
         union select 1259, conrelid, 1259, confrelid,
             case when confdeltype in ('a', 'r') and confupdtype in ('a', 'r') then 'key' else 'cascade' end
-            from pg_constraint where contype = 'f'
+            from pg_constraint k where contype = 'f' and synapsedb.is_enforced(k)
     ), placed as (
         select relation::oid, synapsedb.row_filter(relation) ->> 'type' as key_type from synapsedb.placement
     ), reached (class, object, on_write, need, key_type) as (

@@ -27,22 +27,49 @@ call synapsedb.ensure_view('synapsedb.shard_replicas', $query$
     where synapsedb.shard_set(n.value -> 'present') >> s.shard & 1 = 1 $query$);
 grant select on synapsedb.shard_replicas to public;
 
+-- Conditions for disjoint ranges of the primary key's index. Together they select the rows `t` after a key, or else up to and including
+-- it; all rows for a null key. A row comparison has only one operator name, which is not enough for types of different schemas.
+create or replace function synapsedb.key_ranges(target regclass, key text, is_after boolean) returns setof text language plpgsql stable
+set search_path = pg_catalog, pg_temp as $ranges$
+declare
+    s constant record := synapsedb.row_sql(target, 't');
+    comparison constant text := case when is_after then '>' else '<' end;
+    prefix text := 'true';
+    c record;
+begin
+    if key is null then
+        return next 'true';
+    elsif not exists (select from synapsedb.key_columns(target, '') where type >= 16384) then
+        return next format('(%s) %s (%s)', s.key, case when is_after then '>' else '<=' end,
+            replace(s.parsed, '(k.k::', '(' || quote_literal(key) || '::'));
+    else
+        for c in select * from synapsedb.key_columns(target, quote_literal(key)) order by place loop
+            -- A GiST index has no order, but its types have a built-in one.
+            return next format('%s and %s%s %s %s%3$s', prefix, c.stored, synapsedb.index_cast(c.index, c.place),
+                coalesce(synapsedb.index_operator(c.index, c.place, comparison), comparison), c.given);
+            prefix := prefix || ' and ' || synapsedb.index_equality(c.index, c.place, c.stored, c.given);
+        end loop;
+        return query select prefix where not is_after;
+    end if;
+end
+$ranges$;
+
 -- A condition for the next rows `t` after a key, about a megabyte at most. `through` is their last key; null at the end of the table.
 create or replace function synapsedb.next_key_range(target regclass, after text, out condition text, out through text) language plpgsql
 set search_path = pg_catalog, pg_temp as $range$
 declare
     s constant record := synapsedb.row_sql(target, 't');
-    bound constant text := '(%s) %s (%s)';
+    candidates text;
     rows constant bigint := (select case when reltuples > 0 then least(2000, 1e6 * reltuples / greatest(pg_table_size(oid), 1)) else 500 end
         from pg_class where oid = target);
 begin
-    condition := case when after is null then 'true' else format(bound, s.key, '>', replace(s.parsed, '(k.k::', '(' || quote_literal(after) || '::')) end;
+    select string_agg(format('(select %s from only %s t where %s order by %1$s limit %4$s)', s.key, target, low, rows + 1), ' union all ')
+    into candidates from synapsedb.key_ranges(target, after, true) low;
     select k into through from synapsedb.as_owner(array[target::text],
-        format('select %s from (select %s from only %s t where %s order by %2$s offset %5$s limit 1) t', s.key_text, s.key, target, condition, rows),
+        format('select %s from (select * from (%s) t order by %s offset %s limit 1) t', s.key_text, candidates, s.key, rows),
         'k text', false, false, synapsedb.table_search_path(target)) as r (k text);
-    if through is not null then
-        condition := condition || ' and ' || format(bound, s.key, '<=', replace(s.parsed, '(k.k::', '(' || quote_literal(through) || '::'));
-    end if;
+    select '(' || string_agg(low || ' and ' || high, ' or ') || ')' into condition
+    from synapsedb.key_ranges(target, after, true) low, synapsedb.key_ranges(target, through, false) high;
 end
 $range$;
 

@@ -16,8 +16,12 @@ begin
 end
 $prepare$;
 
--- Has the agent start a branch for `shards`, or without `branch`, return the rows.
-create or replace function synapsedb.call_agent(ticket uuid, shards bigint, branch jsonb) returns setof text language plpgsql stable
+drop function if exists synapsedb.call_agent(uuid, bigint, jsonb), synapsedb.branch_context(regclass[], text, boolean),
+    synapsedb.start_branches(uuid, bigint, regclass[], text, text), synapsedb.branch_rows(uuid);
+
+-- Has the agent start a branch for `shards`, or without `branch`, return the rows. Privileges are checked at the start, so the agent
+-- returns them only to the same `reader`.
+create or replace function synapsedb.call_agent(ticket uuid, reader text, shards bigint, branch jsonb) returns setof text language plpgsql stable
 set search_path = pg_catalog, pg_temp as $call$
 begin
     if ticket is null then
@@ -30,7 +34,7 @@ begin
     loop
         return query select * from pg_synapsedb.dblink(
             format('host=@synapsedb-%s,/proc/self/cwd/pg_stat_tmp/synapsedb-%1$s port=1 user=backend', ticket),
-            jsonb_build_object('shards', shards, 'branch', branch::text, 'pid', pg_backend_pid(),
+            jsonb_build_object('reader', reader, 'shards', shards, 'branch', branch::text, 'pid', pg_backend_pid(),
                 'is_repeatable', current_setting('transaction_isolation') = 'repeatable read')::text) as r (value text);
         exit when not found;
     end loop;
@@ -41,10 +45,9 @@ end
 $call$;
 
 -- The role and the settings with which a branch runs.
-create or replace function synapsedb.branch_context(tables regclass[], path text, has_policies boolean) returns jsonb language plpgsql stable
-set search_path = pg_catalog, pg_temp as $context$
+create or replace function synapsedb.branch_context(caller name, tables regclass[], path text, has_policies boolean) returns jsonb
+language plpgsql stable set search_path = pg_catalog, pg_temp as $context$
 declare
-    caller constant name := coalesce(nullif(current_setting('role'), 'none'), session_user);
     names text[] := '{timezone, datestyle, intervalstyle, lc_monetary, row_security, work_mem, array_nulls, transform_null_equals,
         default_text_search_config, enable_seqscan, enable_indexscan, hnsw.ef_search, hnsw.iterative_scan, hnsw.max_scan_tuples,
         ivfflat.probes, ivfflat.iterative_scan, pg_trgm.similarity_threshold, pg_trgm.word_similarity_threshold,
@@ -65,43 +68,56 @@ create or replace function synapsedb.branch_tables(tables regclass[], shards big
 language plpgsql stable set search_path = pg_catalog, pg_temp as $tables$
 begin
     return 'with ' || string_agg(format('synapsedb_%s as not materialized (select * from %s t where %s %s) ', n, relation,
-        case when (l.stored | l.incoming | l.leaving) & ~shards = 0 then 'true' else synapsedb.in_shards(s.shard, shards) end,
+        -- An earlier release accepted partitioned tables, whose rows stay on all nodes.
+        case when (l.stored | l.incoming | l.leaving) & ~shards = 0 and pg_partition_root(relation) is null
+            then 'true' else synapsedb.in_shards(s.shard, shards) end,
         case when keys <> '{}' then format(case when is_local then 'or %s = any (%L)' else 'and %s <> all (%L)' end, s.key_text, keys) end), ', ')
     from unnest(tables) with ordinality u (relation, n), synapsedb.local_shards(relation) l, synapsedb.row_sql(relation, 't') s;
 end
 $tables$;
 
 -- Starts a query of one text column on the nodes that store the rest of `shards`. Returns the WITH clause for the local part.
-create or replace function synapsedb.start_branches(ticket uuid, shards bigint, tables regclass[], query text, path text) returns text
+create or replace function synapsedb.start_branches(ticket uuid, reader uuid, shards bigint, tables regclass[], query text, path text)
+returns text language plpgsql stable set search_path = pg_catalog, pg_temp as $invoker$
+begin
+    return synapsedb.start_branches_as(current_user, ticket, reader, shards, tables, query, path);
+end
+$invoker$;
+
+create or replace function synapsedb.start_branches_as(claimed name, ticket uuid, reader uuid, shards bigint, tables regclass[],
+    query text, path text) returns text
 language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $start$
 declare
-    branch constant jsonb := synapsedb.branch_context(tables, path, true);
+    caller constant name := synapsedb.verified_caller(claimed);
+    branch constant jsonb := synapsedb.branch_context(caller, tables, path, true);
     stored constant bigint[] := array(select distinct synapsedb.complete_shards(t) from unnest(tables) t);
     keys constant text[] := array(select key from synapsedb.borrowed_row
         where xid = pg_current_xact_id_if_assigned() and relation = any (tables) and shard is not null);
-    denied constant regclass := (select min(t) from unnest(tables) t where not has_table_privilege(branch ->> 'role', t, 'select'));
+    denied constant regclass := (select min(t) from unnest(tables) t where not has_table_privilege(caller, t, 'select'));
 begin
-    if denied is not null or synapsedb.in_owner_code() then
+    if denied is not null or caller is null then
         raise exception 'permission denied for table %', coalesce(denied, tables[1]) using errcode = 'insufficient_privilege';
     elsif cardinality(stored) > 1 or cardinality(tables) > 1 and keys <> '{}' then
         raise exception 'the placement of tables % has changed', tables using errcode = 'serialization_failure';
     end if;
-    perform from synapsedb.call_agent(ticket, shards & ~stored[1], branch || jsonb_build_object('query', query, 'keys', keys));
+    perform from synapsedb.call_agent(ticket, reader::text, shards & ~stored[1], branch || jsonb_build_object('query', query, 'keys', keys));
     return synapsedb.branch_tables(tables, stored[1], keys, true);
 end
 $start$;
 
-create or replace function synapsedb.branch_rows(ticket uuid) returns setof text language sql stable security definer
+create or replace function synapsedb.branch_rows(ticket uuid, reader uuid) returns setof text language sql stable strict security definer
 set search_path = pg_catalog, pg_temp as $rows$
-    select * from synapsedb.call_agent(ticket, 0, null) value where value <> ''
+    select * from synapsedb.call_agent(ticket, reader::text, 0, null) value where value <> ''
 $rows$;
 
 -- The results of a query of one text column on all parts of its tables.
 create or replace function synapsedb.gather_shards(ticket uuid, shards bigint, tables regclass[], query text) returns setof text
 language plpgsql stable set datestyle = iso set extra_float_digits = 3 as $gather$
+declare
+    reader constant uuid := pg_catalog.gen_random_uuid();
 begin
-    return query execute synapsedb.start_branches(ticket, shards, tables, query, current_setting('search_path')) || query;
-    return query select * from synapsedb.branch_rows(ticket);
+    return query execute synapsedb.start_branches(ticket, reader, shards, tables, query, current_setting('search_path')) || query;
+    return query select * from synapsedb.branch_rows(ticket, reader);
 end
 $gather$;
 
@@ -111,11 +127,12 @@ language plpgsql stable rows 100000 set datestyle = iso as $scan$
 declare
     tables constant regclass[] := array(select typrelid from pg_catalog.pg_type where oid = pg_typeof(example));
     source constant text := ' from synapsedb_1 t where ' || condition;
+    reader constant uuid := pg_catalog.gen_random_uuid();
 begin
-    return query execute synapsedb.start_branches(ticket, shards, tables, 'select row(t.*)::text' || source, current_setting('search_path'))
-        || 'select *' || source;
-    return query execute format('select (r).* from (select b::%s as r from synapsedb.branch_rows($1) b offset 0) parsed', pg_typeof(example))
-        using ticket;
+    return query execute synapsedb.start_branches(ticket, reader, shards, tables, 'select row(t.*)::text' || source,
+        current_setting('search_path')) || 'select *' || source;
+    return query execute format('select (r).* from (select b::%s as r from synapsedb.branch_rows($1, $2) b offset 0) parsed', pg_typeof(example))
+        using ticket, reader;
 end
 $scan$;
 
@@ -159,5 +176,5 @@ begin
 end
 $cast$;
 
-revoke all on function synapsedb.prepare_branches(regclass), synapsedb.call_agent(uuid, bigint, jsonb), synapsedb.run_branch(jsonb, bigint)
+revoke all on function synapsedb.prepare_branches(regclass), synapsedb.call_agent(uuid, text, bigint, jsonb), synapsedb.run_branch(jsonb, bigint)
     from public;

@@ -265,7 +265,7 @@ begin
         end if;
     elsif tg_tag in ('CREATE FUNCTION', 'CREATE VIEW') then
         perform synapsedb.refuse_unnamed_calls()
-        where current_setting('session_replication_role') <> 'replica' and exists (select from synapsedb.placement);
+        where synapsedb.captures_ddl() and exists (select from synapsedb.placement);
     elsif tg_tag in ('ALTER TYPE', 'ALTER DOMAIN') then
         tables := array(select relation from synapsedb.placement);
     elsif tg_tag = 'ALTER SEQUENCE' then
@@ -274,7 +274,10 @@ begin
         tables := synapsedb.with_neighbors(array(
             select coalesce(i.indrelid, o.objid) from pg_event_trigger_ddl_commands() o left join pg_index i on i.indexrelid = o.objid
             where o.classid = 'pg_class'::regclass and o.schema_name not in ('pg_temp', 'synapsedb')));
-        tables := array(select unnest(tables) union select inhparent from pg_inherits where inhrelid = any (tables));
+        tables := array(select unnest(tables) union select inhparent from pg_inherits where inhrelid = any (tables)
+            -- Reads of a partially stored table would miss rows of a temporary child.
+            union select inhparent from pg_event_trigger_ddl_commands() o join pg_inherits on inhrelid = o.objid
+                join synapsedb.placement on relation = inhparent where o.classid = 'pg_class'::regclass);
     end if;
     if cardinality(tables) > 0 then
         perform synapsedb.refresh_shard_triggers(tables);

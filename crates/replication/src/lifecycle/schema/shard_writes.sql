@@ -148,13 +148,12 @@ $lend$;
 create or replace function synapsedb.insert_borrowed(target regclass, keys text[], shards integer[], rows text[]) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $insert$
 declare
-    s constant record := synapsedb.row_sql(target, 't');
     present text[];
 begin
     perform synapsedb.require_votes(null, bit_or(synapsedb.vote(shard))) from unnest(shards) shard;
     if (select incoming | leaving <> 0 from synapsedb.local_shards(target)) then
         present := array(select k from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
-            format('select k.k from unnest(%L::text[]) k (k) join %s t on (%s) = (%s) for key share of t', keys, target, s.key, s.parsed),
+            format('select k.k from unnest(%L::text[]) k (k) join %s t on %s for key share of t', keys, target, synapsedb.has_key(target)),
             'k text') as r (k text));
     end if;
     with missing as (select * from unnest(keys, shards, rows) u (key, shard, value) where key not in (select unnest(present))),
@@ -166,11 +165,16 @@ begin
 -- The subtransaction also lets claim_row_locks() tell these rows from those that the transaction has written.
 exception when unique_violation or exclusion_violation then
     raise exception 'could not serialize access due to a concurrent change of table %', target using errcode = 'serialization_failure';
+-- The detail and the context of the original error contain rows that the caller may not be allowed to read.
+when query_canceled or others then
+    raise exception using errcode = sqlstate, message = sqlerrm;
 end
 $insert$;
 
-create or replace function synapsedb.borrow_rows(target regclass, shards bigint, path text, selection jsonb) returns void language plpgsql
-set search_path = pg_catalog, pg_temp set datestyle = iso as $borrow$
+-- The caller may not be allowed to read the rows. Their reader is not a UUID, so branch_rows() cannot return them.
+drop function if exists synapsedb.borrow_rows(regclass, bigint, text, jsonb);
+create or replace function synapsedb.borrow_rows(caller name, target regclass, shards bigint, path text, selection jsonb) returns void
+language plpgsql set search_path = pg_catalog, pg_temp set datestyle = iso as $borrow$
 declare
     ticket constant uuid := nullif(current_setting('synapsedb.ticket', true), '');
     batch record;
@@ -181,10 +185,12 @@ begin
         return;
     end if;
     perform synapsedb.note_shard_write(target, 0, false);
-    perform from synapsedb.call_agent(ticket, shards, synapsedb.branch_context(array[target], path, selection ->> 'condition' <> 'true') || selection);
+    perform from synapsedb.call_agent(ticket, 'borrower', shards,
+        synapsedb.branch_context(caller, array[target], path, selection ->> 'condition' <> 'true') || selection);
     for batch in
         select array_agg(r[1]) as keys, array_agg(r[2]::integer) as shards, array_agg(r[3]) as rows
-        from (select b::text[] as r, sum(octet_length(b)) over (rows unbounded preceding) as bytes from synapsedb.branch_rows(ticket) b) lent
+        from (select b::text[] as r, sum(octet_length(b)) over (rows unbounded preceding) as bytes
+            from synapsedb.call_agent(ticket, 'borrower', 0, null) b where b <> '') lent
         where not exists (select from synapsedb.borrowed_row
             where (xid, relation, key) = (pg_current_xact_id(), target, r[1] collate "C") offset 0)
         group by bytes / 1000000
@@ -195,19 +201,28 @@ end
 $borrow$;
 
 -- Called by a router before a statement that may change or lock the rows `t` that satisfy the condition.
-create or replace function synapsedb.borrow(target regclass, shards bigint, condition text, path text) returns void language plpgsql strict
-security definer set search_path = pg_catalog, pg_temp as $borrow$
+create or replace function synapsedb.borrow(target regclass, shards bigint, condition text, path text) returns void
+language plpgsql strict set search_path = pg_catalog, pg_temp as $invoker$
 declare
-    caller constant name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    ignored text;
+begin
+    ignored := synapsedb.borrow_as(current_user, target, shards, condition, path);
+end
+$invoker$;
+
+create or replace function synapsedb.borrow_as(claimed name, target regclass, shards bigint, condition text, path text) returns void
+language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $borrow$
+declare
+    caller constant name := synapsedb.verified_caller(claimed);
 begin
     if not exists (select from synapsedb.placement where relation = target) then
         return;
-    elsif synapsedb.in_owner_code()
+    elsif caller is null
         or not has_any_column_privilege(caller, target, 'insert, update') and not has_table_privilege(caller, target, 'delete')
     then
         raise exception 'permission denied for table %', target using errcode = 'insufficient_privilege';
     end if;
-    perform synapsedb.borrow_rows(target, shards, path, jsonb_build_object('condition', condition));
+    perform synapsedb.borrow_rows(caller, target, shards, path, jsonb_build_object('condition', condition));
 end
 $borrow$;
 
@@ -227,7 +242,7 @@ begin
     end if;
     if timing = 'AFTER' then
         for batch in select * from synapsedb.take_pending(target, condition) loop
-            perform synapsedb.borrow_rows(target, batch.shards, null, jsonb_build_object('related', batch.condition));
+            perform synapsedb.borrow_rows(session_user, target, batch.shards, null, jsonb_build_object('related', batch.condition));
         end loop;
     end if;
 end
@@ -273,8 +288,8 @@ $return$;
 -- A condition for the rows with these keys, which uses the index whatever the statistics say.
 create or replace function synapsedb.has_keys(target regclass, keys text[]) returns text language sql stable
 set search_path = pg_catalog, pg_temp as $keys$
-    select format('ctid = any (array(select (select t.ctid from only %s t where (%s) = (%s)) from unnest(%L::text[]) k (k)))',
-        target, key, parsed, keys) from synapsedb.row_sql(target, 't')
+    select format('ctid = any (array(select (select t.ctid from only %s t where %s) from unnest(%L::text[]) k (k)))',
+        target, synapsedb.has_key(target), keys)
 $keys$;
 
 revoke all on function synapsedb.control_stream(text), synapsedb.write_locally(regclass, text), synapsedb.track_truncate(),

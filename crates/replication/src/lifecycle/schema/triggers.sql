@@ -1,23 +1,25 @@
--- The event triggers. Capture fires for users only; upkeep and the notes
--- of alterations also for DDL that is applied (session_replication_role = replica).
+-- The event triggers. They also fire with session_replication_role = replica: upkeep and the notes of alterations are needed for DDL
+-- that is applied, and replica_role.sql decides what is captured.
 do $triggers$
+declare
+    name name;
 begin
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_capture') then
-        create event trigger synapsedb_capture on ddl_command_end execute function synapsedb.capture_ddl();
+        create event trigger synapsedb_capture on ddl_command_end execute function synapsedb.client_capture_ddl();
     end if;
     drop event trigger if exists synapsedb_note_path;
     drop function if exists synapsedb.note_path();
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_note_start') then
         create event trigger synapsedb_note_start on ddl_command_start
             when tag in ('CREATE EXTENSION', 'ALTER EXTENSION', 'CREATE TABLE AS', 'SELECT INTO', 'DROP OWNED')
-            execute function synapsedb.note_start();
+            execute function synapsedb.client_note_start();
     end if;
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_before_extension') then
         create event trigger synapsedb_before_extension on ddl_command_start when tag in ('CREATE EXTENSION')
-            execute function synapsedb.before_extension();
+            execute function synapsedb.client_before_extension();
     end if;
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_note_drop') then
-        create event trigger synapsedb_note_drop on sql_drop execute function synapsedb.note_drop();
+        create event trigger synapsedb_note_drop on sql_drop execute function synapsedb.client_note_drop();
     end if;
     if exists (select from pg_event_trigger where evtname = 'synapsedb_upkeep' and evttags is null) then
         drop event trigger synapsedb_upkeep;
@@ -58,12 +60,17 @@ begin
     end if;
     -- Triggers fire in the order of their names: the DDL lock comes before any other lock, and draining after the capture.
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_acquire_ddl_lock') then
-        create event trigger synapsedb_acquire_ddl_lock on ddl_command_start execute function synapsedb.start_ddl();
+        create event trigger synapsedb_acquire_ddl_lock on ddl_command_start execute function synapsedb.client_start_ddl();
         create event trigger synapsedb_drain_changed on ddl_command_end
             when tag in ('ALTER TABLE', 'CREATE TABLE', 'CREATE INDEX', 'ALTER SCHEMA', 'ALTER TYPE', 'ALTER DOMAIN')
-            execute function synapsedb.drain_changed();
-        create event trigger synapsedb_drain_dropped on sql_drop execute function synapsedb.drain_changed();
+            execute function synapsedb.client_drain_changed();
+        create event trigger synapsedb_drain_dropped on sql_drop execute function synapsedb.client_drain_changed();
     end if;
+    for name in select evtname from pg_event_trigger
+        where evtenabled = 'O' and (starts_with(evtfoid::regproc::text, 'synapsedb.client_') or evtname = 'synapsedb_large_objects_start')
+    loop
+        execute format('alter event trigger %I enable always', name);
+    end loop;
     if not exists (select from pg_publication where pubname = 'synapsedb') then
         create publication synapsedb for all tables;
     end if;

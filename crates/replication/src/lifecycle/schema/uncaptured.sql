@@ -133,12 +133,15 @@ $new$;
 --
 -- synapsedb.ddl_depth has one character for each statement in progress. A nested statement checks nothing, because the
 -- enclosing statement's table is not captured yet either.
-create or replace function synapsedb.begin_statement() returns event_trigger
+create or replace function synapsedb.client_begin_statement() returns event_trigger
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $begin$
 declare
     depth constant text := coalesce(current_setting('synapsedb.ddl_depth', true), '');
     noted text;
 begin
+    if not synapsedb.captures_ddl() then
+        return;
+    end if;
     noted := set_config('synapsedb.ddl_depth', depth || '+', true);
     -- DROP INDEX CONCURRENTLY must be the first to write in its transaction.
     if depth <> '' or tg_tag = 'DROP INDEX' then
@@ -154,6 +157,11 @@ begin
     noted := synapsedb.capture_new_relations();
     if tg_tag in ('ALTER TABLE', 'ALTER INDEX', 'COMMENT') then
         perform synapsedb.tell_repaired_indexes();
+        if tg_tag = 'ALTER TABLE' and octet_length(current_query()) < 100000
+            and lower(current_query() collate "C") like '%detach%concurrently%'
+        then
+            perform synapsedb.watch_detach();
+        end if;
     elsif tg_tag = 'CREATE INDEX' and octet_length(current_query()) < 100000
         and strpos(lower(current_query() collate "C"), 'concurrently') > 0 then
         insert into synapsedb.index_build default values;
@@ -161,11 +169,14 @@ begin
 end
 $begin$;
 
-create or replace function synapsedb.end_statement() returns event_trigger
+create or replace function synapsedb.client_end_statement() returns event_trigger
 language plpgsql set search_path = pg_catalog, pg_temp as $end$
 declare
     noted text;
 begin
+    if not synapsedb.captures_ddl() then
+        return;
+    end if;
     noted := set_config('synapsedb.ddl_depth', substr(current_setting('synapsedb.ddl_depth', true), 2), true);
 end
 $end$;
@@ -196,8 +207,8 @@ do $triggers$
 begin
     if not exists (select from pg_catalog.pg_event_trigger where evtname = 'synapsedb_watch_start') then
         -- Triggers fire in the order of their names, and the second must follow synapsedb_upkeep.
-        create event trigger synapsedb_watch_start on ddl_command_start execute function synapsedb.begin_statement();
-        create event trigger synapsedb_watch_end on ddl_command_end execute function synapsedb.end_statement();
+        create event trigger synapsedb_watch_start on ddl_command_start execute function synapsedb.client_begin_statement();
+        create event trigger synapsedb_watch_end on ddl_command_end execute function synapsedb.client_end_statement();
         create event trigger synapsedb_note_captured on ddl_command_end
             when tag in ('CREATE MATERIALIZED VIEW', 'CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO')
             execute function synapsedb.note_captured();

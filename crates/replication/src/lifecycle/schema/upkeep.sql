@@ -45,7 +45,7 @@ end
 $identify$;
 
 create or replace function synapsedb.upkeep_ddl() returns event_trigger
-language plpgsql security definer set search_path = pg_catalog, pg_temp as $upkeep$
+language plpgsql security definer set search_path = pg_catalog, pg_temp set quote_all_identifiers = off as $upkeep$
 declare
     -- A statement that another node has run.
     is_repeated constant boolean :=
@@ -90,6 +90,13 @@ begin
             end if;
         elsif not is_plain or pg_get_replica_identity_index(command.objid) is null then
             perform synapsedb.identify_table(command.objid);
+            if tg_tag = 'ALTER TABLE' and (select relhassubclass from pg_class where oid = command.objid) then
+                -- Descendants gain and lose their keys with the table, but are not reported.
+                perform synapsedb.identify_table(c.oid) from unnest(synapsedb.with_descendants(array[command.objid])) member
+                    join pg_class c on c.oid = member
+                    where c.relpersistence = 'p'
+                        and (c.relreplident = 'f') = exists (select from pg_index where indrelid = c.oid and indisprimary);
+            end if;
         end if;
     end loop;
 end

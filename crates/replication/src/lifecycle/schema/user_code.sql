@@ -35,6 +35,14 @@ begin
 end
 $calls$;
 
+-- Whether a trigger with this function is one of settings_triggers.sql.
+create or replace function synapsedb.is_settings_trigger(function oid) returns boolean
+language plpgsql stable set search_path = pg_catalog, pg_temp as $is$
+begin
+    return function::regproc::text in ('synapsedb.capture_writer_settings', 'synapsedb.note_writer_setting');
+end
+$is$;
+
 -- Null if the table has user code for a session with session_replication_role = replica. Otherwise a text that changes when a
 -- column is added, whose default would be evaluated, or when the name of a column's type changes. Volatile, so that it sees
 -- what was committed while the caller waited for its lock.
@@ -48,7 +56,8 @@ begin
         from pg_class c
         where c.oid = relation and c.relkind = 'r'
             and (c.relnamespace = 'synapsedb'::regnamespace
-                or not exists (select from pg_trigger where tgrelid = relation and tgenabled in ('R', 'A')))
+                or not exists (select from pg_trigger where tgrelid = relation and tgenabled in ('R', 'A')
+                    and not (tgisinternal and synapsedb.is_settings_trigger(tgfoid))))
             and not exists (select from pg_rewrite where ev_class = relation and ev_enabled in ('R', 'A'))
             and not exists (select from pg_attribute
                 where attrelid = relation and case when atttypid >= 16384 then not synapsedb.is_base_type(atttypid) end)

@@ -1,6 +1,5 @@
--- ALTER TABLE ... ADD COLUMN id serial, or with a default such as random(), gives every row a value, and every node would give its
--- own. The node where the statement runs tells its values behind it, and the others take them. A row is known by its primary
--- key, or without one by all that it held before; equal rows by their number.
+-- Exchanges the values of a table rewrite with nodes of earlier releases, during a rolling update. Those nodes run the statement
+-- first, and then replace the values of one table at a time. computed_rows.sql has the current method.
 
 -- What was told of the rows of a table, until all has come.
 create unlogged table if not exists synapsedb.told_value (
@@ -15,74 +14,48 @@ create or replace function synapsedb.texts_of(columns name[]) returns text langu
     from unnest(columns) with ordinality c (name, place)
 $texts$;
 
-create or replace function synapsedb.tell_values(relation oid) returns void language plpgsql
-set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set timezone = utc set extra_float_digits = 3
-set bytea_output = hex as $tell$
+-- Follows a statement that has a manifest. An earlier release has stored the batches of all tables in told_value, where the last
+-- value of a row is its table's place in the manifest. On a node of this release, told_value is empty and nothing happens.
+create or replace function synapsedb.publish_legacy_replacement(manifest jsonb) returns void
+language plpgsql strict set search_path = pg_catalog, pg_temp as $publish$
+begin
+    perform synapsedb.tell_statement('ALTER TABLE', format('do %L', format($block$
+        declare
+            tables constant jsonb := %L;
+            r record;
+        begin
+            for r in
+                select v, place, row_number() over w = 1 as is_first, place is distinct from lead(place) over w as is_last
+                from synapsedb.told_value v, lateral (select v.given[cardinality(v.given)] as place) p
+                where exists (select from synapsedb.told_value where number = 0) window w as (order by place)
+            loop
+                if r.is_first then
+                    delete from synapsedb.told_value;
+                end if;
+                continue when cardinality((r.v).known_by) = 0;
+                insert into synapsedb.told_value select (r.v).*;
+                if r.is_last then
+                    perform synapsedb.take_values(name::regclass, key, computed)
+                        from jsonb_to_record(tables -> (r.place::integer - 1)) t (name text, key name[], computed name[]);
+                end if;
+            end loop;
+        end $block$, manifest -> 'tables')), current_user);
+end
+$publish$;
+
+-- Receives a batch. This release starts each with a header, [0, [], [], id, number], which matches no row in earlier releases.
+create or replace function synapsedb.hear_values(rows json) returns void language plpgsql set search_path = pg_catalog, pg_temp as $hear$
 declare
-    given name[];
-    known_by name[];
-    rows text;
-    query text;
-    role constant oid := synapsedb.role_for(array[relation::regclass], false);
+    header constant json := rows -> 0;
 begin
-    select array_agg(attname order by attnum) filter (where synapsedb.is_own_xid(xmin) and attgenerated = ''),
-        array_agg(attname order by attnum) filter (where not synapsedb.is_own_xid(xmin) and attgenerated = '')
-        into given, known_by
-        from pg_attribute where attrelid = tell_values.relation and attnum > 0 and not attisdropped;
-    known_by := coalesce((select array_agg(a.attname order by a.attnum) from pg_index i
-        join pg_attribute a on a.attrelid = i.indrelid and a.attnum = any (i.indkey)
-        where i.indrelid = tell_values.relation and i.indisprimary having bool_and(a.attname = any (known_by))), known_by);
-    if given is null or known_by is null then
-        return;
-    end if;
-    query := format('select json_agg(json_build_array(number, known_by, given))::text
-        from (select row_number() over (partition by %1$s order by ctid) as number, %1$s as known_by, %2$s as given,
-            (row_number() over () - 1) / 500 as part from only %3$s) told group by part order by part',
-        synapsedb.texts_of(known_by), synapsedb.texts_of(given), relation::regclass);
-    -- This is the user's own session, which needs no cleanup after the user's code.
-    if role is not null then
-        query := format('select * from synapsedb.call_as(%s, null, %L, ''rows text'') as r (rows text)', role, query);
-    end if;
-    for rows in execute query loop
-        perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.hear_values(%L)', rows), current_user);
-    end loop;
-    if rows is not null then
-        perform synapsedb.tell_statement('ALTER TABLE',
-            format('select synapsedb.take_values(%L, %L, %L)', relation::regclass, known_by, given), current_user);
+    if header ->> 0 = '0' then
+        insert into synapsedb.computed_batch values ((header ->> 3)::uuid, (header ->> 4)::integer, default, hear_values.rows);
+    else
+        insert into synapsedb.told_value
+            select (r ->> 0)::bigint, array(select json_array_elements_text(r -> 1)), array(select json_array_elements_text(r -> 2))
+            from json_array_elements(rows) r;
     end if;
 end
-$tell$;
-
--- Puts a statement into the stream, which the other nodes run as the role.
-drop function if exists synapsedb.tell_statement(text, text);
-create or replace function synapsedb.tell_statement(tag text, statement text, role name) returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $tell$
-begin
-    perform synapsedb.tell_ddl(json_build_object('tag', tag, 'query', statement, 'ordinal', 1, 'whole', true,
-        'role', role, 'search_path', 'pg_catalog, pg_temp',
-        'settings', json_build_object('synapsedb.ordinary_role', (not pg_has_role(role, 10::oid, 'usage'))::text))::text);
-end
-$tell$;
-
--- Puts a payload into the stream; answers its number.
-create or replace function synapsedb.tell_ddl(payload text) returns bigint language plpgsql
-set search_path = pg_catalog, pg_temp as $tell$
-declare
-    entry bigint;
-    place tid;
-    is_coordinated constant boolean := synapsedb.require_ddl_lock();
-begin
-    insert into synapsedb.ddl (id, payload) overriding system value values (synapsedb.entry_number(), tell_ddl.payload)
-        returning id, ctid into entry, place;
-    delete from synapsedb.ddl where ctid = place;
-    return entry;
-end
-$tell$;
-
-create or replace function synapsedb.hear_values(rows json) returns void language sql set search_path = pg_catalog, pg_temp as $hear$
-    insert into synapsedb.told_value
-        select (r ->> 0)::bigint, array(select json_array_elements_text(r -> 1)), array(select json_array_elements_text(r -> 2))
-        from json_array_elements(rows) r
 $hear$;
 
 -- Gives the rows that the other node had the values that it has given. Rows that it had not seen keep those of this node.
@@ -132,5 +105,5 @@ begin
     delete from synapsedb.told_value;
 end
 $take$;
-revoke all on function synapsedb.tell_values(oid), synapsedb.tell_statement(text, text, name), synapsedb.tell_ddl(text), synapsedb.hear_values(json),
+revoke all on function synapsedb.publish_legacy_replacement(jsonb), synapsedb.hear_values(json),
     synapsedb.take_values(regclass, name[], name[]), synapsedb.texts_of(name[]) from public;

@@ -43,9 +43,12 @@ $room$;
 
 revoke all on function synapsedb.make_room(text) from public;
 
-create or replace function synapsedb.before_extension() returns event_trigger language plpgsql security definer
+create or replace function synapsedb.client_before_extension() returns event_trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $before$
 begin
+    if not synapsedb.captures_ddl() then
+        return;
+    end if;
     perform synapsedb.make_room(current_query());
 end
 $before$;

@@ -14,7 +14,14 @@ select pg_catalog.json_build_object(
         'parent', (select pg_catalog.json_build_array(n.nspname, c.relname)
             from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace where c.oid = f.confrelid),
         'columns', (select pg_catalog.json_agg(pg_catalog.json_build_object(
-                'child', a.attname, 'type', pg_catalog.format_type(a.atttypid, a.atttypmod), 'parent', p.attname)
+                'child', a.attname, 'parent', p.attname,
+                'has_parent', synapsedb.foreign_key_equality(f.oid, k.place::integer,
+                    pg_catalog.format('p.%I', p.attname), pg_catalog.format('c.%I', a.attname), false),
+                'has_value', synapsedb.foreign_key_equality(f.oid, k.place::integer,
+                    pg_catalog.format('k.v%s::%s', k.place, pg_catalog.format_type(p.atttypid, -1)),
+                    pg_catalog.format('c.%I', a.attname), true),
+                'has_unique_text', array[a.atttypid, p.atttypid] <@ '{int2, int4, int8, uuid, text, varchar}'::pg_catalog.regtype[]::oid[]
+                    and not exists (select from pg_catalog.pg_collation l where l.oid = p.attcollation and not l.collisdeterministic))
                 order by k.place)
             from unnest(f.conkey, f.confkey) with ordinality k (child, parent, place)
             join pg_catalog.pg_attribute a on a.attrelid = f.conrelid and a.attnum = k.child
@@ -26,8 +33,8 @@ select pg_catalog.json_build_object(
     f.conrelid in (select oid from family) as is_child,
     f.confrelid in (select oid from family) as is_parent
 from pg_catalog.pg_constraint f
-where f.contype = 'f' and f.conparentid = 0
+where f.contype = 'f' and f.conparentid = 0 and synapsedb.is_enforced(f)
     and (f.conrelid in (select oid from family) or f.confrelid in (select oid from family))
     -- Those over periods compare by more than equality.
-    and not exists (select from unnest(f.conpfeqop) o (oid) join pg_catalog.pg_operator using (oid) where oprname <> '=')
+    and pg_catalog.to_jsonb(f) ->> 'conperiod' is distinct from 'true'
 order by f.oid

@@ -16,6 +16,8 @@ use super::running::RunningRetries;
 use super::{RetryOutcome, limit, list};
 use crate::recent::RecentWrites;
 use crate::repair::api::{EmptyBody, failed};
+use crate::repair::gaps;
+use crate::repair::verify::Comparisons;
 
 /// How many are wanted.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
@@ -86,12 +88,15 @@ pub struct RetriedBody {
 }
 
 /// The routes of the quarantine.
-pub(crate) fn routes(recent: Arc<RecentWrites>) -> Router {
+pub(crate) fn routes(comparisons: Arc<Comparisons>) -> Router {
+    let recent = comparisons.recent.clone();
     Router::new()
         .route("/replication/quarantine", get(quarantine))
+        .route("/replication/quarantine/skip", post(skip_all))
         .route("/replication/quarantine/{id}/retry", post(retry))
         .route("/replication/quarantine/{id}/skip", post(skip))
         .layer(Extension(RunningRetries::default()))
+        .layer(Extension(comparisons))
         .with_state(recent)
 }
 
@@ -123,13 +128,20 @@ async fn quarantine(
     (status = 409, description = "The change still cannot be applied", body = ErrorBody),
     (status = 503, description = "The retry failed or, with code `timeout`, is still running", body = ErrorBody)))]
 async fn retry(
+    Extension(comparisons): Extension<Arc<Comparisons>>,
     Extension(running): Extension<RunningRetries>,
     State(recent): State<Arc<RecentWrites>>,
     Path(id): Path<i64>,
     Json(EmptyBody {}): Json<EmptyBody>,
 ) -> Response {
-    let owned = Arc::clone(&recent);
-    match running.join_or_start(id, async move { super::retry(&owned, id).await }).await {
+    let retry = async move {
+        let outcome = super::retry(&comparisons.recent, id).await?;
+        if matches!(outcome, RetryOutcome::Applied) {
+            gaps::accept_retry(&comparisons, id).await?;
+        }
+        Ok(outcome)
+    };
+    match running.join_or_start(id, retry).await {
         Ok(RetryOutcome::Applied) => Json(RetriedBody { id, applied: true }).into_response(),
         Ok(RetryOutcome::Refused(reason)) => {
             let message =
@@ -167,6 +179,31 @@ async fn skip(
     }
 }
 
+/// The result of discarding all quarantined changes.
+#[derive(Serialize, ToSchema)]
+pub struct SkippedBody {
+    /// The number of changes and gaps.
+    pub skipped: usize,
+}
+
+/// Discards all quarantined changes and gaps, so that the node counts as complete.
+#[utoipa::path(post, path = "/replication/quarantine/skip", tag = "replication", request_body = EmptyBody, responses(
+    (status = 200, description = "The changes were moved to the conflict log", body = SkippedBody),
+    (status = 503, description = "The server does not respond", body = ErrorBody)))]
+async fn skip_all(
+    State(recent): State<Arc<RecentWrites>>,
+    Json(EmptyBody {}): Json<EmptyBody>,
+) -> Response {
+    match gaps::skip_all(&recent.node).await {
+        Ok(skipped) => {
+            // Clients can then connect as soon as the command has returned. A failed report is repeated.
+            drop(crate::this_node::gaps::report(&recent.node).await);
+            Json(SkippedBody { skipped }).into_response()
+        }
+        Err(error) => failed(&error),
+    }
+}
+
 fn unknown(recent: &RecentWrites, id: i64) -> Response {
     let node = recent.node.identity.node;
     let message = format!("change {id} does not exist in the quarantine of node {node}");
@@ -174,7 +211,7 @@ fn unknown(recent: &RecentWrites, id: i64) -> Response {
 }
 
 #[derive(OpenApi)]
-#[openapi(paths(quarantine, retry, skip))]
+#[openapi(paths(quarantine, retry, skip, skip_all))]
 struct Document;
 
 /// The description of the routes.

@@ -186,6 +186,19 @@ pub struct DifferenceBody {
     pub not_repaired: Option<String>,
 }
 
+/// The state of background verification.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct BackgroundBody {
+    /// The seconds since the end of the last pass that included all members; null before the first.
+    pub last_pass_age_s: Option<u64>,
+    /// The tables that this pass could not compare.
+    pub skipped_tables: Vec<String>,
+    /// The table at which the current pass continues.
+    pub table: Option<String>,
+    /// The table and the time of the latest difference, even if it has been repaired.
+    pub last_difference: Option<String>,
+}
+
 /// The comparisons of a node.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct JobsBody {
@@ -193,6 +206,16 @@ pub struct JobsBody {
     pub node: u16,
     /// The newest last.
     pub jobs: Vec<JobBody>,
+}
+
+impl TableBody {
+    /// Whether the table was compared, and no difference remains.
+    pub(super) fn is_equal(&self) -> bool {
+        self.left == 0
+            && self.undecided == 0
+            && self.error.is_none()
+            && self.schema_difference.is_none()
+    }
 }
 
 impl JobBody {

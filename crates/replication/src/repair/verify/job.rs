@@ -14,22 +14,14 @@ use super::{Comparisons, Job, table};
 const DESCRIPTIONS_MAX: usize = 3;
 
 /// The tables of every node.
-type Tables = BTreeMap<TableName, BTreeMap<NodeId, TableDefinition>>;
+pub(super) type Tables = BTreeMap<TableName, BTreeMap<NodeId, TableDefinition>>;
 
 /// Runs a comparison to its end, whatever that is.
 pub(super) async fn run(comparisons: &Comparisons, job: &Job) {
     job.update(|body| body.state = JobState::Running);
     comparisons.metrics.jobs.inc();
-    let mut nodes: Vec<NodeId> = comparisons.node.other_members().into_keys().collect();
-    nodes.push(comparisons.node.identity.node);
-    nodes.sort_unstable();
-    let mut participants = Participants {
-        comparisons,
-        job: job.id,
-        is_automatic: job.is_automatic,
-        nodes,
-        cancelled: &job.cancelled,
-    };
+    let mut participants =
+        Participants::new(comparisons, job, comparisons.node.other_members().into_keys().collect());
     let ended = compare(&mut participants, job).await;
     participants.end().await;
     job.update(|body| {
@@ -106,8 +98,8 @@ async fn compare_table(
             return Ok(Some(table::body(name, Some(difference), None)));
         }
         let Some(here) = described.get(&participants.here()) else { return Ok(None) };
-        let error = match table::verify(participants, job, here, from).await {
-            Ok(body) => return Ok(Some(body)),
+        let error = match table::verify(participants, here, from, table::Slice::default()).await {
+            Ok(outcome) => return Ok(Some(outcome.body)),
             Err(RequestError::Failed(reason)) => match describe_all(participants, None).await {
                 // It was altered or dropped while it was compared.
                 Ok(mut tables) => match tables.remove(name) {
@@ -154,7 +146,7 @@ fn without(
 }
 
 /// The tables of all nodes; those that differ are asked for again when all DDL has arrived.
-async fn describe_all(
+pub(super) async fn describe_all(
     participants: &Participants<'_>,
     wanted: Option<&String>,
 ) -> Result<Tables, RequestError> {
@@ -186,6 +178,18 @@ async fn describe_all(
     }
 }
 
+/// The definition of a table, if it is the same on all participants.
+pub(super) fn common_definition<'t>(
+    participants: &Participants<'_>,
+    tables: &'t Tables,
+    name: &TableName,
+) -> Option<&'t TableDefinition> {
+    let described = tables.get(name)?;
+    described
+        .get(&participants.here())
+        .filter(|_| schema_difference(&participants.nodes, described).is_none())
+}
+
 /// How a table differs between the nodes, as a sentence.
 fn schema_difference(
     nodes: &[NodeId],
@@ -206,6 +210,7 @@ fn schema_difference(
         described
             .columns
             .iter()
+            .chain(&described.generated)
             .map(|column| format!("{} {}", column.name, column.r#type))
             .collect()
     };
@@ -240,7 +245,7 @@ mod tests {
             all.iter().map(column).collect()
         };
         let table = TableName { schema: "public".to_owned(), name: "t".to_owned(), part: None };
-        TableDefinition { table, columns: all(columns), key: all(key) }
+        TableDefinition { table, columns: all(columns), generated: Vec::new(), key: all(key) }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Serves the requests of a comparison from the local server, for one comparison at a time.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -8,6 +9,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::Level;
 use synapsedb_core::verify::{Digest, RowState};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
@@ -15,6 +17,7 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
+use super::key_order::KeyOrder;
 use super::protocol::{
     BarrierPosition, Call, FetchedRow, Key, Request, TableDefinition, TableName,
 };
@@ -23,6 +26,7 @@ use super::{Comparisons, repair};
 
 /// A comparison that has asked nothing for so long has ended, whatever became of its coordinator.
 const IDLE_MAX: Duration = Duration::from_secs(30);
+const WAITER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A node that comes nearer to a barrier may take this many times `barrier_timeout_ms`.
 pub(super) const BARRIER_LIMITS: u32 = 6;
@@ -35,13 +39,16 @@ pub(super) struct VerifySession {
     client: Client,
     /// Opened when something is to be repaired.
     pub(super) repair: Option<Client>,
-    tables: HashMap<TableName, Statements>,
+    level: Level,
+    /// `None` until the first request that needs them.
+    definitions: Option<HashMap<TableName, TableDefinition>>,
+    statements: HashMap<TableName, Arc<Statements>>,
 }
 
 /// Answers one call as JSON.
 pub(super) async fn answer(comparisons: &Comparisons, from: NodeId, call: Call) -> Result<Bytes> {
     let session =
-        if call.is_automatic { &comparisons.automatic_session } else { &comparisons.session };
+        comparisons.sessions.lock().entry(call.is_automatic.then_some(from)).or_default().clone();
     match call.ask {
         // It needs no session and may take long.
         Request::Await { target } => json(&behind(comparisons, &target).await),
@@ -50,7 +57,7 @@ pub(super) async fn answer(comparisons: &Comparisons, from: NodeId, call: Call) 
             session.lock().await.take_if(|session| session.job == call.job);
             json(&())
         }
-        ask => with_session(comparisons, &mut *session.lock().await, from, call.job, ask).await,
+        _ => with_session(comparisons, &mut *session.lock().await, from, call).await,
     }
 }
 
@@ -62,13 +69,14 @@ async fn with_session(
     comparisons: &Comparisons,
     slot: &mut Option<VerifySession>,
     from: NodeId,
-    job: Uuid,
-    ask: Request,
+    call: Call,
 ) -> Result<Bytes> {
+    let job = call.job;
     if comparisons.has_ended(job) {
         bail!("the comparison has ended");
     }
     if let Some(other) = slot.as_ref().filter(|open| open.job != job)
+        && !call.is_automatic
         && other.used.elapsed() < IDLE_MAX
     {
         bail!(
@@ -79,28 +87,46 @@ async fn with_session(
     slot.take_if(|open| open.job != job || open.client.is_closed());
     let session = match slot.as_mut() {
         Some(session) => session,
-        None => slot.insert(open(comparisons, from, job).await?),
+        None => slot.insert(open(comparisons, from, &call).await?),
     };
     session.used = Instant::now();
-    let answered = session.ask(comparisons, ask).await;
+    let answered = tokio::select! {
+        answered = session.ask(comparisons, call.ask) => answered,
+        Err(error) = yield_to_waiters(comparisons), if call.is_automatic => Err(error),
+    };
     session.used = Instant::now();
     answered
 }
 
-async fn open(comparisons: &Comparisons, asked_by: NodeId, job: Uuid) -> Result<VerifySession> {
+/// Cancels the long statements of automatic comparisons when another session waits for their locks, as autovacuum does.
+async fn yield_to_waiters(comparisons: &Comparisons) -> Result<()> {
+    loop {
+        tokio::time::sleep(WAITER_CHECK_INTERVAL).await;
+        comparisons
+            .node
+            .shared_sql()
+            .await?
+            .query_again(include_str!("sql/cancel_blocking.sql"), &[])
+            .await?;
+    }
+}
+
+async fn open(comparisons: &Comparisons, asked_by: NodeId, call: &Call) -> Result<VerifySession> {
     comparisons.node.scope.server.check_recovered()?;
-    let client = connect(comparisons, "verify", &[]).await?;
-    let mut session = VerifySession {
-        job,
+    // Below the default deadlock_timeout, so that no client becomes the victim of a background comparison.
+    let lock_timeout = call.is_automatic.then_some(("lock_timeout", "100ms"));
+    let purpose = if call.is_automatic { "background verify" } else { "verify" };
+    let client = connect(comparisons, purpose, lock_timeout.as_slice()).await?;
+    Ok(VerifySession {
+        job: call.job,
         asked_by,
         used: Instant::now(),
         client,
         repair: None,
-        tables: HashMap::new(),
-    };
-    // A session that is opened anew in the middle of a comparison must know the tables as well.
-    session.tables(None).await?;
-    Ok(session)
+        level: call.level,
+        definitions: None,
+        statements: HashMap::new(),
+    })
 }
 
 /// A session that is one process of load and reads ranges by the key, with further settings.
@@ -113,6 +139,7 @@ pub(super) async fn connect(
     let mut settings = vec![
         ("max_parallel_workers_per_gather", "0"),
         ("enable_seqscan", "off"),
+        ("jit", "off"),
         ("idle_session_timeout", "5min"),
         ("statement_timeout", limit.as_str()),
     ];
@@ -125,40 +152,53 @@ impl VerifySession {
         match ask {
             Request::Tables { wanted } => json(&self.tables(wanted).await?),
             Request::Digest { table, range } => {
-                let sql = self.statements(&table)?.digest(&range);
+                let sql = self.statements(&table).await?.digest(&range);
                 let row = self.client.query_one(&sql, &[]).await?;
                 let rows = u64::try_from(row.get::<_, i64>(0))?;
                 json(&Digest { rows, sum: row.get(1) })
             }
             Request::NextBound { table, range, rows } => {
-                let sql = self.statements(&table)?.next_bound(&range, rows.saturating_sub(1));
+                let sql = self.statements(&table).await?.next_bound(&range, rows.saturating_sub(1));
                 let row = self.client.query_opt(&sql, &[]).await?;
                 json(&row.map(|row| row.get::<_, Key>(0)))
             }
             Request::Bounds { table, range, rows } => {
-                let sql = self.statements(&table)?.bounds(&range, rows.max(1));
+                let sql = self.statements(&table).await?.bounds(&range, rows.max(1));
                 let rows = self.client.query(&sql, &[]).await?;
                 json(&rows.iter().map(|row| row.get::<_, Key>(0)).collect::<Vec<_>>())
             }
             Request::Rows { table, range, limit } => {
-                let sql = self.statements(&table)?.rows(&range, limit);
+                let sql = self.statements(&table).await?.rows(&range, limit);
+                self.list(&sql).await
+            }
+            Request::Buckets { table } => {
+                let sql = self.statements(&table).await?.buckets();
                 let rows = self.client.query(&sql, &[]).await?;
-                json(&rows.iter().map(|row| (row.get(0), state(row, 1))).collect::<Vec<(Key, _)>>())
+                let digest = |row: &Row| Digest {
+                    rows: row.get::<_, i64>(1).unsigned_abs(),
+                    sum: row.get(2),
+                };
+                json(
+                    &rows.iter().map(|row| (row.get(0), digest(row))).collect::<BTreeMap<i64, _>>(),
+                )
+            }
+            Request::BucketRows { table, buckets } => {
+                let sql = self.statements(&table).await?.bucket_rows(&buckets);
+                self.list(&sql).await
             }
             Request::Look { table, keys } => {
-                let sql = self.statements(&table)?.look(&keys);
+                let sql = self.statements(&table).await?.look(&keys);
                 let rows = self.by_keys(&sql, &keys).await?;
                 json(&rows.iter().map(|row| state(row, 0)).collect::<Vec<_>>())
             }
             Request::Fetch { table, keys } => {
-                let sql = self.statements(&table)?.fetch(&keys);
+                let sql = self.statements(&table).await?.fetch(&keys);
                 let rows = self.by_keys(&sql, &keys).await?;
                 json(&rows.iter().map(fetched).collect::<Vec<_>>())
             }
             Request::Position => json(&position(comparisons, &self.client).await?),
             Request::Set { table, from, rows } => {
-                let statements =
-                    self.tables.get(&table).context("the table is not part of the comparison")?;
+                let statements = &self.statements(&table).await?;
                 json(
                     &repair::set(comparisons, &mut self.repair, statements, &table, from, rows)
                         .await?,
@@ -170,18 +210,38 @@ impl VerifySession {
         }
     }
 
-    fn statements(&self, table: &TableName) -> Result<&Statements> {
-        self.tables.get(table).with_context(|| {
-            format!(
-                "table {}.{} did not exist when the comparison started",
-                table.schema, table.name
-            )
-        })
+    async fn list(&self, sql: &str) -> Result<Bytes> {
+        let rows = self.client.query(sql, &[]).await?;
+        json(&rows.iter().map(|row| (row.get(0), state(row, 1))).collect::<Vec<(Key, _)>>())
+    }
+
+    async fn statements(&mut self, table: &TableName) -> Result<Arc<Statements>> {
+        if let Some(statements) = self.statements.get(table) {
+            return Ok(statements.clone());
+        }
+        if self.definitions.is_none() {
+            // The session was reopened in the middle of the comparison.
+            self.tables(None).await?;
+        }
+        let definition =
+            self.definitions.as_ref().and_then(|definitions| definitions.get(table)).with_context(
+                || {
+                    format!(
+                        "table {}.{} did not exist when the comparison started",
+                        table.schema, table.name
+                    )
+                },
+            )?;
+        let statements =
+            Arc::new(Statements::new(definition, KeyOrder::load(&self.client, definition).await?));
+        self.statements.insert(table.clone(), statements.clone());
+        Ok(statements)
     }
 
     async fn tables(&mut self, wanted: Option<String>) -> Result<Vec<TableDefinition>> {
         let rows = self.client.query(include_str!("sql/verify_tables.sql"), &[&wanted]).await?;
-        let mut tables = Vec::new();
+        let (mut tables, definitions) = (Vec::new(), self.definitions.get_or_insert_default());
+        self.statements.clear();
         for row in rows {
             let described = TableDefinition {
                 table: TableName {
@@ -190,9 +250,14 @@ impl VerifySession {
                     part: row.get::<_, Option<&str>>(5).map(serde_json::from_str).transpose()?,
                 },
                 columns: serde_json::from_str(row.get(2))?,
+                generated: serde_json::from_str(if self.level >= Level::GAPS {
+                    row.get(6)
+                } else {
+                    "[]"
+                })?,
                 key: serde_json::from_str(row.get(3))?,
             };
-            self.tables.insert(described.table.clone(), Statements::new(&described));
+            definitions.insert(described.table.clone(), described.clone());
             tables.extend(row.get::<_, bool>(4).then_some(described));
         }
         Ok(tables)
@@ -230,6 +295,7 @@ async fn position(comparisons: &Comparisons, client: &Client) -> Result<BarrierP
         (i32::from(comparisons.node.identity.node.get()), comparisons.node.boot.to_string());
     client.execute(include_str!("sql/write_probe.sql"), &[&node, &boot]).await?;
     let (_, spool) = comparisons
+        .recent
         .spools
         .get(comparisons.node.identity.node)
         .context("the local spool is not open")?;
@@ -248,6 +314,9 @@ async fn position(comparisons: &Comparisons, client: &Client) -> Result<BarrierP
             bail!("the WAL up to {before} was not published within {} ms", limit.as_millis())
         }
     };
+    // A commit that waits for other members is visible on them before it is visible here.
+    let visible = comparisons.recent.own_commits.wait_visible(&comparisons.node, published);
+    timeout(limit, visible).await.context("a local commit is still waiting for other nodes")??;
     Ok(BarrierPosition { published, visible: comparisons.node.applied.visible() })
 }
 

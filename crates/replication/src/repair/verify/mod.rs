@@ -7,17 +7,23 @@
 //! timestamps and are not replicated.
 
 pub mod api;
-pub(crate) mod automatic;
+pub(crate) mod background;
+mod findings;
 mod job;
+mod journal;
+mod key_order;
 mod local;
 mod protocol;
+pub(crate) mod reconcile;
 mod repair;
 mod resolved;
+mod round;
 mod statements;
 mod table;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -25,12 +31,13 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_core::ids::NodeId;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::recent::RecentWrites;
 use crate::repair::api::sql_words;
-use crate::spool::Spools;
 use crate::this_node::ThisNode;
 use api::{JobBody, JobState};
 
@@ -77,9 +84,21 @@ pub(crate) struct Job {
     is_automatic: bool,
     cancelled: CancellationToken,
     findings: Mutex<resolved::Findings>,
+    /// The time spent waiting for replication, which puts no load on the servers.
+    waited: Mutex<Duration>,
 }
 
 impl Job {
+    fn new(id: Uuid, is_automatic: bool, body: JobBody) -> Self {
+        let (cancelled, findings, waited) = Default::default();
+        Self { id, is_automatic, body: Mutex::new(body), cancelled, findings, waited }
+    }
+
+    fn automatic(node: &ThisNode) -> Self {
+        let id = Uuid::new_v4();
+        Self::new(id, true, JobBody::waiting(id, node.identity.node.get(), None, None))
+    }
+
     fn update(&self, change: impl FnOnce(&mut JobBody)) {
         change(&mut self.body.lock());
     }
@@ -92,34 +111,38 @@ impl Job {
 /// How many comparisons are remembered to be over.
 const ENDED_MAX: usize = 64;
 
+type SessionSlot = Arc<tokio::sync::Mutex<Option<local::VerifySession>>>;
+
 /// The comparisons of this node.
 pub(crate) struct Comparisons {
     pub(crate) node: Arc<ThisNode>,
-    pub(crate) spools: Arc<Spools>,
+    pub(crate) recent: Arc<RecentWrites>,
+    pub(crate) journal: journal::Journal,
+    /// Notified when a table with a gap has been found equal on all nodes, or a change has been retried.
+    pub(crate) repair_due: Notify,
     /// The newest last.
     jobs: Mutex<VecDeque<Arc<Job>>>,
     asked: Notify,
-    /// What a comparison has open on this node's server.
-    session: tokio::sync::Mutex<Option<local::VerifySession>>,
-    /// The same for an automatic comparison.
-    automatic_session: tokio::sync::Mutex<Option<local::VerifySession>>,
-    /// The tables in which the last automatic comparison found differences.
-    different_after_ddl: Mutex<BTreeSet<String>>,
+    /// The local session of the requested comparison, and that of each node's automatic comparison.
+    sessions: Mutex<BTreeMap<Option<NodeId>, SessionSlot>>,
+    /// Held while this node coordinates an automatic comparison.
+    coordinating: tokio::sync::Mutex<()>,
     /// The comparisons that ended last: what they had asked may still arrive.
     ended: Mutex<VecDeque<Uuid>>,
     metrics: Metrics,
 }
 
 impl Comparisons {
-    pub(crate) fn new(node: Arc<ThisNode>, spools: Arc<Spools>, registry: &mut Registry) -> Self {
+    pub(crate) fn new(recent: Arc<RecentWrites>, registry: &mut Registry) -> Self {
         Self {
-            node,
-            spools,
+            node: recent.node.clone(),
+            journal: journal::Journal::open(&recent),
+            recent,
+            repair_due: Notify::new(),
             jobs: Mutex::default(),
             asked: Notify::new(),
-            session: tokio::sync::Mutex::default(),
-            automatic_session: tokio::sync::Mutex::default(),
-            different_after_ddl: Mutex::default(),
+            sessions: Mutex::default(),
+            coordinating: tokio::sync::Mutex::default(),
             ended: Mutex::default(),
             metrics: Metrics::register(registry),
         }
@@ -147,9 +170,7 @@ impl Comparisons {
         while jobs.len() >= jobs_max.max(1) {
             jobs.pop_front();
         }
-        let (cancelled, findings) = (CancellationToken::new(), Mutex::default());
-        let job =
-            Arc::new(Job { id, is_automatic: false, body: Mutex::new(body), cancelled, findings });
+        let job = Arc::new(Job::new(id, false, body));
         jobs.push_back(job.clone());
         self.asked.notify_one();
         Ok(job)
@@ -177,7 +198,7 @@ impl Comparisons {
                 }
             }
         }
-        different.extend(self.different_after_ddl.lock().iter().cloned());
+        different.extend(self.journal.lock().different.iter().map(journal::display));
         different.into_iter().collect()
     }
 
@@ -204,7 +225,9 @@ pub(crate) async fn run(comparisons: Arc<Comparisons>, stop: Shutdown) -> Result
             () = stop.cancelled() => return Ok(()),
             () = async {
                 let job = comparisons.next().await;
+                let started = SystemTime::now();
                 job::run(&comparisons, &job).await;
+                findings::share_job(&comparisons, &job.body(), started).await;
                 if let Err(error) = comparisons.identify_findings(&job).await {
                     tracing::debug!("could not look up the differing tables: {error:#}");
                 }
@@ -215,6 +238,7 @@ pub(crate) async fn run(comparisons: Arc<Comparisons>, stop: Shutdown) -> Result
 
 /// Answers the coordinators of other nodes.
 pub(crate) fn serve(comparisons: &Arc<Comparisons>) {
+    findings::serve(comparisons);
     let serving = comparisons.clone();
     comparisons.node.peers.serve(protocol::SERVICE, move |from, body: Bytes| {
         let comparisons = serving.clone();

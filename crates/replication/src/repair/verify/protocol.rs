@@ -2,7 +2,7 @@
 //! the same requests as any other node.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use synapsedb_cluster::peers::CallError;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::Level;
 use synapsedb_core::verify::RowState;
 use synapsedb_core::version::VersionVector;
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Comparisons, local};
+use super::{Comparisons, Job, local};
 use crate::repair::api::sql_words;
 
 /// The service under which a node answers.
@@ -44,6 +44,16 @@ pub(super) struct TableName {
     pub(super) part: Option<Part>,
 }
 
+impl TableName {
+    pub(super) fn table(&self) -> crate::this_node::gaps::Table {
+        (self.schema.clone(), self.name.clone())
+    }
+
+    pub(super) fn quoted(&self) -> String {
+        synapsedb_pg::quote::qualified(&self.schema, &self.name)
+    }
+}
+
 /// The shards of a partially stored table that have the same replicas.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(super) struct Part {
@@ -65,6 +75,9 @@ pub(super) struct TableDefinition {
     pub(super) table: TableName,
     /// In the order of their names, without generated ones.
     pub(super) columns: Vec<TypedColumn>,
+    /// The stored generated columns, which are compared but not copied.
+    #[serde(default)]
+    pub(super) generated: Vec<TypedColumn>,
     /// The primary key, in its order; empty if there is none.
     pub(super) key: Vec<TypedColumn>,
 }
@@ -83,6 +96,10 @@ pub(super) enum Request {
     Bounds { table: TableName, range: Range, rows: u64 },
     /// The rows of a range: `Vec<(Key, RowState)>`.
     Rows { table: TableName, range: Range, limit: u64 },
+    /// The digests of a keyless table's hash buckets: `BTreeMap<i64, Digest>`.
+    Buckets { table: TableName },
+    /// The distinct rows of some buckets: `Vec<(Key, RowState)>`.
+    BucketRows { table: TableName, buckets: Vec<i64> },
     /// The rows of some keys, in their order: `Vec<Option<RowState>>`.
     Look { table: TableName, keys: Vec<Key> },
     /// What the node has committed and applied until now: [`BarrierPosition`].
@@ -102,6 +119,9 @@ pub(super) enum Request {
 pub(super) struct Call {
     #[serde(default)]
     pub(super) is_automatic: bool,
+    /// The lowest level of the participants, which determines the compared columns.
+    #[serde(default)]
+    pub(super) level: Level,
     pub(super) job: Uuid,
     pub(super) ask: Request,
 }
@@ -155,26 +175,38 @@ pub(super) enum SetOutcome {
 }
 
 /// The reason why the coordinator received no response.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum RequestError {
     /// The node cannot be reached.
+    #[error("{reason}")]
     Lost { node: NodeId, reason: String },
     /// It cannot do what was asked.
+    #[error("{0}")]
     Failed(String),
     /// The comparison was cancelled.
+    #[error("the comparison was canceled")]
     Cancelled,
 }
 
 /// The nodes that take part in a comparison.
 pub(super) struct Participants<'a> {
-    pub(super) is_automatic: bool,
     pub(super) comparisons: &'a Comparisons,
-    pub(super) job: Uuid,
+    pub(super) job: &'a Job,
     pub(super) nodes: Vec<NodeId>,
-    pub(super) cancelled: &'a CancellationToken,
+    pub(super) level: Level,
 }
 
-impl Participants<'_> {
+impl<'a> Participants<'a> {
+    /// This node and `others`.
+    pub(super) fn new(comparisons: &'a Comparisons, job: &'a Job, mut others: Vec<NodeId>) -> Self {
+        let node = &comparisons.node;
+        let level = |other: &NodeId| node.peers.level_of(*other).unwrap_or(node.raft.state().level);
+        let level = others.iter().map(level).fold(Level::OWN, Level::min);
+        others.push(node.identity.node);
+        others.sort_unstable();
+        Self { comparisons, job, nodes: others, level }
+    }
+
     /// This node.
     pub(super) fn here(&self) -> NodeId {
         self.comparisons.node.identity.node
@@ -186,11 +218,10 @@ impl Participants<'_> {
         node: NodeId,
         ask: Request,
     ) -> Result<T, RequestError> {
-        let call = Call { job: self.job, is_automatic: self.is_automatic, ask };
         let answer = tokio::select! {
             biased;
-            () = self.cancelled.cancelled() => return Err(RequestError::Cancelled),
-            answer = self.call(node, call) => answer?,
+            () = self.job.cancelled.cancelled() => return Err(RequestError::Cancelled),
+            answer = self.call(node, ask) => answer?,
         };
         let understood = serde_json::from_slice(&answer);
         understood.map_err(|error| {
@@ -198,7 +229,9 @@ impl Participants<'_> {
         })
     }
 
-    async fn call(&self, node: NodeId, call: Call) -> Result<Bytes, RequestError> {
+    async fn call(&self, node: NodeId, ask: Request) -> Result<Bytes, RequestError> {
+        let call =
+            Call { job: self.job.id, is_automatic: self.job.is_automatic, level: self.level, ask };
         if node == self.here() {
             let answer = local::answer(self.comparisons, node, call).await;
             return answer.map_err(|error| {
@@ -231,6 +264,8 @@ impl Participants<'_> {
                 config.barrier_timeout_ms.saturating_mul(u64::from(local::BARRIER_LIMITS))
             }
             Request::Digest { .. }
+            | Request::Buckets { .. }
+            | Request::BucketRows { .. }
             | Request::NextBound { .. }
             | Request::Bounds { .. }
             | Request::Rows { .. }
@@ -256,6 +291,13 @@ impl Participants<'_> {
     /// Waits until every node has applied everything that any of them has committed until now; answers what keeps one
     /// from it, if something does.
     pub(super) async fn barrier(&self) -> Result<Option<String>, RequestError> {
+        let started = Instant::now();
+        let result = self.await_positions().await;
+        *self.job.waited.lock() += started.elapsed();
+        result
+    }
+
+    async fn await_positions(&self) -> Result<Option<String>, RequestError> {
         let positions: BTreeMap<NodeId, BarrierPosition> = self.ask_all(Request::Position).await?;
         let mut target = VersionVector::new();
         for (node, position) in &positions {
@@ -270,12 +312,7 @@ impl Participants<'_> {
 
     /// Tells all nodes that the comparison is over; one that does not hear it finds out by itself.
     pub(super) async fn end(&self) {
-        let told = self.nodes.iter().map(|node| {
-            self.call(
-                *node,
-                Call { job: self.job, is_automatic: self.is_automatic, ask: Request::End },
-            )
-        });
+        let told = self.nodes.iter().map(|node| self.call(*node, Request::End));
         let _ = tokio::time::timeout(Duration::from_secs(1), join_all(told)).await;
     }
 }

@@ -4,6 +4,7 @@
 use anyhow::Result;
 use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::verify::RowState;
 use synapsedb_pg::client::Client;
 use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
@@ -17,6 +18,8 @@ use crate::this_node::origin;
 
 /// How often the replication origin is asked for when another session has it.
 const ORIGIN_TRIES: u32 = 250;
+/// How many copies of a keyless row one attempt inserts.
+const COPIES_MAX: i64 = 1000;
 
 /// Sets the rows, each in a transaction of its own; those that clash with each other in one.
 ///
@@ -85,6 +88,14 @@ struct TableRepair<'a> {
     from: NodeId,
 }
 
+/// How many more copies of a keyless row the source has than this node.
+fn missing_copies(row: &SetRow) -> i64 {
+    let copies = |state: Option<&RowState>| {
+        state.and_then(|state| state.content.parse().ok()).unwrap_or(0_i64)
+    };
+    copies(row.row.as_ref().map(|row| &row.state)) - copies(row.seen.as_ref())
+}
+
 /// Whether another row has a value that must be unique.
 fn is_clash(error: &anyhow::Error) -> bool {
     let code = error.downcast_ref::<tokio_postgres::Error>().and_then(|error| error.code());
@@ -111,7 +122,9 @@ impl TableRepair<'_> {
         }
         for (row, was) in rows.iter().zip(taken) {
             let mut is = None::<String>;
-            if let Some(wanted) = &row.row {
+            let copies =
+                if self.statements.is_keyless() { missing_copies(row).min(COPIES_MAX) } else { 1 };
+            for wanted in (0..copies).filter_map(|_| row.row.as_ref()) {
                 is = transaction
                     .query_one(&self.statements.insert(&wanted.values), &[])
                     .await?
@@ -130,9 +143,15 @@ impl TableRepair<'_> {
         transaction: &Transaction<'_>,
         row: &SetRow,
     ) -> Result<Option<DeletedRow>> {
-        let Some(seen) = &row.seen else { return Ok(Some(DeletedRow::default())) };
-        let taken = transaction.query_opt(&self.statements.delete(&row.key, seen), &[]).await?;
-        Ok(taken.map(|taken| DeletedRow { row: taken.get(0), commit_time: taken.get(1) }))
+        let Some(mut seen) = row.seen.clone() else { return Ok(Some(DeletedRow::default())) };
+        if self.statements.is_keyless() {
+            let surplus @ 1.. = -missing_copies(row) else {
+                return Ok(Some(DeletedRow::default()));
+            };
+            seen.content = surplus.to_string();
+        }
+        let taken = transaction.query(&self.statements.delete(&row.key, &seen), &[]).await?;
+        Ok(taken.first().map(|taken| DeletedRow { row: taken.get(0), commit_time: taken.get(1) }))
     }
 
     async fn log(

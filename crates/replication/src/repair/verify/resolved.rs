@@ -35,6 +35,14 @@ impl Comparisons {
         }
     }
 
+    /// Ends the warnings about a table whose rows have become equal.
+    pub(super) fn resolve_equal(&self, name: &str) {
+        for job in self.jobs.lock().iter() {
+            let Findings { relations, resolved } = &mut *job.findings.lock();
+            resolved.extend(relations.remove_entry(name).map(|(name, _)| name));
+        }
+    }
+
     /// Ends the warnings about tables whose definitions differed.
     pub(crate) fn resolve_schema_differences(&self) {
         for job in self.jobs.lock().iter() {

@@ -6,6 +6,7 @@ use synapsedb_cluster::postgres::as_owner::{self, OwnerStatement};
 use synapsedb_core::verify::RowState;
 use synapsedb_pg::quote;
 
+use super::key_order::KeyOrder;
 use super::protocol::{Key, Range, TableDefinition, TypedColumn};
 use crate::recent::keys;
 
@@ -16,13 +17,22 @@ pub(super) struct Statements {
     part: Option<String>,
     columns: Vec<TypedColumn>,
     key: Vec<TypedColumn>,
+    generated: Vec<TypedColumn>,
+    order: KeyOrder,
 }
 
 impl Statements {
-    pub(super) fn new(described: &TableDefinition) -> Self {
+    pub(super) fn new(described: &TableDefinition, order: KeyOrder) -> Self {
         let table = quote::qualified(&described.table.schema, &described.table.name);
         let part = described.table.part.as_ref().map(|part| part.condition.clone());
-        Self { table, part, columns: described.columns.clone(), key: described.key.clone() }
+        Self {
+            table,
+            part,
+            columns: described.columns.clone(),
+            key: described.key.clone(),
+            generated: described.generated.clone(),
+            order,
+        }
     }
 
     /// A key with the names of its columns.
@@ -49,20 +59,48 @@ impl Statements {
         self.bind(template, range, &[Some(&limit.to_string())]).rows(&["text[]", "text", "text"])
     }
 
+    pub(super) fn is_keyless(&self) -> bool {
+        self.key.is_empty()
+    }
+
+    pub(super) fn buckets(&self) -> String {
+        self.bind(include_str!("sql/keyless_buckets.sql"), &Range::default(), &[])
+            .rows(&["bigint", "bigint", "text"])
+    }
+
+    pub(super) fn bucket_rows(&self, buckets: &[i64]) -> String {
+        let buckets = as_owner::array(buckets.iter().map(|bucket| Some(bucket.to_string())));
+        self.bind(include_str!("sql/keyless_rows.sql"), &Range::default(), &[Some(&buckets)])
+            .rows(&["text[]", "text", "text"])
+    }
+
     pub(super) fn look(&self, keys: &[Key]) -> String {
-        self.by_keys(include_str!("sql/verify_keys.sql"), keys).rows(&["text", "text"])
+        let template = if self.is_keyless() {
+            include_str!("sql/keyless_keys.sql")
+        } else {
+            include_str!("sql/verify_keys.sql")
+        };
+        self.by_keys(template, keys).rows(&["text", "text"])
     }
 
     pub(super) fn fetch(&self, keys: &[Key]) -> String {
-        self.by_keys(include_str!("sql/verify_fetch.sql"), keys)
-            .rows(&["text", "text", "text[]", "text"])
+        let template = if self.is_keyless() {
+            include_str!("sql/keyless_fetch.sql")
+        } else {
+            include_str!("sql/verify_fetch.sql")
+        };
+        self.by_keys(template, keys).rows(&["text", "text", "text[]", "text"])
     }
 
     /// The transaction must run [`as_owner::FINISH`] before it commits.
     pub(super) fn delete(&self, key: &Key, seen: &RowState) -> String {
         let key = as_owner::array(key.iter().map(Some));
         let parameters = [&key, &seen.content, &seen.version].map(|text| Some(text.as_str()));
-        let template = include_str!("sql/repair_delete.sql");
+        let template = if self.is_keyless() {
+            include_str!("sql/keyless_delete.sql")
+        } else {
+            include_str!("sql/repair_delete.sql")
+        };
         self.bind(template, &Range::default(), &parameters).deferred().rows(&["text", "text"])
     }
 
@@ -71,13 +109,18 @@ impl Statements {
         let parameters: Vec<_> = values.iter().map(Option::as_deref).collect();
         let template = include_str!("sql/repair_insert.sql");
         // A column may have been added since the comparison began, and its default is user code.
-        self.bind(template, &Range::default(), &parameters).always().deferred().rows(&["text"])
+        self.bind(template, &Range::default(), &parameters)
+            .skipping_checks()
+            .deferred()
+            .rows(&["text"])
     }
 
     /// A query that takes keys as one array per column.
     fn by_keys(&self, template: &str, keys: &[Key]) -> OwnerStatement {
         let column = |place: usize| as_owner::array(keys.iter().map(|key| key.get(place)));
-        let arrays: Vec<_> = (0..self.key.len()).map(column).collect();
+        // A keyless row has a hash, a number of copies and their locations.
+        let width = if self.is_keyless() { 3 } else { self.key.len() };
+        let arrays: Vec<_> = (0..width).map(column).collect();
         let parameters: Vec<_> = arrays.iter().map(|array| Some(array.as_str())).collect();
         self.bind(template, &Range::default(), &parameters)
     }
@@ -89,18 +132,18 @@ impl Statements {
     fn fill(&self, template: &str, range: &Range) -> String {
         let list = |parts: &mut dyn Iterator<Item = String>| parts.collect::<Vec<_>>().join(", ");
         let places = || 1..=self.key.len();
-        let row = list(&mut self.columns.iter().map(column));
+        let row = list(&mut self.columns.iter().chain(&self.generated).map(column));
         let parts = [
             ("table", self.table.clone()),
             ("hash", format!("pg_catalog.hashtextextended(row({row})::text collate \"C\", 0)")),
             ("keys", list(&mut self.key.iter().map(column))),
             ("key_texts", format!("array[{}]::text[]", list(&mut self.key.iter().map(text)))),
             ("value_texts", format!("array[{}]::text[]", list(&mut self.columns.iter().map(text)))),
-            ("range", self.condition(range)),
+            ("rows", self.source(range)),
             ("key_arrays", list(&mut places().map(|place| format!("${place}::text[]")))),
             ("key_names", list(&mut places().map(|place| format!("k{place}")))),
-            ("key_looked_up", self.cast_key(|place| format!("k.k{place}"))),
-            ("key_given", self.cast_key(|place| format!("($1::text[])[{place}]"))),
+            ("key_looked_up", self.order.equals(|place| format!("k.k{place}"))),
+            ("key_given", self.order.equals(|place| format!("($1::text[])[{place}]"))),
             ("names", list(&mut self.columns.iter().map(|column| quote::ident(&column.name)))),
             (
                 "values",
@@ -116,26 +159,19 @@ impl Statements {
         quote::fill(template, &parts.each_ref().map(|(name, part)| (*name, part.as_str())))
     }
 
-    /// The key's columns from text.
-    fn cast_key(&self, text: impl Fn(usize) -> String) -> String {
-        let cast =
-            |(column, place): (&TypedColumn, usize)| format!("{}::{}", text(place), column.r#type);
-        self.key.iter().zip(1..).map(cast).collect::<Vec<_>>().join(", ")
-    }
-
-    fn condition(&self, range: &Range) -> String {
-        let bound = |operator: &str, key: &Key| {
-            let keys: Vec<_> = self.key.iter().map(column).collect();
-            let values = key.iter().zip(&self.key);
-            let values: Vec<_> = values
-                .map(|(text, key)| format!("{}::{}", quote::literal(text), key.r#type))
-                .collect();
-            format!("({}) {operator} ({})", keys.join(", "), values.join(", "))
-        };
-        let after = range.after.as_ref().map(|key| bound(">", key));
-        let through = range.through.as_ref().map(|key| bound("<=", key));
-        let parts: Vec<_> = after.into_iter().chain(through).chain(self.part.clone()).collect();
-        if parts.is_empty() { "true".to_owned() } else { parts.join(" and ") }
+    /// The FROM clause for the rows `t` of a range.
+    fn source(&self, range: &Range) -> String {
+        let part = self.part.as_deref().unwrap_or("true");
+        let scan =
+            |condition: &String| format!("only {} t where {condition} and {part}", self.table);
+        let conditions = self.order.conditions(range);
+        if let [condition] = conditions.as_slice() {
+            return scan(condition);
+        }
+        let keys = self.key.iter().map(column).collect::<Vec<_>>().join(", ");
+        let branch =
+            |condition| format!("(select t.xmin, t.* from {} order by {keys})", scan(condition));
+        format!("({}) t", conditions.iter().map(branch).collect::<Vec<_>>().join(" union all "))
     }
 }
 
@@ -155,11 +191,13 @@ mod tests {
     fn statements() -> Statements {
         let column =
             |name: &str, kind: &str| TypedColumn { name: name.into(), r#type: kind.into() };
-        Statements::new(&TableDefinition {
+        let table = TableDefinition {
+            generated: Vec::new(),
             table: TableName { schema: "public".into(), name: "t\"s".into(), part: None },
             columns: vec![column("a", "integer"), column("b", "text")],
             key: vec![column("b", "text"), column("a", "integer")],
-        })
+        };
+        Statements::new(&table, KeyOrder::built_in(&table))
     }
 
     #[test]
@@ -167,11 +205,11 @@ mod tests {
         let key = |b: &str, a: &str| Some(vec![b.to_owned(), a.to_owned()]);
         let range = Range { after: key("it's", "1"), through: key("z", "2") };
         assert_eq!(
-            statements().condition(&range),
+            statements().order.conditions(&range).concat(),
             "(t.\"b\", t.\"a\") > ('it''s'::text, '1'::integer) and \
              (t.\"b\", t.\"a\") <= ('z'::text, '2'::integer)"
         );
-        assert_eq!(statements().condition(&Range::default()), "true");
+        assert_eq!(statements().order.conditions(&Range::default()), ["true and true"]);
     }
 
     #[test]

@@ -1,20 +1,21 @@
 //! Compares one table on all nodes: ranges by hash, then individual rows, and differing rows repeatedly.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::Level;
 use synapsedb_core::verify::{
-    Digest, Fault, RangeVerdict, RecheckLimits, RowSample, RowState, RowVerdict, faults,
-    judge_range, judge_row,
+    Digest, Fault, RangeVerdict, RecheckLimits, RowSample, RowState, RowVerdict, differing_from,
+    faults, judge_range, judge_row,
 };
 
-use super::Job;
 use super::api::{DifferenceBody, TableBody};
 use super::protocol::{
     FetchedRow, Key, Participants, Range, Request, RequestError, SetOutcome, SetRow,
     TableDefinition, TableName,
 };
+use super::{Job, findings, job};
 use crate::config::VerifyConfig;
 
 /// Into how many parts a range that differs is cut.
@@ -27,6 +28,27 @@ const SET_AT_ONCE: usize = 50;
 const REPAIRS_MAX: usize = 3;
 /// After a node was late so often, it is not waited for again.
 const LATE_MAX: usize = 3;
+
+/// How many rows of a keyless table are listed in one call, each of which scans the table.
+const BUCKET_ROWS_MAX: u64 = 20_000;
+
+/// The part of a table to compare; by default all of it. A keyless table cannot be divided.
+#[derive(Clone, Default)]
+pub(super) struct Slice {
+    pub(super) after: Option<Key>,
+    pub(super) through: Option<Key>,
+    /// When to stop, after at least one range.
+    pub(super) deadline: Option<Instant>,
+}
+
+/// The result of comparing a [`Slice`].
+pub(super) struct Outcome {
+    pub(super) body: TableBody,
+    /// The last compared key, if the deadline has passed before the end of the slice.
+    pub(super) stopped_at: Option<Key>,
+    /// The nodes that have other rows than the primary.
+    pub(super) differing: BTreeSet<NodeId>,
+}
 
 /// A row that differed when it was looked at.
 struct Suspect {
@@ -56,29 +78,35 @@ pub(super) fn body(
 /// Compares a table, and repairs it if `from` says from where.
 pub(super) async fn verify(
     participants: &Participants<'_>,
-    job: &Job,
     described: &TableDefinition,
     from: Option<NodeId>,
-) -> Result<TableBody, RequestError> {
+    slice: Slice,
+) -> Result<Outcome, RequestError> {
+    let (job, keyless) = (participants.job, described.key.is_empty());
     let mut nodes = participants.nodes.clone();
     nodes.retain(|node| described.table.part.as_ref().is_none_or(|part| part.nodes.contains(node)));
     let guide = nodes.iter().copied().max_by_key(|node| *node == participants.here());
     let guide = guide
         .ok_or_else(|| RequestError::Failed("no replica of some shards responds".to_owned()))?;
     let from = from.filter(|from| nodes.contains(from));
-    let comparison = Comparison {
+    let mut comparison = Comparison {
         participants: &Participants { nodes, ..*participants },
         guide,
         job,
         config: &participants.comparisons.node.config.verify,
         table: &described.table,
-        keyless: described.key.is_empty(),
+        definition: described,
+        keyless,
+        is_one_row: keyless
+            && (participants.level < Level::GAPS || !job.is_automatic && from.is_none()),
+        differing: BTreeSet::new(),
         from,
         body: body(&described.table, None, None),
         suspects: Vec::new(),
         late: 0,
     };
-    comparison.run().await
+    let stopped_at = comparison.run(slice).await?;
+    Ok(Outcome { body: comparison.body, stopped_at, differing: comparison.differing })
 }
 
 struct Comparison<'a> {
@@ -88,7 +116,11 @@ struct Comparison<'a> {
     job: &'a Job,
     config: &'a VerifyConfig,
     table: &'a TableName,
+    definition: &'a TableDefinition,
     keyless: bool,
+    /// Whether a keyless table is treated as a single row. Otherwise the hash of a row serves as its key.
+    is_one_row: bool,
+    differing: BTreeSet<NodeId>,
     from: Option<NodeId>,
     body: TableBody,
     suspects: Vec<Suspect>,
@@ -97,25 +129,56 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    async fn run(mut self) -> Result<TableBody, RequestError> {
+    async fn run(&mut self, slice: Slice) -> Result<Option<Key>, RequestError> {
         self.body.keyless = self.keyless;
+        if self.is_one_row {
+            return self.whole().await.map(|()| None);
+        }
         if self.keyless {
-            self.whole().await?;
-            return Ok(self.body);
+            return self.buckets().await.map(|()| None);
         }
         let rows = self.config.rows_per_range.max(1);
-        let mut range = Range::default();
+        let mut rest = Range { after: slice.after, through: slice.through };
         loop {
-            let (table, rest) = (self.table.clone(), range.clone());
-            let ask = Request::NextBound { table, range: rest, rows };
-            range.through = self.participants.ask(self.guide, ask).await?;
-            self.range(range.clone()).await?;
-            let Some(last) = range.through.take() else { break };
-            range.after = Some(last);
+            let ask = Request::NextBound { table: self.table.clone(), range: rest.clone(), rows };
+            let bound: Option<Key> = self.participants.ask(self.guide, ask).await?;
+            let through = bound.clone().or_else(|| rest.through.clone());
+            self.range(Range { after: std::mem::replace(&mut rest.after, bound), through }).await?;
+            if rest.after.is_none()
+                || slice.deadline.is_some_and(|deadline| deadline <= Instant::now())
+            {
+                break;
+            }
             tokio::time::sleep(Duration::from_millis(self.config.pause_ms)).await;
         }
         self.settle_suspects().await?;
-        Ok(self.body)
+        Ok(rest.after)
+    }
+
+    /// Compares a keyless table by hash buckets, and lists the rows of the buckets that differ.
+    async fn buckets(&mut self) -> Result<(), RequestError> {
+        let ask = Request::Buckets { table: self.table.clone() };
+        let nodes: BTreeMap<NodeId, BTreeMap<i64, Digest>> = self.participants.ask_all(ask).await?;
+        let totals = nodes.values().map(|buckets| buckets.values().map(|digest| digest.rows).sum());
+        self.counted(totals.max().unwrap_or(0));
+        self.body.ranges = 1;
+        let (mut differing, mut largest) = (BTreeSet::new(), 1);
+        for (bucket, digest) in nodes.values().flatten() {
+            if nodes.values().any(|other| other.get(bucket) != Some(digest)) {
+                differing.insert(*bucket);
+                largest = largest.max(digest.rows);
+            }
+        }
+        for buckets in Vec::from_iter(differing).chunks((BUCKET_ROWS_MAX / largest).max(1) as usize)
+        {
+            let ask = Request::BucketRows { table: self.table.clone(), buckets: buckets.to_vec() };
+            let listed = self.participants.ask_all(ask).await?;
+            self.add_suspects(listed);
+            if self.suspects.len() >= self.config.suspects_max {
+                self.settle_suspects().await?;
+            }
+        }
+        self.settle_suspects().await
     }
 
     /// A table without primary key: one suspect, the table.
@@ -192,6 +255,11 @@ impl Comparison<'_> {
         if listed.values().any(|rows| rows.len() as u64 >= limit) {
             return Ok(false);
         }
+        self.add_suspects(listed);
+        Ok(true)
+    }
+
+    fn add_suspects(&mut self, listed: BTreeMap<NodeId, Vec<(Key, RowState)>>) {
         let mut rows: BTreeMap<Key, RowSample> = BTreeMap::new();
         for (node, listed) in listed {
             for (key, state) in listed {
@@ -206,13 +274,12 @@ impl Comparison<'_> {
                 self.suspects.push(Suspect { key, looks: vec![look] });
             }
         }
-        Ok(true)
     }
 
     /// Looks at rows on all nodes.
     async fn look_at(&self, keys: &[Key]) -> Result<Vec<RowSample>, RequestError> {
         let mut looks = vec![RowSample::new(); keys.len()];
-        if self.keyless {
+        if self.is_one_row {
             let ask = Request::Digest { table: self.table.clone(), range: Range::default() };
             for (node, digest) in self.participants.ask_all::<Digest>(ask).await? {
                 let content = format!("{} rows, {}", digest.rows, digest.sum);
@@ -221,7 +288,8 @@ impl Comparison<'_> {
             }
             return Ok(looks);
         }
-        for (keys, looks) in keys.chunks(LOOKED_AT).zip(looks.chunks_mut(LOOKED_AT)) {
+        let size = if self.keyless { BUCKET_ROWS_MAX as usize } else { LOOKED_AT };
+        for (keys, looks) in keys.chunks(size).zip(looks.chunks_mut(size)) {
             let ask = Request::Look { table: self.table.clone(), keys: keys.to_vec() };
             for (node, rows) in self.participants.ask_all::<Vec<Option<RowState>>>(ask).await? {
                 for (look, row) in looks.iter_mut().zip(rows) {
@@ -276,14 +344,14 @@ impl Comparison<'_> {
     /// Settles what is suspected until now, and repairs what differs if it is to be repaired.
     async fn settle_suspects(&mut self) -> Result<(), RequestError> {
         let suspects = std::mem::take(&mut self.suspects);
-        if self.keyless {
+        if self.is_one_row {
             let rows =
                 suspects.iter().flat_map(|suspect| suspect.looks.last()).flat_map(BTreeMap::values);
             let rows = rows.flatten().filter_map(|row| row.content.split(' ').next()?.parse().ok());
             self.counted(rows.max().unwrap_or(0));
         }
         let mut settled = self.settle(suspects).await?;
-        if self.keyless && settled.in_flight > 0 {
+        if self.is_one_row && settled.in_flight > 0 {
             settled.undecided = std::mem::take(&mut settled.in_flight);
             settled.undecided_reason = Some(
                 "the table changed at every check, and its rows cannot be identified without a primary key"
@@ -293,7 +361,9 @@ impl Comparison<'_> {
         self.add_undecided(&settled);
         let found = settled.different.len() as u64;
         self.body.different += found;
-        self.participants.comparisons.metrics.differences.inc_by(found);
+        if !self.job.is_automatic {
+            self.participants.comparisons.metrics.differences.inc_by(found);
+        }
         self.job.update(|job| job.progress.different += found);
         for suspect in &settled.different {
             self.name(suspect);
@@ -320,6 +390,9 @@ impl Comparison<'_> {
     /// Counts a difference, and names it if not too many are named already.
     fn name(&mut self, suspect: &Suspect) {
         let Some(look) = suspect.looks.last() else { return };
+        let primary = self.participants.comparisons.node.raft.state().primary;
+        self.differing
+            .extend(primary.into_iter().flat_map(|primary| differing_from(look, primary)));
         let faults = faults(look);
         for (node, fault) in &faults {
             let counts = self.body.faults.entry(node.get()).or_default();
@@ -343,12 +416,21 @@ impl Comparison<'_> {
     /// Sets rows as they are on `from` until they no longer differ.
     async fn repair(&mut self, from: NodeId, mut left: Vec<Suspect>) -> Result<(), RequestError> {
         let mut reasons = BTreeMap::new();
-        if self.keyless {
-            let reason = "cannot repair a table that has no primary key".to_owned();
+        if self.is_one_row {
+            let reason =
+                "a table that has no primary key cannot be repaired until all agents are updated"
+                    .to_owned();
             reasons.insert(Key::new(), reason);
         } else {
             for _ in 0..REPAIRS_MAX {
+                if self.job.is_automatic {
+                    self.check_source(from).await?;
+                }
+                let before = self.body.repaired;
                 reasons = self.set(from, &left).await?;
+                if self.job.is_automatic && self.body.repaired == before && !reasons.is_empty() {
+                    break;
+                }
                 let again = |suspect: Suspect| Suspect { key: suspect.key, looks: Vec::new() };
                 let settled = self.settle(left.into_iter().map(again).collect()).await?;
                 self.add_undecided(&settled);
@@ -369,6 +451,20 @@ impl Comparison<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Confirms that the source still had all rows at the last check. It may have acquired a gap or lost a shard.
+    async fn check_source(&self, from: NodeId) -> Result<(), RequestError> {
+        let facts = findings::facts(self.participants.comparisons, from, &self.table.table()).await;
+        let tables = job::describe_all(self.participants, Some(&self.table.quoted())).await?;
+        let is_unchanged =
+            job::common_definition(self.participants, &tables, self.table) == Some(self.definition);
+        match is_unchanged && facts.is_ok_and(|facts| facts.is_reference()) {
+            true => Ok(()),
+            false => {
+                Err(RequestError::Failed(format!("node {from} can no longer serve as the source")))
+            }
+        }
     }
 
     /// Sets rows on every node where they are not as on `from`; answers what was refused.
@@ -404,11 +500,29 @@ impl Comparison<'_> {
         suspects: &[Suspect],
         refused: &mut BTreeMap<Key, String>,
     ) -> Result<(), RequestError> {
-        let keys: Vec<Key> = suspects.iter().map(|suspect| suspect.key.clone()).collect();
-        let ask = Request::Fetch { table: self.table.clone(), keys: keys.clone() };
+        // The rows of a keyless table are found by their locations.
+        let locate = |suspect: &Suspect| {
+            let state = suspect.looks.last().and_then(|look| look.get(&from)?.clone());
+            [
+                suspect.key.clone(),
+                state.map_or(Vec::new(), |state| vec![state.content, state.version]),
+            ]
+            .concat()
+        };
+        let keys = suspects
+            .iter()
+            .map(|suspect| if self.keyless { locate(suspect) } else { suspect.key.clone() })
+            .collect();
+        let ask = Request::Fetch { table: self.table.clone(), keys };
         let fetched: Vec<Option<FetchedRow>> = self.participants.ask(from, ask).await?;
         for node in self.participants.nodes.iter().filter(|node| **node != from) {
             let rows = suspects.iter().zip(&fetched).filter_map(|(suspect, row)| {
+                // A newer version is still to be replicated, and would take effect twice.
+                let is_newer = suspect.looks.last()?.get(&from)?.as_ref()
+                    != row.as_ref().map(|row| &row.state);
+                if is_newer && (self.keyless || self.job.is_automatic) {
+                    return None;
+                }
                 let seen = suspect.looks.last()?.get(node)?.clone();
                 let content = |row: &RowState| row.content.clone();
                 let wanted = row.as_ref().map(|row| content(&row.state));

@@ -19,11 +19,12 @@ indexes as (
 elements as (
     select i.indexrelid, i.indisprimary, i.indisreplident, i.indimmediate, place, i.indkey[place] as attnum,
         nullif(i.indcollation[place], 0) as collation_id,
-        (select o.operator from operators o where o.oid = coalesce(i.conexclop[place + 1], (
-            select a.amopopr from pg_catalog.pg_opclass c
-            join pg_catalog.pg_amop a on a.amopfamily = c.opcfamily and a.amopstrategy = 3
-                and a.amoplefttype = c.opcintype and a.amoprighttype = c.opcintype
-            where c.oid = i.indclass[place]))) as operator
+        (select o.operator from operators o where o.oid = i.conexclop[place + 1]) as excludes,
+        (select pg_catalog.json_build_object(
+                'left_cast', operand, 'name', synapsedb.index_operator(i.indexrelid, place + 1), 'right_cast', operand)
+            from pg_catalog.pg_opclass c join pg_catalog.pg_type y on y.oid = c.opcintype,
+                pg_catalog.concat(case when y.typtype <> 'p' then '::' || pg_catalog.format_type(y.oid, -1) end) operand
+            where c.oid = i.indclass[place]) as equal
     from indexes i cross join pg_catalog.generate_series(0, i.indnkeyatts - 1) place
 ),
 family as (
@@ -33,7 +34,7 @@ foreign_keys as (
     select f.* from pg_catalog.pg_constraint f
     where f.contype = 'f' and f.conparentid = 0
         and (f.conrelid in (select oid from family) or f.confrelid in (select oid from family))
-        and pg_catalog.to_jsonb(f) ->> 'conenforced' is distinct from 'false'
+        and synapsedb.is_enforced(f)
 ),
 sides as (
     select f.oid, s.is_parent, pg_catalog.json_build_object(
@@ -68,8 +69,11 @@ sides as (
 select pg_catalog.json_build_object(
     'columns_ever', t.relnatts,
     'plain_signature', synapsedb.plain_signature(t.oid),
+    'uses_writer_settings', synapsedb.uses_writer_settings(t.oid),
+    'generated_inputs', array(select pg_catalog.json_build_array(name, inputs) from synapsedb.generated_inputs(t.oid) order by name),
     'shards', synapsedb.row_filter(t.oid),
-    'fires', exists (select from pg_catalog.pg_trigger g where g.tgrelid = t.oid and g.tgenabled in ('R', 'A'))
+    'fires', exists (select from pg_catalog.pg_trigger g where g.tgrelid = t.oid and g.tgenabled in ('R', 'A')
+            and not synapsedb.is_settings_trigger(g.tgfoid))
         or exists (select from pg_catalog.pg_rewrite r where r.ev_class = t.oid and r.ev_enabled in ('R', 'A')),
     'immediate_indexes', (select pg_catalog.count(*) from indexes where indimmediate),
     'columns', coalesce((
@@ -77,9 +81,8 @@ select pg_catalog.json_build_object(
             'name', a.attname,
             'type_id', a.atttypid::bigint,
             'type_name', pg_catalog.format_type(a.atttypid, -1),
-            'equal', (
-                select e.operator from elements e
-                where e.attnum = a.attnum and (e.indisprimary or e.indisreplident) order by e.indexrelid limit 1),
+            'equal', k.equal,
+            'key_collation', nullif(k.collation_id, a.attcollation)::pg_catalog.regcollation::text,
             'in_primary_key', exists (select from elements e where e.attnum = a.attnum and e.indisprimary and e.indimmediate),
             'has_unique_text', a.atttypid = any (
                     '{int2, int4, int8, oid, bool, uuid, bytea, text, varchar, date, timestamp, timestamptz}'::pg_catalog.regtype[])
@@ -90,7 +93,10 @@ select pg_catalog.json_build_object(
             'is_always_identity', a.attidentity = 'a',
             'is_initially_null', synapsedb.is_initially_null(a.attrelid, a.attnum),
             'missing', case when a.atthasmissing then (a.attmissingval::text::text[])[1] end) order by a.attnum)
-        from pg_catalog.pg_attribute a where a.attrelid = t.oid and a.attnum > 0 and not a.attisdropped), '[]'),
+        from pg_catalog.pg_attribute a left join (
+            select distinct on (attnum) * from elements where indisprimary or indisreplident order by attnum, indisreplident desc) k
+            on k.attnum = a.attnum
+        where a.attrelid = t.oid and a.attnum > 0 and not a.attisdropped), '[]'),
     'foreign_keys', coalesce((
         select pg_catalog.json_agg(pg_catalog.json_build_object(
             'name', f.conname, 'parent', p.side, 'child', c.side,
@@ -106,7 +112,7 @@ select pg_catalog.json_build_object(
             'elements', (
                 select pg_catalog.json_agg(pg_catalog.json_build_object(
                     'expression', pg_catalog.pg_get_indexdef(i.indexrelid, e.place + 1, false),
-                    'operator', e.operator,
+                    'operator', coalesce(e.excludes, e.equal),
                     'collation', e.collation_id::pg_catalog.regcollation::text) order by e.place)
                 from elements e where e.indexrelid = i.indexrelid),
             -- Column number 0 in an expression is the whole row.

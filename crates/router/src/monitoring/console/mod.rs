@@ -170,9 +170,13 @@ impl Console {
                 std::task::Poll::Ready((EndedBy::Draining, Some(draining())))
             }
             Some(EndRequest::Killed) => std::task::Poll::Ready((EndedBy::Killed, Some(killed()))),
-            Some(EndRequest::PrimaryChanged(_) | EndRequest::Deaf | EndRequest::Missed) | None => {
-                std::task::Poll::Pending
-            }
+            Some(
+                EndRequest::PrimaryChanged(_)
+                | EndRequest::Incomplete
+                | EndRequest::Deaf
+                | EndRequest::Missed,
+            )
+            | None => std::task::Poll::Pending,
         });
         tokio::select! {
             end = told => Err(end),

@@ -405,6 +405,7 @@ impl Forwarder<'_, '_> {
             (needs.read, needs.written) =
                 (needs.read.without(stored), needs.written.without(stored));
             if !needs.read.with(needs.written).is_empty() {
+                analysis.check_system_columns(&parameters.0, stored)?;
                 found.push(Statement { number, analysis, needs });
             }
         }

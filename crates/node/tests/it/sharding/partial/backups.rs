@@ -8,8 +8,9 @@ use crate::sharding::faults::command;
 use crate::sharding::{Sharded, assert_refused, retry};
 
 const SETUP: &str = "create type mood as enum ('calm');
+    create extension citext;
     create table early (k text, at timestamptz default '2020-01-01', v int, note text, mood mood default 'calm',
-        primary key (k, at));
+        name citext default (array['a', 'B', 'c'])[1 + floor(3 * random())], primary key (name, k, at));
     create table blocked (id int primary key);
     create table late (k int primary key, v int);
     insert into early (k, v, note) select g, g, e'a\\n\"\\\\é' from generate_series(1, 1200) g;

@@ -4,6 +4,16 @@ create table account (k int primary key, kind int references kind on delete set 
     note text, at timestamptz, doubled int generated always as (2 * v) stored);
 create table entry (id serial primary key, k int references account on delete cascade, n int, unique (k, n));
 create table secret (tenant text, n int, primary key (tenant, n));
+-- The operators of this key are in different schemas, one of which is not in the search path.
+create schema types;
+create extension ltree schema types;
+create extension citext schema types;
+create type color as enum ('red');
+create domain known_color as color;
+create table label (k int, name types.citext, path types.ltree default 'a.b', color known_color default 'red',
+    list int[] default '{1}', n int, primary key (color, name, path, list, k), unique (k, name));
+create table labeled (k int primary key, name types.citext, foreign key (k, name) references label (k, name) on delete cascade);
+insert into label (k, name, n) select k, (array['a', 'B', 'c'])[k % 3 + 1], 0 from generate_series(1, 1100) k;
 create table audit (what text);
 insert into kind values (0), (1), (2);
 insert into account (k, kind) select k, k % 3 from generate_series(1, 40) k;

@@ -29,3 +29,20 @@ alter policy own on secret using (true) ;; begin ;; alter table memo force row l
 create function size(int) returns bigint return 0 ;; create operator ### (rightarg = int, function = size) ;;
     create or replace function size(int) returns bigint return count_all()
 create table imported (id serial primary key, k int) ;; insert into imported values (7, 1) ;; select synapsedb.distribute('imported', 'k', 2)
+-- System columns of rows that other nodes store.
+delete from label where ctid in (select ctid from label where k < 50 limit 10)
+update label set n = 9 where ctid = any (array(select ctid from label limit 10))
+delete from label where ctid = '(0,1)'
+delete from label a using label b where a.n = b.n and a.ctid < b.ctid
+select from kind where exists (select from label where xmin = kind.xmin)
+update label l set n = 9 where xmin(l) = '7'
+update label l set n = 9 where exists (select from kind where (l).xmin = '7')
+insert into labeled select generate_series(200, 230) returning xmin
+create view placed as select ctid as place from label ;; table placed
+-- Partitioning and inheritance.
+create table parted (k int primary key) partition by hash (k) ;; select synapsedb.distribute('parted', 'k', 2)
+create table whole (like labeled) partition by list (k) ;; alter table whole attach partition labeled default
+create table base (k int primary key) ;; alter table labeled inherit base
+create table heir () inherits (base) ;; select synapsedb.distribute('base', 'k', 2)
+create table descendant () inherits (labeled)
+create temp table descendant () inherits (labeled)

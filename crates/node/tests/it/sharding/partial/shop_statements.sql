@@ -51,3 +51,15 @@ create index on entry (n)
 update entry set extra = extra + n ;; select sum(extra) from entry
 select 1 / (k - 33) from account
 select missing from account
+-- Keys are compared by the operators of their indexes.
+insert into labeled select k, 'A' from generate_series(3, 60, 3) k ;; update label set n = 1, path = 'c' where k < 40
+delete from label where k < 30 ;; select count(*), sum(n) from label ;; table labeled order by k
+-- System columns whose values do not depend on the node.
+select count(ctid), count(xmin) from label where k = 77
+delete from label where k = 79 and ctid in (select ctid from label where k = 79 limit 1) returning k
+delete from labeled where ctid in (select ctid from labeled order by k limit 3 for update) ;; table labeled order by k
+insert into labeled select k, 'a' from generate_series(51, 90, 3) k on conflict (k) do update set name = 'a'
+    returning xmax = 0, tableoid::regclass
+select count(*) from kind where ctid in (select c.ctid from kind c join label on n = id)
+select count(*) from label where n in (select id from kind where ctid <> '(9,9)')
+select min(k) as xmin from label group by n order by xmin

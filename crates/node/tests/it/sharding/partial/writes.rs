@@ -22,7 +22,9 @@ async fn statements_give_the_results_of_one_server_or_are_refused() {
     retry(&plain, TABLES).await;
     let earlier = sharded.session().await;
     retry(&earlier, "prepare counting as select count(*) from account").await;
-    distribute(cluster, &[("entry", "k"), ("account", "k"), ("secret", "tenant")], 2).await;
+    let keys =
+        [("entry", "k"), ("account", "k"), ("secret", "tenant"), ("labeled", "k"), ("label", "k")];
+    distribute(cluster, &keys, 2).await;
     compare(&session, &plain, &entries(include_str!("shop_statements.sql"))).await;
     assert_eq!(with_parameters(&session).await, with_parameters(&plain).await);
     refusals(&session).await;
@@ -63,13 +65,69 @@ async fn statements_give_the_results_of_one_server_or_are_refused() {
     let created = run("pg_recvlogical", &admin, &["--create-slot", "--slot=changes"]);
     assert!(format!("{created:?}").contains("logical decoding is not supported"), "{created:?}");
     assert_stored(cluster, "account", 2).await;
+    privileges(&session, &admin.session().await).await;
 
     let back = "select synapsedb.distribute('account', 'k', null), synapsedb.distribute('entry', 'k', null),
-        synapsedb.distribute('secret', 'tenant', null)";
+        synapsedb.distribute('secret', 'tenant', null), synapsedb.distribute('label', 'k', null),
+        synapsedb.distribute('labeled', 'k', null)";
     retry(&session, back).await;
     cluster.all_show("table synapsedb.shard_replicas", &[]).await;
     sharded.assert_agreement().await;
     compare(&session, &plain, &entries("table counted\ntable account order by k")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn temporal_keys_and_unenforced_foreign_keys_work_on_postgresql_18() {
+    let Ok(programs) = std::env::var("SYNAPSEDB_TEST_POSTGRES_18") else {
+        return crate::skip("PostgreSQL 18 is not installed");
+    };
+    let cluster = crate::binary().lay_out(3);
+    for node in cluster.nodes() {
+        node.configure("postgres.bin_dir", programs.as_str());
+        synapsedb_dev::transactions::tolerate_stalls(node);
+    }
+    cluster.start().await;
+    let session = cluster.write_endpoint().session().await;
+    let tables = "create extension btree_gist;
+        create table booking (k int unique, during int4range, primary key (k, during without overlaps));
+        create table remark (k int primary key references booking (k) not enforced,
+            twice int generated always as (2 * k));
+        insert into booking select generate_series(1, 40), '[1,5)'; insert into remark values (1)";
+    retry(&session, tables).await;
+    distribute(&cluster, &[("booking", "k")], 2).await;
+    let writes = [
+        "begin",
+        "update booking set during = '[2,6)'",
+        "delete from booking where k < 11",
+        "update remark set k = 99",
+        "commit",
+    ];
+    attempt(&session, &writes).await.unwrap();
+    assert_eq!(
+        retry(&session, "select count(*), during from booking group by 2").await,
+        ["30|[2,6)"]
+    );
+    assert_refused(
+        &session,
+        "select synapsedb.distribute('remark', 'k', 2)",
+        "virtual generated column",
+    )
+    .await;
+    assert_stored(&cluster, "booking", 2).await;
+}
+
+async fn privileges(session: &Session, admin: &Session) {
+    retry(admin, "alter table labeled owner to synapsedb_admin").await;
+    assert_refused(
+        session,
+        "select synapsedb.distribute('account', 'k', 3)",
+        "must be owner of table",
+    )
+    .await;
+    retry(admin, "alter table labeled owner to synapsedb").await;
+    let fetch = "select synapsedb.branch_rows(current_setting('synapsedb.ticket')::uuid, gen_random_uuid())";
+    let borrowed = attempt(session, &["begin", "delete from labeled", fetch]).await;
+    assert_eq!(borrowed.unwrap_err().0, "42501");
 }
 
 /// A statement must not reach the tables through an object that was defined after its transaction began.

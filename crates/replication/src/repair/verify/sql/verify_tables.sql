@@ -1,5 +1,6 @@
 -- The application's logged tables, all or those of a name: columns in the order of their names, and the primary key.
 -- The relations of large objects are included. The fifth column is false for them if this node has no large objects.
+-- The last column has the stored generated columns.
 with large_objects (relation) as (
     select pg_catalog.unnest('{pg_catalog.pg_largeobject, synapsedb.large_object, synapsedb.large_object_attributes,
         synapsedb.large_object_metadata, synapsedb.large_object_page}'::pg_catalog.regclass[]))
@@ -19,7 +20,12 @@ select n.nspname::text, c.relname::text,
         where i.indrelid = c.oid and i.indisprimary and k.place <= i.indnkeyatts),
         case c.relkind when 'v' then '[{"name": "loid", "type": "oid"}]' else '[]' end::json)::text,
     c.oid not in (table large_objects) or exists (table pg_catalog.pg_largeobject_metadata) or exists (table synapsedb.large_object),
-    part.json::text
+    part.json::text,
+    coalesce((
+        select pg_catalog.json_agg(pg_catalog.json_build_object(
+            'name', a.attname, 'type', pg_catalog.format_type(a.atttypid, a.atttypmod)) order by a.attname collate "C")
+        from pg_catalog.pg_attribute a
+        where a.attrelid = c.oid and not a.attisdropped and a.attgenerated = 's'), '[]')::text
 from pg_catalog.pg_class c
 -- A partially stored table has one row for each set of replicas.
 left join (

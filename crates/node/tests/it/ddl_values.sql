@@ -1,0 +1,120 @@
+-- Each paragraph runs in a schema of its own, and starts with its name. An unindented line starts a query string, which must
+-- succeed unless "!" and an SQLSTATE precede it. sends_rows() runs a statement, and asserts whether it sends row values.
+
+-- keys
+create table t (id int primary key, v text); insert into t values (1, 'a'), (2, 'b'), (3, 'b'), (4, null)
+alter table t alter id type uuid using gen_random_uuid()
+update t set v = 'changed' where v = 'a'
+alter table t alter id type float8 using random(), alter v type text using clock_timestamp()
+create table single (v int); insert into single values (1), (1); alter table single alter v type int using random() * 1e9
+create table empty (); insert into empty default values; alter table empty add id int generated always as identity
+
+-- one_transaction
+create table t (id int primary key); insert into t values (1), (2);
+    alter table t add token uuid not null default gen_random_uuid(); insert into t values (3);
+    alter table t add at timestamptz default now(); update t set id = 4 where id = 1;
+    alter table t add n serial unique; alter table t rename to u; alter table u alter id type bigint using id + pg_backend_pid();
+    delete from u where n = 2
+begin isolation level repeatable read; savepoint s; alter table u add undone float8 default random(); rollback to s;
+    do $$ begin for i in 1..2 loop alter table u alter token type uuid using gen_random_uuid(); end loop; end $$; commit
+create function migrate() returns void language sql as 'alter table u add r float8 default random()'; select migrate()
+
+-- partitions
+create table t (id int primary key, v text) partition by range (id); create table t1 partition of t for values from (0) to (10);
+    create table t2 (v text, id int not null) partition by list (id); create table t21 partition of t2 default;
+    alter table t attach partition t2 for values from (10) to (100 + pg_backend_pid());
+    create table t3 partition of t for values from (-pg_backend_pid()) to (0); insert into t values (1, 'a'), (2, 'a'), (11, 'a')
+alter table t add at timestamptz not null default now() -- a comment
+alter table t alter v type text using random(), add n bigserial
+alter table t drop constraint t_pkey
+update t set v = 'keyless' where id = 11
+
+-- inheritance
+create table t (v int); create table child (at timestamptz default '2020-01-01') inherits (t); create table other () inherits (t);
+    insert into t values (1), (1); insert into child values (1); insert into other values (1)
+alter table t add at timestamptz default now()
+alter table t alter v type float8 using random()
+create function unstable() returns float8 language plpgsql stable as 'begin return random(); end'
+!0A000 alter table t add r float8 default unstable()
+
+-- stable_defaults
+create table t (id int primary key, v int); insert into t values (1, 1); create domain stamp as timestamptz default now();
+    create domain token as uuid default gen_random_uuid() not null; create type pair as (a int, b float8)
+alter table t add a stamp, add b text not null default session_user, add c timestamptz[] default array[now(), null]
+alter table t add d text default nullif(current_setting('session_replication_role'), 'origin')
+alter table t add e timestamptz default now(), alter e set default '2020-01-01', add f timestamptz default 'now'
+set local extra_float_digits = -9; set local datestyle = sql; set local timezone = 'Asia/Shanghai';
+    alter table t add g float8 default extract(epoch from now()), add h timestamptz default now()
+create table u as select 1 as v
+alter table u add i timestamptz default now(), alter v type bigint
+alter table u add j token, add k pair default row(null, random())::pair, add l money default random()::numeric
+
+-- functions
+create table log (id serial primary key, name text); create table t (id int primary key, v text, n int);
+    insert into t values (1, 'a', 1), (2, 'b', 2);
+    create function logged(text) returns int language sql as 'insert into log (name) values ($1) returning id';
+    create function mislabeled(int) returns float8 language plpgsql immutable as 'begin return random(); end'
+alter table t alter v type int using logged(v)
+alter table t alter n type float8 using mislabeled(n)
+alter table t add g float8 generated always as (mislabeled(id)) stored
+alter table t add check (id > 1) not valid;
+    create function fail() returns trigger language plpgsql as 'begin raise $$fired$$; end';
+    create trigger fail before insert or delete or truncate on t execute function fail(); alter table t enable always trigger fail;
+    alter table t enable row level security, force row level security
+alter table t add r float8 default random()
+
+-- invalid_domain
+create domain positive as int; create table t (id int primary key, a positive); insert into t values (1, 0);
+    alter table t add b positive default 0; alter domain positive add check (value > 0) not valid
+alter table t add r float8 default random()
+
+-- foreign_keys
+create table t (id int primary key, parent int references t); create table child (t int references t);
+    insert into t values (1, 1), (2, 1); insert into child values (2); create function same(int) returns int return $1
+alter table t add r float8 default random()
+alter table t alter id type bigint using same(id), alter r type float8 using random()
+
+-- proofs
+create table t (id int primary key, v text, "using" int, at date); insert into t values (1, '1', 1, '2020-01-01')
+call sends_rows(false, 'alter table t alter id type bigint')
+call sends_rows(false, 'alter table t alter v type int using v::int * 2, alter "using" set data type text using v || $a$,;$a$')
+call sends_rows(false, 'alter table t add g bigint generated always as (id * 2) stored')
+call sends_rows(true, 'alter table t alter v type int /* ; */ using length('','') + (array[1, random() * 1e9])[2]')
+call sends_rows(true, 'alter table t alter U&"\0076" type int using random() * 1e9')
+call sends_rows(true, 'alter table t alter at type timestamp using ''now''')
+call sends_rows(true, 'alter table t alter v type oid using ''t''::regclass')
+call sends_rows(true, 'alter table t alter v type oid using tableoid')
+
+-- batches
+create table t as select n % 100 as n, repeat('x''\"', 50) as v from generate_series(1, 5000) n
+alter table t add id bigserial primary key
+
+-- create_table_as
+create table t as select random() as a; alter table t rename to first; create table t as select now() as b; drop table t;
+    select gen_random_uuid() as c into t
+
+-- rejected
+create table t (id int primary key, at timestamptz default 'now'); insert into t values (1)
+!0A000 alter table t add check (at <= 'now')
+create type mood as enum ('good'); create domain moods as mood[]; create table h (id int, m mood) partition by hash (id)
+!0A000 create table u (m moods) partition by hash (m)
+!0A000 create table a (); reset all; create table b ()
+!0A000 create view v as select * from t where at > 'today'
+create temp table scratch (id serial check (id > 0)); create function pg_temp.f(int) returns int immutable return $1;
+    create index on scratch (pg_temp.f(id)); create table unrelated (like scratch)
+!0A000 alter table t add s scratch
+!0A000 create table u as select s from scratch s
+!0A000 create table u (like scratch including defaults)
+!0A000 create index on t (pg_temp.f(id))
+!0A000 alter table t alter id type int using pg_temp.f(id)
+discard temp
+
+-- dialects
+create table a (); set local timezone = 'Asia/Tokyo'; create table b ()
+do $$ begin if current_setting('server_version_num')::int < 160000 then
+    execute 'create table t (system_user text); create index on t (system_user); insert into t values (1);
+        create function json_value(j text) returns text language plpgsql stable as ''begin return j || now(); end'';
+        alter table t add v text default json_value(''a'')'; end if; end $$
+set standard_conforming_strings = off
+create table u (v text default 'it\'s;'); insert into u default values; alter table u add w text default '\\' || now()
+reset standard_conforming_strings

@@ -1,0 +1,58 @@
+//! Generated SQL with fixed seeds, compared between the nodes and with a plain server. `cargo dev differential` runs
+//! more seeds.
+
+use std::path::Path;
+
+use synapsedb_dev::differential::generator::Grammar;
+use synapsedb_dev::differential::{Campaign, Deployment, Harness, Script, Symptom};
+use synapsedb_dev::postgres::programs;
+
+use crate::{NOTICED, binary, skip};
+
+const STATEMENTS: usize = 2_000;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_statements_match_a_plain_server() {
+    let mut harness = run_seeds(&programs(None).unwrap(), 1).await;
+
+    // The test must notice differences. These two exist by design.
+    let port = "current_setting('port')";
+    let unlogged = "create unlogged table t (n int);\ninsert into t values (1);\n";
+    let cases =
+        [(format!("select {port};\n"), Symptom::Results), (unlogged.to_owned(), Symptom::Rows)];
+    for (cause, symptom) in cases {
+        let script = Script::parse(&format!("create table u ();\n{cause}drop table u;"));
+        let failure = harness.replay(&script).await.unwrap().unwrap();
+        assert_eq!(failure.symptom, symptom, "{failure}");
+        let (shrunk, _) = harness.shrink(script, failure, NOTICED).await.unwrap();
+        assert_eq!(shrunk.to_string(), cause);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_statements_match_a_plain_server_on_postgresql_18() {
+    let Some(bin_dir) = std::env::var_os("SYNAPSEDB_TEST_POSTGRES_18") else {
+        return skip("PostgreSQL 18 is not installed");
+    };
+    run_seeds(Path::new(&bin_dir), 101).await;
+}
+
+async fn run_seeds(bin_dir: &Path, seed: u64) -> Harness {
+    let mut harness = Harness::start(Deployment::Temporary(binary()), bin_dir).await.unwrap();
+    let campaign = Campaign {
+        seed,
+        statements: STATEMENTS,
+        jobs: 4,
+        keep_going: false,
+        no_shrink: false,
+        shrink_seconds: 30,
+        output: Path::new(env!("CARGO_TARGET_TMPDIR")).join("differential"),
+    };
+    let report = campaign.run(&mut harness, &Grammar::built_in().unwrap()).await.unwrap();
+    assert!(report.failed_seeds.is_empty(), "failed seeds: {:?}", report.failed_seeds);
+    let (statistics, total) = (&report.statistics, report.statistics.total);
+    assert!(total.statements >= STATEMENTS && statistics.switchovers > 0, "{statistics}");
+    assert!(total.errors < total.statements / 6, "{statistics}");
+    assert!(total.with_rows > total.statements / 2, "{statistics}");
+    harness
+}

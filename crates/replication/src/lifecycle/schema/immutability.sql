@@ -1,0 +1,118 @@
+-- Proves that every node computes the same values when it repeats an ALTER TABLE. Whatever is not understood is unproven.
+
+-- Whether a text may contain a literal such as 'now', which the parser replaces with the current time.
+create or replace function synapsedb.has_clock_literal(source text) returns boolean language sql immutable
+    return source ~* E'[''$][^''$]{0,40}\\m(now|today|tomorrow|yesterday)\\M[^''$]{0,40}[''$]';
+
+-- Whether a stored expression calls only immutable functions of the server and of C extensions, and uses no OIDs. PostgreSQL does
+-- not verify the label of a user's function, and a false IMMUTABLE is a common workaround.
+create or replace function synapsedb.has_only_immutable_calls(expression text) returns boolean
+language plpgsql stable set search_path = pg_catalog, pg_temp as $calls$
+begin
+    return expression !~ ':varattno -|:(const|var)type (24|220[2-6]|4089|4096|4191) ' and not exists (
+        select from regexp_matches(expression, ':(?:op)?funcid ([0-9]+)', 'g') called
+        where (select p.provolatile = 'i' and (p.oid < 16384 or l.lanname in ('c', 'internal'))
+            from pg_proc p join pg_language l on l.oid = p.prolang where p.oid = called[1]::oid) is not true);
+end
+$calls$;
+
+-- The USING clauses of all type changes in a text, each with the names that precede it in its subcommand. PostgreSQL does not
+-- store them. A row of nulls means that the text could not be split reliably.
+create or replace function synapsedb.using_clauses(source text) returns table (names name[], expression text)
+language plpgsql set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $clauses$
+declare
+    bytes_max constant integer := 100000;
+    letter constant text := '[^\x01-\x40\x5b-\x5e\x60\x7b-\x7f]';
+    pattern text := '\s+|--[^\n\r]*|/\*(?:[^*]|\*+[^*/])*\*+/|"(?:[^"]|"")*"|''(?:[^'']|'''')*''|[uU]&|'
+        || letter || '(?:' || letter || '|[0-9$])*|.';
+    token text collate "C";
+    verb text;
+    depth integer := 0;
+begin
+    if strpos(lower(source collate "C"), 'using') = 0 then
+        return;
+    elsif octet_length(source) > bytes_max then
+        return next;
+        return;
+    end if;
+    select concat(string_agg(distinct format('\$%s\$(?:[^$]|\$(?!%1$s\$))*\$%1$s\$|', tag[1]), ''), pattern) into pattern
+        from regexp_matches(source, '\$((?:[A-Za-z_][A-Za-z0-9_]*)?)\$', 'g') tag;
+    for token in select m[1] from regexp_matches((source || E'\n;') collate "C", pattern, 'g') m loop
+        if token in ('$', '''', '"', 'u&', 'U&') or token like '/*%/*%' or token like '''%\\''%' then
+            return query select null::name[], null;
+            return;
+        end if;
+        depth := depth + (token in ('(', '['))::integer - (token in (')', ']'))::integer;
+        if depth = 0 and token in (',', ';') then
+            if expression is not null then
+                return next;
+            end if;
+            names := null;
+            expression := null;
+            verb := case token when ',' then verb end;
+        elsif expression is not null then
+            expression := expression || token;
+        elsif depth = 0 and coalesce(verb, 'alter') = 'alter' and token ~ ('^(?:"|' || letter || ')') then
+            verb := coalesce(verb, lower(token));
+            names := names || (parse_ident(token))[1]::name;
+            expression := case when lower(token) = 'using' and 'type' = any (names) then '' end;
+        end if;
+    end loop;
+end
+$clauses$;
+
+-- Whether PostgreSQL accepts an expression on these columns as a generation expression, and it has only immutable calls. Returns
+-- null if the expression needs a cast that does not exist. The statement's role parses it, and everything is rolled back.
+create or replace function synapsedb.probe_immutability(columns text, expression text, role text, path text) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp set session_replication_role = replica set client_min_messages = error
+as $probe$
+declare
+    probe constant text := 'synapsedb.expression_probe_' || pg_backend_pid();
+    is_immutable boolean := false;
+begin
+    execute format('create table %s (%s); alter table %1$s owner to %3$I', probe, columns, role);
+    perform from synapsedb.call_as(quote_ident(role)::regrole, path, format(
+        'alter table %s add synapsedb_result integer generated always as (pg_catalog.num_nulls(%s)) stored', probe, expression), null)
+        as r (n bigint);
+    is_immutable := synapsedb.has_only_immutable_calls((select adbin::text from pg_attrdef where adrelid = probe::regclass));
+    raise sqlstate 'SY002';
+exception
+    when cannot_coerce then
+        return null;
+    when others then
+        return is_immutable is true;
+end
+$probe$;
+
+-- Whether a statement that has rewritten `target` or its descendants has computed only immutable values. The statement is one of
+-- those in `source`, so every clause that could be its own must pass.
+create or replace function synapsedb.is_immutable_rewrite(target oid, changes json, source text, role text, path text)
+returns boolean language plpgsql set search_path = pg_catalog, pg_temp as $rewrite$
+declare
+    old_columns text;
+begin
+    if exists (select from synapsedb.changed_columns(changes) c where case
+        when not c.is_new and c.old_type is null then true
+        when c.is_generated then not synapsedb.has_only_immutable_calls(c.expression)
+        -- A later subcommand can replace the default with which a column was added.
+        else c.is_new and (c.is_identity or c.expression is not null or source ~* 'default|generated|using') end)
+        or not exists (select from synapsedb.changed_columns(changes) c where c.relation = target)
+    then
+        return false;
+    end if;
+    select string_agg(format('%I %s', a.attname, coalesce(c.old_type, format_type(a.atttypid, a.atttypmod))), ', ') into old_columns
+        from pg_attribute a left join synapsedb.changed_columns(changes) c on (c.relation, c.number) = (a.attrelid, a.attnum)
+        where a.attrelid = target and a.attnum > 0 and not a.attisdropped and c.is_new is not true;
+    return not exists (select from synapsedb.changed_columns(changes) c
+            where case when c.relation = target and c.old_type <> c.new_type
+                then not synapsedb.probe_immutability(old_columns, format('%I::%s', c.name, c.new_type), role, path) end)
+        and not exists (select from synapsedb.using_clauses(source) u, synapsedb.changed_columns(changes) c
+            where case when u.names is null then true
+                when c.relation = target and c.name = any (u.names) then synapsedb.has_clock_literal(u.expression)
+                    or synapsedb.probe_immutability(old_columns, format('(%s)::%s', u.expression, c.new_type), role, path)
+                        is not true end);
+end
+$rewrite$;
+
+revoke all on function synapsedb.probe_immutability(text, text, text, text),
+    synapsedb.is_immutable_rewrite(oid, json, text, text, text) from public;

@@ -1,0 +1,86 @@
+-- Finds expressions that the other nodes evaluate again, and whose result depends on more than the row and the writer's settings.
+-- They cause a warning at their DDL, and a finding of `synapsedb doctor`.
+
+-- Whether the source of a function that is declared immutable visibly reads the clock, the session or a table.
+create or replace function synapsedb.contradicts_immutability(source text) returns boolean
+language sql stable set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $contradicts$
+    select source ~* ('\m((now|random|gen_random_uuid|nextval|(clock|statement|transaction)_timestamp)\s*\('
+            '|(current_(date|time|timestamp|user|role)|localtime(stamp)?|session_user)\M)')
+        or exists (select from regexp_matches(source, '\m(?:from|join)\s+(?:"?\w+"?\.)?"?(\w+)', 'gi') named
+            join pg_class c on c.relname = any (array[named[1], lower(named[1])]::name[])
+            where c.relkind in ('r', 'p', 'v', 'm', 'f') and source ~* '\m(select|perform)\M')
+$contradicts$;
+
+-- What makes a stored expression unstable; null if nothing does.
+create or replace function synapsedb.instability(expression text) returns text
+language plpgsql stable set search_path = pg_catalog, pg_temp as $instability$
+declare
+    -- The server's stable functions that depend only on settings and definitions, in addition to operators and casts.
+    harmless constant text := '^(to_(char|date|timestamp|number|tsvector|jsonb?)|date(_.*)?|extract|time(stamp)?(tz)?|timezone'
+        '|make_timestamptz|overlaps|generate_series|concat(_ws)?|format|length|convert(_.*)?|quote_.*|(array|row)_to_.*|json.*'
+        '|.*to_tsquery|ts_headline|enum_.*|xml.*|money|numeric|pg_typeof|pg_column_size|pg_input_is_valid|current_setting)$';
+begin
+    if strpos(expression, '{SQLVALUEFUNCTION') > 0 then
+        return 'uses the current time or a property of the session';
+    end if;
+    return (select format('calls %s, which is not immutable', p.oid::regprocedure)
+        from regexp_matches(expression, ':(op)?funcid ([0-9]+)', 'g') called,
+            lateral (select * from pg_proc where oid = called[2]::oid offset 0) p
+        where case when p.oid < 16384 then p.provolatile = 'v' or p.provolatile = 's' and called[1] is null and p.proname !~ harmless
+            else p.provolatile <> 'i' or synapsedb.contradicts_immutability(coalesce(pg_get_function_sqlbody(p.oid), p.prosrc)) end
+        limit 1);
+end
+$instability$;
+
+create or replace function synapsedb.unstable_expressions_of(target oid) returns table (kind text, writer xid, message text)
+language plpgsql stable rows 1 set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $of$
+begin
+    return query select e.kind, e.writer, concat_ws(' ',
+            case e.kind when 'generated' then 'generated ' || pg_describe_object('pg_class'::regclass, target, e.number)
+                else pg_describe_object(e.class, e.object, 0) end,
+            (select 'of domain ' || oid::regtype from pg_type where oid = target), reason)
+        from synapsedb.stored_expressions(target) e, synapsedb.instability(e.expression) reason
+        where e.kind in ('check', 'generated', 'index', 'materialized view') and reason is not null
+            and not exists (select from pg_class where oid = target and (relpersistence <> 'p' or relkind = 'f'));
+end
+$of$;
+
+-- Those of the whole database.
+create or replace function synapsedb.unstable_expressions() returns setof text
+language sql stable set search_path = pg_catalog, pg_temp as $all$
+    select e.message from (
+        select greatest(conrelid, contypid) from pg_constraint
+            where contype = 'c' and oid >= 16384 and connamespace::regnamespace::text !~ '^(synapsedb$|pg_)'
+        union select attrelid from pg_attribute where attgenerated <> ''
+        union select indexrelid from pg_index where num_nonnulls(indexprs, indpred) > 0
+        union select oid from pg_class where relkind = 'm') candidates (target), synapsedb.unstable_expressions_of(target) e
+    order by 1
+$all$;
+
+create or replace function synapsedb.warn_of_unstable_expressions() returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $warn$
+declare
+    unstable record;
+begin
+    for unstable in
+        select e.* from (select distinct objid from pg_event_trigger_ddl_commands()) c, synapsedb.unstable_expressions_of(c.objid) e
+        where synapsedb.is_own_xid(e.writer)
+    loop
+        if unstable.kind = 'materialized view' then
+            raise warning '%', unstable.message
+                using detail = 'Each node computes the contents of a materialized view, so they can differ between nodes.',
+                    hint = 'Store the result in a table if it must be identical on all nodes.';
+        else
+            raise warning '%', unstable.message
+                using detail = 'The expression can have another result on other nodes, or later. Replication, two-phase commit '
+                        'or the restore of a dump can then reject a row or store another value.',
+                    hint = 'Use a trigger instead, which runs only on the node that writes the row. If a function depends only '
+                        'on its arguments, declare it IMMUTABLE.';
+        end if;
+    end loop;
+end
+$warn$;
+
+revoke all on function synapsedb.instability(text), synapsedb.unstable_expressions_of(oid), synapsedb.unstable_expressions(),
+    synapsedb.warn_of_unstable_expressions() from public;

@@ -1,0 +1,7 @@
+-- The gaps in table $1.$2, or without a table, up to ID $3; and whether each is a quarantined change. The table's quarantined
+-- direct writes are included, because a repair supersedes them too.
+select id, kind not in ('retried', 'different') from synapsedb.gap
+where id <= $3 and (table_name is null and $2::text is null or (schema_name, table_name) = ($1, $2))
+union
+select id, true from synapsedb.quarantine where id <= $3 and (schema_name, table_name) = ($1, $2) and kind <> 'truncate'
+order by 1
