@@ -124,3 +124,15 @@ async fn unstable_expressions_cause_a_warning_and_a_finding() {
     assert!(!findings.contains("t_check on table unstable.t"), "{findings}");
     server.sql("drop schema unstable cascade").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_of_an_event_trigger_follows_its_statement() {
+    let cluster = shared().await;
+    let sql = "create function ensure_rls() returns event_trigger language plpgsql as $$
+            begin alter table if exists secured enable row level security; end $$;
+        create event trigger ensure_rls on ddl_command_end when tag in ('CREATE TABLE') execute function ensure_rls();
+        create table secured (id int primary key); grant all on secured to public; drop event trigger ensure_rls";
+    admin(cluster.node(1)).sql(sql).await;
+    cluster.all_show("select relrowsecurity from pg_class where relname = 'secured'", &["t"]).await;
+    admin(cluster.node(1)).sql("drop table secured").await;
+}

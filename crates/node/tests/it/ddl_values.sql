@@ -118,3 +118,34 @@ do $$ begin if current_setting('server_version_num')::int < 160000 then
 set standard_conforming_strings = off
 create table u (v text default 'it\'s;'); insert into u default values; alter table u add w text default '\\' || now()
 reset standard_conforming_strings
+
+-- nested_statements
+create table a (); do $$ begin execute 'create table b (); create table c ()'; end $$; create table d ()
+
+-- other_subcommands
+create table t (id int primary key, name varchar(100)); insert into t values (1, 'a')
+alter table t alter name type text collate "C" using name::text, add a int[] default array[1, 2],
+    add at text collate "C" default now()::text
+
+-- mapping_table
+create table t (id int primary key); insert into t values (1); create temp table map as select 1 as old, 2 as new
+create function mapped(int) returns int language sql stable as 'select new from map where old = $1'
+!0A000 alter table t alter id type bigint using mapped(id)
+discard temp
+
+-- set_logged
+create function day(timestamptz) returns date language sql immutable as 'select $1::date'
+create unlogged table t (id int primary key, at timestamptz, day date generated always as (day(at)) stored)
+set local timezone = 'Asia/Tokyo'; insert into t values (0, '2024-01-02 01:00')
+alter table t add check (id > 0) not valid
+alter table t set logged
+
+-- identity_index
+create table t (a int not null, b int); create unique index i on t (a); alter table t replica identity using index i
+insert into t values (1, 1)
+drop index i
+update t set b = 2
+
+-- output_settings
+create table t (id int primary key, body bytea, digest text generated always as (md5(body::text)) stored)
+set local bytea_output = escape; insert into t values (1, 'abc')

@@ -1,5 +1,7 @@
 //! A node that lacks part of an endpoint transaction serves no reads, takes over last, and repairs itself.
 
+use std::process::Command;
+
 use synapsedb_dev::client::{Server, words};
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
@@ -36,7 +38,9 @@ async fn await_status(cluster: &Cluster, text: &str) {
 /// Waits for the error that names the cause and the remedy. No query may succeed before.
 async fn await_rejection(endpoint: &Server) {
     eventually("the database is rejected", NOTICED, async || {
-        let error = format!("{:#}", endpoint.try_rows(BOOKS).await.unwrap_err());
+        let output = Command::new("psql").args(["-Xc", BOOKS, &endpoint.url()]).output().unwrap();
+        assert!(!output.status.success(), "{output:?}");
+        let error = String::from_utf8_lossy(&output.stderr).into_owned();
         let names_cause = error.contains("a change to table public.ledger could not be applied");
         if names_cause && error.contains("synapsedb repl skip --all") { Ok(()) } else { Err(error) }
     })

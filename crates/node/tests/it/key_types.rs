@@ -98,7 +98,9 @@ async fn updates_use_the_index(cluster: &Cluster) {
 }
 
 async fn seen_rows_are_never_removed(cluster: &Cluster) {
-    let (endpoint, peer) = (cluster.write_endpoint(), cluster.node(2));
+    let endpoint = cluster.write_endpoint();
+    let is_first_primary = endpoint.value("select node from synapsedb.node").await == "1";
+    let peer = cluster.node(if is_first_primary { 2 } else { 1 });
     endpoint.sql("create table seen (id int primary key, a int, b int); insert into seen values (1, 1, 1)").await;
     cluster.all_show("select id from seen", &["1"]).await;
     only_here(
@@ -107,7 +109,7 @@ async fn seen_rows_are_never_removed(cluster: &Cluster) {
     )
     .await;
     endpoint.sql("insert into seen values (2, 1, 2), (3, 3, -1)").await;
-    eventually("node 2 quarantines both rows", NOTICED, async || {
+    eventually("the peer quarantines both rows", NOTICED, async || {
         peer.shows("select sqlstate from synapsedb.quarantine", &["23505", "23505"]).await
     })
     .await;

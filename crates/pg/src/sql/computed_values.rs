@@ -9,6 +9,7 @@ use pg_query::protobuf::{
     a_const,
 };
 
+use super::tokens::Tokens;
 use super::{SqlError, deparse, guarded, mentions, parse};
 
 /// The strings that date and time types read as the current time.
@@ -42,6 +43,31 @@ pub fn with_defaults(
     sql: &str,
     values: &BTreeMap<String, Option<String>>,
 ) -> Result<String, SqlError> {
+    // The deparser is not exact for every subcommand, so the unchanged ones keep their text.
+    const PREFIX: &str = "ALTER TABLE t ";
+    let tokens = Tokens::of(sql.as_bytes());
+    let mut brackets = 0_usize;
+    let commas = tokens.top_level(0).filter(|at| {
+        brackets += usize::from(tokens.is(*at, &["["]));
+        brackets = brackets.saturating_sub(usize::from(tokens.is(*at, &["]"])));
+        brackets == 0 && tokens.is(*at, &[","])
+    });
+    let (mut start, mut commands) = (0, Vec::new());
+    for end in commas.chain([tokens.len()]) {
+        let text = String::from_utf8_lossy(tokens.span(start, end));
+        commands.push(if start == 0 {
+            with_default(&text, values)?
+        } else if tokens.is(start, &["add"]) && !tokens.is(1, &["type"]) {
+            with_default(&format!("{PREFIX}{text}"), values)?.replacen(PREFIX, "", 1)
+        } else {
+            text.into_owned()
+        });
+        start = end + 1;
+    }
+    Ok(commands.join(", "))
+}
+
+fn with_default(sql: &str, values: &BTreeMap<String, Option<String>>) -> Result<String, SqlError> {
     change(sql, |node| {
         let NodeEnum::AlterTableStmt(alter) = node else { return Ok(false) };
         let mut changed = false;
@@ -145,6 +171,6 @@ mod tests {
         let values = [("at".to_owned(), Some("2026-01-01 00:00:00+00".to_owned()))].into();
         let told = with_defaults(sql, &values).unwrap();
         assert!(told.contains("DEFAULT '2026-01-01 00:00:00+00'"), "{told}");
-        assert!(told.contains("DEFAULT 7") && told.to_lowercase().contains("not null"), "{told}");
+        assert!(told.contains("default 7") && told.to_lowercase().contains("not null"), "{told}");
     }
 }

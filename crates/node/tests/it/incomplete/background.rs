@@ -34,6 +34,7 @@ async fn rows_changed_on_one_peer_are_reported_and_repaired() {
     let sums = "select sum(n) from paths union all select sum(n) from pairs union all select sum(n) from log";
     bank.assert_rows(sums, &["20100", "5050", "450"]).await;
     await_status(&bank, "last difference: public.").await;
+    crate::failover::resume(&bank).await;
     await_status(&bank, "HEALTHY").await;
 
     // The primary is in the minority, so nothing is overwritten until the operator has chosen.

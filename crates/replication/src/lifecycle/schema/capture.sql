@@ -177,6 +177,7 @@ declare
     -- The text in which the statement stands, and where.
     source text;
     seen text;
+    counter text;
     fired integer := 1;
     number integer;
     -- It makes a table or an index that lasts, and nothing else has to be asked: a migration has most of these.
@@ -242,10 +243,12 @@ begin
         seen := case when strpos(rtrim(source, E'; \n\t'), ';') > 0 then md5(source) end;
     end if;
     if seen is not null then
-        if split_part(current_setting('synapsedb.n_' || replace(tag, ' ', '_'), true), '#', 1) = seen then
-            fired := split_part(current_setting('synapsedb.n_' || replace(tag, ' ', '_')), '#', 2)::integer + 1;
+        -- Each level of nesting has its own text.
+        counter := concat('synapsedb.n_', replace(tag, ' ', '_'), nullif(cardinality(string_to_array(caller, 'SQL statement "')), 0));
+        if split_part(current_setting(counter, true), '#', 1) = seen then
+            fired := split_part(current_setting(counter), '#', 2)::integer + 1;
         end if;
-        noted := set_config('synapsedb.n_' || replace(tag, ' ', '_'), seen || '#' || fired, false);
+        noted := set_config(counter, seen || '#' || fired, false);
     end if;
 
     is_plain := caller = '' and tag in ('CREATE TABLE', 'CREATE INDEX') and pg_my_temp_schema() = 0

@@ -87,7 +87,7 @@ language sql stable set search_path = pg_catalog, pg_temp set datestyle = iso se
             'tags', e.evttags, 'enabled', e.evtenabled, 'owner', pg_get_userbyid(e.evtowner),
             'comment', obj_description(e.oid, 'pg_event_trigger')), null
         from pg_event_trigger e
-        where e.evtname !~ '^synapsedb_' and not exists (
+        where e.evtname !~ '^!?synapsedb_' and not exists (
             select from pg_depend d where d.classid = 'pg_event_trigger'::regclass and d.objid = e.oid and d.deptype = 'e')
 $now$;
 

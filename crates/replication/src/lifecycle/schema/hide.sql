@@ -22,7 +22,7 @@ hidden (class, object, rights) as (
         where p.pronamespace in (select oid from own)
     union all
     select 'pg_catalog.pg_event_trigger'::pg_catalog.regclass, e.oid, null from pg_catalog.pg_event_trigger e
-        where e.evtname ~ '^synapsedb_' and e.evtfoid::pg_catalog.regproc::text ~ '^synapsedb\.'
+        where e.evtname ~ '^!?synapsedb_' and e.evtfoid::pg_catalog.regproc::text ~ '^synapsedb\.'
     union all
     select 'pg_catalog.pg_publication'::pg_catalog.regclass, p.oid, null from pg_catalog.pg_publication p
         where p.pubname = 'synapsedb'),

@@ -11,7 +11,9 @@ begin
         where not (
             select (p.oid < 16384 or (select lanname in ('c', 'internal') from pg_language where oid = p.prolang))
                 and (p.provolatile = 'i' or p.provolatile = 's' and (called[1] = 'opfuncid' or p.proname = 'now'))
-            from pg_proc p where p.oid = called[2]::oid));
+            from pg_proc p where p.oid = called[2]::oid)
+        union all
+        select 'byteaout'::regproc::oid where synapsedb.uses_output_settings(expression));
 end
 $functions$;
 

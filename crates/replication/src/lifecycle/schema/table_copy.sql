@@ -42,6 +42,9 @@ declare
     values_max constant integer := 20000;
     -- LOCK TABLE rejects a materialized view, which is therefore always read as its owner.
     role constant oid := synapsedb.role_for(array[relation], (select relkind = 'm' from pg_class where oid = relation));
+    -- A plain INSERT could reject a row, or compute another value for it.
+    is_exact constant boolean := exists (select from synapsedb.generated_inputs(relation)) or synapsedb.has_skippable_checks(relation)
+        or exists (select from pg_constraint where conrelid = relation and contype in ('c', 'n') and not convalidated);
     columns text;
     literals text;
     width integer;
@@ -55,7 +58,8 @@ begin
     select string_agg(quote_ident(attname), ', ' order by attnum),
         string_agg(format('format(''%%L'', %I)', attname), ', ' order by attnum), count(*)
         into columns, literals, width
-        from pg_attribute where attrelid = relation and attnum > 0 and not attisdropped and attgenerated = '';
+        from pg_attribute where attrelid = relation and attnum > 0 and not attisdropped
+            and (attgenerated = '' or is_exact and attgenerated = 's');
     query := format('select ''('' || array_to_string(array[%s]::text[], '','') || '')'' from only %s', literals, relation);
     if role is not null then
         query := format('select * from synapsedb.call_as(%s, null, %L, ''row_text text'') as r (row_text text)', role, query);
@@ -75,7 +79,12 @@ begin
                 end;
             -- Fails on text that is invalid in the database encoding, which the agent could not read.
             perform length(convert_to(query, getdatabaseencoding()), getdatabaseencoding());
-            perform synapsedb.publish_as_owner(relation, query, condition);
+            if is_exact then
+                perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.move_rows(%L, %L, %L) where %s',
+                    relation, query, synapsedb.table_search_path(relation), coalesce(condition, 'true')), current_user);
+            else
+                perform synapsedb.publish_as_owner(relation, query, condition);
+            end if;
             batch := '{}';
             bytes := 0;
         end if;

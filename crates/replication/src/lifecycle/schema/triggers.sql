@@ -7,6 +7,12 @@ begin
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_capture') then
         create event trigger synapsedb_capture on ddl_command_end execute function synapsedb.client_capture_ddl();
     end if;
+    -- This name sorts first, so that a statement is captured before the DDL and rows of users' event triggers. The disabled
+    -- trigger keeps an agent of an earlier release from creating a second one.
+    if not exists (select from pg_event_trigger where evtname = '!synapsedb_capture') then
+        create event trigger "!synapsedb_capture" on ddl_command_end execute function synapsedb.client_capture_ddl();
+        alter event trigger synapsedb_capture disable;
+    end if;
     drop event trigger if exists synapsedb_note_path;
     drop function if exists synapsedb.note_path();
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_note_start') then
@@ -21,13 +27,13 @@ begin
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_note_drop') then
         create event trigger synapsedb_note_drop on sql_drop execute function synapsedb.client_note_drop();
     end if;
-    if exists (select from pg_event_trigger where evtname = 'synapsedb_upkeep' and evttags is null) then
+    if exists (select from pg_event_trigger where evtname = 'synapsedb_upkeep' and ('DROP INDEX' = any (evttags)) is not true) then
         drop event trigger synapsedb_upkeep;
     end if;
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_upkeep') then
         create event trigger synapsedb_upkeep on ddl_command_end
             when tag in ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'ALTER TABLE', 'CREATE SEQUENCE', 'ALTER SEQUENCE',
-                'CREATE SCHEMA', 'IMPORT FOREIGN SCHEMA', 'CREATE EXTENSION', 'ALTER EXTENSION')
+                'CREATE SCHEMA', 'IMPORT FOREIGN SCHEMA', 'CREATE EXTENSION', 'ALTER EXTENSION', 'DROP INDEX')
             execute function synapsedb.upkeep_ddl();
         alter event trigger synapsedb_upkeep enable always;
     end if;

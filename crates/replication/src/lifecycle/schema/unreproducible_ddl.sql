@@ -27,6 +27,16 @@ begin
             where not c.is_new and case when u.names is null then source ~* 'type[^;]*using[^;]*pg_temp[_0-9" ]*[.]'
                 else c.name = any (u.names) and u.expression ~* 'pg_temp[_0-9" ]*[.]' end;
     end if;
+    -- The other nodes do not evaluate the conversion, but their planner reads the body of an SQL function.
+    if problem is null and changes is not null and source ~* 'using' then
+        select format('function %s, which converts column "%s", reads temporary table "%s"', p.oid::regprocedure, c.name, t.relname)
+            into problem
+            from synapsedb.using_clauses(source) u, synapsedb.changed_columns(changes) c, pg_proc p, pg_class t
+            where not c.is_new and c.name = any (u.names) and t.relnamespace = pg_my_temp_schema() and p.oid >= 16384
+                and p.prolang = (select oid from pg_language where lanname = 'sql') and not p.prosecdef and p.proconfig is null
+                and lower(p.proname) = any (regexp_split_to_array(lower(u.expression), '[^[:alnum:]_]+'))
+                and lower(t.relname) = any (regexp_split_to_array(lower(p.prosrc), '[^[:alnum:]_]+'));
+    end if;
     if problem is not null then
         raise exception 'cannot replicate % because %', tag, problem using errcode = 'feature_not_supported',
             detail = 'Temporary objects exist on this node only. The statement was rolled back.',
