@@ -47,7 +47,7 @@ cd "$ROOT"
 THREADS=32
 
 # The number of groups in which the cluster tests run with --minutes.
-GROUP_COUNT=5
+GROUP_COUNT=8
 
 # The cluster tests that run without --all.
 QUICK_TESTS=(
@@ -145,11 +145,16 @@ check() {
     fi
 }
 
+skip() {
+    say "skipped: $1"
+    skipped=$((skipped + 1))
+}
+
 # Runs a check that needs a tool, or reports that the tool is missing.
 check_with() {
     local tool=$1
     shift
-    if command -v "$tool" >/dev/null; then check "$@"; else say "skipped: $1, because $tool could not be installed"; fi
+    if command -v "$tool" >/dev/null; then check "$@"; else skip "$1, because $tool could not be installed"; fi
 }
 
 # The drivers, the browser and the extensions for the tests. Each is omitted if it cannot be installed. JDBC is used only
@@ -267,19 +272,21 @@ fi
 
 # One process runs many cluster tests, so that those that break nothing can share a cluster.
 cluster_tests() {
-    SYNAPSEDB_TEST_TIMES=$log/times cargo test --workspace --locked --test it -- --test-threads="$THREADS" --exact "$@"
+    SYNAPSEDB_TEST_TIMES=$log/times SYNAPSEDB_TEST_SKIPS=$log/skips \
+        cargo test --workspace --locked --test it -- --test-threads="$THREADS" --exact "$@"
 }
 all_quick_tests_exist() {
     ! printf '%s\n' "${QUICK_TESTS[@]}" | grep -vxF -f <(printf '%s\n' "${names[@]}")
 }
-# The first group depends on the commit, so that a slow machine does not always omit the same tests.
+# The first group depends on the commit, so that a slow machine does not always omit the same tests. A group can
+# take half as long again as any before it.
 run_groups() {
     local size=$((${#names[@]} / GROUP_COUNT + 1)) longest=0 first turn started group
     first=$(git rev-list --count HEAD 2>/dev/null || echo 0)
     for ((turn = 0; turn < GROUP_COUNT; turn++)); do
         group=("${names[@]:(first + turn) % GROUP_COUNT * size:size}")
         [ "${#group[@]}" -gt 0 ] || continue
-        if ((turn > 0 && SECONDS + longest > minutes * 60)); then
+        if ((turn > 0 && SECONDS + longest * 3 / 2 > minutes * 60)); then
             say "skipped for lack of time: the cluster tests from ${group[0]} to ${group[-1]}"
             skipped=$((skipped + ${#group[@]}))
             continue
@@ -298,7 +305,13 @@ elif [ -z "$minutes" ]; then
 else
     run_groups
 fi
-if [ -n "$hindrance" ]; then say "skipped: the cluster in containers, because $hindrance"; fi
+if [ -n "$hindrance" ]; then skip "the cluster in containers, because $hindrance"; fi
+if [ -s "$log/skips" ]; then
+    while read -r name reason; do
+        skip "$name: $reason"
+        passed=$((passed - 1))
+    done < <(sort -u -k 1,1 "$log/skips")
+fi
 
 if [ -s "$log/why" ]; then
     say 'messages of the failed tests'

@@ -97,6 +97,7 @@ mod vote_shapes;
 mod wraparound;
 mod xa;
 
+use std::io::Write as _;
 use std::time::Duration;
 
 use synapsedb_dev::client::Server;
@@ -171,4 +172,11 @@ fn failure(cluster: &Cluster, arguments: &[&str]) -> String {
 /// Says why a test shows nothing on this machine.
 fn skip(reason: &str) {
     eprintln!("skipped: {reason}");
+    // The test runner counts the test as passed; `test.sh` corrects that from this file.
+    if let Some(path) = std::env::var_os("SYNAPSEDB_TEST_SKIPS") {
+        let line =
+            format!("{} {}\n", std::thread::current().name().unwrap(), reason.replace('\n', " "));
+        let mut file = std::fs::File::options().create(true).append(true).open(path).unwrap();
+        file.write_all(line.as_bytes()).unwrap();
+    }
 }

@@ -15,7 +15,7 @@ use synapsedb_pg::quote;
 use tokio_postgres::Row;
 
 use super::api::DurabilityBody;
-use super::{Durability, HURRY_MS, interrupted, settings};
+use super::{Durability, HURRY_MS, settings};
 use crate::this_node::timing;
 
 /// How often it is looked who waits.
@@ -143,9 +143,6 @@ impl<'a> Monitor<'a> {
             let row = self.ask(WAITS).await?;
             let running = row.get::<_, Vec<String>>(2).into_iter().collect();
             self.release_applied(row.get(1));
-            if row.get(3) {
-                interrupted::unblock_publisher(self.durability, &self.client).await?;
-            }
             self.find_unwaited(row.get(0), running).await?;
         } else {
             (self.blocking_since, self.candidate) = (None, None);

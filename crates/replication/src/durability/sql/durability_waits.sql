@@ -1,5 +1,4 @@
--- The sessions that wait for other nodes, whether they block an apply worker, the running transactions, and whether a
--- WAL sender waits for a lock.
+-- The sessions that wait for other nodes, whether they block an apply worker, and the running transactions.
 with recursive waiting as materialized (
     select pid from pg_catalog.pg_stat_activity where wait_event = 'SyncRep'
 ), chain (pid) as (
@@ -10,5 +9,4 @@ with recursive waiting as materialized (
 )
 select (select count(*) from waiting),
     exists (select from chain join waiting using (pid)),
-    array(select backend_xid::text from pg_catalog.pg_stat_activity where backend_xid is not null),
-    exists (select from pg_catalog.pg_stat_activity where backend_type = 'walsender' and wait_event_type = 'Lock')
+    array(select backend_xid::text from pg_catalog.pg_stat_activity where backend_xid is not null)
