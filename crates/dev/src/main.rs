@@ -54,6 +54,9 @@ enum Task {
         /// How many transactions users make before all is healed.
         #[arg(long, default_value_t = 60)]
         transactions: usize,
+        /// Simulates leases, takeovers, orphans and incomplete nodes instead of conflicts.
+        #[arg(long, conflicts_with = "transactions")]
+        failover: bool,
     },
     /// Breaks a cluster under load for minutes and checks that nothing was lost or doubled.
     Soak {
@@ -179,7 +182,8 @@ fn run(task: Task) -> Result<()> {
         }
         Task::Test { filter: None } => test_all(),
         Task::Up { nodes } => async_run(up(release_binary()?, nodes)),
-        Task::Sim { seed, seeds, nodes, transactions } => {
+        Task::Sim { seed, seeds, nodes, failover: true, .. } => sim_failover(seed, seeds, nodes),
+        Task::Sim { seed, seeds, nodes, transactions, failover: false } => {
             let trace = seeds.is_none();
             let config = sim::Config { nodes, transactions, trace, ..sim::Config::default() };
             simulate(seed..seed + seeds.unwrap_or(1), &config)
@@ -289,6 +293,14 @@ fn simulate(seeds: std::ops::Range<u64>, config: &sim::Config) -> Result<()> {
         println!("{worlds} worlds, {transactions} transactions, {concurrent} concurrent pairs");
     }
     println!("safe, and equal after the healing");
+    Ok(())
+}
+
+fn sim_failover(seed: u64, seeds: Option<u64>, nodes: u16) -> Result<()> {
+    anyhow::ensure!((3..=16).contains(&nodes), "--failover needs 3 to 16 nodes");
+    let config = sim::failover::Config { nodes, trace: seeds.is_none(), without: None };
+    let report = sim::failover::run(seed..seed + seeds.unwrap_or(1), config)?;
+    println!("{report}all invariants hold");
     Ok(())
 }
 

@@ -4,6 +4,7 @@
 mod chance;
 #[cfg(test)]
 mod exhaustive;
+pub mod failover;
 pub mod model;
 pub mod node;
 #[cfg(test)]
