@@ -110,7 +110,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     apply::row_transfer::serve(&recent.node);
     guard::serve(recent);
     outcome::serve(recent);
-    super::durability::interrupted::serve(&parts.durability);
+    durability::interrupted::serve(&parts.durability);
     parts.two_phase.serve();
     parts.sequences.serve();
     snapshot::serve(recent, &Handle::new(parts.clone()));
@@ -130,6 +130,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Probe));
     if recent.node.database().is_main() {
         loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::WriteDetector));
+        loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::CommitWatchdog));
     }
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Progress));
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Sequences));
@@ -377,6 +378,7 @@ async fn read_progress(node: &ThisNode) -> Result<(VersionVector, VersionVector,
 enum SessionTask {
     Probe,
     WriteDetector,
+    CommitWatchdog,
     Progress,
     Sequences,
     Verification,
@@ -397,6 +399,7 @@ async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> 
                 match part {
                     SessionTask::Probe => probe::run(&recent.node).await,
                     SessionTask::WriteDetector => write_detector::run(&recent.node).await,
+                    SessionTask::CommitWatchdog => durability::interrupted::unblock_publishers(&recent.node).await,
                     SessionTask::Progress => progress(&recent).await,
                     SessionTask::Sequences => parts.sequences.run().await,
                     SessionTask::Unanswered => quarantine::auto_retry::run(&recent).await,

@@ -8,6 +8,7 @@ use synapsedb_pg::conn::Connection;
 const CANNOT_CONNECT_NOW: &str = "57P03";
 /// All sessions are in use: busy, but alive.
 const TOO_MANY_CONNECTIONS: &str = "53300";
+const LOCK_NOT_AVAILABLE: &str = "55P03";
 const INVALID_AUTHORIZATION: &str = "28000";
 const INVALID_CATALOG_NAME: &str = "3D000";
 
@@ -27,7 +28,7 @@ pub struct ServerInfo {
 pub(super) enum Probe {
     /// It answered.
     Alive(ServerInfo),
-    /// It answered that it has no session left.
+    /// It answered that it has no session left, or that a catalog is locked.
     Busy,
     /// It answered that it takes none yet.
     Starting(String),
@@ -52,32 +53,48 @@ impl Prober {
     /// Whether the server takes sessions, within `timeout_ms`. A session that breaks says nothing yet: the server may
     /// have ended no more than it, so a new one is asked at once.
     pub(super) async fn probe(&mut self, target: &synapsedb_pg::Config, timeout_ms: u64) -> Probe {
-        within(target, timeout_ms, self.ask(target)).await
+        within(target, timeout_ms, self.ask(target, timeout_ms / 4)).await
     }
 
-    async fn ask(&mut self, target: &synapsedb_pg::Config) -> Probe {
+    async fn ask(&mut self, target: &synapsedb_pg::Config, lock_timeout_ms: u64) -> Probe {
         // Taken: one that does not answer in time is not asked again.
-        let old = match self.session.take() {
-            Some((mut session, since)) if since.elapsed() < SESSION_MAX => {
-                if let Ok(facts) = facts(&mut session).await {
-                    self.session = Some((session, since));
-                    return Probe::Alive(facts);
-                }
-                None
+        let mut old = self.session.take();
+        if let Some((session, since)) = &mut old {
+            let response = match since.elapsed() < SESSION_MAX {
+                true => Some(ask_facts(session).await)
+                    .filter(|probe| !matches!(probe, Probe::Failed(_))),
+                false => is_catalog_locked(session).await.then_some(Probe::Busy),
+            };
+            if let Some(response) = response {
+                self.session = old;
+                return response;
             }
-            old => old,
+        }
+        let target =
+            super::settings::with(target, &[("lock_timeout", &lock_timeout_ms.to_string())]);
+        // A login waits for catalog locks before any timeout applies.
+        let mut login = std::pin::pin!(login(&target));
+        let opened = loop {
+            if let Ok(opened) =
+                tokio::time::timeout(Duration::from_millis(lock_timeout_ms), &mut login).await
+            {
+                break opened;
+            }
+            if let Some((session, _)) = &mut old
+                && is_catalog_locked(session).await
+            {
+                break Err(Probe::Busy);
+            }
         };
-        match login(target).await {
-            Ok(mut session) => match facts(&mut session).await {
-                Ok(facts) => {
-                    self.session = Some((session, Instant::now()));
-                    if let Some((old, _)) = old {
-                        old.close().await;
-                    }
-                    Probe::Alive(facts)
+        match opened {
+            Ok(mut session) => {
+                let response = ask_facts(&mut session).await;
+                self.session = Some((session, Instant::now()));
+                if let Some((old, _)) = old {
+                    old.close().await;
                 }
-                Err(error) => Probe::Failed(error.to_string()),
-            },
+                response
+            }
             Err(probe) => {
                 if probe == Probe::Busy {
                     // What is there is not given up for what is not to be had.
@@ -86,6 +103,21 @@ impl Prober {
                 probe
             }
         }
+    }
+}
+
+async fn ask_facts(session: &mut Connection) -> Probe {
+    match facts(session).await {
+        Ok(facts) => Probe::Alive(facts),
+        Err(error) if error.sqlstate() == Some(LOCK_NOT_AVAILABLE) => Probe::Busy,
+        Err(error) => Probe::Failed(error.to_string()),
+    }
+}
+
+async fn is_catalog_locked(session: &mut Connection) -> bool {
+    match session.query(include_str!("locked_catalogs.sql")).await {
+        Ok(rows) => !rows.is_empty(),
+        Err(error) => error.sqlstate() == Some(LOCK_NOT_AVAILABLE),
     }
 }
 
@@ -117,7 +149,7 @@ async fn within(
 async fn login(target: &synapsedb_pg::Config) -> Result<Connection, Probe> {
     Connection::connect(target, false).await.map_err(|error| match error.sqlstate() {
         Some(CANNOT_CONNECT_NOW) => Probe::Starting(error.to_string()),
-        Some(TOO_MANY_CONNECTIONS) => Probe::Busy,
+        Some(TOO_MANY_CONNECTIONS | LOCK_NOT_AVAILABLE) => Probe::Busy,
         Some(INVALID_AUTHORIZATION | INVALID_CATALOG_NAME) => Probe::Rejected(error.to_string()),
         _ => Probe::Failed(error.to_string()),
     })

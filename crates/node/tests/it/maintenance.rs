@@ -109,3 +109,28 @@ async fn peers_repeat_maintenance_commands() {
     is_rewritten(third, "s.t", &files[1]).await;
     assert_eq!(file_of(second, "s.untouched").await, untouched);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn catalog_locks_cause_no_failover() {
+    let cluster = crate::cluster(3).await;
+    let mut endpoint = crate::privileges::admin(cluster.node(1));
+    endpoint.port = cluster.write_endpoint().port;
+    endpoint.sql("create table t (n int)").await;
+    let epoch = async || {
+        cluster.node(1).http(HttpPort::Raft, "/raft/status").await["state"]["epoch"]
+            .as_u64()
+            .unwrap()
+    };
+    let before = epoch().await;
+    for catalog in ["pg_class", "pg_authid"] {
+        endpoint
+            .sql(&format!(
+                "begin; insert into t values (1); lock {catalog}; select pg_sleep(11); commit"
+            ))
+            .await;
+    }
+    tokio::time::timeout(NOTICED, endpoint.sql("vacuum full")).await.unwrap();
+    endpoint.sql("insert into t values (1)").await;
+    assert_eq!(epoch().await, before);
+    cluster.assert_equal_rows().await;
+}

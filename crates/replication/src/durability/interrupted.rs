@@ -1,45 +1,57 @@
 //! Resolves the deadlock between a commit and the decoding of the WAL.
 //!
-//! A commit keeps its locks while it waits for other members, and decoding needs some of them: it opens every composite
-//! type whose values it prints. The monitor therefore cancels such a wait. The router withholds the response until a
-//! later commit has been confirmed in its place, which implies all earlier ones.
+//! A commit keeps its locks while it waits for other members, and decoding needs some of them: it opens catalogs, and
+//! every composite type whose values it prints. The agent therefore cancels such a wait. The router withholds the
+//! response until a later commit has been confirmed in its place, which implies all earlier ones.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use bytes::Bytes;
+use parking_lot::Mutex;
+use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
-use synapsedb_pg::client::Client;
+use synapsedb_pg::Config;
+use synapsedb_pg::client::connect;
 
 use super::{Durability, settings};
+use crate::this_node::ThisNode;
 
 const SERVICE: &str = "replication.confirm";
-
-/// How long after the cancellation a router may request the confirmation.
-const REQUEST_WITHIN: Duration = Duration::from_secs(60);
 
 /// How long a client waits for the confirmation, which it cannot cancel.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Cancels the waits of the commits that block the publisher's WAL sender.
-pub(super) async fn unblock_publisher(durability: &Durability, client: &Client) -> Result<()> {
-    let name = durability.node.database().qualify(settings::STANDBY);
-    for row in client.query_again(include_str!("sql/publisher_blockers.sql"), &[&name]).await? {
-        let pid: i32 = row.get(0);
-        {
-            let mut interrupted = durability.interrupted.lock();
-            interrupted.retain(|_, at| at.elapsed() < REQUEST_WITHIN);
-            interrupted.insert(pid.cast_unsigned(), Instant::now());
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The interval shortly after a cancellation. `VACUUM FULL` commits once per catalog.
+const SHORT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The process and the time of each cancellation that no router has asked about, in any database.
+static CANCELED: Mutex<Vec<(u32, Instant)>> = Mutex::new(Vec::new());
+
+/// Cancels the waits of the commits that block the publisher of any database, until the server fails.
+pub(crate) async fn unblock_publishers(node: &ThisNode) -> Result<()> {
+    // In another database, the locks on a replicated database's catalogs do not affect this session.
+    let own = node.postgres.local().named("synapsedb commit watchdog");
+    let client = match connect(&Config { database: "postgres".to_owned(), ..own.clone() }).await {
+        Ok(client) => client,
+        Err(_) => connect(&own).await?,
+    };
+    let mut last: Option<Instant> = None;
+    loop {
+        let blockers = include_str!("sql/publisher_blockers.sql");
+        for row in client.query_again(blockers, &[&settings::STANDBY]).await? {
+            let pid: i32 = row.get(0);
+            CANCELED.lock().push((pid.cast_unsigned(), *last.insert(Instant::now())));
+            tracing::info!(pid, "canceling the wait of a commit whose locks block decoding");
+            client.execute(include_str!("sql/cancel_commit_wait.sql"), &[&pid]).await?;
         }
-        tracing::info!(
-            pid,
-            "canceling the wait of a commit whose locks block the decoding of the WAL"
-        );
-        client.execute(include_str!("sql/cancel_commit_wait.sql"), &[&pid]).await?;
+        CANCELED.lock().retain(|(_, at)| at.elapsed() < TIMEOUT);
+        let is_recent = last.is_some_and(|at| at.elapsed() < 4 * INTERVAL);
+        tick::rest(if is_recent { SHORT_INTERVAL } else { INTERVAL }).await;
     }
-    Ok(())
 }
 
 /// Responds to the routers of other nodes.
@@ -65,13 +77,16 @@ pub(crate) async fn confirm(durability: &Durability, node: NodeId, pid: u32) -> 
 }
 
 async fn confirm_locally(durability: &Durability, pid: u32) -> bool {
-    if durability.interrupted.lock().remove(&pid).is_none() {
+    if CANCELED.lock().extract_if(.., |(canceled, _)| *canceled == pid).next().is_none() {
         return false;
     }
     let commit = async {
+        let own = durability.node.postgres.local().named("synapsedb confirmation");
+        // The login waits while the interrupted command locks further catalogs.
+        let client =
+            connect(&Config { connect_timeout_ms: TIMEOUT.as_millis() as u64, ..own }).await?;
         // The server does not show the class of the interrupted commit, so this one uses the strongest.
-        let class = [("synchronous_commit", "remote_apply"), ("statement_timeout", "0")];
-        let client = durability.node.sql_with("confirmation", &class).await?;
+        client.batch_execute("set synchronous_commit = remote_apply").await?;
         durability.expect_any_class();
         let write = "select pg_catalog.pg_logical_emit_message(true, 'synapsedb.flush', '')::text";
         anyhow::Ok(client.query_one(write, &[]).await?.get::<_, &str>(0).parse::<Lsn>()?)

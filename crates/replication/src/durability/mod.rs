@@ -96,8 +96,6 @@ pub(crate) struct Durability {
     any_class_until_ms: AtomicU64,
     /// Sessions that wait now.
     waiting: AtomicU64,
-    /// The processes whose wait the monitor has canceled, and when.
-    interrupted: Mutex<BTreeMap<u32, Instant>>,
     /// Why the server does not ask for what the class promises.
     not_in_force: Mutex<Option<String>>,
     /// Whether the last attempt to make the server wait for other members has failed.
@@ -124,7 +122,6 @@ impl Durability {
             quorum_until_ms: AtomicU64::new(0),
             any_class_until_ms: AtomicU64::new(0),
             waiting: AtomicU64::new(0),
-            interrupted: Mutex::default(),
             not_in_force: Mutex::new(Some(starting)),
             has_failed_to_enforce: AtomicBool::new(false),
         }
