@@ -152,7 +152,12 @@ impl Member {
                 lease_state.last.is_none_or(|(last, _)| last <= epoch),
                 "the epoch of a permit must never move backward"
             );
-            lease_state.last = Some((epoch, primary));
+            if let Some((last, node)) = lease_state.last.replace((epoch, primary))
+                && (node != primary || epoch.0 > last.0 + 1)
+                && !self.has_older_peer()
+            {
+                self.router.permit().begin_generation();
+            }
             // Where no term is open and writes need no majority, no takeover depends on the end of this permit.
             let is_bounded = self.needs_majority() || self.raft.state().terms.has_open();
             self.set_permit(epoch, if is_bounded { until_ms } else { Permit::NEVER_MS });

@@ -134,17 +134,25 @@ pub(crate) async fn load(node: &ThisNode) -> Result<()> {
 
 /// Precedes the commit of a transaction with quarantined changes. `cause` is `None` for a direct write.
 pub(crate) async fn announce(node: &ThisNode, origin: NodeId, lsn: Lsn, cause: Option<String>) {
-    let is_first = cause.is_some() && node.gaps.cause().is_none();
+    // Replication must continue without a majority, so only the first gap waits then. The report is repeated later.
+    let must_report = cause.is_some() && (node.gaps.cause().is_none() || sees_majority(node));
     node.gaps.known.send_modify(|known| match cause {
         Some(cause) => drop(known.pending.insert(origin, (lsn, cause))),
         None => drop(known.direct.insert(origin, lsn)),
     });
-    // Replication must continue without a Raft majority. No node takes over then, and the report is repeated.
-    if is_first && let Err(error) = report(node).await {
+    while must_report && let Err(error) = report(node).await {
         tracing::warn!("could not report that this node is incomplete, retrying: {error:#}");
+        if !sees_majority(node) {
+            break;
+        }
+        sleep(CALL_TIMEOUT).await;
     }
-    // Another apply worker may be reporting the first gap.
-    drop(node.gaps.reporting.lock().await);
+}
+
+fn sees_majority(node: &ThisNode) -> bool {
+    let state = node.raft.state();
+    2 * state.active_nodes().filter(|member| node.is_up(*member)).count()
+        > state.active_nodes().count()
 }
 
 /// Updates the cluster state. After a new gap, waits until the running routers have stopped reading from this node.

@@ -83,15 +83,7 @@ pub(crate) async fn reach<T>(
                 }
             }
         };
-        let passing = match &unreached {
-            ConnectFailure::Connect(_, error) => error.is_passing(),
-            // The takeover has found no complete node.
-            ConnectFailure::Nobody(RouteError::Incomplete { node, .. }) => {
-                !routes.cluster.permit.allows(*node)
-            }
-            ConnectFailure::Nobody(_) | ConnectFailure::Busy { .. } => true,
-        };
-        if Instant::now() >= deadline || !passing {
+        if Instant::now() >= deadline || !unreached.is_transient(routes) {
             if let ConnectFailure::Nobody(RouteError::Stale(..) | RouteError::PositionsUnknown(_)) =
                 &unreached
             {
@@ -125,6 +117,17 @@ fn last_moment(routes: &Routes, requester: Requester) -> Result<Instant, Connect
 }
 
 impl ConnectFailure {
+    fn is_transient(&self, routes: &Routes) -> bool {
+        match self {
+            Self::Connect(_, error) => error.is_passing(),
+            // With a lease, the takeover has found no complete node.
+            Self::Nobody(RouteError::Incomplete { node, .. }) => {
+                !routes.cluster.permit.allows(*node)
+            }
+            Self::Nobody(_) | Self::Busy { .. } => true,
+        }
+    }
+
     /// What the client is told.
     pub(crate) fn failure(&self, endpoint: Endpoint) -> Failure {
         if let Self::Connect(node, ConnectError::Refused { sqlstate, .. }) = self

@@ -17,6 +17,7 @@ const UNLIMITED: u64 = u64::MAX;
 #[derive(Clone, Debug, Default)]
 pub struct Permit {
     packed: Arc<AtomicU64>,
+    generation: Arc<AtomicU64>,
     begun: watch::Sender<()>,
 }
 
@@ -40,6 +41,16 @@ impl Permit {
     pub(crate) fn covers_owners(&self) -> bool {
         let packed = self.packed.load(Ordering::Acquire);
         packed as u16 & OWNERS != 0 && Self::now_ms() < packed >> NODE_BITS
+    }
+
+    /// Precedes a permit if another node may have been the primary since the previous one.
+    pub fn begin_generation(&self) {
+        self.generation.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// A transaction of an earlier generation may have been discarded, even if its node is the primary again.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
     }
 
     /// They may to this node, until then.

@@ -128,7 +128,7 @@ impl Session {
         self.scope = ScopeState::of(&server);
         *self.entry.current.borrow_mut() = Some(server.cancel.clone());
         let (flow, since) = self.flow(&server);
-        Checkout { server, pool: Some(pool), flow, since }
+        Checkout { server, pool: Some(pool), flow, since, generation: None }
     }
 
     /// Counts that a connection is lent.

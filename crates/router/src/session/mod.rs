@@ -182,6 +182,8 @@ struct Checkout {
     pool: Option<Rc<Pool>>,
     flow: Rc<Flow>,
     since: Instant,
+    /// The generation of the write permit under which the current transaction runs.
+    generation: Option<u64>,
 }
 
 impl Session {
@@ -384,7 +386,7 @@ impl Session {
             self.scope = ScopeState::of(&server);
             self.custom.assign(server.node());
             let (flow, since) = self.flow(&server);
-            Checkout { server, pool: None, flow, since }
+            Checkout { server, pool: None, flow, since, generation: None }
         }))
     }
 

@@ -62,7 +62,7 @@ impl Session {
             }
             // Neither a COMMIT nor its answer passes while another node may be taking the writes.
             if self.entry.route.get().to == Endpoint::Write
-                && !self.worker.routes.cluster.may_write_at(&self.account.database, server.node())
+                && !self.may_write_on(server, &mut checkout.generation)
             {
                 self.entry.stalled.update(|since| since.or_else(|| Some(Instant::now())));
                 return Poll::Pending;
@@ -97,6 +97,25 @@ impl Session {
                 return Poll::Pending;
             }
         }
+    }
+
+    /// Whether the permit covers the connection's transaction, which began in `generation`.
+    fn may_write_on(&self, server: &Connection, generation: &mut Option<u64>) -> bool {
+        let (cluster, database, node) =
+            (&self.worker.routes.cluster, &self.account.database, server.node());
+        if !cluster.may_write_at(database, node) {
+            return false;
+        }
+        let current = cluster.permit.generation();
+        let is_covered = generation.is_none_or(|began| began == current)
+            || server.status == b'I' && server.is_quiet()
+            || cluster.is_owner(&cluster.state.borrow(), database, node);
+        if is_covered {
+            *generation = Some(current);
+        } else if !self.ending {
+            self.entry.tell(EndRequest::PrimaryChanged(Some(node)));
+        }
+        is_covered
     }
 
     /// Whether nothing is under way, and no transaction is open.

@@ -225,7 +225,7 @@ impl Session {
         }
         cancel_if_busy(&checkout.server, &self.worker.servers).await;
         // What the session held is free when the client sees its end, as on a connection to the server itself.
-        let Checkout { mut server, pool, flow, since } = checkout;
+        let Checkout { mut server, pool, flow, since, .. } = checkout;
         server.exemption = None;
         server.io.part(&[b'X', 0, 0, 0, 4], self.worker.farewell()).await;
         self.checkout_closed(pool.as_ref(), &flow, since);

@@ -261,7 +261,7 @@ impl Session {
             .routes
             .interrupt_if_misrouted(&self.entry, &self.worker.routes.cluster.state.borrow());
         let (flow, since) = self.flow(&server);
-        self.resume_on(Checkout { server, pool: None, flow, since }, setup).await
+        self.resume_on(Checkout { server, pool: None, flow, since, generation: None }, setup).await
     }
 
     /// Opens a dedicated connection to node `only`, or else the primary, once it shows what the session has seen.
