@@ -244,7 +244,7 @@ pub struct VerifyConfig {
     pub looks_max: usize,
     /// Comparisons whose results are kept.
     pub jobs_max: usize,
-    /// The share of the time that background verification may use, in percent. 0 disables it, except for suspect tables.
+    /// The share of the time that background verification may use, in percent. With 0, only suspect tables are read.
     pub background_percent: u64,
     /// The minimum time between two passes.
     pub background_interval_ms: u64,

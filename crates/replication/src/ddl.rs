@@ -101,6 +101,8 @@ struct CapturedDdl {
     /// What the rows have got in new columns whose default is computed.
     #[serde(default)]
     computed: BTreeMap<String, Option<String>>,
+    /// The session user, if the statement may name it.
+    login: Option<String>,
     /// What has to follow.
     then: Option<String>,
     /// Whether the statement alters an invalid index, which the other nodes may not have.
@@ -135,10 +137,8 @@ impl SentTexts {
             // Written before the server was updated.
             return Ok(Some(payload.to_vec()));
         }
-        let is_optional = captured.optional;
-        let CapturedDdl {
-            query, query_of, number, temporary, bound, computed, then, mut rest, ..
-        } = captured;
+        let CapturedDdl { query, query_of, number, temporary, bound, then, mut rest, .. } =
+            captured;
         let text = match (query, query_of) {
             (Some(text), _) => text,
             (None, Some(earlier)) => {
@@ -172,9 +172,12 @@ impl SentTexts {
             }
         }
         if ddl.settings.is_some() {
-            ddl.query = with_computed_values(&ddl.query, bound.as_deref(), &computed);
+            ddl.query = with_computed_values(&ddl.query, bound.as_deref(), &captured.computed);
+            if let Some(login) = captured.login {
+                ddl.query = sql::with_session_user(&ddl.query, &ddl.tag, &login);
+            }
         }
-        if is_optional && ddl.settings.is_some() {
+        if captured.optional && ddl.settings.is_some() {
             ddl.query = sql::ignoring_missing_relation(&ddl.query);
         } else if ddl.tag == "ALTER TABLE" && ddl.settings.is_some() {
             ddl.query = sql::detaching_in_any_state(&ddl.query);

@@ -134,5 +134,27 @@ async fn ddl_of_an_event_trigger_follows_its_statement() {
         create table secured (id int primary key); grant all on secured to public; drop event trigger ensure_rls";
     admin(cluster.node(1)).sql(sql).await;
     cluster.all_show("select relrowsecurity from pg_class where relname = 'secured'", &["t"]).await;
-    admin(cluster.node(1)).sql("drop table secured").await;
+    let sql = "create function on_drop() returns event_trigger language plpgsql as $$
+            begin drop table if exists secured_history; end $$;
+        create event trigger trg_on_drop on sql_drop execute function on_drop();
+        drop table secured; drop event trigger trg_on_drop";
+    admin(cluster.node(1)).sql(sql).await;
+    cluster.all_show("select to_regclass('secured')", &[""]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_that_depend_on_the_node_cause_no_difference() {
+    let cluster = shared().await;
+    let node = cluster.node(1);
+    node.sql(
+        "create table named (id int primary key, r regclass); create temp table named_temporary ();
+        create table named_gone (); insert into named values (1, 'named_gone'), (2, 'named_gone')",
+    )
+    .await;
+    node.server().try_rows("create unique index concurrently on named (r)").await.unwrap_err();
+    node.sql("create index on named (r); drop index named_r_idx; drop table named_gone").await;
+    let names = "select relname from pg_class where relname ~ '^named_(r|gone)'";
+    cluster.all_show(names, &["named_r_idx1"]).await;
+    cluster.command(&["verify", "named"]);
+    node.sql("drop table named").await;
 }

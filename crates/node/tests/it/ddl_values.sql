@@ -149,3 +149,32 @@ update t set b = 2
 -- output_settings
 create table t (id int primary key, body bytea, digest text generated always as (md5(body::text)) stored)
 set local bytea_output = escape; insert into t values (1, 'abc')
+
+-- search_configuration
+create text search configuration words (copy = simple)
+create table t (id int primary key, title text, n int, v tsvector generated always as (to_tsvector('words', title)) stored)
+insert into t values (1, 'the running dogs')
+alter text search configuration words alter mapping for asciiword with english_stem
+update t set n = 1
+
+-- login_role
+create table t (id int primary key, who text default session_user); alter table t owner to session_user
+create policy p on t to session_user using (who = session_user)
+
+-- like_temporary
+create table p (id int primary key) partition by range (id); create temp table stage (sku text, n int)
+create table t (id serial primary key, like stage); create table p1 partition of p default; insert into p values (1)
+create statistics s on sku, n from stage
+discard temp
+
+-- moved_rows
+create function slug(text) returns text language sql immutable as 'select lower($1)'
+create function path_of(text) returns text language sql immutable as $$ select current_setting('app.locale', true) || $1 $$
+create table a (id int primary key, title text); create index on a (slug(title)); insert into a values (1, 'x')
+create table b (id int primary key, title text, path text generated always as (path_of(title)) stored)
+set local app.locale = 'de'; with moved as (delete from a returning *) insert into b table moved
+
+-- dropped_key_type
+create type e as enum ('a'); create table t (id int, e e, n int, primary key (id, e)); insert into t values (1, 'a')
+drop type e cascade
+update t set n = 1

@@ -11,6 +11,7 @@ use pg_query::protobuf::{
 
 use super::tokens::Tokens;
 use super::{SqlError, deparse, guarded, mentions, parse};
+use crate::quote;
 
 /// The strings that date and time types read as the current time.
 const CLOCK_WORDS: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
@@ -83,6 +84,38 @@ fn with_default(sql: &str, values: &BTreeMap<String, Option<String>>) -> Result<
         }
         Ok(changed)
     })
+}
+
+/// A statement with this tag, with `login` wherever `SESSION_USER` names a role. Expressions are unchanged.
+pub fn with_session_user(sql: &str, tag: &str, login: &str) -> String {
+    let tokens = Tokens::of(sql.as_bytes());
+    let before: &[&str] = match tag {
+        "GRANT"
+        | "REVOKE"
+        | "ALTER DEFAULT PRIVILEGES"
+        | "DROP OWNED"
+        | "CREATE POLICY"
+        | "ALTER POLICY" => &["to", "from", "by", "role", "user", "group", ","],
+        _ if tag.ends_with("USER MAPPING") => &["for"],
+        _ => &["to", "authorization"],
+    };
+    let (mut result, mut start) = (Vec::new(), 0);
+    for at in tokens.top_level(1) {
+        if tokens.is(at, &["session_user"])
+            && tokens.is(at - 1, before)
+            && !tokens.is(at.saturating_sub(2), &["similar"])
+        {
+            result.extend(
+                [tokens.span(start, at), b" ", quote::ident(login).as_bytes(), b" "].concat(),
+            );
+            start = at + 1;
+        }
+    }
+    if start == 0 {
+        return sql.to_owned();
+    }
+    result.extend(tokens.span(start, tokens.len()));
+    String::from_utf8_lossy(&result).into_owned()
 }
 
 fn bound_of(node: &mut NodeEnum) -> Option<&mut PartitionBoundSpec> {

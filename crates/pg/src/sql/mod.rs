@@ -37,7 +37,7 @@ pub mod traits_cache;
 
 use std::panic::catch_unwind;
 
-pub use computed_values::{with_bound, with_defaults};
+pub use computed_values::{with_bound, with_defaults, with_session_user};
 pub use conditional::{detaching_in_any_state, ignoring_missing_relation};
 pub use created_object::{CreatedObject, without_if_not_exists};
 pub use dialect::{quoting_later_keywords, with_escape_strings};

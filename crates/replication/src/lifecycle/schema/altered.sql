@@ -33,6 +33,11 @@ begin
     insert into synapsedb.altered (id, relation, dropped_column) overriding system value
         select synapsedb.entry_number(), objid, address_names[3] from pg_event_trigger_dropped_objects()
         where object_type = 'table column' and not is_temporary;
+    -- A cascade can remove a column of the primary key.
+    if found and tg_tag like 'DROP %' then
+        perform synapsedb.identify_locally(c.oid) from pg_class c where relkind in ('r', 'p') and relpersistence = 'p'
+            and c.oid in (select objid from pg_event_trigger_dropped_objects() where object_type = 'table column');
+    end if;
 end
 $note$;
 

@@ -28,6 +28,11 @@ begin
 end
 $start$;
 
+-- The setting for the note of the running DROP. A user's event trigger can run another DROP before it is captured.
+create or replace function synapsedb.drop_note() returns text language sql stable
+    return pg_catalog.concat('synapsedb.dropped',
+        nullif(pg_catalog.length(pg_catalog.substr(pg_catalog.current_setting('synapsedb.ddl_depth', true), 2)), 0));
+
 -- Notes what a DROP has met: only temporary objects or this product's own (it stays local), or also others, which are then
 -- told by their names.
 create or replace function synapsedb.client_note_drop() returns event_trigger language plpgsql
@@ -47,7 +52,7 @@ begin
         pg_catalog.string_agg(d.object_identity, ', ') filter (where d.original and not d.is_temporary) as lasting,
         pg_catalog.bool_or(d.normal and not d.original) as cascades
         into dropped from pg_catalog.pg_event_trigger_dropped_objects() d;
-    perform pg_catalog.set_config('synapsedb.dropped', case
+    perform pg_catalog.set_config(synapsedb.drop_note(), case
         when dropped.is_local then 'nothing'
         when dropped.has_temporary then
             tg_tag || ' ' || dropped.lasting || case when dropped.cascades then ' CASCADE' else '' end
@@ -128,6 +133,8 @@ create or replace function synapsedb.described(relation oid, is_query boolean) r
 language sql stable set search_path = pg_catalog, pg_temp as $described$
     select 'CREATE ' || case c.relpersistence when 'u' then 'UNLOGGED ' else '' end || 'TABLE ' || c.oid::regclass || ' ('
         || concat_ws(', ', columns.text, constraints.text) || ')'
+        || coalesce(' INHERITS (' || (select string_agg(inhparent::regclass::text, ', ' order by inhseqno)
+            from pg_inherits where inhrelid = c.oid) || ')', '')
         || coalesce(' PARTITION BY ' || pg_get_partkeydef(c.oid), '')
         || coalesce(' USING ' || quote_ident(am.amname), '')
         || coalesce(' WITH (' || array_to_string(c.reloptions, ', ') || ')', '')
@@ -137,10 +144,11 @@ language sql stable set search_path = pg_catalog, pg_temp as $described$
     left join pg_am am on am.oid = c.relam
     left join pg_tablespace ts on ts.oid = c.reltablespace
     cross join lateral (
-        select string_agg(concat_ws(' ', quote_ident(a.attname), format_type(a.atttypid, a.atttypmod),
+        select string_agg(concat_ws(' ', quote_ident(a.attname),
+            case when is_serial then 'serial' || a.attlen else format_type(a.atttypid, a.atttypmod) end,
             case when a.attcollation <> 0 and a.attcollation <> t.typcollation
                 then 'COLLATE ' || a.attcollation::regcollation end,
-            case when not is_query then concat_ws(' ',
+            case when not is_query and not is_serial then concat_ws(' ',
                 case when a.attgenerated = 's' then 'GENERATED ALWAYS AS (' || pg_get_expr(d.adbin, d.adrelid) || ') STORED'
                     when a.attgenerated = 'v' then 'GENERATED ALWAYS AS (' || pg_get_expr(d.adbin, d.adrelid) || ') VIRTUAL'
                     when a.attidentity = 'a' then 'GENERATED ALWAYS AS IDENTITY'
@@ -149,6 +157,8 @@ language sql stable set search_path = pg_catalog, pg_temp as $described$
                 case when a.attnotnull then 'NOT NULL' end) end), ', ' order by a.attnum) as text
         from pg_attribute a join pg_type t on t.oid = a.atttypid
         left join pg_attrdef d on d.adrelid = a.attrelid and d.adnum = a.attnum
+        cross join lateral (select case when d.oid is null then false
+            else pg_get_serial_sequence(c.oid::regclass::text, a.attname) is not null end as is_serial) s
         where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped) columns
     cross join lateral (
         select string_agg('CONSTRAINT ' || quote_ident(k.conname) || ' ' || pg_get_constraintdef(k.oid), ', ' order by k.oid)
@@ -261,15 +271,15 @@ begin
             and strpos(folded, 'create') > 0
             -- It has no expression that must be examined.
             and strpos(folded, 'check') + strpos(folded, 'stored') + strpos(folded, '''now') + strpos(folded, '''to')
-                + strpos(folded, '''yesterday') = 0 and (tag = 'CREATE TABLE' or folded not like '%(%(%')
+                + strpos(folded, '''yesterday') = 0 and (tag = 'CREATE TABLE' or folded !~ '[(].*[(]|index[[:space:]]+on')
             -- The access method of an extension can have parameters of its own.
             and strpos(folded, 'using') = strpos(folded, 'using btree');
     end if;
     -- A long text is not looked through for each of its statements.
     names_owner := not is_plain and (octet_length(source) > 100000 or source ~* E'\\m(owner|tablespace)\\M');
     if tag like 'DROP %' then
-        dropped := coalesce(current_setting('synapsedb.dropped', true), '');
-        perform set_config('synapsedb.dropped', '', false);
+        dropped := coalesce(current_setting(synapsedb.drop_note(), true), '');
+        perform set_config(synapsedb.drop_note(), '', false);
         -- DROP OWNED also takes rights away, which nobody is told of.
         if dropped in ('', 'nothing') and tag <> 'DROP OWNED' then
             return false;
@@ -293,7 +303,9 @@ begin
             if pg_my_temp_schema() <> 0 and not is_local then
                 is_local := exists (select from pg_depend d join pg_type t on t.oid = d.refobjid
                     where d.refclassid = 'pg_type'::regclass and (d.classid, d.objid) = (command.classid, command.objid)
-                        and t.typnamespace = pg_my_temp_schema());
+                        and t.typnamespace = pg_my_temp_schema())
+                    or kind = 'statistics object' and exists (select from pg_statistic_ext s join pg_class c on c.oid = s.stxrelid
+                        where s.oid = command.objid and c.relpersistence = 't');
             end if;
             if names_owner or command.classid <> 'pg_class'::regclass then
                 perform synapsedb.note_owner(command.classid, command.objid);
@@ -307,7 +319,11 @@ begin
                 and command.object_type = 'table' and exists (
                     select from regexp_matches(source, E'\\mlike\\s+(?:pg_temp\\.)?("(?:[^"]|"")+"|[[:alnum:]_$]+)', 'gi') named
                     join pg_class c on c.relnamespace = pg_my_temp_schema()
-                        and c.relname = (parse_ident(named[1]))[1]) then
+                        and c.relname = (parse_ident(named[1]))[1]
+                    -- The clause may belong to another statement of the text.
+                    where not (select relispartition from pg_class where oid = command.objid)
+                        and array(select attname from pg_attribute where attrelid = c.oid and not attisdropped)
+                            <@ array(select attname from pg_attribute where attrelid = command.objid)) then
                 statement := synapsedb.described(command.objid, false);
             end if;
         end loop;
@@ -362,6 +378,12 @@ begin
         is_optional := synapsedb.check_invalid_indexes(tag);
     elsif tag = 'CREATE INDEX' then
         perform synapsedb.check_invalid_indexes(tag) from pg_partitioned_table limit 1;
+    end if;
+    if tag = 'CREATE INDEX' and not is_plain and (octet_length(source) > 100000 or source ~* 'index[[:space:]]+on') then
+        -- The generated name avoids that of an invalid index, which the other nodes do not have.
+        select pg_get_indexdef(i.indexrelid) into statement from pg_index i
+            where i.indexrelid = object and (select relkind = 'i' from pg_class where oid = object)
+                and exists (select from pg_index where indrelid = i.indrelid and not indisvalid);
     end if;
     if not is_plain and tag = 'ALTER TABLE' and coalesce(statement, source) ~* E'\\mconcurrently\\M' then
         raise notice 'the other nodes repeat % without CONCURRENTLY: there, it holds its locks until it completes', tag;
@@ -427,6 +449,7 @@ begin
         'search_path', path,
         'settings', synapsedb.meaning(this_node, role),
         'bound', bound,
+        'login', case when octet_length(source) > 100000 or source ~* 'session_user' then session_user end,
         'then', afterwards,
         'optional', nullif(is_optional, false),
         'temporary', temporary));

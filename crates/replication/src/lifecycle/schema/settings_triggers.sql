@@ -13,7 +13,7 @@ begin
                 and (p.provolatile = 'i' or p.provolatile = 's' and (called[1] = 'opfuncid' or p.proname = 'now'))
             from pg_proc p where p.oid = called[2]::oid)
         union all
-        select 'byteaout'::regproc::oid where synapsedb.uses_output_settings(expression));
+        select 'byteaout'::regproc::oid where synapsedb.hides_dependency(expression));
 end
 $functions$;
 

@@ -1,5 +1,19 @@
 -- Keeps tables identifiable, and sequences of other nodes apart. Fires for the users' DDL and for DDL that arrives from other nodes.
 
+-- The replica role keeps users' event triggers from firing for a statement that no client has sent.
+create or replace function synapsedb.set_replica_identity(relation regclass, identity text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $set$
+declare
+    role constant text := current_setting('session_replication_role');
+    -- A change of the role discards all cached plans.
+    hides constant boolean := exists (select from pg_event_trigger where evtenabled = 'O' and evtname !~ '^synapsedb_');
+begin
+    perform set_config('session_replication_role', 'replica', true) where hides;
+    execute format('alter table only %s replica identity %s', relation, identity);
+    perform set_config('session_replication_role', role, true) where hides;
+end
+$set$;
+
 -- A table whose primary key names no rows, or without one, replicates updates and deletes by its whole rows (REPLICA
 -- IDENTITY FULL). So does one with a key for which the user has named another index: the peers look for the key.
 -- Its plan is kept from when the catalogs were small: a migration of thousands of tables must not look through all of them.
@@ -31,17 +45,17 @@ begin
         or described.relreplident = 'i' and (key is not null
             or not exists (select from pg_index where indrelid = relation and indisreplident))
     then
-        execute format('alter table only %s replica identity full', relation::regclass);
+        perform synapsedb.set_replica_identity(relation, 'full');
         insert into synapsedb.keyless values (relation) on conflict do nothing;
         if key is null then
             raise notice 'table % has no primary key: updates and deletes are replicated by whole rows, slowly',
                 relation::regclass using hint = 'Add a primary key.';
         end if;
     elsif names_rows and described.relreplident = 'n' then
-        execute format('alter table only %s replica identity default', relation::regclass);
+        perform synapsedb.set_replica_identity(relation, 'default');
     elsif names_rows and described.relreplident = 'f'
         and exists (select from synapsedb.keyless k where k.relation = identify_table.relation) then
-        execute format('alter table only %s replica identity default', relation::regclass);
+        perform synapsedb.set_replica_identity(relation, 'default');
         delete from synapsedb.keyless k where k.relation = identify_table.relation;
     end if;
 end
@@ -110,4 +124,4 @@ end
 $upkeep$;
 
 -- The trigger runs as its owner; nobody else needs it.
-revoke all on function synapsedb.identify_table(oid) from public;
+revoke all on function synapsedb.identify_table(oid), synapsedb.set_replica_identity(regclass, text) from public;

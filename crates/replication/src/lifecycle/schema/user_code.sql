@@ -14,17 +14,18 @@ begin
 end
 $base$;
 
--- Whether a stored expression may convert bytea or a floating-point number to text. PostgreSQL treats that as immutable, although
--- it depends on bytea_output and extra_float_digits.
-create or replace function synapsedb.uses_output_settings(expression text) returns boolean language sql immutable
-    return pg_catalog.strpos(expression, '{COERCEVIAIO') > 0 and expression ~ ':(var|funcresult|opresult)type (17|700|701) ';
+-- Whether a stored expression may do something that PostgreSQL wrongly treats as immutable: convert bytea or a floating-point
+-- number to text, which depends on settings, or use a user's text search configuration, which can be altered.
+create or replace function synapsedb.hides_dependency(expression text) returns boolean language sql immutable
+    return pg_catalog.strpos(expression, '{COERCEVIAIO') > 0 and expression ~ ':(var|funcresult|opresult)type (17|700|701) '
+        or expression ~ ':vartype 3734 |:consttype 3734 [^}]*[[] -?[0-9]+ (?!([1-5]?[0-9]|6[0-3]) 0 0 )';
 
 -- Built-in functions count too unless they are immutable: a CHECK constraint may call pg_read_file() or query_to_xml().
 -- pg_depend has no entries for them, so the stored expression is searched.
 create or replace function synapsedb.calls_user_code(expression text) returns boolean
 language plpgsql stable strict set search_path = pg_catalog, pg_temp as $calls$
 begin
-    return synapsedb.uses_output_settings(expression) or exists (
+    return synapsedb.hides_dependency(expression) or exists (
         select from regexp_matches(expression, ':(funcid|opfuncid|opno|[a-z_]*type[a-z]*) (\d+)', 'g') parts,
             lateral (select parts[1] as field, parts[2]::oid as object) f
         where case

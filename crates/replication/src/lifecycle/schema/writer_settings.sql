@@ -38,7 +38,9 @@ begin
     else
         notes := nullif(current_setting('synapsedb.settings_notes', true), '');
         stack := jsonb_build_object('schemas', schemas,
-            'parameters', coalesce(notes -> 'parameters', '{}')
+            -- With a data-modifying WITH clause, the last message applies to the rows of all tables.
+            'parameters', coalesce(nullif(split_part(stack, chr(10), 1), '')::jsonb -> 'parameters', '{}')
+                || coalesce(notes -> 'parameters', '{}')
                 || (select jsonb_object_agg(name, current_setting(name)) from unnest(synapsedb.writer_setting_names()) name),
             -- MERGE fires the triggers of all its actions before it writes the first row.
             'recomputed', coalesce(case operation when 'UPDATE' then notes

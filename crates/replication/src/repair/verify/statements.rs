@@ -132,7 +132,7 @@ impl Statements {
     fn fill(&self, template: &str, range: &Range) -> String {
         let list = |parts: &mut dyn Iterator<Item = String>| parts.collect::<Vec<_>>().join(", ");
         let places = || 1..=self.key.len();
-        let row = list(&mut self.columns.iter().chain(&self.generated).map(column));
+        let row = list(&mut self.columns.iter().chain(&self.generated).map(comparable));
         let parts = [
             ("table", self.table.clone()),
             ("hash", format!("pg_catalog.hashtextextended(row({row})::text collate \"C\", 0)")),
@@ -177,6 +177,16 @@ impl Statements {
 
 fn column(column: &TypedColumn) -> String {
     format!("t.{}", quote::ident(&column.name))
+}
+
+/// A reference to a dropped relation prints as its OID, which differs between nodes.
+fn comparable(typed: &TypedColumn) -> String {
+    match typed.r#type.as_str() {
+        "regclass" => {
+            format!("pg_catalog.regexp_replace({}::text, '^[0-9]+$', '-')", column(typed))
+        }
+        _ => column(typed),
+    }
 }
 
 fn text(column: &TypedColumn) -> String {
