@@ -158,3 +158,22 @@ async fn names_that_depend_on_the_node_cause_no_difference() {
     cluster.command(&["verify", "named"]);
     node.sql("drop table named").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_to_types_and_functions_wait_for_open_writes() {
+    let cluster = shared().await;
+    let (writer, other) = (cluster.node(1).session().await, cluster.node(1).session().await);
+    let function =
+        "create or replace function open_gross(int) returns int language sql immutable return $1";
+    let table = "create type open_state as enum ('new');
+        create table open_write (id int primary key, s open_state, g int generated always as (open_gross(id)) stored)";
+    for sql in [function, table, "begin; insert into open_write values (1, 'new')"] {
+        writer.rows(sql).await.unwrap();
+    }
+    other.rows("set lock_timeout = '2s'").await.unwrap();
+    for sql in ["alter type open_state rename value 'new' to 'pending'", function] {
+        assert_eq!(other.rows(sql).await.unwrap_err().code().unwrap().code(), "55P03");
+    }
+    writer.rows("commit").await.unwrap();
+    cluster.all_show("table open_write", &["1|new|1"]).await;
+}

@@ -115,7 +115,7 @@ async fn catalog_locks_cause_no_failover() {
     let cluster = crate::cluster(3).await;
     let mut endpoint = crate::privileges::admin(cluster.node(1));
     endpoint.port = cluster.write_endpoint().port;
-    endpoint.sql("create table t (n int)").await;
+    endpoint.sql("create table t (n int); grant all on t to public").await;
     let epoch = async || {
         cluster.node(1).http(HttpPort::Raft, "/raft/status").await["state"]["epoch"]
             .as_u64()

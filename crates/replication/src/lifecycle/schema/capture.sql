@@ -382,7 +382,7 @@ begin
     if tag = 'CREATE INDEX' and not is_plain and (octet_length(source) > 100000 or source ~* 'index[[:space:]]+on') then
         -- The generated name avoids that of an invalid index, which the other nodes do not have.
         select pg_get_indexdef(i.indexrelid) into statement from pg_index i
-            where i.indexrelid = object and (select relkind = 'i' from pg_class where oid = object)
+            where i.indexrelid = object and (select relkind = 'i' and reltablespace = 0 from pg_class where oid = object)
                 and exists (select from pg_index where indrelid = i.indrelid and not indisvalid);
     end if;
     if not is_plain and tag = 'ALTER TABLE' and coalesce(statement, source) ~* E'\\mconcurrently\\M' then

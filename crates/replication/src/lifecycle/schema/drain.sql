@@ -218,8 +218,24 @@ begin
     if cardinality(tables) > 0 or cardinality(schemas) > 0 then
         perform synapsedb.drain(tables, schemas, true);
     end if;
+    if tg_tag = 'ALTER TYPE' then
+        perform synapsedb.await_local_writers(tables);
+    end if;
 end
 $changed$;
 
+-- PostgreSQL changes a type or a function without locking the tables that use it. The rows of an open transaction would follow
+-- the change in the stream, although they were written for the earlier definition.
+create or replace function synapsedb.await_local_writers(tables oid[]) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $await$
+declare
+    relation regclass;
+begin
+    for relation in select oid from pg_class where oid = any (tables) and relkind = 'r' and relpersistence = 'p' order by oid loop
+        execute format('lock table only %s in share mode', relation);
+    end loop;
+end
+$await$;
+
 revoke all on function synapsedb.is_new_table(oid), synapsedb.drain(oid[], oid[], boolean), synapsedb.named_targets(text),
-    synapsedb.drain_named(text, text, boolean, name[]), synapsedb.tables_of_type(oid) from public;
+    synapsedb.drain_named(text, text, boolean, name[]), synapsedb.tables_of_type(oid), synapsedb.await_local_writers(oid[]) from public;

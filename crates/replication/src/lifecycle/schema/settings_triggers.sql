@@ -71,8 +71,8 @@ begin
             select 18, array['recomputed', g.name::text collate "default"], g.inputs
             from synapsedb.generated_inputs(relation) g
             union all
-            select 30, array['parameter', parameter], null from unnest(synapsedb.parameters_used_by(relation, concat(
-                functions::regprocedure[], array(select pg_get_constraintdef(k) from unnest(domain_checks) k)))) parameter
+            select 30, array['parameter', parameter], null from unnest(synapsedb.parameters_used_by(relation, array_to_string(
+                functions::regprocedure[]::text[] || array(select pg_get_constraintdef(k) from unnest(domain_checks) k), ' '))) parameter
             where parameter ~ '^(?!synapsedb[.]).*[.]'
                 and not exists (select from pg_settings s where s.name = parameter and s.context <> 'user')
         ) n (type, arguments, columns);
@@ -193,6 +193,12 @@ begin
         where exists (select from pg_event_trigger_ddl_commands() c join pg_constraint k on k.contypid = c.objid
             where synapsedb.session_functions(k.conbin::text) <> '{}');
     elsif tg_tag = 'CREATE FUNCTION' then
+        if synapsedb.captures_ddl() then
+            perform synapsedb.await_local_writers(array(select a.attrelid from pg_event_trigger_ddl_commands() c
+                join pg_depend d on (d.refclassid, d.refobjid, d.classid) = (c.classid, c.objid, 'pg_attrdef'::regclass)
+                join pg_attrdef e on e.oid = d.objid
+                join pg_attribute a on (a.attrelid, a.attnum, a.attgenerated) = (e.adrelid, e.adnum, 's')));
+        end if;
         -- A replaced function may read further custom parameters.
         perform synapsedb.refresh_settings_triggers(array(select tgrelid from pg_trigger where tgname = 'synapsedb_settings'))
         from pg_event_trigger_ddl_commands() c

@@ -179,10 +179,13 @@ fn column(column: &TypedColumn) -> String {
     format!("t.{}", quote::ident(&column.name))
 }
 
-/// A reference to a dropped relation prints as its OID, which differs between nodes.
+/// Omits what replication cannot preserve: the output of `xml` drops a leading newline each time, and a reference to a
+/// dropped object prints as a local OID.
 fn comparable(typed: &TypedColumn) -> String {
     match typed.r#type.as_str() {
-        "regclass" => {
+        "xml" => format!("pg_catalog.ltrim({}, pg_catalog.chr(10))", text(typed)),
+        "regclass" | "regproc" | "regprocedure" | "regtype" | "regrole" | "regnamespace"
+        | "regconfig" => {
             format!("pg_catalog.regexp_replace({}::text, '^[0-9]+$', '-')", column(typed))
         }
         _ => column(typed),
