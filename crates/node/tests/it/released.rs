@@ -86,8 +86,8 @@ async fn data_of_a509d863(released: &Released, nodes: &[Server]) {
         (select string_agg(distinct relation::text, ' ') from synapsedb.shard_replicas)
         from synapsedb.distributed_tables";
     all_show(&stores, distributed, "customer purchase|purchase").await;
-    // That release could not apply an update by a key of type ltree.
-    assert_eq!(nodes[0].value(tree).await, "70");
+    // That release could not apply node 3's update by a key of type ltree.
+    assert_eq!(nodes[2].value(tree).await, "70");
     released.run(&["repl", "retry", "--all"]);
     all_show(nodes, tree, "70").await;
     all_show(nodes, "select count(*) from synapsedb.quarantine", "0").await;

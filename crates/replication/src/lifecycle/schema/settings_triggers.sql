@@ -215,8 +215,19 @@ $after$;
 -- Only a superuser may run DISABLE TRIGGER ALL or ENABLE TRIGGER ALL on a table with an internal trigger. The triggers are
 -- therefore ordinary ones until the end of such a statement. Its table is not known yet; a wrong guess changes no result.
 create or replace function synapsedb.expose_settings_triggers() returns event_trigger
+language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    ignored text;
+begin
+    ignored := synapsedb.expose_settings_triggers_as(current_user);
+end
+$invoker$;
+
+create or replace function synapsedb.expose_settings_triggers_as(claimed name) returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $expose$
 declare
+    -- An owner's statement that the agent repeats needs this too.
+    caller constant name := coalesce(synapsedb.verified_caller(claimed), claimed);
     source text;
     tables oid[];
 begin
@@ -227,7 +238,7 @@ begin
         with exposed as (
             update pg_trigger set tgisinternal = false from pg_class c
             where c.oid = tgrelid and starts_with(tgname, 'synapsedb_setting') and tgisinternal
-                and strpos(source, lower(c.relname)) > 0 and pg_has_role(session_user, c.relowner, 'member')
+                and strpos(source, lower(c.relname)) > 0 and pg_has_role(caller, c.relowner, 'usage')
             returning tgrelid)
         select array_agg(tgrelid) into tables from exposed;
     end if;

@@ -75,6 +75,8 @@ $reject$;
 create or replace function synapsedb.reject_reset_between(tag text, source text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $reject$
 begin
+    -- The body of a function is not executed.
+    source := regexp_replace(source, '\mas\s*?(\$\w*\$).*?\1', '', 'gi');
     if source ~* format('\m%s\M.*;(\s|--[^\n]*\n)*reset\s+all\s*;.*\m%1$s\M', replace(tag, ' ', '\M[^;]*\m')) then
         raise exception 'cannot replicate a query string that has RESET ALL between two % statements', tag
             using errcode = 'feature_not_supported', detail = 'The statement was rolled back.',
