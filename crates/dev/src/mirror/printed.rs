@@ -3,7 +3,7 @@
 use crate::regress::suite::Printed;
 
 /// Parts of lines that the cluster adds: its notices, and what `\d` says of its publication and of tables without keys.
-const OWN_LINES: [&str; 13] = [
+const OWN_LINES: [&str; 16] = [
     " has no primary key: updates and deletes are replicated by whole rows, slowly",
     "HINT:  Add a primary key.",
     " is unlogged: its rows stay on this node",
@@ -11,6 +11,9 @@ const OWN_LINES: [&str; 13] = [
     "HINT:  Keep large values in a column of type bytea.",
     " cycles or has too few values: every node uses its full range",
     "the other nodes repeat ",
+    ", which is not immutable",
+    "DETAIL:  The expression can have another result on other nodes",
+    "HINT:  Use a trigger instead, which runs only on the node",
     "PL/pgSQL function synapsedb.identify_table(",
     "PL/pgSQL function synapsedb.upkeep_ddl(",
     "SQL statement \"SELECT synapsedb.identify_table(",
@@ -24,7 +27,7 @@ pub(super) const EXPECTED: [(&str, &str); 8] = [
     ("indexing", "that an index whose build failed cannot be attached"),
     ("advisory_lock", "the cluster's lock, while another file changes roles"),
     ("alter_table", "locks on the cluster's tables"),
-    ("event_trigger", "the cluster's event triggers, and their ALTER TABLE"),
+    ("event_trigger", "the cluster's event triggers"),
     ("opr_sanity", "the cluster's functions"),
     ("publication", "the cluster's publication, and replica identities that it has set"),
     ("replica_identity", "replica identities that the cluster has set"),
