@@ -178,3 +178,8 @@ set local app.locale = 'de'; with moved as (delete from a returning *) insert in
 create type e as enum ('a'); create table t (id int, e e, n int, primary key (id, e)); insert into t values (1, 'a')
 drop type e cascade
 update t set n = 1
+
+-- deferrable_toasted_key
+create table t (k text primary key deferrable, n int); alter table t alter k set storage external
+insert into t values (repeat('x', 2500), 1)
+update t set n = 2

@@ -133,6 +133,11 @@ async fn temporal_keys_and_virtual_columns_on_postgresql_18() {
         create table merged (id int primary key); select synapsedb.set_policy('merged', 'merge_columns')";
     cluster.node(1).sql(tables).await;
     cluster.all_show("table merged", &[]).await;
+    let generated = "create domain positive as int check (value > 0);
+        create table doubled (n int, k int generated always as (n * 2) stored primary key, v positive unique);
+        insert into doubled (n, v) values (1, 1); update doubled set v = 2";
+    cluster.node(1).sql(generated).await;
+    cluster.all_show("table doubled", &["1|2|2"]).await;
     for table in ["by_key", "by_unique"] {
         let insert = |row| format!("insert into {table} values ({row})");
         concurrently(&cluster, &[(1, &insert("1, 7, '[1,5)'")), (2, &insert("2, 7, '[3,9)'"))])

@@ -129,7 +129,8 @@ impl Plan {
             added: added.collect(),
             schema: relation.schema.clone(),
             name: relation.name.clone(),
-            keys: RowKeys::new(relation, &local_keys),
+            // A key with a generated column is not used, even if the stream has that column.
+            keys: RowKeys::new(relation, &local_keys).filter(|_| primary_key),
             indexes: local_keys.indexes,
             foreign: ForeignKeys::default(),
             digest: table_digest(&relation.schema, &relation.name),

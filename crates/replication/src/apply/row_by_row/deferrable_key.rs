@@ -9,8 +9,10 @@ use synapsedb_core::change::{Change, Value};
 use synapsedb_core::history::Writer;
 
 use super::ChangeResult;
+use super::row::completed;
 use crate::apply::plan::RowChange;
 use crate::apply::worker::ApplyWorker;
+use crate::recent::old_values;
 
 impl ApplyWorker<'_> {
     /// Repeats a change if nobody else has written what it meets. Whether it was repeated.
@@ -20,16 +22,16 @@ impl ApplyWorker<'_> {
         change: &Change<'_>,
     ) -> ChangeResult<bool> {
         let Some(row_change) = RowChange::of(change) else { return Ok(false) };
-        let place: Option<&[Value<'_>]> = match &row_change {
-            RowChange::Insert(new) => Some(new),
-            RowChange::Update(old, new)
-                if self.plans[plan].row_digest(old)? != self.plans[plan].row_digest(new)? =>
-            {
-                Some(new)
+        let place = match change {
+            Change::Insert { new, .. } => Some(new.to_vec()),
+            Change::Update { old: Some(old), new, .. } => {
+                // The new row omits an unchanged key that is stored out of line.
+                let (new, plan) = (completed(Some(old), new), &self.plans[plan]);
+                (plan.row_digest(old_values(old))? != plan.row_digest(&new)?).then_some(new)
             }
-            RowChange::Update(..) | RowChange::Delete(_) => None,
+            Change::Update { .. } | Change::Delete { .. } | Change::Truncate { .. } => None,
         };
-        if let Some(new) = place
+        if let Some(new) = &place
             && self.is_contested(plan, new).await?
         {
             return Ok(false);

@@ -51,6 +51,9 @@ begin
         perform synapsedb.tell_statement('CREATE INDEX',
             regexp_replace(definition, '^(CREATE (UNIQUE )?INDEX) ', E'\\1 IF NOT EXISTS '), owner);
     end loop;
+exception when serialization_failure then
+    -- Another transaction has done this since the caller took its snapshot.
+    null;
 end
 $tell$;
 
