@@ -115,10 +115,7 @@ impl Plan {
         // The default of a column that an insert omits is user code too.
         let omits =
             |column: &LocalColumn| !told(column) && !column.generated && column.missing.is_none();
-        let access = match local.iter().any(omits) {
-            true => Access::Owner,
-            false => described.access.clone(),
-        };
+        let access = if local.iter().any(omits) { Access::Owner } else { described.access.clone() };
         Ok(Self {
             number,
             access,
