@@ -23,7 +23,9 @@ async fn expressions_see_the_settings_of_the_writer() {
         }
         cluster.all_show(&format!("select logins from {schema}.account"), &["1"]).await;
         cluster.all_show("select reason from synapsedb.quarantine", &[]).await;
-        for table in "daily named labeled parted child invoice keyless_invoice job".split(' ') {
+        let tables = "daily named labeled parted child invoice keyless_invoice job
+            numbered keyless_numbered ticket counted swapped";
+        for table in tables.split_whitespace() {
             assert_replicated(&cluster, &format!("{schema}.{table}")).await;
         }
         let recomputed = format!("select id from {schema}.invoice where total = 121 order by id");
@@ -32,6 +34,7 @@ async fn expressions_see_the_settings_of_the_writer() {
     let checks =
         "select pg_get_constraintdef(oid) from pg_constraint where contype = 'c' order by 1";
     cluster.all_show_as(1, checks).await;
+    cluster.all_show_as(1, "select count(*) from pg_attribute where attidentity = 'a'").await;
     cluster
         .all_show("select tgname from pg_trigger where tgrelid = 'fast.plain'::regclass", &[])
         .await;

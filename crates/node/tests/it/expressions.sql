@@ -18,6 +18,11 @@ create table parent (at timestamptz);
 create table child (day date generated always as (day_of(at)) stored) inherits (parent);
 create table invoice (id int primary key, net int, note text, total int generated always as (gross(net)) stored);
 create table keyless_invoice (like invoice including generated);
+create table numbered (id int generated always as identity primary key, net int, total int generated always as (gross(net)) stored);
+create table keyless_numbered (like numbered including generated including identity);
+create table ticket (like keyless_numbered including all, code serial primary key);
+create table counted (id int generated always as identity, net int);
+create table swapped (like counted including all, primary key (id) deferrable);
 create table job (id int primary key, run_at timestamptz default now() check (run_at >= now()));
 create table account (id int primary key, address email, others email[], logins int);
 create table plain (id int primary key check (id > 0), name text);
@@ -50,6 +55,9 @@ update labeled set at = at where id = -10;
 
 insert into invoice select generate_series(1, 9), 100;
 insert into keyless_invoice select id, net from invoice;
+insert into numbered (net) select generate_series(101, 140);
+insert into keyless_numbered (net) select net from numbered; insert into ticket (net) select net from numbered;
+insert into counted (net) select net from numbered; insert into swapped (net) select net from numbered;
 create or replace function gross(int) returns int language sql immutable as 'select $1 * 121 / 100';
 
 update invoice set note = 'paid'; update keyless_invoice set note = 'paid';
@@ -59,6 +67,12 @@ update invoice set total = default where id = 2;
 insert into invoice values (3, 100) on conflict (id) do update set net = excluded.net;
 merge into invoice using (values (4), (5)) s (n) on id = n when matched and n = 4 then update set net = 100
     when matched then delete;
+
+update invoice set id = -id where id > 6;
+
+update numbered set id = default; update keyless_numbered set id = default; update ticket set id = default;
+
+update counted set id = default; update swapped set id = default;
 
 insert into job select generate_series(1, 9);
 

@@ -168,7 +168,7 @@ impl ApplyWorker<'_> {
         let table = quote::qualified(&described.schema, &described.name);
         let skips_checks = self.row_by_row.skipped_checks.contains(&table);
         if skips_checks {
-            local.access = Access::Owner;
+            local.skip_checks();
         }
         let mut plan = Plan::new(number, &described, &local, keys, self.check.clone())
             .map_err(|error| self.refuse(error.to_string()))?;

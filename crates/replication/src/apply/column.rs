@@ -80,6 +80,14 @@ pub(crate) enum Access {
 }
 
 impl LocalTable {
+    /// Describes the table as it is after `synapsedb.skip_checks()`.
+    pub(super) fn skip_checks(&mut self) {
+        self.access = Access::Owner;
+        if !self.expressions.generated.is_empty() {
+            self.columns.iter_mut().for_each(|column| column.always_identity = false);
+        }
+    }
+
     /// The same table as if it had no primary key, but for the index.
     pub(super) fn without_key(&self) -> Self {
         let key = self.columns.iter().filter(|column| column.in_primary_key);

@@ -33,6 +33,19 @@ impl Plan {
         })
     }
 
+    /// Whether the writer's statement has left a value that inserting the row again could change.
+    pub(super) fn keeps_generated(&self) -> bool {
+        self.generated_where(false).next().is_some()
+    }
+
+    /// Whether an update may change a `GENERATED ALWAYS` identity column in such a row. The column then has to be
+    /// assigned, which is possible while the table's checks are skipped.
+    pub(super) fn must_assign_identity(&self, change: &Change<'_>) -> bool {
+        matches!(change, Change::Update { .. })
+            && self.keeps_generated()
+            && (self.renumbers(change) || self.columns.iter().any(PlanColumn::compared))
+    }
+
     /// The new row without the unassigned inputs that have the same value in `old`.
     pub(super) fn assigned<'v>(&self, old: &[Value<'_>], new: &[Value<'v>]) -> Tuple<'v> {
         let values = self.columns.iter().zip(new).enumerate().map(|(place, (column, new))| {

@@ -80,6 +80,7 @@ impl Plan {
         !self.has_versions()
             && !self.fires
             && !self.changes_unassigned(change)
+            && !self.renumbers(change)
             && self.columns.iter().all(|column| column.key || column.gone)
             && self.columns.iter().any(|column| column.updatable())
             && set::rows(change).is_some_and(|(old, new)| is_whole(old) && new.is_none_or(is_whole))

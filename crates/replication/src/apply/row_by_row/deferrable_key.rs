@@ -10,7 +10,6 @@ use synapsedb_core::history::Writer;
 
 use super::ChangeResult;
 use super::row::completed;
-use crate::apply::plan::RowChange;
 use crate::apply::worker::ApplyWorker;
 use crate::recent::old_values;
 
@@ -21,7 +20,6 @@ impl ApplyWorker<'_> {
         plan: usize,
         change: &Change<'_>,
     ) -> ChangeResult<bool> {
-        let Some(row_change) = RowChange::of(change) else { return Ok(false) };
         let place = match change {
             Change::Insert { new, .. } => Some(new.to_vec()),
             Change::Update { old: Some(old), new, .. } => {
@@ -37,12 +35,16 @@ impl ApplyWorker<'_> {
             return Ok(false);
         }
         let Some(exact) = &self.plans[plan].exact else { return Ok(false) };
-        let (sql, parameters) = exact.by_old_row(&row_change);
-        Ok(self.query_table(plan, &sql, &parameters, 0).await?.affected > 0)
+        let statements = exact.statements_by_old_row(change);
+        self.write_found(plan, &statements).await
     }
 
     /// Whether others have written a row with this key, or deleted it, unseen by the open transaction.
-    async fn is_contested(&mut self, plan: usize, new: &[Value<'_>]) -> ChangeResult<bool> {
+    pub(super) async fn is_contested(
+        &mut self,
+        plan: usize,
+        new: &[Value<'_>],
+    ) -> ChangeResult<bool> {
         let here = self.read_row(plan, new).await?;
         if here.is_none() {
             self.await_decoded().await?;

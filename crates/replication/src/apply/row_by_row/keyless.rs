@@ -8,13 +8,14 @@ use super::{ChangeError, ChangeResult};
 use crate::apply::plan::{Plan, RowChange, Shape};
 use crate::apply::session::Parameter;
 use crate::apply::worker::ApplyWorker;
+use crate::recent::old_values;
+
+/// A statement and its parameters.
+type Statement<'v> = (String, Vec<Parameter<'v>>);
 
 impl Plan {
     /// The statement for a change that has the whole old row, and its parameters.
-    pub(super) fn by_old_row<'v>(
-        &self,
-        change: &RowChange<'_, 'v>,
-    ) -> (String, Vec<Parameter<'v>>) {
+    pub(super) fn by_old_row<'v>(&self, change: &RowChange<'_, 'v>) -> Statement<'v> {
         let statement = |change: &RowChange<'_, 'v>| {
             (self.unchecked(&change.shape()), self.parameters(change, None))
         };
@@ -23,6 +24,17 @@ impl Plan {
                 statement(&RowChange::Update(old, &self.assigned(old, new)))
             }
             RowChange::Insert(_) | RowChange::Delete(_) => statement(change),
+        }
+    }
+
+    /// Like [`Self::by_old_row`], but an update of an identity column becomes a delete and an insert.
+    pub(super) fn statements_by_old_row<'v>(&self, change: &Change<'v>) -> Vec<Statement<'v>> {
+        match change {
+            Change::Update { old: Some(old), new, .. } if self.renumbers(change) => vec![
+                self.by_old_row(&RowChange::Delete(old_values(old))),
+                self.by_old_row(&RowChange::Insert(&completed(Some(old), new))),
+            ],
+            _ => RowChange::of(change).iter().map(|change| self.by_old_row(change)).collect(),
         }
     }
 }
@@ -38,22 +50,25 @@ impl ApplyWorker<'_> {
         if told.len() != width {
             return Err(ChangeError::row(format!("a row has {} columns, not {width}", told.len())));
         }
-        if let Change::Update { old: Some(old), new, .. } = change
-            && self.plans[plan].renumbers(change)
-        {
-            // Only an insert may say the number of a row.
-            let relation = change.relation();
-            let gone = Change::Delete { relation, old: old.clone() };
-            Box::pin(self.keyless(plan, &gone)).await?;
-            let new = completed(Some(old), new);
-            return Box::pin(self.keyless(plan, &Change::Insert { relation, new })).await;
-        }
-        let (sql, parameters) = self.plans[plan].by_old_row(&row_change);
-        let answer = self.query_table(plan, &sql, &parameters, 0).await?;
-        if answer.affected == 0 && shape != Shape::Insert {
+        let statements = self.plans[plan].statements_by_old_row(change);
+        if !self.write_found(plan, &statements).await? && shape != Shape::Insert {
             let conflict = Conflict::new("missing", "skipped").remote(told);
             self.log(plan, conflict).await?;
         }
         Ok(())
+    }
+
+    /// Runs statements until one finds no row. Returns whether all have found one.
+    pub(super) async fn write_found(
+        &mut self,
+        plan: usize,
+        statements: &[Statement<'_>],
+    ) -> ChangeResult<bool> {
+        for (sql, parameters) in statements {
+            if self.query_table(plan, sql, parameters, 0).await?.affected == 0 {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 }

@@ -494,7 +494,7 @@ impl ApplyWorker<'_> {
                 self.truncate_row_by_row(&relations).await
             }
             Message::Change(change) => {
-                let plan = self.plan_of_change(change.relation(), raw).await?;
+                let plan = self.plan_of_change(&change, raw).await?;
                 if self.take_other_shard(plan, raw)? {
                     return Ok(self.flush_other_shards()?);
                 }

@@ -1,6 +1,7 @@
 //! Reads from the spool what a single change does not contain: how its transaction was written.
 
 use anyhow::Result;
+use synapsedb_core::change::Change;
 use synapsedb_core::lsn::Lsn;
 
 use super::ChangeResult;
@@ -15,21 +16,23 @@ impl ApplyWorker<'_> {
     /// looks up the writer's settings and skips checks from the start.
     pub(super) async fn plan_of_change(
         &mut self,
-        relation: u32,
+        change: &Change<'_>,
         raw: &[u8],
     ) -> ChangeResult<usize> {
+        let relation = change.relation();
         let plan = self.plan(relation).await?;
-        if !self.row_by_row.replay.is_active() {
-            return Ok(plan);
-        }
-        if self.plans[plan].expressions.uses_settings
+        let is_replay = self.row_by_row.replay.is_active();
+        if is_replay
+            && self.plans[plan].expressions.uses_settings
             && let Some((_, spool)) = self.recent.spools.get(self.writer())
             // The spool may have been pruned.
             && let Ok(Some(settings)) = settings_before(&spool, self.cursor.current(), raw).await
         {
             self.plans.adopt(settings);
         }
-        if self.plans[plan].expressions.has_skippable_checks {
+        if is_replay && self.plans[plan].expressions.has_skippable_checks
+            || self.plans[plan].must_assign_identity(change)
+        {
             self.row_by_row.skipped_checks.insert(self.plans[plan].table());
             self.plans.forget_all();
         }

@@ -44,7 +44,7 @@ impl ApplyWorker<'_> {
     /// Decides upon the rows of a change that is remembered.
     pub(super) async fn resolve_again(&mut self, raw: &Bytes) -> ChangeResult<()> {
         let Message::Change(change) = self.decode(raw)? else { return Ok(()) };
-        let plan = self.plan_of_change(change.relation(), raw).await?;
+        let plan = self.plan_of_change(&change, raw).await?;
         if self.plans[plan].keys.as_ref().is_none_or(|keys| keys.policy().is_none()) {
             return Err(ChangeError::unmet("the table no longer has a conflict policy"));
         }

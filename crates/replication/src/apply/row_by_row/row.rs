@@ -437,7 +437,17 @@ impl ApplyWorker<'_> {
         if numbered_anew.is_some() {
             self.delete_here(plan, &new).await?;
         }
-        let written = match self.query_table(plan, &sql, &parameters, 0).await {
+        self.finish_write(plan, &sql, &parameters).await
+    }
+
+    /// Runs the last statement within the savepoint `written`.
+    async fn finish_write(
+        &mut self,
+        plan: usize,
+        sql: &str,
+        parameters: &[Parameter<'_>],
+    ) -> ChangeResult<WriteOutcome> {
+        let written = match self.query_table(plan, sql, parameters, 0).await {
             Ok(_) => WriteOutcome::Done,
             // A unique index, or that of an exclusion constraint.
             Err(ChangeError::Row { sqlstate: Some(code), reason })
@@ -482,8 +492,32 @@ impl ApplyWorker<'_> {
         if newer(&before) {
             return self.put(plan, &carried, "move").await;
         }
+        if self.plans[plan].keeps_generated() && self.move_in_place(plan, &before, &carried).await?
+        {
+            return Ok(());
+        }
         self.delete_here(plan, old).await?;
         self.put(plan, &carried, "move").await
+    }
+
+    /// Changes the key with an update, which keeps the generated columns. Returns false if there is any conflict.
+    async fn move_in_place(
+        &mut self,
+        plan: usize,
+        before: &LocalRow,
+        new: &[Value<'_>],
+    ) -> ChangeResult<bool> {
+        let row = self.plans[plan].row_digest(new)?;
+        if before.concurrent
+            || self.is_contested(plan, new).await?
+            || self.taken(plan, row, new, self.incoming()?).is_some()
+        {
+            return Ok(false);
+        }
+        let old = before.tuple();
+        let (sql, parameters) = self.plans[plan].by_old_row(&RowChange::Update(&old, new));
+        self.session.queue("savepoint written", &[])?;
+        Ok(matches!(self.finish_write(plan, &sql, &parameters).await?, WriteOutcome::Done))
     }
 
     pub(super) async fn remove(&mut self, plan: usize, old: &[Value<'_>]) -> ChangeResult<()> {

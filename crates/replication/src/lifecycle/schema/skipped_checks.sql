@@ -4,6 +4,7 @@
 -- finish_owner_code() restores them before the commit, so no other transaction ever sees the replacement.
 
 -- The original expressions. Rows never outlive their transaction. The table's own constraint supplies the replacement.
+-- A row without an expression stands for the identity column with that number.
 create unlogged table if not exists synapsedb.skipped_check (id oid, relation oid, expression pg_node_tree, check (true));
 
 -- The check constraints of the domains in a table's columns, at any depth.
@@ -90,14 +91,21 @@ begin
         perform synapsedb.put_check_expression(skipped,
             (select conbin from pg_constraint where conrelid = 'synapsedb.skipped_check'::regclass and contype = 'c'));
     end loop;
+    -- Otherwise only an insert could change the column, and it would compute the generated columns again.
+    with assignable as (
+        update pg_attribute set attidentity = 'd'
+        where attrelid = target and attidentity = 'a' and exists (select from synapsedb.generated_inputs(target)) returning attnum)
+    insert into synapsedb.skipped_check select attnum, target from assignable;
 end
 $skip$;
 
 create or replace function synapsedb.restore_checks() returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $restore$
 begin
-    perform synapsedb.put_check_expression(id, expression) from synapsedb.skipped_check;
-    if found then
+    if exists (select from synapsedb.skipped_check) then
+        perform synapsedb.put_check_expression(id, expression) from synapsedb.skipped_check where expression is not null;
+        update pg_attribute set attidentity = 'a' from synapsedb.skipped_check
+            where attrelid = relation and attnum::oid = id and expression is null;
         delete from synapsedb.skipped_check;
     end if;
 end
