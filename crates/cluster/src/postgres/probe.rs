@@ -128,9 +128,9 @@ pub(super) async fn probe(target: &synapsedb_pg::Config, timeout_ms: u64) -> Pro
             Ok(session) => session,
             Err(probe) => return probe,
         };
-        let answer = facts(&mut session).await;
+        let probe = ask_facts(&mut session).await;
         session.close().await;
-        answer.map_or_else(|error| Probe::Failed(error.to_string()), Probe::Alive)
+        probe
     };
     within(target, timeout_ms, ask).await
 }

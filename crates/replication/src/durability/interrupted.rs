@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
@@ -56,13 +55,8 @@ pub(crate) async fn unblock_publishers(node: &ThisNode) -> Result<()> {
 
 /// Responds to the routers of other nodes.
 pub(crate) fn serve(durability: &Arc<Durability>) {
-    let serving = durability.clone();
-    durability.node.peers.serve(SERVICE, move |_, body| {
-        let durability = serving.clone();
-        Box::pin(async move {
-            let pid = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-            Ok(Bytes::from(confirm_locally(&durability, pid).await.to_string()))
-        })
+    durability.node.peers.serve_json(SERVICE, durability, async |durability, _, pid: u32| {
+        Ok(confirm_locally(&durability, pid).await)
     });
 }
 
@@ -71,9 +65,7 @@ pub(crate) async fn confirm(durability: &Durability, node: NodeId, pid: u32) -> 
     if node == durability.node.identity.node {
         return confirm_locally(durability, pid).await;
     }
-    let response =
-        durability.node.peers.call_within(node, SERVICE, pid.to_string().into(), TIMEOUT);
-    response.await.is_ok_and(|body| body == "true")
+    durability.node.peers.call_json(node, SERVICE, &pid, TIMEOUT).await.unwrap_or(false)
 }
 
 async fn confirm_locally(durability: &Durability, pid: u32) -> bool {

@@ -46,15 +46,12 @@ $note$;
 create or replace function synapsedb.refresh_schema_tables() returns event_trigger
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $refresh$
 declare
-    relation regclass;
-begin
-    for relation in
+    tables constant oid[] := array(
         select c.oid from pg_class c join pg_event_trigger_ddl_commands() command on c.relnamespace = command.objid
-        where c.relkind in ('r', 'p') and c.relpersistence = 'p' order by c.oid
-    loop
-        execute format('lock table only %s in share mode', relation);
-        update pg_class set relnatts = relnatts where oid = relation;
-    end loop;
+        where c.relkind in ('r', 'p') and c.relpersistence = 'p');
+begin
+    perform synapsedb.await_local_writers(tables);
+    update pg_class set relnatts = relnatts where oid = any (tables);
 end
 $refresh$;
 

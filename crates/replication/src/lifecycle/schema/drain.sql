@@ -183,7 +183,7 @@ declare
     stack text;
 begin
     if kept = 'all' and tg_tag in ('CREATE TABLE', 'CREATE INDEX') or not synapsedb.coordinates_ddl()
-        or not synapsedb.is_drain_enabled()
+        or tg_tag <> 'ALTER TYPE' and not synapsedb.is_drain_enabled()
     then
         return;
     end if;
@@ -215,7 +215,7 @@ begin
                 where k.contype = 'f' and kept = '' and synapsedb.is_own_xid(k.xmin) and not synapsedb.is_new_table(relation))
         into tables;
     end if;
-    if cardinality(tables) > 0 or cardinality(schemas) > 0 then
+    if (cardinality(tables) > 0 or cardinality(schemas) > 0) and synapsedb.is_drain_enabled() then
         perform synapsedb.drain(tables, schemas, true);
     end if;
     if tg_tag = 'ALTER TYPE' then
@@ -231,7 +231,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $await$
 declare
     relation regclass;
 begin
-    for relation in select oid from pg_class where oid = any (tables) and relkind = 'r' and relpersistence = 'p' order by oid loop
+    for relation in select oid from pg_class where oid = any (tables) and relkind in ('r', 'p') and relpersistence = 'p' order by oid loop
         execute format('lock table only %s in share mode', relation);
     end loop;
 end
