@@ -61,7 +61,7 @@ impl Default for Config {
             away_ms_max: 3000,
             load: load::Config::default(),
             faults: vec![Fault::KillAgent, Fault::KillPostgres, Fault::KillBoth],
-            seed: rand::rng().random(),
+            seed: crate::seed(),
         }
     }
 }

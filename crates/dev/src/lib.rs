@@ -46,3 +46,12 @@ pub use cluster::Cluster;
 pub use eventually::{eventually, try_eventually};
 pub use node::{HttpPort, Node};
 pub use shared::Shared;
+
+/// The seed of randomized tests: `SYNAPSEDB_TEST_SEED`, or 1.
+///
+/// # Panics
+/// If the variable is not a number.
+pub fn seed() -> u64 {
+    let given = std::env::var("SYNAPSEDB_TEST_SEED");
+    given.map_or(1, |seed| seed.parse().expect("SYNAPSEDB_TEST_SEED must be a number"))
+}

@@ -211,7 +211,7 @@ fn run(task: Task) -> Result<()> {
             if all_faults {
                 config.faults.extend([Fault::Pause, Fault::CutOff, Fault::SetClock]);
             }
-            config.seed = seed.unwrap_or(config.seed);
+            config.seed = seed.unwrap_or_else(rand::random);
             println!("seed {}", config.seed);
             let workload =
                 Workload { writers: writers.into(), seed: config.seed, ..Workload::default() };

@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use rand::Rng as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -76,7 +75,7 @@ impl Default for Workload {
             uniques: true,
             policies: true,
             steps: writer::STEPS_MAX,
-            seed: rand::rng().random(),
+            seed: crate::seed(),
         }
     }
 }

@@ -129,6 +129,8 @@ impl Target {
         let definitions = self.members.iter().map(|member| member.inspect("definitions", schema));
         self.require_equal(&try_join_all(definitions).await?, Symptom::Definitions)?;
         let queries = self.members[0].inspect("row_queries", schema).await?.join(";");
+        // Planning resolves the names in the functions that indexes call.
+        let queries = format!("set local search_path = {schema}, {schema}_library; {queries}");
         let rows = self.members.iter().map(|member| member.query(&queries));
         self.require_equal(&try_join_all(rows).await?, Symptom::Rows)
     }

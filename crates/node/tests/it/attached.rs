@@ -91,10 +91,7 @@ async fn a_server_that_fits_is_used() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn too_few_replication_origins_are_reported() {
-    let given = std::env::var_os("SYNAPSEDB_TEST_POSTGRES_18").map(Into::into);
-    let Some(programs) = given.or(programs(Some(18)).ok()) else {
-        return crate::skip("PostgreSQL 18 is not installed");
-    };
+    let Some(programs) = crate::postgresql_18() else { return };
     let settings = format!("{GOOD}\nmax_active_replication_origins = 1");
     let server =
         Postgres::start("the attached server", &programs, &settings, "secret").await.unwrap();

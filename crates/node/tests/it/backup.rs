@@ -451,17 +451,9 @@ async fn a_backup_that_is_interrupted_leaves_nothing() {
 /// From PostgreSQL 17 on.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_what_has_changed_is_copied() {
-    let cluster = cluster(2).await;
+    let started = crate::cluster_on_18(2, |node| node.configure("backup.whole_every", 3));
+    let Some(cluster) = started.await else { return };
     let node = cluster.node(1);
-    let version = node.agent_server().value("show server_version_num").await;
-    if version.parse::<u32>().unwrap() < 170_000 {
-        return skip("PostgreSQL 17 or later is needed");
-    }
-    cluster.stop();
-    for node in cluster.nodes() {
-        node.configure("backup.whole_every", 3);
-    }
-    cluster.start().await;
     node.sql("create table changing (id int primary key, v text)").await;
     node.sql("insert into changing select n, md5(n::text) from generate_series(1, 100000) n").await;
     for turn in 1..=4 {

@@ -48,19 +48,20 @@ async fn ddl_runs_under_the_settings_of_the_users_session() {
         "create function label() returns text language plpgsql as $$ begin return current_setting('app.label'); end $$",
         "set maintenance_work_mem = '77MB'; set work_mem = '9MB'; set enable_sort = off",
         "set array_nulls = off; set transform_null_equals = on; set statement_timeout = '1h'",
-        "create materialized view settings as select count(*) as tasks, label(),
-             current_setting('maintenance_work_mem') as maintenance, current_setting('work_mem') as work,
-             current_setting('enable_sort') as sort, current_setting('enable_hashjoin') as hashjoin,
-             ('{NULL}'::text[])[1] as element, 1 = null as equals
+        // The peer evaluates these queries before it adopts the origin's rows.
+        "create function require(ok bool) returns bool language plpgsql as 'begin assert ok; return ok; end'",
+        "create materialized view settings as select require(concat_ws('|', count(*), label(),
+             current_setting('maintenance_work_mem'), current_setting('work_mem'), current_setting('enable_sort'),
+             current_setting('enable_hashjoin'), ('{NULL}'::text[])[1], 1 = null) = '1|seven|77MB|9MB|off|on|NULL|f')
          from task",
         "create function limited() returns int language sql set statement_timeout from current return 1",
         "reset all",
-        "create materialized view replayed.later as select current_setting('work_mem') = '9MB' as leaked",
+        "create materialized view replayed.later as select replayed.require(current_setting('work_mem') <> '9MB')",
     ] {
         session.rows(sql).await.unwrap();
     }
-    cluster.all_show("table replayed.later", &["f"]).await;
-    cluster.all_show("table replayed.settings", &["1|seven|77MB|9MB|off|on|NULL|f"]).await;
+    cluster.all_show("table replayed.later", &["t"]).await;
+    cluster.all_show("table replayed.settings", &["t"]).await;
     let keys = "select count(*) from pg_constraint where conrelid = 'replayed.task'::regclass and contype = 'f'";
     cluster.all_show(keys, &["1"]).await;
     cluster

@@ -113,7 +113,7 @@ async fn unstable_expressions_cause_a_warning_and_a_finding() {
         (1, "create domain unstable.future as timestamptz check (value > now())"),
         (1, "alter table unstable.u add check (unstable.f(day) = 0)"),
         (1, "create index on unstable.u (unstable.f(day))"),
-        (1, "create materialized view unstable.m as select now()"),
+        (0, "create materialized view unstable.m as select now()"),
     ] {
         let output = psql(server, sql);
         assert_eq!(output.matches("WARNING").count(), warnings, "{sql}: {output}");

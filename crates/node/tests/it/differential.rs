@@ -1,5 +1,5 @@
 //! Generated SQL with fixed seeds, compared between the nodes and with a plain server. `cargo dev differential` runs
-//! more seeds.
+//! more seeds. The scripts in `differential/` are regression tests in the same format.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use synapsedb_dev::differential::generator::Grammar;
 use synapsedb_dev::differential::{Campaign, Deployment, Harness, Script, Symptom};
 use synapsedb_dev::postgres::programs;
 
-use crate::{NOTICED, binary, skip};
+use crate::{NOTICED, binary};
 
 const STATEMENTS: usize = 2_000;
 
@@ -31,14 +31,21 @@ async fn generated_statements_match_a_plain_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_statements_match_a_plain_server_on_postgresql_18() {
-    let Some(bin_dir) = std::env::var_os("SYNAPSEDB_TEST_POSTGRES_18") else {
-        return skip("PostgreSQL 18 is not installed");
-    };
-    run_seeds(Path::new(&bin_dir), 101).await;
+    let Some(bin_dir) = crate::postgresql_18() else { return };
+    run_seeds(&bin_dir, 101).await;
 }
 
 async fn run_seeds(bin_dir: &Path, seed: u64) -> Harness {
     let mut harness = Harness::start(Deployment::Temporary(binary()), bin_dir).await.unwrap();
+    for entry in
+        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential")).unwrap()
+    {
+        let path = entry.unwrap().path();
+        let script = Script::parse(&std::fs::read_to_string(&path).unwrap());
+        if let Some(failure) = harness.replay(&script).await.unwrap() {
+            panic!("{}: {failure}", path.display());
+        }
+    }
     let campaign = Campaign {
         seed,
         statements: STATEMENTS,

@@ -4,7 +4,7 @@ use synapsedb_dev::{Cluster, eventually};
 
 use crate::bad_input::only_here;
 use crate::conflicts::concurrently;
-use crate::{NOTICED, binary, skip, unverified_cluster};
+use crate::{NOTICED, unverified_cluster};
 
 const TYPES: &str = "
     create schema ext; create extension ltree schema ext; create extension citext schema ext;
@@ -118,14 +118,7 @@ async fn seen_rows_are_never_removed(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn temporal_keys_and_virtual_columns_on_postgresql_18() {
-    let Ok(binaries) = std::env::var("SYNAPSEDB_TEST_POSTGRES_18") else {
-        return skip("PostgreSQL 18 is not installed");
-    };
-    let cluster = binary().lay_out(2);
-    for node in cluster.nodes() {
-        node.configure("postgres.bin_dir", binaries.as_str());
-    }
-    cluster.start().await;
+    let Some(cluster) = crate::cluster_on_18(2, |_| {}).await else { return };
     let tables = "create extension btree_gist;
         create table by_key (id int, room int, during int4range, primary key (room, during without overlaps));
         create table by_unique (like by_key, primary key (id), unique (room, during without overlaps));

@@ -128,14 +128,7 @@ async fn objects_replicate_for_libpq_jdbc_dumps_and_new_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn objects_replicate_on_postgresql_18() {
-    let Ok(programs) = std::env::var("SYNAPSEDB_TEST_POSTGRES_18") else {
-        return skip("PostgreSQL 18 is not installed");
-    };
-    let cluster = binary().lay_out(2);
-    for node in cluster.nodes() {
-        node.configure("postgres.bin_dir", programs.as_str());
-    }
-    cluster.start().await;
+    let Some(cluster) = crate::cluster_on_18(2, |_| {}).await else { return };
     cluster.node(1).sql("alter default privileges grant select on large objects to public").await;
     functions_and_commands_replicate(&cluster).await;
     assert_eq!(

@@ -98,6 +98,7 @@ mod wraparound;
 mod xa;
 
 use std::io::Write as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use synapsedb_dev::client::Server;
@@ -144,6 +145,28 @@ async fn unverified_cluster(nodes: u16) -> Cluster {
     disable_verification(&cluster);
     cluster.start().await;
     cluster
+}
+
+/// The binaries of PostgreSQL 18. Without them, the test is reported as skipped.
+fn postgresql_18() -> Option<PathBuf> {
+    let given = std::env::var_os("SYNAPSEDB_TEST_POSTGRES_18").map(PathBuf::from);
+    let found = given.or_else(|| synapsedb_dev::postgres::programs(Some(18)).ok());
+    if found.is_none() {
+        skip("PostgreSQL 18 is not installed");
+    }
+    found
+}
+
+/// A cluster on [`postgresql_18`].
+async fn cluster_on_18(nodes: u16, configure: impl Fn(&Node)) -> Option<Cluster> {
+    let bin_dir = postgresql_18()?;
+    let cluster = binary().lay_out(nodes);
+    for node in cluster.nodes() {
+        node.configure("postgres.bin_dir", bin_dir.to_str().unwrap());
+        configure(node);
+    }
+    cluster.start().await;
+    Some(cluster)
 }
 
 fn disable_verification(cluster: &Cluster) {

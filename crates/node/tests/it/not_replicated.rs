@@ -54,12 +54,19 @@ async fn unlogged_tables_are_empty_on_a_new_primary_but_survive_a_restart() {
     }
     first.kill_agent();
     bank.fail_over(first, bank.node(3)).await;
-    assert!(endpoint.try_rows(count).await.is_err());
-    for node in &bank.nodes()[1..] {
-        node.sql("rollback prepared 'cart'").await;
-    }
-    bank.primary(bank.node(3)).await;
-    assert_eq!(endpoint.value(count).await, "0");
+    let unblock = async {
+        eventually("the new primary reports the locked table", NOTICED, async || {
+            let status = bank.binary().run(&["status", "--data", bank.data().to_str().unwrap()]);
+            let status = String::from_utf8(status.stdout).unwrap();
+            status.contains("could not empty its unlogged tables").then_some(()).ok_or(status)
+        })
+        .await;
+        for node in &bank.nodes()[1..] {
+            node.sql("rollback prepared 'cart'").await;
+        }
+    };
+    // The query must wait instead of reading the stale row.
+    assert_eq!(tokio::join!(endpoint.value(count), unblock).0, "0");
     assert_eq!(endpoint.value("select tgenabled from pg_trigger where tgname = 'keep'").await, "A");
 }
 

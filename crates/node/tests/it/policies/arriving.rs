@@ -70,7 +70,7 @@ fn parts(random: &mut StdRng) -> [Duration; 3] {
 async fn all_nodes_agree_where_rows_take_long_to_arrive() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql(FUNCTIONS).await;
-    let seed: u64 = rand::rng().random();
+    let seed: u64 = synapsedb_dev::seed();
     eprintln!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
     for (name, policy) in TABLES {

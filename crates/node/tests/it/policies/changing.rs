@@ -155,7 +155,7 @@ async fn all_nodes_agree_while_everybody_writes_and_changes_the_policy() {
         )
         .await;
     cluster.all_show("select count(*) from pg_proc where proname = 'greater'", &["1"]).await;
-    let seed = rand::rng().random();
+    let seed = synapsedb_dev::seed();
     eprintln!("seed {seed}");
     let over = Arc::new(AtomicBool::new(false));
     let mut writers = JoinSet::new();

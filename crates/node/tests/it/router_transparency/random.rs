@@ -237,8 +237,7 @@ pub(super) async fn create_objects(server: &Server) {
 
 /// Compares all sessions, so many `concurrently`.
 pub(super) async fn compare_sessions(direct: &Server, routed: &Server, concurrently: u64) {
-    let first = std::env::var("SYNAPSEDB_TEST_SEED").ok().and_then(|seed| seed.parse().ok());
-    let first: u64 = first.unwrap_or(1);
+    let first = synapsedb_dev::seed();
     let mut running = tokio::task::JoinSet::new();
     for seed in first..first + SESSIONS {
         if running.len() as u64 == concurrently {

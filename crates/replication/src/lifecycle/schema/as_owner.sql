@@ -257,6 +257,24 @@ begin
 end
 $role$;
 
+-- The search_path for statements that have no writer's settings, or null if the tables' expressions need none. Even planning a
+-- query resolves the names in an SQL function that an index calls.
+create or replace function synapsedb.default_search_path(relations regclass[]) returns text
+language plpgsql stable set search_path = pg_catalog, pg_temp set plan_cache_mode = force_generic_plan as $path$
+declare
+    tables constant oid[] := array(select tgrelid from pg_trigger where tgrelid = any (relations) and tgname = 'synapsedb_settings');
+begin
+    if tables = '{}' then
+        return null;
+    end if;
+    return concat_ws(', ', 'pg_catalog', synapsedb.trusted_schemas(
+        (select relowner from pg_class c join pg_roles r on r.oid = relowner where c.oid = any (tables) order by rolsuper limit 1),
+        to_jsonb(array(select distinct nspname from pg_class c join pg_namespace n on n.oid = relnamespace where c.oid = any (tables))
+            || 'public'::name
+            || array(select nspname from pg_namespace where oid in (select extnamespace from pg_extension) order by 1))), 'pg_temp');
+end
+$path$;
+
 -- Runs a statement on the tables with these quoted, qualified names: as their owner if they may have user code, otherwise as
 -- the caller. See call_as() for `columns`. With `deferred`, the caller must call finish_owner_code() before it commits.
 create or replace function synapsedb.as_owner(names text[], statement text, columns text, always boolean,
@@ -287,7 +305,7 @@ begin
             update pg_class set relacl = relacl || acldefault('r', relowner) where oid = relations[1] and privileges is not null;
         end if;
         return query execute format('select * from synapsedb.as_role($1, $2, $3, $4) as r (%s)', coalesce(columns, 'n bigint'))
-            using role, path, statement, columns;
+            using role, coalesce(path, synapsedb.default_search_path(relations)), statement, columns;
         if privileges is not null then
             update pg_class set relacl = privileges where oid = relations[1];
         end if;

@@ -274,6 +274,9 @@ begin
                 + strpos(folded, '''yesterday') = 0 and (tag = 'CREATE TABLE' or folded !~ '[(].*[(]|index[[:space:]]+on')
             -- The access method of an extension can have parameters of its own.
             and strpos(folded, 'using') = strpos(folded, 'using btree');
+        if is_plain and tag = 'CREATE INDEX' and strpos(folded, 'unique') > 0 then
+            is_plain := synapsedb.local_state() is null;
+        end if;
     end if;
     -- A long text is not looked through for each of its statements.
     names_owner := not is_plain and (octet_length(source) > 100000 or source ~* E'\\m(owner|tablespace)\\M');
@@ -417,6 +420,8 @@ begin
         if changes::jsonb @> '[{"is_rewritten": true}]' then
             manifest := synapsedb.publish_computed_rows(changes, source, role, path);
         end if;
+    elsif tag in ('CREATE MATERIALIZED VIEW', 'REFRESH MATERIALIZED VIEW') then
+        manifest := synapsedb.publish_view_rows(object);
     end if;
     if not is_plain and tag in ('CREATE TABLE', 'ALTER TABLE', 'CREATE DOMAIN', 'ALTER DOMAIN', 'CREATE INDEX', 'CREATE VIEW',
         'CREATE MATERIALIZED VIEW', 'CREATE SCHEMA')
@@ -424,7 +429,7 @@ begin
         if statement is null and (octet_length(source) > 10000 or synapsedb.has_clock_literal(source)) then
             afterwards := nullif(concat_ws('; ', afterwards, synapsedb.pin_clock_literals(tag, source)), '');
         end if;
-        if octet_length(source) > 10000 or source ~* 'check|generated|expression|including|index|materialized|exclude' then
+        if octet_length(source) > 10000 or source ~* 'check|generated|expression|including|index|exclude' then
             perform synapsedb.warn_of_unstable_expressions();
         end if;
     end if;
@@ -461,6 +466,9 @@ begin
     if manifest is not null then
         told := jsonb_set(told, '{settings, synapsedb.computed_rows}', to_jsonb(manifest::text));
     end if;
+    if tag in ('ALTER TABLE', 'ALTER SEQUENCE', 'CREATE INDEX') then
+        told := jsonb_set_lax(told, '{settings, synapsedb.local_state}', to_jsonb(synapsedb.local_state()::text), true, 'return_target');
+    end if;
     -- A long text goes into a transaction once, however many statements it has.
     is_long := caller = '' and statement is null and octet_length(source) > 1000;
     if is_long then
@@ -472,6 +480,8 @@ begin
         end if;
     end if;
     if logged is not null then
+        -- default_search_path() looks for these triggers, which an unlogged table does not have.
+        perform synapsedb.refresh_settings_triggers(array[logged::oid]);
         perform synapsedb.publish_discard(logged);
     elsif tag = 'ALTER TABLE' and source ~* 'detach.*(concurrently|finalize)' then
         is_detach := true;

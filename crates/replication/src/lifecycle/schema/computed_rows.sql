@@ -36,7 +36,8 @@ set enable_hashagg = off as $publish$
 declare
     batch_bytes constant integer := 512 * 1024;
     id constant uuid := gen_random_uuid();
-    role constant oid := synapsedb.role_for(array[relation], current_setting('transaction_isolation') <> 'read committed');
+    role constant oid := synapsedb.role_for(array[relation], current_setting('transaction_isolation') <> 'read committed'
+        or (select relkind = 'm' from pg_class where oid = relation));
     key jsonb;
     query text;
     batches refcursor;
@@ -57,7 +58,8 @@ begin
         batch_bytes, place, synapsedb.text_array_sql(key), synapsedb.text_array_sql(to_jsonb(computed)), relation);
     -- This is the user's own session, which needs no cleanup after the user's code.
     if role is not null then
-        query := format('select * from synapsedb.call_as(%s, null, %L, ''batch text'') as r (batch text)', role, query);
+        query := format('select * from synapsedb.call_as(%s, %L, %L, ''batch text'') as r (batch text)',
+            role, synapsedb.default_search_path(array[relation]), query);
     end if;
     open batches no scroll for execute query;
     loop
@@ -136,6 +138,30 @@ $move$;
 create or replace function synapsedb.work_table(entry jsonb) returns text language sql immutable
     return 'synapsedb.rows_' || pg_catalog.replace((entry ->> 'id')::uuid::text, '-', '');
 
+-- Omits the settings under which the received text would be read as other values.
+create or replace function synapsedb.without_input_settings(settings jsonb) returns jsonb language sql immutable
+    return settings - array['lc_monetary', 'array_nulls', 'xmloption', 'IntervalStyle'];
+
+-- Moves the batches of a relation to a table that its owner can read. The name is the work table's with the suffix "_received".
+create or replace function synapsedb.unpack_batches(entry jsonb) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $unpack$
+declare
+    relation constant regclass := entry ->> 'name';
+begin
+    if (select count(*) from synapsedb.computed_batch where id = (entry ->> 'id')::uuid) <> (entry ->> 'batches')::bigint then
+        raise exception 'the values that the statement has computed for table % are incomplete', relation
+            using errcode = 'object_not_in_prerequisite_state', hint = 'Retry the earlier quarantined statements first.';
+    end if;
+    execute format('create unlogged table %1$s_received as
+            select (r ->> 0)::bigint as number, array(select jsonb_array_elements_text(r -> 1)) collate "C" as key,
+                array(select jsonb_array_elements_text(r -> 2)) as computed
+            from synapsedb.computed_batch b, jsonb_array_elements(b.rows::jsonb - 0) r where b.id = %2$L;
+        grant select on %1$s_received to %3$s',
+        synapsedb.work_table(entry), entry ->> 'id', (select relowner::regrole from pg_class where oid = relation));
+    delete from synapsedb.computed_batch where id = (entry ->> 'id')::uuid;
+end
+$unpack$;
+
 -- Moves the rows for which the origin has sent values to the work table. Rows that the origin had not seen stay.
 create or replace function synapsedb.set_rows_aside(entry jsonb) returns void language plpgsql
 set search_path = pg_catalog, pg_temp set enable_seqscan = on set enable_hashjoin = on set enable_mergejoin = on as $aside$
@@ -147,20 +173,13 @@ declare
     kept text;
     is_complete boolean;
 begin
-    if (select count(*) from synapsedb.computed_batch where id = (entry ->> 'id')::uuid) <> (entry ->> 'batches')::bigint then
-        raise exception 'the values that the statement has computed for table % are incomplete', relation
-            using errcode = 'object_not_in_prerequisite_state', hint = 'Retry the earlier quarantined statements first.';
-    end if;
+    perform synapsedb.unpack_batches(entry);
     select string_agg(format(', c%s %s', attnum, format_type(atttypid, atttypmod)), '' order by attnum),
         string_agg(format(', t.%I as c%s', attname, attnum), '' order by attnum)
         into definitions, kept from pg_attribute
         where attrelid = relation and attnum > 0 and not attisdropped and attgenerated <> 'v' and not entry -> 'computed' ? attname;
-    execute format('create unlogged table %1$s (computed text[], place tid %2$s);
-        create unlogged table %1$s_received as
-            select (r ->> 0)::bigint as number, array(select jsonb_array_elements_text(r -> 1)) collate "C" as key,
-                array(select jsonb_array_elements_text(r -> 2)) as computed
-            from synapsedb.computed_batch b, jsonb_array_elements(b.rows::jsonb - 0) r where b.id = %3$L;
-        grant select, insert on %1$s, %1$s_received to %4$s', work, definitions, entry ->> 'id', owner);
+    execute format('create unlogged table %1$s (computed text[], place tid %2$s); grant select, insert on %1$s to %3$s',
+        work, definitions, owner);
     -- A full join cannot be a nested loop, whatever the statistics are.
     select r.is_complete into is_complete from synapsedb.as_owner(array[relation::text], format('
         with matched as materialized (
@@ -208,13 +227,11 @@ begin
     if redrawn is not null and pg_relation_size(target) > 0 then
         perform synapsedb.move_rows(target, format('update only %s set %s', target, redrawn), path);
     end if;
-    previous := synapsedb.adopt_settings(role, '',
-        settings - array['lc_monetary', 'array_nulls', 'xmloption', 'IntervalStyle'], true);
+    previous := synapsedb.adopt_settings(role, '', synapsedb.without_input_settings(settings), true);
     perform synapsedb.move_rows(target, format('insert into %s (%s) overriding system value select %s from %s',
         target, columns, selected, synapsedb.work_table(entry)), 'pg_catalog, ' || coalesce(nullif(trim(path), ''), 'pg_temp'));
     perform set_config(key, value, true) from jsonb_each_text(previous);
     execute format('drop table %s', synapsedb.work_table(entry));
-    delete from synapsedb.computed_batch where id = (entry ->> 'id')::uuid;
 exception when sqlstate 'SY002' then
     -- The handler exists only to make the block a subtransaction.
     raise;
@@ -230,6 +247,10 @@ declare
     is_referenced boolean;
 begin
     settings := settings - 'synapsedb.computed_rows';
+    if manifest ? 'is_view' then
+        perform synapsedb.run_with_view_rows(role, path, statement, settings, manifest #> '{tables, 0}');
+        return;
+    end if;
     perform synapsedb.run_with_lock_retries(null, null, format('lock table %s in access exclusive mode',
         concat_ws(', ', manifest ->> 'root', string_agg(entry ->> 'name', ', ')))) from jsonb_array_elements(manifest -> 'tables') entry;
     tables := array(select entry || jsonb_build_object('width', synapsedb.columns_now((entry ->> 'name')::regclass))
@@ -246,6 +267,6 @@ begin
 end
 $run$;
 
-revoke all on function synapsedb.publish_computed_columns(regclass, name[], bigint),
+revoke all on function synapsedb.publish_computed_columns(regclass, name[], bigint), synapsedb.unpack_batches(jsonb),
     synapsedb.publish_computed_rows(json, text, text, text), synapsedb.move_rows(regclass, text, text), synapsedb.set_rows_aside(jsonb),
     synapsedb.put_rows_back(jsonb, text, text, jsonb), synapsedb.run_with_computed_rows(text, text, text, jsonb) from public;

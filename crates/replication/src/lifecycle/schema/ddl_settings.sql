@@ -27,7 +27,9 @@ begin
                     where u.class = 'pg_class'::regclass and p.polrelid = u.object
                 union all
                 select 'pg_constraint'::regclass, k.oid, pg_get_constraintdef(k.oid) from pg_constraint k
-                    where u.class = 'pg_class'::regclass and k.conrelid = u.object and k.contype = 'c'
+                    where u.class = 'pg_class'::regclass and k.conrelid = u.object
+                        -- The validation of a foreign key evaluates the policies of the referenced table.
+                        and (k.contype = 'c' or k.contype = 'f' and u.object = relation and synapsedb.is_own_xid(k.xmin))
                 union all
                 select d.refclassid, d.refobjid, '' from pg_depend d
                     where u.class <> 'pg_class'::regclass and (d.classid, d.objid) = (u.class, u.object)

@@ -96,12 +96,23 @@ end
 $prepare$;
 
 -- `settings` are those of the user's session; the agent's are restored afterwards.
+create or replace function synapsedb.run_with_settings(as_role text, with_path text, statement text, settings jsonb) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $with$
+declare
+    before constant jsonb := synapsedb.adopt_settings(as_role, statement, settings, true);
+begin
+    perform synapsedb.run_with_lock_retries(as_role, with_path, statement);
+    perform pg_catalog.set_config(key, value, true) from pg_catalog.jsonb_each_text(before);
+end
+$with$;
+
+-- Applies a replicated statement.
 drop function if exists synapsedb.run_ddl(text, text, text);
 create or replace function synapsedb.run_ddl(as_role text, with_path text, statement text, settings json) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $run$
 declare
-    alters_sequence constant boolean := left(statement, 10000) ~* '^\s*alter\s+sequence\s';
-    before jsonb;
+    state constant jsonb := settings ->> 'synapsedb.local_state';
+    prepared bigint;
 begin
     if (statement like 'CREATE %INDEX IF NOT EXISTS %' or exists (select from synapsedb.pending_ddl))
         and not synapsedb.admit_ddl(statement)
@@ -113,21 +124,26 @@ begin
         perform synapsedb.run_with_computed_rows(as_role, with_path, statement, settings::jsonb);
         return;
     end if;
-    before := synapsedb.adopt_settings(as_role, statement, settings::jsonb, true);
-    if not alters_sequence then
-        perform synapsedb.run_with_lock_retries(as_role, with_path, statement);
-    else
+    if state is not null or left(statement, 10000) ~* '^\s*alter\s+sequence\s' then
+        prepared := synapsedb.protocol_statements();
         begin
-            perform synapsedb.run_with_lock_retries(as_role, with_path, statement);
-        exception when invalid_parameter_value then
-            -- This node gives higher numbers than the sequence now has: it gets others afterwards.
-            perform synapsedb.rewind(with_path, statement);
-            perform synapsedb.run_with_lock_retries(as_role, with_path, statement);
+            perform synapsedb.run_with_settings(as_role, with_path, statement, settings::jsonb);
+            return;
+        exception when data_exception or integrity_constraint_violation then
+            if synapsedb.protocol_statements() <> prepared then
+                raise;
+            elsif state is null then
+                -- An earlier release has sent the statement.
+                perform synapsedb.rewind(with_path, statement);
+            elsif not synapsedb.adjust_local_state(state, sqlstate) then
+                raise;
+            end if;
         end;
     end if;
-    perform pg_catalog.set_config(key, value, true) from pg_catalog.jsonb_each_text(before);
+    perform synapsedb.run_with_settings(as_role, with_path, statement, settings::jsonb);
 end
 $run$;
 
 revoke all on function synapsedb.run_ddl(text, text, text, json), synapsedb.run_as(text, text, text), synapsedb.rewind(text, text),
-    synapsedb.run_with_lock_retries(text, text, text), synapsedb.prepare_for_ddl(text) from public;
+    synapsedb.run_with_lock_retries(text, text, text), synapsedb.prepare_for_ddl(text),
+    synapsedb.run_with_settings(text, text, text, jsonb) from public;

@@ -71,6 +71,10 @@ begin
             select 18, array['recomputed', g.name::text collate "default"], g.inputs
             from synapsedb.generated_inputs(relation) g
             union all
+            -- A generated column may read what the previous statement has written.
+            select 30, array['boundary'], null where exists (
+                select from synapsedb.unstable_expressions_of(relation) where kind = 'generated')
+            union all
             select 30, array['parameter', parameter], null from unnest(synapsedb.parameters_used_by(relation, array_to_string(
                 functions::regprocedure[]::text[] || array(select pg_get_constraintdef(k) from unnest(domain_checks) k), ' '))) parameter
             where parameter ~ '^(?!synapsedb[.]).*[.]'

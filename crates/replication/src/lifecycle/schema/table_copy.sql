@@ -5,7 +5,8 @@
 -- The search_path for functions in indexes and constraints that do not qualify their names.
 create or replace function synapsedb.table_search_path(relation regclass) returns text
 language sql stable set search_path = pg_catalog, pg_temp as $path$
-    select format('pg_catalog, %s, public, pg_temp', relnamespace::regnamespace) from pg_class where oid = relation
+    select format('pg_catalog, %s, public, %s', relnamespace::regnamespace,
+        coalesce(synapsedb.default_search_path(array[relation]), 'pg_temp')) from pg_class where oid = relation
 $path$;
 
 -- Has the other nodes run a statement on a table as its owner. If there is a condition, each node evaluates it first.
@@ -62,7 +63,8 @@ begin
             and (attgenerated = '' or is_exact and attgenerated = 's');
     query := format('select ''('' || array_to_string(array[%s]::text[], '','') || '')'' from only %s', literals, relation);
     if role is not null then
-        query := format('select * from synapsedb.call_as(%s, null, %L, ''row_text text'') as r (row_text text)', role, query);
+        query := format('select * from synapsedb.call_as(%s, %L, %L, ''row_text text'') as r (row_text text)',
+            role, synapsedb.default_search_path(array[relation]), query);
     end if;
     -- A FOR loop would fetch 50 rows at a time, whatever their size.
     open rows no scroll for execute query;

@@ -41,7 +41,7 @@ begin
                 else pg_describe_object(e.class, e.object, 0) end,
             (select 'of domain ' || oid::regtype from pg_type where oid = target), reason)
         from synapsedb.stored_expressions(target) e, synapsedb.instability(e.expression) reason
-        where e.kind in ('check', 'generated', 'index', 'materialized view') and reason is not null
+        where e.kind in ('check', 'generated', 'index') and reason is not null
             and not exists (select from pg_class where oid = target and (relpersistence <> 'p' or relkind = 'f'));
 end
 $of$;
@@ -54,7 +54,7 @@ language sql stable set search_path = pg_catalog, pg_temp as $all$
             where contype = 'c' and oid >= 16384 and connamespace::regnamespace::text !~ '^(synapsedb$|pg_)'
         union select attrelid from pg_attribute where attgenerated <> ''
         union select indexrelid from pg_index where num_nonnulls(indexprs, indpred) > 0
-        union select oid from pg_class where relkind = 'm') candidates (target), synapsedb.unstable_expressions_of(target) e
+    ) candidates (target), synapsedb.unstable_expressions_of(target) e
     order by 1
 $all$;
 
@@ -67,17 +67,11 @@ begin
         select e.* from (select distinct objid from pg_event_trigger_ddl_commands()) c, synapsedb.unstable_expressions_of(c.objid) e
         where synapsedb.is_own_xid(e.writer)
     loop
-        if unstable.kind = 'materialized view' then
-            raise warning '%', unstable.message
-                using detail = 'Each node computes the contents of a materialized view, so they can differ between nodes.',
-                    hint = 'Store the result in a table if it must be identical on all nodes.';
-        else
-            raise warning '%', unstable.message
-                using detail = 'The expression can have another result on other nodes, or later. Replication, two-phase commit '
-                        'or the restore of a dump can then reject a row or store another value.',
-                    hint = 'Use a trigger instead, which runs only on the node that writes the row. If a function depends only '
-                        'on its arguments, declare it IMMUTABLE.';
-        end if;
+        raise warning '%', unstable.message
+            using detail = 'The expression can have another result on other nodes, or later. Replication, two-phase commit '
+                    'or the restore of a dump can then reject a row or store another value.',
+                hint = 'Use a trigger instead, which runs only on the node that writes the row. If a function depends only '
+                    'on its arguments, declare it IMMUTABLE.';
     end loop;
 end
 $warn$;

@@ -17,6 +17,9 @@ declare
 begin
     if tg_argv[0] = 'recomputed' then
         notes := jsonb_insert(notes, '{recomputed, 0}', to_jsonb(tg_argv[1]));
+    elsif tg_argv[0] = 'boundary' then
+        -- The other nodes combine the rows of statements whose messages are equal.
+        notes := jsonb_set(notes, '{parameters, synapsedb.statement}', to_jsonb(clock_timestamp()));
     else
         notes := jsonb_set_lax(notes, array['parameters', tg_argv[1]], to_jsonb(current_setting(tg_argv[1], true)),
             true, 'return_target');

@@ -78,15 +78,10 @@ async fn statements_give_the_results_of_one_server_or_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn temporal_keys_and_unenforced_foreign_keys_work_on_postgresql_18() {
-    let Ok(programs) = std::env::var("SYNAPSEDB_TEST_POSTGRES_18") else {
-        return crate::skip("PostgreSQL 18 is not installed");
+    let Some(cluster) = crate::cluster_on_18(3, synapsedb_dev::transactions::tolerate_stalls).await
+    else {
+        return;
     };
-    let cluster = crate::binary().lay_out(3);
-    for node in cluster.nodes() {
-        node.configure("postgres.bin_dir", programs.as_str());
-        synapsedb_dev::transactions::tolerate_stalls(node);
-    }
-    cluster.start().await;
     let session = cluster.write_endpoint().session().await;
     let tables = "create extension btree_gist;
         create table booking (k int unique, during int4range, primary key (k, during without overlaps));
