@@ -48,22 +48,18 @@ async fn ddl_runs_under_the_settings_of_the_users_session() {
         "create function label() returns text language plpgsql as $$ begin return current_setting('app.label'); end $$",
         "set maintenance_work_mem = '77MB'; set work_mem = '9MB'; set enable_sort = off",
         "set array_nulls = off; set transform_null_equals = on; set statement_timeout = '1h'",
-        // The peer evaluates these queries before it adopts the origin's rows.
-        "create function require(ok bool) returns bool language plpgsql as 'begin assert ok; return ok; end'",
-        "create materialized view settings as select require(concat_ws('|', count(*), label(),
+        "alter table task add check (concat_ws('|', label(),
              current_setting('maintenance_work_mem'), current_setting('work_mem'), current_setting('enable_sort'),
-             current_setting('enable_hashjoin'), ('{NULL}'::text[])[1], 1 = null) = '1|seven|77MB|9MB|off|on|NULL|f')
-         from task",
+             current_setting('enable_hashjoin'), ('{NULL}'::text[])[1], 1 = null) = 'seven|77MB|9MB|off|on|NULL|f')",
         "create function limited() returns int language sql set statement_timeout from current return 1",
         "reset all",
-        "create materialized view replayed.later as select replayed.require(current_setting('work_mem') <> '9MB')",
+        "alter table replayed.task add check (current_setting('work_mem') <> '9MB')",
     ] {
         session.rows(sql).await.unwrap();
     }
-    cluster.all_show("table replayed.later", &["t"]).await;
-    cluster.all_show("table replayed.settings", &["t"]).await;
-    let keys = "select count(*) from pg_constraint where conrelid = 'replayed.task'::regclass and contype = 'f'";
-    cluster.all_show(keys, &["1"]).await;
+    // The peer has the constraints only if its own validation has succeeded.
+    let added = "select count(*) from pg_constraint where conrelid = 'replayed.task'::regclass and contype in ('c', 'f')";
+    cluster.all_show(added, &["3"]).await;
     cluster
         .all_show_as(1, "select proconfig from pg_proc where oid = 'replayed.limited'::regproc")
         .await;

@@ -100,6 +100,8 @@ create type mood as enum ('good'); create domain moods as mood[]; create table h
 !0A000 create table u (m moods) partition by hash (m)
 !0A000 create table a (); reset all; create table b ()
 !0A000 create view v as select * from t where at > 'today'
+!0A000 create policy unexpired on t using (at > 'now')
+!0A000 create function live(at timestamptz default 'now') returns int language sql return 1
 create temp table scratch (id serial check (id > 0)); create function pg_temp.f(int) returns int immutable return $1;
     create index on scratch (pg_temp.f(id)); create table unrelated (like scratch)
 !0A000 alter table t add s scratch

@@ -1,5 +1,5 @@
 //! Generated SQL with fixed seeds, compared between the nodes and with a plain server. `cargo dev differential` runs
-//! more seeds. The scripts in `differential/` are regression tests in the same format.
+//! more seeds. Each paragraph of `differential.sql` is a regression test.
 
 use std::path::Path;
 
@@ -37,13 +37,9 @@ async fn generated_statements_match_a_plain_server_on_postgresql_18() {
 
 async fn run_seeds(bin_dir: &Path, seed: u64) -> Harness {
     let mut harness = Harness::start(Deployment::Temporary(binary()), bin_dir).await.unwrap();
-    for entry in
-        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential")).unwrap()
-    {
-        let path = entry.unwrap().path();
-        let script = Script::parse(&std::fs::read_to_string(&path).unwrap());
-        if let Some(failure) = harness.replay(&script).await.unwrap() {
-            panic!("{}: {failure}", path.display());
+    for script in include_str!("differential.sql").split("\n\n") {
+        if let Some(failure) = harness.replay(&Script::parse(script)).await.unwrap() {
+            panic!("{script}\n{failure}");
         }
     }
     let campaign = Campaign {

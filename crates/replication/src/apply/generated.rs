@@ -33,6 +33,11 @@ impl Plan {
         })
     }
 
+    /// Whether rows that are equal in the stream can differ in their generated columns.
+    pub(super) fn has_hidden_values(&self) -> bool {
+        !self.expressions.generated.is_empty()
+    }
+
     /// Whether the writer's statement has left a value that inserting the row again could change.
     pub(super) fn keeps_generated(&self) -> bool {
         self.generated_where(false).next().is_some()

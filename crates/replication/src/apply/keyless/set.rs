@@ -16,8 +16,9 @@ pub(crate) struct ChangeSet {
     /// One array of the old rows, each as the text of an array. For updates, one array per column follows.
     arrays: Vec<String>,
     pub(super) rows: usize,
-    /// Whether several updates were combined into one. That is equivalent to the originals only if no row is missing.
-    pub(super) is_combined: bool,
+    /// Whether an update may concern the result of another. The set is then equivalent to the original changes only if
+    /// no row is missing.
+    pub(super) is_chained: bool,
 }
 
 impl ChangeSet {
@@ -29,11 +30,14 @@ impl ChangeSet {
         // A statement does not see its own effects, so an update of what an earlier one wrote extends that one. Equal
         // rows cannot be told apart: 1 → 2 and 2 → 3 have the same result as 1 → 3.
         let mut written: HashMap<String, Vec<usize>> = HashMap::new();
+        let mut is_chained = false;
         for (number, raw) in messages.iter().enumerate() {
             let change = decode(raw)?;
             let (old, new) = rows(&change)?;
             let old_key = key(plan, old.iter().copied())?;
-            let row = written.get_mut(&old_key).and_then(Vec::pop).unwrap_or_else(|| {
+            let earlier = written.get_mut(&old_key).and_then(Vec::pop);
+            is_chained |= earlier.is_some();
+            let row = earlier.filter(|_| !plan.has_hidden_values()).unwrap_or_else(|| {
                 old_rows.push(Some(&old_key));
                 last_changes.push(number);
                 last_changes.len() - 1
@@ -53,7 +57,7 @@ impl ChangeSet {
             is_update,
             arrays: arrays.into_iter().map(TextArray::finish).collect(),
             rows: last_changes.len(),
-            is_combined: last_changes.len() < messages.len(),
+            is_chained,
         })
     }
 

@@ -25,10 +25,16 @@ pub(in crate::apply) fn find_one(plan: &Plan, first: usize, source: ValueSource)
         format!("{} is not distinct from {}", text(column), value(position))
     });
     let same = join(same, " and ").unwrap_or_else(|| "true".to_owned());
+    // A statement updates each of several equal rows once.
+    let oldest = " order by pg_catalog.age(k.xmin) desc, k.cmin::text::bigint";
+    let order = if plan.has_hidden_values() { oldest } else { "" };
     let search = |index: &[IndexColumn<'_>]| {
         let equal = index.iter().map(|column| matches(column, &value(column.0)) + " and ");
         let equal: String = equal.collect();
-        format!("(select k.ctid from only {} as k where {equal}{same} limit 1)", plan.table())
+        format!(
+            "(select k.ctid from only {} as k where {equal}{same}{order} limit 1)",
+            plan.table()
+        )
     };
     let mut indexes = indexes(plan);
     if indexes.len() > 1 {
@@ -82,7 +88,7 @@ pub(in crate::apply) fn apply_set(plan: &Plan, set: &ChangeSet) -> String {
         candidates = candidates(plan),
         change = change,
         rows = set.rows,
-        required = if set.is_combined { set.rows } else { 0 },
+        required = if set.is_chained { set.rows } else { 0 },
     )
 }
 

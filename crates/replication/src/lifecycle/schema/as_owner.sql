@@ -130,9 +130,20 @@ $role$;
 
 -- Calls the role's owner function. `columns` is the column definition list of the result; if it is null, the result is the
 -- number of processed rows. SECURITY DEFINER forbids a change of role even if the owner function has just been altered.
+-- The schemas that follow pg_fallback in `path` are searched only if a name is not found without them.
 create or replace function synapsedb.call_as(role oid, path text, statement text, columns text) returns setof record
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $call$
 begin
+    if strpos(path, ', pg_fallback') > 0 then
+        begin
+            return query execute format('select * from synapsedb.call_as($1, $2, $3, $4) as r (%s)', coalesce(columns, 'n bigint'))
+                using role, split_part(path, ', pg_fallback', 1), statement, columns;
+            set local search_path = pg_catalog, pg_temp;
+            return;
+        exception when undefined_function or undefined_table or undefined_object then
+            null;
+        end;
+    end if;
     return query execute format('select * from pg_synapsedb.%I($1, $2, $3) as r (%s)', synapsedb.owner_function(role),
         coalesce(columns, 'n bigint')) using statement, coalesce(path, 'pg_catalog, pg_temp'), columns is not null;
     -- A plain SET by the role's code outlives this function's SET clause.
@@ -260,18 +271,22 @@ $role$;
 -- The search_path for statements that have no writer's settings, or null if the tables' expressions need none. Even planning a
 -- query resolves the names in an SQL function that an index calls.
 create or replace function synapsedb.default_search_path(relations regclass[]) returns text
-language plpgsql stable set search_path = pg_catalog, pg_temp set plan_cache_mode = force_generic_plan as $path$
+language plpgsql stable set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
+set plan_cache_mode = force_generic_plan as $path$
 declare
-    tables constant oid[] := array(select tgrelid from pg_trigger where tgrelid = any (relations) and tgname = 'synapsedb_settings');
+    tables constant oid[] := array(select oid from pg_class c where oid = any (relations) and (relkind = 'm' or relpersistence = 'u'
+        or relhastriggers and exists (select from pg_trigger where (tgrelid, tgname) = (c.oid, 'synapsedb_settings'))));
+    nearby name[];
 begin
     if tables = '{}' then
         return null;
     end if;
+    nearby := array(select distinct nspname from pg_class c join pg_namespace n on n.oid = relnamespace where c.oid = any (tables))
+        || 'public'::name;
     return concat_ws(', ', 'pg_catalog', synapsedb.trusted_schemas(
         (select relowner from pg_class c join pg_roles r on r.oid = relowner where c.oid = any (tables) order by rolsuper limit 1),
-        to_jsonb(array(select distinct nspname from pg_class c join pg_namespace n on n.oid = relnamespace where c.oid = any (tables))
-            || 'public'::name
-            || array(select nspname from pg_namespace where oid in (select extnamespace from pg_extension) order by 1))), 'pg_temp');
+        to_jsonb(nearby || array(select nspname from pg_namespace where oid in (select extnamespace from pg_extension) order by 1))),
+        'pg_temp, pg_fallback', (select string_agg(quote_ident(name), ', ') from unnest(nearby) name));
 end
 $path$;
 

@@ -27,9 +27,7 @@ begin
                     where u.class = 'pg_class'::regclass and p.polrelid = u.object
                 union all
                 select 'pg_constraint'::regclass, k.oid, pg_get_constraintdef(k.oid) from pg_constraint k
-                    where u.class = 'pg_class'::regclass and k.conrelid = u.object
-                        -- The validation of a foreign key evaluates the policies of the referenced table.
-                        and (k.contype = 'c' or k.contype = 'f' and u.object = relation and synapsedb.is_own_xid(k.xmin))
+                    where u.class = 'pg_class'::regclass and k.conrelid = u.object and k.contype = 'c'
                 union all
                 select d.refclassid, d.refobjid, '' from pg_depend d
                     where u.class <> 'pg_class'::regclass and (d.classid, d.objid) = (u.class, u.object)
@@ -87,6 +85,11 @@ begin
         end if;
         captured := captured || jsonb_build_object('then', format('alter routine %s %s', object::regprocedure, fixed));
     else
+        if tag = 'ALTER TABLE' and exists (select from pg_policy) then
+            -- The validation of a foreign key reads both of its tables, subject to their policies.
+            source := concat_ws(' ', source, (select string_agg(distinct pg_get_expr(polqual, polrelid), ' ') from pg_policy
+                where polrelid = any (array(select relation from pg_lock_status() where pid = pg_backend_pid()))));
+        end if;
         named := named || synapsedb.parameters_used_by(object, source);
     end if;
     return captured || jsonb_build_object('session', (

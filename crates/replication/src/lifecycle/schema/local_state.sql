@@ -3,15 +3,17 @@
 
 -- For the running statement: the name of each sequence with its position, and of each unlogged table with null.
 create or replace function synapsedb.local_state() returns jsonb
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $state$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
+set plan_cache_mode = force_generic_plan as $state$
+declare
+    relations constant oid[] := synapsedb.tables_of_command()
+        || array(select unnest(synapsedb.tables_of_type(objid)) from pg_event_trigger_ddl_commands() where command_tag = 'ALTER DOMAIN');
 begin
     return (
         select jsonb_object_agg(c.oid::regclass::text,
             (select coalesce(pg_sequence_last_value(seqrelid), seqstart) from pg_sequence where seqrelid = c.oid))
         from pg_class c
-        where c.oid = any (array(select coalesce((select indrelid from pg_index where indexrelid = objid), objid)
-                from pg_event_trigger_ddl_commands() where classid = 'pg_class'::regclass))
-            and (relkind = 'S' and relpersistence <> 't' or relkind = 'r' and relpersistence = 'u'));
+        where c.oid = any (relations) and (relkind = 'S' and relpersistence <> 't' or relkind = 'r' and relpersistence = 'u'));
 end
 $state$;
 

@@ -3,7 +3,7 @@
 -- Whether the stored query returns the same rows wherever the tables have the same rows, whatever their physical order is.
 create or replace function synapsedb.is_deterministic_query(query text) returns boolean
 language sql stable set search_path = pg_catalog, pg_temp as $is$
-    select query !~ '[{](WINDOWFUNC|TABLESAMPLECLAUSE)|:limit(Count|Offset) [{]|:hasDistinctOn true|:subLinkType 6|:varattno -'
+    select query !~ '[{](WINDOWFUNC|COERCEVIAIO|TABLESAMPLECLAUSE)|:limit(Count|Offset) [{]|:hasDistinctOn true|:subLinkType 6|:varattno -'
         and synapsedb.instability(query) is null
         and not exists (select from regexp_matches(query, ':aggfnoid ([0-9]+)', 'g') called join pg_proc p on p.oid = called[1]::oid
             where p.oid >= 16384 or p.proname not in ('count', 'min', 'max', 'sum', 'avg', 'bool_and', 'bool_or')
@@ -50,11 +50,21 @@ returns void language plpgsql set search_path = pg_catalog, pg_temp as $run$
 declare
     work constant text := synapsedb.work_table(entry);
     relation regclass := oid from pg_class where oid = to_regclass(entry ->> 'name') and relkind = 'm';
+    prepared constant bigint := synapsedb.protocol_statements();
     columns text;
     original pg_node_tree;
 begin
     if relation is null then
-        perform synapsedb.run_ddl(role, path, statement, settings::json);
+        begin
+            perform synapsedb.run_ddl(role, path,
+                regexp_replace(statement, E'(\\mwith\\s+data)?[\\s;]*$', '', 'i') || E'\nwith no data', settings::json);
+        exception when syntax_error then
+            -- A comment follows WITH DATA.
+            if synapsedb.protocol_statements() <> prepared then
+                raise;
+            end if;
+            perform synapsedb.run_ddl(role, path, statement, settings::json);
+        end;
         relation := entry ->> 'name';
         statement := format('refresh materialized view %s', relation);
     end if;

@@ -6,7 +6,7 @@
 create or replace function synapsedb.table_search_path(relation regclass) returns text
 language sql stable set search_path = pg_catalog, pg_temp as $path$
     select format('pg_catalog, %s, public, %s', relnamespace::regnamespace,
-        coalesce(synapsedb.default_search_path(array[relation]), 'pg_temp')) from pg_class where oid = relation
+        coalesce(split_part(synapsedb.default_search_path(array[relation]), ', pg_fallback', 1), 'pg_temp')) from pg_class where oid = relation
 $path$;
 
 -- Has the other nodes run a statement on a table as its owner. If there is a condition, each node evaluates it first.

@@ -6,6 +6,7 @@ declare
     problem text;
     disable text;
     enable text;
+    hides_indexes boolean;
 begin
     -- Crash recovery fires no trigger or rule. The session's replication role suppresses the others.
     select concat(string_agg(format('alter table only %s disable %s;', relation, object), '')),
@@ -22,8 +23,12 @@ begin
             perform set_config('lock_timeout', attempt.timeout, true);
             if pg_relation_size(relation) > 0 then
                 execute disable;
+                -- DELETE needs no index, and the planner could fail on an index's functions.
+                update pg_class set relhasindex = false where oid = relation and relhasindex and attempt.command like 'delete%';
+                hides_indexes := found;
                 perform from synapsedb.as_owner(array[relation::text], attempt.command || relation, null, false, false, null)
                     as r (n bigint);
+                update pg_class set relhasindex = true where oid = relation and hides_indexes;
                 execute enable;
             end if;
             problem := null;

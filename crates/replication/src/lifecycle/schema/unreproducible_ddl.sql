@@ -85,7 +85,7 @@ begin
 end
 $reject$;
 
--- The stored expressions of a relation or a domain. `number` is the column of a default or a generation expression.
+-- The stored expressions of an object. `number` is the column of a default or a generation expression.
 create or replace function synapsedb.stored_expressions(target oid)
 returns table (kind text, class oid, object oid, number smallint, writer xid, expression text)
 language plpgsql stable rows 5 set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
@@ -106,7 +106,15 @@ begin
             from pg_rewrite r join pg_class c on c.oid = r.ev_class where r.ev_class = target and r.ev_type = '1'
         union all
         select 'domain default', t.tableoid, t.oid, null, t.xmin, t.typdefaultbin::text from pg_type t
-            where t.oid = target and t.typdefaultbin is not null;
+            where t.oid = target and t.typdefaultbin is not null
+        union all
+        select 'routine', p.tableoid, p.oid, null, p.xmin, concat(p.proargdefaults, p.prosqlbody) from pg_proc p where p.oid = target
+        union all
+        select 'policy', p.tableoid, p.oid, null, p.xmin, concat(p.polqual, p.polwithcheck) from pg_policy p where p.oid = target
+        union all
+        select 'trigger', t.tableoid, t.oid, null, t.xmin, t.tgqual::text from pg_trigger t where t.oid = target
+        union all
+        select 'rule', r.tableoid, r.oid, null, r.xmin, concat(r.ev_qual, r.ev_action) from pg_rewrite r where r.oid = target;
 end
 $stored$;
 
@@ -130,6 +138,10 @@ begin
             when 'index' then pg_get_indexdef(stored.object)
             when 'domain default' then (select pg_get_expr(typdefaultbin, 0) from pg_type where oid = stored.object)
             when 'view' then pg_get_viewdef(stored.object) when 'materialized view' then pg_get_viewdef(stored.object)
+            when 'routine' then pg_get_functiondef(stored.object) when 'trigger' then pg_get_triggerdef(stored.object)
+            when 'rule' then pg_get_ruledef(stored.object)
+            when 'policy' then (select concat(pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid))
+                from pg_policy where oid = stored.object)
             else synapsedb.default_statement(stored.target, stored.number) end;
         continue when not exists (
             select from unnest(array[current_date - 1, current_date, current_date + 1]::text[] || localtime::text) moment
