@@ -58,7 +58,8 @@ async fn ddl_runs_under_the_settings_of_the_users_session() {
         session.rows(sql).await.unwrap();
     }
     // The peer has the constraints only if its own validation has succeeded.
-    let added = "select count(*) from pg_constraint where conrelid = 'replayed.task'::regclass and contype in ('c', 'f')";
+    let added = "select count(*) from pg_constraint
+        where conrelid = 'replayed.task'::regclass and contype in ('c', 'f')";
     cluster.all_show(added, &["3"]).await;
     cluster
         .all_show_as(1, "select proconfig from pg_proc where oid = 'replayed.limited'::regproc")

@@ -94,6 +94,7 @@ create table t as select random() as a; alter table t rename to first; create ta
     select gen_random_uuid() as c into t
 
 -- rejected
+create table priced (id int primary key, valid tstzrange default '[now,)')
 create table t (id int primary key, at timestamptz default 'now'); insert into t values (1)
 !0A000 alter table t add check (at <= 'now')
 create type mood as enum ('good'); create domain moods as mood[]; create table h (id int, m mood) partition by hash (id)
@@ -101,6 +102,7 @@ create type mood as enum ('good'); create domain moods as mood[]; create table h
 !0A000 create table a (); reset all; create table b ()
 !0A000 create view v as select * from t where at > 'today'
 !0A000 create policy unexpired on t using (at > 'now')
+!0A000 alter table t add check (at <@ '(,now]'::tstzrange)
 !0A000 create function live(at timestamptz default 'now') returns int language sql return 1
 create temp table scratch (id serial check (id > 0)); create function pg_temp.f(int) returns int immutable return $1;
     create index on scratch (pg_temp.f(id)); create table unrelated (like scratch)

@@ -210,3 +210,67 @@ create index person_search on person (search_key(name));
 alter table person add column uid uuid not null default gen_random_uuid();
 -- switchover
 truncate person;
+
+-- A materialized view has an index on an SQL function whose helper is in another schema of the search path.
+create function :schema_library.strip_accents(text) returns text language sql immutable as $$ select translate($1, 'éè', 'ee') $$;
+create function :schema_library.search_key(text) returns text language sql immutable as $$ select lower(strip_accents($1)) $$;
+create table person (id int primary key, name text);
+insert into person values (1, 'Ann');
+create materialized view directory as select id, name from person;
+create index directory_search on directory (search_key(name));
+insert into person values (2, 'Bob');
+refresh materialized view directory;
+select * from directory order by id;
+create index person_search on person (search_key(name));
+alter table person add column uid uuid not null default gen_random_uuid();
+
+-- A materialized view aggregates a domain whose new constraint is not valid for old rows.
+create domain email as text;
+create table contact (id int primary key, company int, address email);
+insert into contact values (1, 1, 'unknown'), (2, 1, 'ann@example.com');
+alter domain email add constraint has_at check (value like '%@%') not valid;
+create materialized view mailing as select company, array_agg(address order by id) as addresses from contact group by company;
+
+-- A generated path reads the parent row through a helper function.
+create function path_of(int) returns text language plpgsql stable as $$ begin return (select path from category where id = $1); end $$;
+create function make_path(int, text) returns text language plpgsql immutable as $$ begin return concat_ws('/', path_of($1), $2); end $$;
+create table category (id int primary key, parent int, name text, path text generated always as (make_path(parent, name)) stored);
+begin;
+insert into category values (1, null, 'a');
+insert into category values (2, 1, 'b');
+insert into category values (3, 2, 'c');
+insert into category values (4, 3, 'd');
+insert into category values (5, 4, 'e');
+commit;
+
+-- An old partition is detached, and the referencing table has a forced tenant policy.
+set app.detach_tenant = '1';
+create table invoice (id int primary key) partition by range (id);
+create table invoice_old partition of invoice for values from (0) to (100);
+create table invoice_new partition of invoice for values from (100) to (200);
+create table line (id int primary key, tenant int, invoice int references invoice);
+insert into invoice values (1), (101);
+insert into line values (1, 1, 101);
+create policy tenant on line using (tenant = current_setting('app.detach_tenant')::int);
+alter table line enable row level security, force row level security;
+alter table invoice detach partition invoice_old;
+alter table line no force row level security;
+
+-- A new foreign key references a table whose forced policy reads the tenant through a view.
+set app.view_tenant = '1';
+create view current_tenant as select current_setting('app.view_tenant')::int as id;
+create table customer (id int primary key, tenant int);
+create table invoice (id int primary key, customer int);
+insert into customer values (1, 1);
+insert into invoice values (1, 1);
+create policy tenant on customer using (tenant in (select id from current_tenant));
+alter table customer enable row level security, force row level security;
+alter table invoice add foreign key (customer) references customer;
+alter table customer no force row level security;
+
+-- A large materialized view reads a partition that is unlogged during its load.
+create table event (id int primary key, body text) partition by range (id);
+create unlogged table event_new partition of event for values from (0) to (100000);
+insert into event select g, repeat('x', 1000) from generate_series(1, 9000) g;
+create materialized view report as select id, body from event;
+alter table event_new set logged;

@@ -279,8 +279,9 @@ begin
             + strpos(folded, 'concurrently') + strpos(folded, 'synapsedb') + strpos(folded, 'including') = 0
             and strpos(folded, 'create') > 0
             -- It has no expression that must be examined.
-            and strpos(folded, 'check') + strpos(folded, 'stored') + strpos(folded, '''now') + strpos(folded, '''to')
-                + strpos(folded, '''yesterday') = 0 and (tag = 'CREATE TABLE' or folded !~ '[(].*[(]|index[[:space:]]+on')
+            and strpos(folded, 'check') + strpos(folded, 'stored') = 0
+            and (strpos(folded, '''') = 0 or not synapsedb.has_clock_literal(replace(folded, 'now()', '')))
+            and (tag = 'CREATE TABLE' or folded !~ '[(].*[(]|index[[:space:]]+on')
             -- The access method of an extension can have parameters of its own.
             and strpos(folded, 'using') = strpos(folded, 'using btree');
         if is_plain and tag = 'CREATE INDEX' and strpos(folded, 'unique') > 0 then
@@ -430,7 +431,7 @@ begin
             manifest := synapsedb.publish_computed_rows(changes, source, role, path);
         end if;
     elsif tag in ('CREATE MATERIALIZED VIEW', 'REFRESH MATERIALIZED VIEW') then
-        manifest := synapsedb.publish_view_rows(object);
+        manifest := synapsedb.publish_view_rows(object, path);
     end if;
     if not is_plain and tag in ('CREATE TABLE', 'ALTER TABLE', 'CREATE DOMAIN', 'ALTER DOMAIN', 'CREATE INDEX', 'CREATE VIEW',
         'CREATE MATERIALIZED VIEW', 'CREATE SCHEMA', 'CREATE FUNCTION', 'CREATE PROCEDURE', 'CREATE POLICY', 'ALTER POLICY',

@@ -28,8 +28,12 @@ language sql immutable set search_path = pg_catalog, pg_temp as $texts$
     from jsonb_array_elements_text(columns) with ordinality c (name, place)
 $texts$;
 
+-- The search_path for reading a relation on behalf of a statement that has the given one.
+create or replace function synapsedb.scan_search_path(relation regclass, path text) returns text language sql stable
+    return synapsedb.default_search_path(array[relation]) || coalesce(', ' || nullif(trim(path), ''), '');
+
 -- Sends the values of one table, and returns its entry for the manifest. See values.sql for the use of `place`.
-create or replace function synapsedb.publish_computed_columns(relation regclass, computed name[], place bigint) returns jsonb
+create or replace function synapsedb.publish_computed_columns(relation regclass, computed name[], place bigint, path text) returns jsonb
 language plpgsql set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set timezone = utc
 set extra_float_digits = 3 set bytea_output = hex set lc_monetary = 'C' set quote_all_identifiers = off
 set enable_hashagg = off as $publish$
@@ -59,7 +63,7 @@ begin
     -- This is the user's own session, which needs no cleanup after the user's code.
     if role is not null then
         query := format('select * from synapsedb.call_as(%s, %L, %L, ''batch text'') as r (batch text)',
-            role, synapsedb.default_search_path(array[relation]), query);
+            role, synapsedb.scan_search_path(relation, path), query);
     end if;
     open batches no scroll for execute query;
     loop
@@ -98,7 +102,7 @@ begin
             using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
             hint = 'To store a table on all nodes, call synapsedb.distribute() with replicas => null.';
     end if;
-    select jsonb_agg(synapsedb.publish_computed_columns(relation, names, place) order by place) into tables from (
+    select jsonb_agg(synapsedb.publish_computed_columns(relation, names, place, path) order by place) into tables from (
         select c.relation, array_agg(c.name order by c.number) as names, row_number() over (order by c.relation) as place
         from synapsedb.changed_columns(changes) c where c.relation = any (rewritten) and pg_relation_size(c.relation) > 0
         group by c.relation) filled;
@@ -163,7 +167,7 @@ end
 $unpack$;
 
 -- Moves the rows for which the origin has sent values to the work table. Rows that the origin had not seen stay.
-create or replace function synapsedb.set_rows_aside(entry jsonb) returns void language plpgsql
+create or replace function synapsedb.set_rows_aside(entry jsonb, path text) returns void language plpgsql
 set search_path = pg_catalog, pg_temp set enable_seqscan = on set enable_hashjoin = on set enable_mergejoin = on as $aside$
 declare
     relation constant regclass := entry ->> 'name';
@@ -173,6 +177,7 @@ declare
     kept text;
     is_complete boolean;
 begin
+    path := synapsedb.scan_search_path(relation, path);
     perform synapsedb.unpack_batches(entry);
     select string_agg(format(', c%s %s', attnum, format_type(atttypid, atttypmod)), '' order by attnum),
         string_agg(format(', t.%I as c%s', attname, attnum), '' order by attnum)
@@ -190,7 +195,7 @@ begin
             insert into %1$s select m.computed, m.place %4$s from matched m join only %2$s t on t.ctid = m.place
             where m.computed is not null order by m.place)
         select not exists (select from matched where computed is null)',
-        work, relation, synapsedb.text_array_sql(entry -> 'key'), kept), 'is_complete boolean', false, false, null)
+        work, relation, synapsedb.text_array_sql(entry -> 'key'), kept), 'is_complete boolean', false, false, path)
         as r (is_complete boolean);
     execute format('drop table %s_received', work);
     -- A subscriber could not repeat the TRUNCATE of a table that a foreign key references.
@@ -198,7 +203,7 @@ begin
         when is_complete and has_table_privilege(owner, relation, 'truncate') and not (
             exists (select from pg_publication where pubname <> 'synapsedb') and exists (select from pg_constraint where confrelid = relation))
             then format('truncate only %s', relation)
-        else format('delete from only %s t using %s w where t.ctid = w.place', relation, work) end, null);
+        else format('delete from only %s t using %s w where t.ctid = w.place', relation, work) end, path);
 end
 $aside$;
 
@@ -260,13 +265,13 @@ begin
         join pg_constraint k on k.confrelid = (entry ->> 'name')::regclass and k.convalidated and k.conrelid <> k.confrelid
         join pg_attribute a on a.attrelid = k.confrelid and a.attnum = any (k.confkey)
         where entry -> 'computed' ? a.attname);
-    perform synapsedb.set_rows_aside(entry) from unnest(tables) entry where not is_referenced;
+    perform synapsedb.set_rows_aside(entry, path) from unnest(tables) entry where not is_referenced;
     perform synapsedb.run_ddl(role, path, statement, settings::json);
-    perform synapsedb.set_rows_aside(entry) from unnest(tables) entry where is_referenced;
+    perform synapsedb.set_rows_aside(entry, path) from unnest(tables) entry where is_referenced;
     perform synapsedb.put_rows_back(entry, role, path, settings) from unnest(tables) entry;
 end
 $run$;
 
-revoke all on function synapsedb.publish_computed_columns(regclass, name[], bigint), synapsedb.unpack_batches(jsonb),
-    synapsedb.publish_computed_rows(json, text, text, text), synapsedb.move_rows(regclass, text, text), synapsedb.set_rows_aside(jsonb),
+revoke all on function synapsedb.publish_computed_columns(regclass, name[], bigint, text), synapsedb.unpack_batches(jsonb),
+    synapsedb.publish_computed_rows(json, text, text, text), synapsedb.move_rows(regclass, text, text), synapsedb.set_rows_aside(jsonb, text),
     synapsedb.put_rows_back(jsonb, text, text, jsonb), synapsedb.run_with_computed_rows(text, text, text, jsonb) from public;

@@ -59,7 +59,7 @@ begin
         'CREATE INDEX', 'CREATE COLLATION', 'CREATE EXTENSION', 'ALTER EXTENSION', 'CREATE MATERIALIZED VIEW',
         'REFRESH MATERIALIZED VIEW'))
         or tag = 'ALTER TABLE' and not is_long
-            and source !~* '\m(add|type|validate|attach|expression|logged|unlogged|method|tablespace)\M'
+            and source !~* '\m(add|type|validate|attach|detach|expression|logged|unlogged|method|tablespace)\M'
     then
         return captured;
     end if;
@@ -87,8 +87,9 @@ begin
     else
         if tag = 'ALTER TABLE' and exists (select from pg_policy) then
             -- The validation of a foreign key reads both of its tables, subject to their policies.
-            source := concat_ws(' ', source, (select string_agg(distinct pg_get_expr(polqual, polrelid), ' ') from pg_policy
-                where polrelid = any (array(select relation from pg_lock_status() where pid = pg_backend_pid()))));
+            named := named || array(select unnest(synapsedb.parameters_used_by(polrelid, '')) from (
+                select distinct on (pg_get_expr(polqual, polrelid)) polrelid from pg_policy
+                where polrelid = any (array(select relation from pg_lock_status() where pid = pg_backend_pid()))) protected);
         end if;
         named := named || synapsedb.parameters_used_by(object, source);
     end if;

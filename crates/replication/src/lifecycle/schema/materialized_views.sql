@@ -8,13 +8,14 @@ language sql stable set search_path = pg_catalog, pg_temp as $is$
         and not exists (select from regexp_matches(query, ':aggfnoid ([0-9]+)', 'g') called join pg_proc p on p.oid = called[1]::oid
             where p.oid >= 16384 or p.proname not in ('count', 'min', 'max', 'sum', 'avg', 'bool_and', 'bool_or')
                 or p.prorettype in ('real'::regtype, 'double precision'::regtype))
-        and not exists (select from regexp_matches(query, ':relid ([0-9]+)', 'g') used join pg_class c on c.oid = used[1]::oid
+        and not exists (select from regexp_matches(query, ':relid ([0-9]+)', 'g') used,
+                unnest(synapsedb.with_descendants(array[used[1]::oid])) member join pg_class c on c.oid = member
             where c.oid < 16384 or c.relkind not in ('r', 'p', 'm') or c.relpersistence <> 'p' or c.relrowsecurity)
 $is$;
 
 -- Sends the rows of a view that the running statement has filled, unless each node can compute a large result faster. Returns the
 -- manifest, or null.
-create or replace function synapsedb.publish_view_rows(relation regclass) returns jsonb
+create or replace function synapsedb.publish_view_rows(relation regclass, path text) returns jsonb
 language plpgsql set search_path = pg_catalog, pg_temp as $publish$
 declare
     always_sent_bytes constant integer := 8 * 1024 * 1024;
@@ -27,7 +28,7 @@ begin
         return null;
     end if;
     return jsonb_build_object('is_view', true, 'tables', jsonb_build_array(synapsedb.publish_computed_columns(relation,
-        array(select attname from pg_attribute where attrelid = relation and attnum > 0 order by attnum), 1)));
+        array(select attname from pg_attribute where attrelid = relation and attnum > 0 order by attnum), 1, path)));
 end
 $publish$;
 
@@ -77,12 +78,21 @@ begin
         from types join pg_type on oid = type and typtype <> 'd';
     perform synapsedb.unpack_batches(entry);
     execute format('create view %1$s as select %2$s from %1$s_received order by number', work, columns);
-    original := synapsedb.swap_view_query(relation, (select ev_action from pg_rewrite where ev_class = work::regclass));
-    perform synapsedb.run_ddl(role, path, statement, synapsedb.without_input_settings(settings)::json);
-    perform synapsedb.swap_view_query(relation, original);
+    begin
+        original := synapsedb.swap_view_query(relation, (select ev_action from pg_rewrite where ev_class = work::regclass));
+        perform synapsedb.run_ddl(role, path, statement, synapsedb.without_input_settings(settings)::json);
+        perform synapsedb.swap_view_query(relation, original);
+    exception when data_exception or integrity_constraint_violation or syntax_error_or_access_rule_violation or feature_not_supported
+    then
+        if synapsedb.protocol_statements() <> prepared then
+            raise;
+        end if;
+        raise warning 'could not store the received rows of materialized view %, which this node computes instead: %', relation, sqlerrm;
+        perform synapsedb.run_ddl(role, path, statement, settings::json);
+    end;
     execute format('drop view %1$s; drop table %1$s_received', work);
 end
 $run$;
 
-revoke all on function synapsedb.is_deterministic_query(text), synapsedb.publish_view_rows(regclass),
+revoke all on function synapsedb.is_deterministic_query(text), synapsedb.publish_view_rows(regclass, text),
     synapsedb.swap_view_query(oid, pg_node_tree), synapsedb.run_with_view_rows(text, text, text, jsonb, jsonb) from public;

@@ -72,8 +72,7 @@ begin
             from synapsedb.generated_inputs(relation) g
             union all
             -- A generated column may read what the previous statement has written.
-            select 30, array['boundary'], null where exists (
-                select from synapsedb.unstable_expressions_of(relation) where kind = 'generated')
+            select 30, array['boundary'], null where exists (select from synapsedb.generated_inputs(relation))
             union all
             select 30, array['parameter', parameter], null from unnest(synapsedb.parameters_used_by(relation, array_to_string(
                 functions::regprocedure[]::text[] || array(select pg_get_constraintdef(k) from unnest(domain_checks) k), ' '))) parameter

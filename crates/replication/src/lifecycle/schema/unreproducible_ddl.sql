@@ -148,7 +148,7 @@ begin
             where strpos(definition, moment) > 0 and (stored.kind = 'default' or strpos(source, moment) = 0));
         if stored.kind = 'default' then
             statements := concat_ws('; ', statements, definition);
-        elsif source ~* '''[[:space:]]*(now|today|tomorrow|yesterday)[-+() 0-9:.]*''' then
+        elsif source ~* '''([[({]([^'']*,)?)?[[:space:]]*(now|today|tomorrow|yesterday)[-+() 0-9:.]*([],}][^'']*)?''' then
             raise exception 'cannot replicate % because % contains the time at which it was parsed', tag,
                 pg_describe_object(stored.class, stored.object, 0) using errcode = 'feature_not_supported',
                 detail = 'Each node would replace a literal such as ''now'' or ''today'' with its own constant. '
