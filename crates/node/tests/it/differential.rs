@@ -15,11 +15,16 @@ const STATEMENTS: usize = 2_000;
 async fn generated_statements_match_a_plain_server() {
     let mut harness = run_seeds(&programs(None).unwrap(), 1).await;
 
-    // The test must notice differences. These two exist by design.
+    // The test must notice differences. These exist by design.
     let port = "current_setting('port')";
     let unlogged = "create unlogged table t (n int);\ninsert into t values (1);\n";
-    let cases =
-        [(format!("select {port};\n"), Symptom::Results), (unlogged.to_owned(), Symptom::Rows)];
+    let view =
+        "set synapsedb.send_view_rows = off;\ncreate materialized view v as select random();\n";
+    let cases = [
+        (format!("select {port};\n"), Symptom::Results),
+        (unlogged.to_owned(), Symptom::Rows),
+        (view.to_owned(), Symptom::Rows),
+    ];
     for (cause, symptom) in cases {
         let script = Script::parse(&format!("create table u ();\n{cause}drop table u;"));
         let failure = harness.replay(&script).await.unwrap().unwrap();

@@ -18,10 +18,11 @@ $is$;
 create or replace function synapsedb.publish_view_rows(relation regclass, path text) returns jsonb
 language plpgsql set search_path = pg_catalog, pg_temp as $publish$
 declare
-    always_sent_bytes constant integer := 8 * 1024 * 1024;
+    always_sent_bytes constant integer := 1024 * 1024;
 begin
     if not exists (select from pg_class where oid = relation and relkind = 'm' and relispopulated and relnatts > 0
         and has_schema_privilege(relowner, relnamespace, 'usage') and has_table_privilege(relowner, oid, 'select'))
+        or not coalesce(nullif(current_setting('synapsedb.send_view_rows', true), '')::boolean, true)
         or pg_table_size(relation) > always_sent_bytes
             and (select synapsedb.is_deterministic_query(ev_action::text) from pg_rewrite where ev_class = relation)
     then
