@@ -1,5 +1,7 @@
 -- The role and the objects that all scenarios share. Extensions are deliberately outside the default search path.
 create role differential login password ':password';
+-- With enable_seqscan off, the server would compile every statement on a table without an index.
+alter role differential set jit = off;
 grant set on parameter session_replication_role to differential;
 create schema differential_support;
 grant usage on schema differential_support to differential;

@@ -254,7 +254,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $role$
 declare
     state text[];
 begin
-    if current_setting('synapsedb.pending_role', true) <> role::text then
+    if current_setting('synapsedb.pending_role', true) not in ('', role::text) then
         perform synapsedb.finish_owner_code();
     end if;
     state := synapsedb.session_state();
@@ -271,13 +271,22 @@ $role$;
 -- The search_path for statements that have no writer's settings, or null if the tables' expressions need none. Even planning a
 -- query resolves the names in an SQL function that an index calls.
 create or replace function synapsedb.default_search_path(relations regclass[]) returns text
-language plpgsql stable set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
-set plan_cache_mode = force_generic_plan as $path$
+language plpgsql stable set search_path = pg_catalog, pg_temp as $path$
 declare
-    tables constant oid[] := array(select oid from pg_class c where oid = any (relations) and (relkind = 'm' or relpersistence = 'u'
-        or relhastriggers and exists (select from pg_trigger where (tgrelid, tgname) = (c.oid, 'synapsedb_settings'))));
+    relation oid;
+    described record;
+    tables oid[] := '{}';
     nearby name[];
 begin
+    -- Small queries, because this runs for every applied statement on a table with user code.
+    foreach relation in array relations loop
+        select relkind = 'm' or relpersistence = 'u' as is_untracked, relhastriggers into described from pg_class where oid = relation;
+        if described.is_untracked then
+            tables := tables || relation;
+        elsif described.relhastriggers then
+            tables := tables || array(select tgrelid from pg_trigger where (tgrelid, tgname) = (relation, 'synapsedb_settings'));
+        end if;
+    end loop;
     if tables = '{}' then
         return null;
     end if;
@@ -296,12 +305,17 @@ create or replace function synapsedb.as_owner(names text[], statement text, colu
     deferred boolean, path text) returns setof record
 language plpgsql set search_path = pg_catalog, pg_temp as $owner$
 declare
-    relations constant regclass[] := array(select synapsedb.lock_by_name(quoted) from unnest(names) quoted);
-    -- The transaction's snapshot would hide user code that was added after it was taken.
-    role constant oid := synapsedb.role_for(relations, always or current_setting('transaction_isolation') <> 'read committed');
+    relations regclass[] := '{}';
+    quoted text;
+    role oid;
     processed bigint;
     privileges aclitem[];
 begin
+    foreach quoted in array names loop
+        relations := relations || synapsedb.lock_by_name(quoted);
+    end loop;
+    -- The transaction's snapshot would hide user code that was added after it was taken.
+    role := synapsedb.role_for(relations, always or current_setting('transaction_isolation') <> 'read committed');
     if role is null and columns is null then
         execute statement;
         get diagnostics processed = row_count;
@@ -319,8 +333,14 @@ begin
                 for no key update;
             update pg_class set relacl = relacl || acldefault('r', relowner) where oid = relations[1] and privileges is not null;
         end if;
-        return query execute format('select * from synapsedb.as_role($1, $2, $3, $4) as r (%s)', coalesce(columns, 'n bigint'))
-            using role, coalesce(path, synapsedb.default_search_path(relations)), statement, columns;
+        path := coalesce(path, synapsedb.default_search_path(relations));
+        -- The first form keeps its plan.
+        if columns is null then
+            return query select n from synapsedb.as_role(role, path, statement, null) as r (n bigint);
+        else
+            return query execute format('select * from synapsedb.as_role($1, $2, $3, $4) as r (%s)', columns)
+                using role, path, statement, columns;
+        end if;
         if privileges is not null then
             update pg_class set relacl = privileges where oid = relations[1];
         end if;
