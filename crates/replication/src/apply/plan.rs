@@ -59,6 +59,8 @@ pub(crate) struct Plan {
     pub(super) settings: Option<WriterSettings>,
     pub(super) check: VersionCheck,
     prepared: HashMap<Shape, String>,
+    /// How many statement names were assigned. A name is never reused, because any statement can be evicted.
+    names_used: usize,
     /// Where the keys stand in the origin's tuples; `None` without a primary key.
     pub(super) keys: Option<RowKeys>,
     /// The unique indexes of the local table.
@@ -144,6 +146,7 @@ impl Plan {
             is_partitioned: described.is_partitioned,
             check,
             prepared: HashMap::new(),
+            names_used: 0,
         })
     }
 
@@ -160,7 +163,8 @@ impl Plan {
         if let Some(name) = self.prepared.get(shape) {
             return (name.clone(), None);
         }
-        let name = format!("r{}_{}", self.number, self.prepared.len());
+        let name = format!("r{}_{}", self.number, self.names_used);
+        self.names_used += 1;
         self.prepared.insert(shape.clone(), name.clone());
         (name, Some(self.sql(shape)))
     }

@@ -401,3 +401,12 @@ fn changes_that_keep_their_primary_key_go_as_one_statement() {
     assert_ne!(keyed.row_of(&changes[1]), keyed.row_of(&RowChange::Delete(&two)));
     assert_eq!(keyed.row_of(&changes[0]), None);
 }
+
+#[test]
+fn an_evicted_statement_does_not_take_the_name_of_another() {
+    let mut plan = keyed();
+    let (insert, _) = plan.statement(&Shape::Insert);
+    let (delete, _) = plan.statement(&Shape::Delete);
+    plan.forget(&insert);
+    assert_ne!(plan.statement(&Shape::Insert).0, delete);
+}
