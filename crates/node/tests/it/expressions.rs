@@ -38,8 +38,24 @@ async fn expressions_see_the_settings_of_the_writer() {
     cluster
         .all_show("select tgname from pg_trigger where tgrelid = 'fast.plain'::regclass", &[])
         .await;
+    barriers_recompute_nothing(&cluster).await;
+    patterns_are_independent_of_the_session(&cluster).await;
     settings_grant_no_privilege(&cluster).await;
     retry_uses_the_settings(&cluster).await;
+}
+
+async fn barriers_recompute_nothing(cluster: &Cluster) {
+    let update = "begin; set local session_replication_role = replica;
+        do $$ begin perform synapsedb.raise_barrier('test', 'fast', 'invoice', 0); end $$;
+        update fast.invoice set note = 'late' where id = 6 returning total; rollback";
+    assert_eq!(cluster.node(2).agent_server().rows(update).await, ["119"]);
+}
+
+/// A pattern with a backslash recognizes the roles that must not be replicated.
+async fn patterns_are_independent_of_the_session(cluster: &Cluster) {
+    let shared = "begin; set local standard_conforming_strings = off; create role synapsedb_rls_1_1 bypassrls;
+        select count(*) from synapsedb.globals_now() where name ~ 'rls'; rollback";
+    assert_eq!(cluster.node(2).agent_server().rows(shared).await, ["0"]);
 }
 
 async fn settings_grant_no_privilege(cluster: &Cluster) {

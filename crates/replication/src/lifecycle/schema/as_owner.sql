@@ -73,7 +73,8 @@ $create$;
 -- The role for tables with FORCE ROW LEVEL SECURITY, whose policies would hide rows from their owner. It cannot log in,
 -- inherits the owner's privileges and bypasses the policies. It exists on this node only.
 create or replace function synapsedb.bypass_role(owner oid) returns oid
-language plpgsql set search_path = pg_catalog, pg_temp as $bypass$
+language plpgsql set search_path = pg_catalog, pg_temp
+set standard_conforming_strings = on as $bypass$
 declare
     role name;
 begin

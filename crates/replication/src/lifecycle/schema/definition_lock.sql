@@ -6,7 +6,8 @@
 create unlogged table if not exists synapsedb.definition_lock ();
 
 create or replace function synapsedb.lock_definitions() returns event_trigger
-language plpgsql security definer set search_path = pg_catalog, pg_temp as $lock$
+language plpgsql security definer set search_path = pg_catalog, pg_temp
+set standard_conforming_strings = on as $lock$
 declare
     own_timeout constant text := current_setting('lock_timeout');
     deadline constant timestamptz := clock_timestamp() + nullif(own_timeout, '0')::interval;

@@ -42,7 +42,8 @@ revoke all on function synapsedb.tablespace_location(oid, text) from public;
 -- As the catalogs have it now. A node's own superuser is its own affair, and so is the one with which a server was made.
 create or replace function synapsedb.globals_now()
 returns table (kind text, name text, definition jsonb, object oid)
-language sql stable set search_path = pg_catalog, pg_temp set datestyle = iso set timezone = utc as $now$
+language sql stable set search_path = pg_catalog, pg_temp set datestyle = iso set timezone = utc
+set standard_conforming_strings = on as $now$
     with own as (select nspowner as oid from pg_namespace where nspname = 'synapsedb' union select 10
         -- See bypass_role().
         union select oid from pg_authid where rolname ~ '^synapsedb_rls_\d+_\d+$' and rolbypassrls and not rolcanlogin),

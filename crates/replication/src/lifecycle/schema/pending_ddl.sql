@@ -250,7 +250,7 @@ begin
             from synapsedb.pending_ddl p
             where p.id < entry and to_regclass(format('%I.%I', p.schema_name, p.table_name)) = relation;
         perform synapsedb.run_with_lock_retries(null, null, format(
-            'create trigger %I before insert or update on %s for each row execute function synapsedb.refuse_unchecked_write(%L)',
+            'create trigger %I after insert or update on %s for each row execute function synapsedb.refuse_unchecked_write(%L)',
             'synapsedb_build_' || entry, relation, details ->> 'index'));
         -- Hides the trigger from pg_dump.
         update pg_trigger set tgisinternal = true where tgrelid = relation and tgname = 'synapsedb_build_' || entry;

@@ -10,7 +10,8 @@ end
 $invoker$;
 
 create or replace function synapsedb.set_policy_as(claimed name, relation regclass, policy text) returns void
-language plpgsql security definer set search_path = pg_catalog, pg_temp set synapsedb.ddl_drain = off as $policy$
+language plpgsql security definer set search_path = pg_catalog, pg_temp set synapsedb.ddl_drain = off
+set standard_conforming_strings = on as $policy$
 declare
     caller constant name := synapsedb.verified_caller(claimed);
     described record;
@@ -47,7 +48,8 @@ $policy$;
 
 -- The column adds up: every concurrent update counts.
 create or replace function synapsedb.set_delta(relation regclass, column_name text) returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $delta$
+language plpgsql set search_path = pg_catalog, pg_temp
+set standard_conforming_strings = on as $delta$
 declare
     known text;
     type_name regtype;

@@ -24,7 +24,8 @@ $named$;
 -- without an object means that some sequence is advanced (access c), or that the code cannot be analyzed (access d).
 create or replace function synapsedb.objects_used(class oid, object oid, access text)
 returns table (used_class oid, used oid, used_access text) language plpgsql stable rows 2
-set search_path = pg_catalog, pg_temp as $used$
+set search_path = pg_catalog, pg_temp
+set standard_conforming_strings = on as $used$
 declare
     code text;
     is_sql boolean;

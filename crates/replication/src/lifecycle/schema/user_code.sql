@@ -23,7 +23,8 @@ create or replace function synapsedb.hides_dependency(expression text) returns b
 -- Built-in functions count too unless they are immutable: a CHECK constraint may call pg_read_file() or query_to_xml().
 -- pg_depend has no entries for them, so the stored expression is searched.
 create or replace function synapsedb.calls_user_code(expression text) returns boolean
-language plpgsql stable strict set search_path = pg_catalog, pg_temp as $calls$
+language plpgsql stable strict set search_path = pg_catalog, pg_temp
+set standard_conforming_strings = on as $calls$
 begin
     return synapsedb.hides_dependency(expression) or exists (
         select from regexp_matches(expression, ':(funcid|opfuncid|opno|[a-z_]*type[a-z]*) (\d+)', 'g') parts,

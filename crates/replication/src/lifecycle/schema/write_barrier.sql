@@ -1,4 +1,4 @@
--- Write barriers: the other nodes' side of draining. A barrier is a pair of triggers that hold up local writers while the agent
+-- Write barriers: the other nodes' side of draining. A barrier is a set of triggers that hold up local writers while the agent
 -- keeps a session named `synapsedb barrier <id>`. A table lock would hold up the apply workers too, and would let the writers
 -- run just before the DDL.
 
@@ -36,7 +36,7 @@ create or replace function synapsedb.raise_barrier(id text, schema_name text, ta
 language plpgsql set search_path = pg_catalog, pg_temp as $raise$
 declare
     relation constant regclass := to_regclass(format('%I.%I', schema_name, table_name));
-    names constant name[] := array['synapsedb_drain_' || id, 'synapsedb_drain_truncate_' || id];
+    names constant name[] := array['synapsedb_drain_' || id, 'synapsedb_drain_truncate_' || id, 'synapsedb_drain_update_' || id];
 begin
     if not exists (select from pg_class where oid = relation and relkind = 'r')
         or exists (select from pg_trigger where tgrelid = relation and tgname = names[1])
@@ -49,10 +49,12 @@ begin
         raise exception 'an index of table % is being built', relation using errcode = 'lock_not_available';
     end if;
     perform set_config('lock_timeout', timeout_ms::text, true);
-    execute format('create trigger %2$I before insert or update or delete on %1$s for each row '
+    -- The mere existence of a BEFORE UPDATE row trigger would make this node recompute all generated columns.
+    execute format('create trigger %2$I before insert or delete on %1$s for each row '
         'execute function synapsedb.await_barrier(%4$L); '
+        'create trigger %5$I after update on %1$s for each row execute function synapsedb.await_barrier(%4$L); '
         'create trigger %3$I before truncate on %1$s execute function synapsedb.await_barrier(%4$L)',
-        relation, names[1], names[2], id);
+        relation, names[1], names[2], id, names[3]);
     update pg_trigger set tgisinternal = true where tgrelid = relation and tgname = any (names);
 end
 $raise$;
