@@ -250,8 +250,10 @@ begin
             from synapsedb.pending_ddl p
             where p.id < entry and to_regclass(format('%I.%I', p.schema_name, p.table_name)) = relation;
         perform synapsedb.run_with_lock_retries(null, null, format(
-            'create trigger %I after insert or update on %s for each row execute function synapsedb.refuse_unchecked_write(%L)',
-            'synapsedb_build_' || entry, relation, details ->> 'index'));
+            'create trigger %I %s insert or update on %s for each row execute function synapsedb.refuse_unchecked_write(%L)',
+            'synapsedb_build_' || entry,
+            -- See raise_barrier().
+            case when exists (select from synapsedb.generated_inputs(relation)) then 'after' else 'before' end, relation, details ->> 'index'));
         -- Hides the trigger from pg_dump.
         update pg_trigger set tgisinternal = true where tgrelid = relation and tgname = 'synapsedb_build_' || entry;
     end if;
