@@ -157,6 +157,8 @@ language sql stable set search_path = pg_catalog, pg_temp as $described$
                             seqstart, seqincrement, seqmin, seqmax, seqcache, case when not seqcycle then 'NO' end)
                         from pg_sequence where seqrelid = pg_get_serial_sequence(c.oid::regclass::text, a.attname)::regclass)
                     else 'DEFAULT ' || pg_get_expr(d.adbin, d.adrelid) end,
+                (select 'CONSTRAINT ' || quote_ident(conname) from pg_constraint
+                    where conrelid = c.oid and contype = 'n' and conkey[1] = a.attnum),
                 case when a.attnotnull then 'NOT NULL' end) end), ', ' order by a.attnum) as text,
             string_agg(concat(
                 format('; COMMENT ON COLUMN %s.%I IS ', c.oid::regclass, a.attname) || quote_literal(col_description(c.oid, a.attnum)),

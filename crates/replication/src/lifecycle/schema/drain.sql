@@ -232,7 +232,18 @@ declare
     relation regclass;
 begin
     for relation in select oid from pg_class where oid = any (tables) and relkind in ('r', 'p') and relpersistence = 'p' order by oid loop
-        execute format('lock table only %s in share mode', relation);
+        begin
+            execute format('lock table only %s in share mode', relation);
+        exception when deadlock_detected then
+            -- To analyze the table, autovacuum waits for a composite type that this transaction has altered.
+            perform pg_stat_clear_snapshot();
+            perform pg_cancel_backend(pid) from pg_stat_activity
+                where backend_type = 'autovacuum worker' and pg_backend_pid() = any (pg_blocking_pids(pid));
+            if not found then
+                raise;
+            end if;
+            execute format('lock table only %s in share mode', relation);
+        end;
     end loop;
 end
 $await$;
