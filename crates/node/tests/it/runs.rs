@@ -281,3 +281,37 @@ async fn compiled_procedures_stay_few_and_are_not_replicated() {
     .await;
     all_flows(&cluster).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_in_flight_do_not_affect_an_earlier_one() {
+    let cluster = crate::unverified_cluster(3).await;
+    crate::failover::pause(&cluster).await;
+    crate::failover::make_primary(&cluster, 1).await;
+    let session = cluster.write_endpoint().session().await;
+    let table = "create table t (id int primary key, u int unique, body text, n int generated always as identity);
+        alter table t alter body set storage external; insert into t values (1, 1)";
+    session.rows(table).await.unwrap();
+    cluster.all_show("select id from t", &["1"]).await;
+    // Node 3 receives both transactions while it waits for this lock.
+    let blocker = cluster.node(3).session().await;
+    blocker.rows("begin; select from t for update").await.unwrap();
+    for sql in [
+        // The new identity value makes the transaction fail on the fast path.
+        "update t set u = 0; update t set n = default; insert into t values (2, 2, repeat('x', 9000)), (3, 3, '')",
+        "update t set u = u + 10 where id > 1; delete from t where id = 2; insert into t values (4, 3)",
+    ] {
+        session.rows(sql).await.unwrap();
+    }
+    eventually("node 3 waits for the lock", NOTICED, async || {
+        cluster
+            .node(3)
+            .shows("select exists (select from pg_locks where not granted)", &["t"])
+            .await
+    })
+    .await;
+    blocker.rows("rollback").await.unwrap();
+    cluster.all_show("select id, u from t order by id", &["1|0", "3|13", "4|3"]).await;
+    let incidents =
+        "select reason from synapsedb.quarantine union all select type from synapsedb.conflict";
+    assert_eq!(cluster.node(3).rows(incidents).await, [""; 0]);
+}

@@ -278,7 +278,7 @@ impl ApplyWorker<'_> {
         let concurrent = here.filter(|here| here.concurrent);
         Facts {
             present: concurrent.and_then(|here| here.version),
-            deleted: history.tombstone(row),
+            deleted: history.tombstone(row).filter(|delete| !self.is_still_to_come(*delete)),
             taken,
         }
     }
@@ -294,6 +294,22 @@ impl ApplyWorker<'_> {
         let history = self.recent.history();
         let claims = self.plans[plan].keys.iter().flat_map(|keys| keys.claims(new));
         claims.filter_map(|value| history.taken_by(value, row, version)).max()
+    }
+
+    /// Whether a write belongs to a later transaction of the same origin. The history has such writes if they were in
+    /// flight when the open transaction failed on the fast path.
+    fn is_still_to_come(&self, write: RowVersion) -> bool {
+        !self.row_by_row.replay.is_active()
+            && !self.source.is_restored
+            && self
+                .incoming()
+                .is_ok_and(|incoming| write.origin == incoming.origin && write > incoming)
+    }
+
+    /// Ignores a claim that is still to come. For a direct write it counts, because it may hide a concurrent claim.
+    async fn effective_claim(&mut self, claim: Option<RowVersion>) -> Option<RowVersion> {
+        let claim = claim?;
+        (!self.is_still_to_come(claim) || self.is_direct_write().await).then_some(claim)
     }
 
     /// Whether the open transaction had not seen a delete.
@@ -321,7 +337,7 @@ impl ApplyWorker<'_> {
             self.ensure_no_policy(plan).await?;
             let holds = self.remove_unique_conflicts(plan, new, incoming).await?;
             let mut facts = self.facts(plan, row, new, here.as_ref());
-            facts.taken = facts.taken.max(holds);
+            facts.taken = self.effective_claim(facts.taken).await.max(holds);
             facts.deleted = facts.deleted.max(self.truncated_write(plan, row).await?);
             let unseen_delete = self.is_unseen(facts.deleted);
             let met = met(verb, here.as_ref(), unseen_delete);
