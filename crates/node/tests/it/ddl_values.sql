@@ -77,7 +77,9 @@ alter table t alter id type bigint using same(id), alter r type float8 using ran
 -- proofs
 create table t (id int primary key, v text, "using" int, at date); insert into t values (1, '1', 1, '2020-01-01')
 call sends_rows(false, 'alter table t alter id type bigint')
-call sends_rows(false, 'alter table t alter v type int using v::int * 2, alter "using" set data type text using v || $a$,;$a$')
+call sends_rows(false, 'alter table t alter id type integer using "id"::integer')
+alter table t alter id type bigint using id + 1
+call sends_rows(true, 'alter table t alter v type int using v::int * 2, alter "using" set data type text using v || $a$,;$a$')
 call sends_rows(false, 'alter table t add g bigint generated always as (id * 2) stored')
 call sends_rows(true, 'alter table t alter v type int /* ; */ using length('','') + (array[1, random() * 1e9])[2]')
 call sends_rows(true, 'alter table t alter U&"\0076" type int using random() * 1e9')

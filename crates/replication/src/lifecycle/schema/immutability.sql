@@ -84,6 +84,14 @@ exception
 end
 $probe$;
 
+-- Whether the catalogs alone show that a conversion between two built-in types is immutable.
+create or replace function synapsedb.is_immutable_cast(source regtype, target regtype) returns boolean
+language sql stable set search_path = pg_catalog, pg_temp as $cast$
+    select greatest(source, target)::oid < 16384 and concat(source, target) !~ 'reg' and (source = target or exists (
+        select from pg_cast c left join pg_proc p on p.oid = castfunc
+        where (castsource, casttarget) = (source, target) and c.oid < 16384 and (castmethod = 'b' or provolatile = 'i')))
+$cast$;
+
 -- Whether a statement that has rewritten `target` or its descendants has computed only immutable values. The statement is one of
 -- those in `source`, so every clause that could be its own must pass.
 create or replace function synapsedb.is_immutable_rewrite(target oid, changes json, source text, role text, path text)
@@ -99,6 +107,20 @@ begin
         or not exists (select from synapsedb.changed_columns(changes) c where c.relation = target)
     then
         return false;
+    end if;
+    -- If a transaction reuses the location of a catalog row that it has rolled back, logical decoding gives the new row the command
+    -- ID of the old one, and can fail permanently. The probe is therefore used only if no other statement follows, or if the
+    -- table is partially stored and its rows cannot be sent.
+    if not (source = current_query() and strpos(rtrim(source, E'; \n\t'), ';') = 0 and statement_timestamp() = now()
+        or exists (select from synapsedb.placement p join synapsedb.changed_columns(changes) c on c.relation = p.relation
+            where p.nodes <> '{}'))
+    then
+        return not exists (select from synapsedb.changed_columns(changes) c
+            where c.relation = target and not c.is_new and (
+                c.old_type <> c.new_type and not synapsedb.is_immutable_cast(c.old_type::regtype, c.new_type::regtype)
+                or exists (select from synapsedb.using_clauses(source) u where u.names is null or c.name = any (u.names)
+                    and btrim(u.expression, E' \n\t') not in (
+                        format('%I::%s', c.name, c.new_type), format('"%s"::%s', c.name, c.new_type)))));
     end if;
     select string_agg(format('%I %s', a.attname, coalesce(c.old_type, format_type(a.atttypid, a.atttypmod))), ', ') into old_columns
         from pg_attribute a left join synapsedb.changed_columns(changes) c on (c.relation, c.number) = (a.attrelid, a.attnum)
