@@ -118,7 +118,8 @@ begin
         return not exists (select from synapsedb.changed_columns(changes) c
             where c.relation = target and not c.is_new and (
                 c.old_type <> c.new_type and not synapsedb.is_immutable_cast(c.old_type::regtype, c.new_type::regtype)
-                or exists (select from synapsedb.using_clauses(source) u where u.names is null or c.name = any (u.names)
+                or exists (select from synapsedb.using_clauses(source) u where u.names is null
+                    or exists (select from unnest(array_positions(u.names, c.name)) place where u.names[place + 1] in ('type', 'set'))
                     and btrim(u.expression, E' \n\t') not in (
                         format('%I::%s', c.name, c.new_type), format('"%s"::%s', c.name, c.new_type)))));
     end if;
