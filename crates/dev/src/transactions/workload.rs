@@ -23,6 +23,9 @@ use crate::eventually::try_eventually;
 const THINK_TIME: Duration = Duration::from_millis(20);
 /// A writer's pause before it reconnects.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// How many commits a node may be ahead of the slowest one. Writers in scope `local` never wait for replication, so on a
+/// saturated machine the lag would otherwise grow until every global transaction conflicts.
+const LEAD_MAX: usize = 5;
 /// The errors that contention causes: serialization failure, deadlock, and unique and foreign key violations.
 const CONTENTION: [&str; 4] = ["40001", "40P01", "23505", "23503"];
 
@@ -40,9 +43,21 @@ struct History {
     acknowledged: Mutex<BTreeMap<u16, Vec<u64>>>,
     /// Per node, the latest error.
     errors: Mutex<BTreeMap<u16, String>>,
+    /// During [`Workload::progress`]: the ID after which transactions count, and the count that is awaited.
+    goal: Mutex<Option<(u64, usize)>>,
 }
 
 impl History {
+    fn acknowledged_since(&self, node: u16, since: u64) -> usize {
+        let acknowledged = self.acknowledged.lock();
+        acknowledged.get(&node).into_iter().flatten().filter(|id| **id > since).count()
+    }
+
+    fn is_ahead(&self, node: u16) -> bool {
+        let goal = *self.goal.lock();
+        goal.is_some_and(|(since, count)| self.acknowledged_since(node, since) >= count + LEAD_MAX)
+    }
+
     fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -135,18 +150,18 @@ impl<'c> Workload<'c> {
     pub async fn progress(&self, nodes: &[u16], count: usize) -> Result<()> {
         let since = self.history.last_id.load(Ordering::Relaxed);
         for goal in 1..=count {
+            *self.history.goal.lock() = Some((since, goal));
             self.wait_acknowledged(nodes, since, goal).await?;
         }
+        *self.history.goal.lock() = None;
         Ok(())
     }
 
     /// Waits until each of `nodes` has acknowledged `count` transactions with an ID above `since`.
     async fn wait_acknowledged(&self, nodes: &[u16], since: u64, count: usize) -> Result<()> {
         let progressed = try_eventually(TIMEOUT, async || {
-            let acknowledged = self.history.acknowledged.lock();
             for node in nodes {
-                let ids = acknowledged.get(node).into_iter().flatten();
-                let done = ids.filter(|id| **id > since).count();
+                let done = self.history.acknowledged_since(*node, since);
                 if done < count {
                     let error = self.history.errors.lock().get(node).cloned().unwrap_or_default();
                     return Err(format!("node {node} has committed {done} of {count}: {error}"));
@@ -221,11 +236,13 @@ impl Writer {
     async fn write(&mut self, client: Client) {
         let mut is_usable = true;
         while is_usable && !self.is_stopping.load(Ordering::Relaxed) {
-            let id = self.history.next_id();
-            let sql = Operation::random(id, &mut self.rng).sql(id);
-            let outcome = client.run(&sql).await;
-            is_usable = is_expected(&outcome);
-            self.history.record(self.node, id, outcome);
+            if !self.history.is_ahead(self.node) {
+                let id = self.history.next_id();
+                let sql = Operation::random(id, &mut self.rng).sql(id);
+                let outcome = client.run(&sql).await;
+                is_usable = is_expected(&outcome);
+                self.history.record(self.node, id, outcome);
+            }
             tokio::time::sleep(THINK_TIME).await;
         }
     }
