@@ -183,6 +183,9 @@ async fn publisher(parts: Arc<Subsystems>, stop: Shutdown) -> Result<()> {
         if error.is::<bootstrap::SlotLost>() {
             recent.node.activity.slot_is_lost();
         }
+        if publish::is_decoding_error(&error) {
+            recent.node.activity.decoding_failed(writer.tail().end_lsn);
+        }
         if writer.tail().end_lsn > before {
             backoff.succeeded();
         }
@@ -503,7 +506,9 @@ fn publish_facts(recent: &RecentWrites, wal_lsn: Lsn) {
     let server = &node.scope.server;
     let is_unfit = server.is_unfit.load(Ordering::Relaxed) || server.check_recovered().is_err();
     // What is written to a server whose WAL nobody can read any more reaches nobody.
-    let ready = node.activity.is_prepared() && !node.activity.has_lost_slot();
+    let ready = node.activity.is_prepared()
+        && !node.activity.has_lost_slot()
+        && node.activity.decoding_failure().is_none();
     let ready =
         ready && recent.terms.own_orphans().is_none() && !(node.database().is_main() && is_unfit);
     let received = recent.spools.tails();

@@ -108,6 +108,28 @@ async fn a_primary_that_is_cut_off_commits_nothing_once_another_has_begun() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_primary_that_cannot_decode_its_wal_is_replaced() {
+    let cluster = cluster(|_| {}).await;
+    let unprintable = "set session_replication_role = replica; create type unprintable;
+        create function unprintable_in(cstring) returns unprintable language internal strict as 'int4in';
+        create function unprintable_out(unprintable) returns cstring language internal strict as 'trigger_out';
+        create type unprintable (input = unprintable_in, output = unprintable_out, like = int4);
+        alter table counted add u unprintable";
+    cluster.node(1).agent_server().sql(unprintable).await;
+    let session = router(&cluster, 2).session().await;
+    let update = session.rows("update counted set v = 100, u = '1'");
+    let outcome = tokio::time::timeout(NOTICED, update).await.expect("the commit must end");
+    assert!(outcome.is_err(), "a commit that no peer has was acknowledged");
+    replaced(cluster.node(2), 1).await;
+    assert_eq!(router(&cluster, 2).value(COUNT).await, "1");
+    assert_ne!(router(&cluster, 2).value(WHERE).await, "1");
+    says(&cluster, &["status"], "the server cannot decode its WAL").await;
+    for _ in 0..6 {
+        assert_eq!(cluster.read_endpoint().value("select max(v) < 100 from counted").await, "t");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers() {
     let mut cluster = cluster(|node| {
         node.configure("replication.durability.class", "quorum");

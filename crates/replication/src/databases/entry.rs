@@ -36,7 +36,8 @@ impl Instance {
     /// Why the node must not serve clients.
     pub(super) fn defect(&self) -> Option<String> {
         let lost = || self.node().activity.has_lost_slot().then(|| self.replication.not_ready())?;
-        self.replication.parts.recent.terms.own_orphans().or_else(lost)
+        let undecodable = || self.node().activity.decoding_failure();
+        self.replication.parts.recent.terms.own_orphans().or_else(lost).or_else(undecodable)
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {

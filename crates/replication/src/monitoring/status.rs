@@ -149,6 +149,9 @@ pub(super) fn fresh_ms(this: &ThisNode) -> u64 {
 /// Why this node is not ready; nothing when it is.
 pub(crate) fn not_ready(parts: &Subsystems) -> Option<String> {
     let this = &parts.recent.node;
+    if let Some(failure) = this.activity.decoding_failure() {
+        return Some(failure);
+    }
     let inner = this.activity.lock();
     if !this.activity.is_prepared() {
         let why = inner.publish_error.as_deref().unwrap_or("the server is not prepared yet");

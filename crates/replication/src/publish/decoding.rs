@@ -8,6 +8,7 @@ use synapsedb_core::change::Relation;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::replication::StreamOptions;
 use synapsedb_pg::text_conversion::{self, TextConverter};
+use synapsedb_pg::{Error, ErrorKind};
 
 use super::streamed::UnknownOrigin;
 use crate::config::Config;
@@ -64,6 +65,16 @@ impl Decoder {
         self.has_long_row |= is_long;
         Ok(row)
     }
+}
+
+/// Whether the server rejected a request for a reason other than a shutdown, a cancellation, a lock or a lack of
+/// resources. Such an error recurs whenever the same WAL is decoded.
+pub(crate) fn is_decoding_error(error: &anyhow::Error) -> bool {
+    const TRANSIENT_CLASSES: [&str; 5] = ["08", "40", "53", "55", "57"];
+    let error = error.downcast_ref::<Error>().filter(|error| error.kind() == ErrorKind::Server);
+    error.and_then(Error::server_error).is_some_and(|error| {
+        !TRANSIENT_CLASSES.iter().any(|class| error.sqlstate.as_str().starts_with(class))
+    })
 }
 
 impl DecodingMode {

@@ -41,7 +41,7 @@ use tokio::time::Instant;
 
 use self::batching::ReadBatcher;
 use self::decoding::Decoder;
-pub(crate) use self::decoding::DecodingMode;
+pub(crate) use self::decoding::{DecodingMode, is_decoding_error};
 use self::endpoint::EndpointMarks;
 use self::feedback::Feedback;
 use self::origin::StreamOrigin;

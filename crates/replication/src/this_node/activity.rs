@@ -29,6 +29,9 @@ pub(crate) const QUARANTINED_COUNTED_MAX: u64 = 1000;
 /// How many consecutive failures of an apply worker are reported in the log and the status.
 const REPORTED_FAILURES: u32 = 3;
 
+/// How often decoding must fail at one position before the node stops accepting writes.
+const DECODING_ATTEMPTS: u32 = 3;
+
 /// What a lane is doing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LaneState {
@@ -85,6 +88,8 @@ pub(crate) struct NodeActivity {
     pub(crate) publish_error: Option<String>,
     /// The slot or its WAL is gone: what is not spooled will never be.
     pub(crate) slot_lost: bool,
+    /// The end of the spool at the last decoding error, and the number of errors there.
+    decoding_errors: Option<(Lsn, u32)>,
     pub(crate) not_replicated: UnreplicatedObjects,
     /// Roles and their like that are not yet as on the other nodes, and why.
     pub(crate) unsettled: Vec<String>,
@@ -166,7 +171,33 @@ impl ActivityTracker {
     pub(crate) fn published(&self, read: Lsn, confirmed: Lsn) {
         let mut inner = self.lock();
         (inner.publishing, inner.read, inner.confirmed) = (true, read, confirmed);
-        inner.publish_error = None;
+        inner.decoding_errors.take_if(|(position, _)| confirmed > *position);
+        if inner.decoding_errors.is_none() {
+            inner.publish_error = None;
+        }
+    }
+
+    /// The server could not decode the WAL that follows `position`.
+    pub(crate) fn decoding_failed(&self, position: Lsn) {
+        let mut inner = self.lock();
+        let earlier = inner.decoding_errors.filter(|(at, _)| *at == position);
+        let count = earlier.map_or(1, |(_, count)| count.saturating_add(1));
+        inner.decoding_errors = Some((position, count));
+        if count == DECODING_ATTEMPTS {
+            tracing::error!(%position, "logical decoding keeps failing, so this node cannot accept writes");
+        }
+    }
+
+    /// Why later commits of this node cannot reach its peers, if decoding keeps failing at one position.
+    pub(crate) fn decoding_failure(&self) -> Option<String> {
+        let inner = self.lock();
+        let (position, _) =
+            inner.decoding_errors.filter(|(_, count)| *count >= DECODING_ATTEMPTS)?;
+        Some(format!(
+            "the server cannot decode its WAL after {position}: {}. The peers have not received this node's later \
+             commits. Re-seed this node (synapsedb node reseed)",
+            inner.publish_error.as_deref().unwrap_or_default()
+        ))
     }
 
     pub(crate) fn not_replicated(&self) -> UnreplicatedObjects {
