@@ -13,6 +13,7 @@ mod chaos;
 mod cli;
 mod cluster_config;
 mod commit_scope;
+mod concurrent_ddl;
 mod configuration;
 mod conflicts;
 mod console;

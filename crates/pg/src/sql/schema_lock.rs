@@ -30,6 +30,10 @@ pub struct EarlyLock {
 pub fn early_lock(text: &[u8]) -> Option<EarlyLock> {
     let mut lock = EarlyLock::default();
     for statement in texts(text) {
+        // The request for the lock would take the transaction's snapshot before the table is locked.
+        if has_verb(statement, &["lock"]) {
+            return None;
+        }
         if !has_verb(statement, &["create", "select", "with", "do", "set", "reset"]) {
             continue;
         }
@@ -178,6 +182,7 @@ mod tests {
             "do $$ begin drop table if exists u; create temp table u (a int) on commit drop;
                 create index on u (a); alter table pg_temp.v add b int; end $$",
             "do $$",
+            "lock table u in share mode; create table t as table u",
         ] {
             assert_eq!(early_lock(text.as_bytes()), None, "{text}");
         }

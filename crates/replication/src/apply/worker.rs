@@ -242,7 +242,8 @@ impl<'a> ApplyWorker<'a> {
         if !self.admit(&frame).await? {
             return Ok(());
         }
-        if frame.message_slices().next().is_some_and(is_probe_relation) {
+        let is_probe = frame.message_slices().next().is_some_and(is_probe_relation);
+        if is_probe {
             self.last_probe = frame.commit_lsn();
         }
         self.notice_catalog().await?;
@@ -262,7 +263,7 @@ impl<'a> ApplyWorker<'a> {
             }
             return self.apply_row_by_row(Some(frame)).await;
         }
-        if self.take_into_run(&frame).await? {
+        if !is_probe && self.take_into_run(&frame).await? {
             return Ok(());
         }
         self.send_run().await?;
@@ -451,7 +452,10 @@ impl<'a> ApplyWorker<'a> {
             let previous = self.cursor.sent().0.to_be_bytes();
             self.session.execute("begin", &[Parameter::Binary(&previous)], Purpose::Other)?;
         }
-        self.session.execute("share_definitions", &[], Purpose::Other)?;
+        // DDL that holds this lock can be waiting for a probe.
+        if self.last_probe != Some(header.commit_lsn) {
+            self.session.execute("share_definitions", &[], Purpose::Other)?;
+        }
         self.record_copy(header)
     }
 

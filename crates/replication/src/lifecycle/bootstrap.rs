@@ -40,6 +40,7 @@ const SCHEMA: &[(&str, &str)] = &[
     ("the sequences", include_str!("schema/sequences.sql")),
     ("the stream of DDL", include_str!("schema/ddl_stream.sql")),
     ("the changes of tables", include_str!("schema/table_changes.sql")),
+    ("the checks for concurrent DDL", include_str!("schema/concurrent_ddl.sql")),
     ("the proofs of immutability", include_str!("schema/immutability.sql")),
     ("the constants that DDL computes", include_str!("schema/computed_constants.sql")),
     ("the rows that DDL computes", include_str!("schema/computed_rows.sql")),

@@ -172,6 +172,9 @@ begin
     if not synapsedb.coordinates_ddl() then
         return false;
     end if;
+    if coalesce(current_setting('synapsedb.first_ddl_us', true), '') = '' then
+        epoch := set_config('synapsedb.first_ddl_us', (extract(epoch from clock_timestamp()) * 1e6)::bigint::text, true);
+    end if;
     epoch := synapsedb.acquire_ddl_lock(true);
     if epoch is null and current_setting('synapsedb.ddl_epoch', true) is distinct from 'none' then
         raise warning 'running DDL without the global DDL lock'
@@ -187,10 +190,15 @@ create or replace function synapsedb.check_ddl_lock() returns trigger language p
 set search_path = pg_catalog, pg_temp as $check$
 declare
     gate constant bigint := pg_sequence_last_value('synapsedb.ddl_gate'::regclass);
+    statement constant text := extract(epoch from statement_timestamp());
     epoch text;
 begin
     if current_setting('synapsedb.ddl_epoch', true) not in ('', 'none', coalesce(synapsedb.open_epoch(gate), '')) then
         epoch := synapsedb.acquire_ddl_lock(true);
+    end if;
+    -- The trigger fires once for each statement of the transaction.
+    if current_setting('synapsedb.ddl_checked', true) is distinct from statement and synapsedb.check_concurrent_ddl() then
+        epoch := set_config('synapsedb.ddl_checked', statement, true);
     end if;
     return null;
 end

@@ -438,7 +438,11 @@ begin
     insert into synapsedb.owned select d.classid, d.objid, d.refobjid from pg_catalog.pg_shdepend d
         where d.dbid = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
             and (d.classid, d.objid, d.deptype) = (note_owner.class, note_owner.object, 'o')
-        on conflict on constraint owned_pkey do update set owner = excluded.owner;
+            -- Serializable transactions read this table. The view `given` ignores a new object of a schema without its entry.
+            and not (pg_catalog.current_setting('transaction_isolation') = 'serializable' and exists (
+                select from pg_catalog.pg_depend s where (s.classid, s.objid) = (d.classid, d.objid)
+                    and s.refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass and s.xmin = d.xmin))
+        on conflict on constraint owned_pkey do update set owner = excluded.owner where owned.owner <> excluded.owner;
 end
 $note$;
 

@@ -188,6 +188,33 @@ begin
 end
 $tables$;
 
+-- The tables whose generated columns or checks call an immutable function, also through other immutable functions. PostgreSQL
+-- records no dependencies for the text of a function, so those callers are found by name.
+create or replace function synapsedb.tables_calling(function oid) returns oid[]
+language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $calling$
+declare
+    functions oid[] := array[function];
+begin
+    if (select provolatile = 'i' from pg_proc where oid = function) and exists (select from pg_trigger where tgname = 'synapsedb_settings')
+    then
+        functions := array(with recursive callers (id) as (
+            select function union
+            select c.oid from callers join pg_proc p on p.oid = id join pg_namespace n on n.oid = p.pronamespace
+            join pg_proc c on c.oid >= 16384 and c.provolatile = 'i'
+            cross join lower(coalesce(pg_get_function_sqlbody(c.oid), c.prosrc)) source
+            where strpos(source, lower(p.proname)) > 0
+                and (c.pronamespace = n.oid or n.nspname = 'public' or strpos(concat(source, c.proconfig), lower(n.nspname)) > 0))
+            table callers);
+    end if;
+    return array(
+        select coalesce((select conrelid from pg_constraint where tableoid = d.classid and oid = d.objid and contype = 'c'
+                and (select provolatile = 'i' from pg_proc where oid = d.refobjid)),
+            (select attrelid from pg_attrdef e join pg_attribute on (attrelid, attnum, attgenerated) = (adrelid, adnum, 's')
+                where e.tableoid = d.classid and e.oid = d.objid))
+        from pg_depend d where refclassid = 'pg_proc'::regclass and refobjid = any (functions));
+end
+$calling$;
+
 create or replace function synapsedb.refresh_settings_after_ddl() returns event_trigger
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $after$
 begin
@@ -197,10 +224,7 @@ begin
             where synapsedb.session_functions(k.conbin::text) <> '{}');
     elsif tg_tag = 'CREATE FUNCTION' then
         if synapsedb.captures_ddl() then
-            perform synapsedb.await_local_writers(array(select a.attrelid from pg_event_trigger_ddl_commands() c
-                join pg_depend d on (d.refclassid, d.refobjid, d.classid) = (c.classid, c.objid, 'pg_attrdef'::regclass)
-                join pg_attrdef e on e.oid = d.objid
-                join pg_attribute a on (a.attrelid, a.attnum, a.attgenerated) = (e.adrelid, e.adnum, 's')));
+            perform synapsedb.await_local_writers(synapsedb.tables_calling(objid)) from pg_event_trigger_ddl_commands();
         end if;
         -- A replaced function may read further custom parameters.
         perform synapsedb.refresh_settings_triggers(array(select tgrelid from pg_trigger where tgname = 'synapsedb_settings'))

@@ -26,13 +26,6 @@ begin
 end
 $partitions$;
 
-create or replace function synapsedb.written_rewrites() returns table (id bigint, relation oid)
-language plpgsql volatile rows 1 set search_path = pg_catalog, pg_temp as $rewrites$
-begin
-    return query select a.id, a.relation from synapsedb.altered a where a.dropped_column is null and synapsedb.is_own_xid(a.xmin);
-end
-$rewrites$;
-
 -- Stores the result in the parameters synapsedb.changed_columns and synapsedb.attached.
 create or replace function synapsedb.note_table_changes(tag text) returns boolean
 language plpgsql stable security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
@@ -44,19 +37,24 @@ declare
     columns text;
     attached text;
 begin
+    if current_setting('transaction_isolation') in ('repeatable read', 'serializable') then
+        perform synapsedb.check_snapshot_of(tables);
+    end if;
     if exists (select from synapsedb.written_columns(tables) w
         where w.version is distinct from (select ctid from pg_attribute where (attrelid, attnum) = (w.relation, w.number)))
     then
-        rewritten := array(select w.relation from synapsedb.written_rewrites() w
-            where not exists (select from synapsedb.altered a where a.id = w.id));
         if tag = 'ALTER TYPE' then
             tables := tables || array(select t.oid from pg_class c join pg_class t on t.reloftype = c.reltype where c.oid = any (tables));
         end if;
+        tables := synapsedb.with_descendants(tables);
+        -- Only catalogs are read, because reading a table could make a serializable transaction fail.
+        rewritten := array(select t from unnest(tables) t where pg_relation_filenode(t) is not null and not exists (
+            select from pg_class c where c.oid = t and (relfilenode = pg_relation_filenode(t) or relpersistence <> 'p')));
         select json_agg(json_build_object('relation', w.relation, 'number', w.number, 'is_new', a.attnum is null,
                 'is_rewritten', w.relation = any (rewritten),
                 'old_type', case when synapsedb.is_own_xid(a.xmax) then format_type(a.atttypid, a.atttypmod) end))
             into columns
-            from synapsedb.written_columns(synapsedb.with_descendants(tables) || rewritten) w
+            from synapsedb.written_columns(tables) w
             left join pg_attribute a on (a.attrelid, a.attnum) = (w.relation, w.number)
             where a.ctid is distinct from w.version;
     else
@@ -86,6 +84,6 @@ begin
 end
 $changed$;
 
-revoke all on function synapsedb.written_columns(oid[]), synapsedb.written_partitions(oid[]), synapsedb.written_rewrites(),
+revoke all on function synapsedb.written_columns(oid[]), synapsedb.written_partitions(oid[]),
     synapsedb.changed_columns(json) from public;
 grant execute on function synapsedb.note_table_changes(text) to public;

@@ -56,6 +56,13 @@ begin
             execute function synapsedb.refresh_schema_tables();
         alter event trigger synapsedb_refresh_schema_tables enable always;
     end if;
+    if not exists (select from pg_event_trigger where evtname = 'synapsedb_note_rename') then
+        create event trigger synapsedb_note_rename on ddl_command_end
+            when tag in ('ALTER TYPE', 'ALTER DOMAIN', 'ALTER SCHEMA', 'ALTER FUNCTION', 'ALTER ROUTINE', 'ALTER AGGREGATE',
+                'ALTER SEQUENCE', 'ALTER COLLATION', 'ALTER DEFAULT PRIVILEGES')
+            execute function synapsedb.note_rename();
+        alter event trigger synapsedb_note_rename enable always;
+    end if;
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_large_objects') then
         create event trigger synapsedb_large_objects on ddl_command_end
             when tag in ('ALTER LARGE OBJECT', 'COMMENT', 'GRANT', 'REVOKE', 'DROP OWNED', 'CREATE EXTENSION')

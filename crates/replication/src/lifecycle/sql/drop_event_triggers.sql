@@ -42,6 +42,7 @@ drop event trigger if exists synapsedb_note_rewrite;
 drop event trigger if exists synapsedb_note_dropped_columns;
 drop event trigger if exists synapsedb_lock_definitions;
 drop event trigger if exists synapsedb_refresh_schema_tables;
+drop event trigger if exists synapsedb_note_rename;
 drop event trigger if exists synapsedb_acquire_ddl_lock;
 drop event trigger if exists synapsedb_drain_changed;
 drop event trigger if exists synapsedb_drain_dropped;
