@@ -23,8 +23,8 @@ use crate::eventually::try_eventually;
 const THINK_TIME: Duration = Duration::from_millis(20);
 /// A writer's pause before it reconnects.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-/// How many commits a node may be ahead of the slowest one. Writers in scope `local` never wait for replication, so on a
-/// saturated machine the lag would otherwise grow until every global transaction conflicts.
+/// How many commits a node may be ahead of the slowest one. Writers in scope `local` never wait for replication, so on
+/// a saturated machine the lag would otherwise grow until every global transaction conflicts.
 const LEAD_MAX: usize = 5;
 /// The errors that contention causes: serialization failure, deadlock, and unique and foreign key violations.
 const CONTENTION: [&str; 4] = ["40001", "40P01", "23505", "23503"];
