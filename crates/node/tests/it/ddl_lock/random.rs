@@ -56,15 +56,19 @@ impl Clients {
         Self(load, clients)
     }
 
+    /// Fails if DDL or writes stop succeeding. Their rate depends on the load of the machine.
     async fn await_progress(&self, schema_changes: usize) {
         let count =
             || [&self.0.schema_changes, &self.0.rows].map(|count| count.load(Ordering::Relaxed));
-        let wanted = count().map(|count| count + schema_changes);
-        eventually("DDL and writes succeed", 2 * NOTICED, async || match count() {
-            [ddl, rows] if ddl >= wanted[0] && rows >= wanted[1] => Ok(()),
-            counts => Err(format!("{counts:?} of {wanted:?}")),
-        })
-        .await;
+        let before = count();
+        for step in 1..=schema_changes {
+            let wanted = before.map(|count| count + step);
+            eventually("DDL and writes succeed", 2 * NOTICED, async || match count() {
+                [ddl, rows] if ddl >= wanted[0] && rows >= wanted[1] => Ok(()),
+                counts => Err(format!("{counts:?} of {wanted:?}")),
+            })
+            .await;
+        }
     }
 
     async fn finish(self) -> Vec<String> {
