@@ -12,8 +12,9 @@ use super::{Config, SpoolError, SpoolId, recovery};
 /// with a transaction that was complete when it was made, or a later one.
 ///
 /// # Errors
-/// [`SpoolError::Io`] also when the oldest segment was deleted meanwhile; [`SpoolError::Corrupt`] when the original is,
-/// or its writer undid a transaction at the moment of copying; [`SpoolError::OtherSpool`]. The original is untouched.
+/// [`SpoolError::Io`] also when the oldest segment was deleted meanwhile; [`SpoolError::Corrupt`] when the durable part
+/// of the original is, or its writer undid a transaction at the moment of copying; [`SpoolError::OtherSpool`]. The
+/// original is untouched.
 pub fn copy(from: &Path, to: &Path, id: SpoolId, config: Config) -> Result<(), SpoolError> {
     fs::create_dir_all(to).map_err(|source| SpoolError::io("create", to, source))?;
     // First the note of what is durable: what is copied after it reaches at least so far.
@@ -36,7 +37,7 @@ pub fn copy(from: &Path, to: &Path, id: SpoolId, config: Config) -> Result<(), S
     }
     let dir = File::open(to).and_then(|dir| dir.sync_all());
     dir.map_err(|source| SpoolError::io("sync", to, source))?;
-    recovery::open(to, id, config).map(drop)
+    recovery::open_from(recovery::Source::Copy, to, id, config).map(drop)
 }
 
 /// Copies what the file holds now.

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use bytes::Buf as _;
 use parking_lot::Mutex;
@@ -15,6 +16,9 @@ use super::SpoolError;
 /// The name of the file.
 pub(super) const NAME: &str = "durable";
 const BYTES: usize = 20;
+/// The limits of a brief sync: its expected duration, and the amount of data.
+const BRIEF: Duration = Duration::from_millis(1);
+const BRIEF_BYTES: u64 = 64 << 10;
 
 /// A place in a spool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +39,8 @@ pub(super) struct SyncTracker {
 #[derive(Debug, Default)]
 struct State {
     through: SpoolPosition,
+    /// When the last sync ended, and a moving average of the durations.
+    timing: Option<(Instant, Duration)>,
     /// After a failed sync the system may have dropped what it could not write, so that a later success tells nothing.
     failed: Option<PathBuf>,
 }
@@ -77,6 +83,14 @@ impl SyncTracker {
         }
     }
 
+    /// Whether a sync up to `position` is small, the disk has been fast, and it is idle at least half of the time.
+    pub(super) fn is_brief(&self, position: SpoolPosition) -> bool {
+        let state = self.state.lock();
+        position.segment == state.through.segment
+            && position.offset <= state.through.offset + BRIEF_BYTES
+            && state.timing.is_some_and(|(ended, usual)| usual < BRIEF && ended.elapsed() > usual)
+    }
+
     /// Waits until all that is in `file`, the segment at `path`, is on the disk, and notes `position` as durable.
     pub(super) fn sync(
         &self,
@@ -87,11 +101,15 @@ impl SyncTracker {
         if self.covers(position)? {
             return Ok(());
         }
+        let started = Instant::now();
         if let Err(source) = file.sync_data() {
             self.fail(path);
             return Err(SpoolError::io("sync", path, source));
         }
-        let mut state = self.state.lock();
+        let (ended, mut state) = (Instant::now(), self.state.lock());
+        let took = ended - started;
+        state.timing =
+            Some((ended, state.timing.map_or(took, |(_, usual)| (3 * usual + took) / 4)));
         if position > state.through {
             state.through = position;
             // An older note only makes recovery less strict, so neither a failure nor a crash here does harm.

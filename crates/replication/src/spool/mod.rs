@@ -10,7 +10,8 @@
 //! transaction never spans segments, so a transaction larger than [`Config::segment_bytes`] produces a larger segment.
 //! A segment is synced before its successor is created. Only the last segment can therefore end in a torn frame, which
 //! [`open`] truncates. The file `durable` in the same directory records how far the last segment was synced: missing or
-//! invalid data before that position is corruption rather than a torn write.
+//! invalid data before that position is corruption rather than a torn write. While it is open, the last segment may end
+//! in preallocated zeros.
 
 mod background_sync;
 mod copy;

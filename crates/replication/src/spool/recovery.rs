@@ -17,6 +17,17 @@ use super::{Config, SharedState, Spool, SpoolError, SpoolId, Tail, Writer};
 
 /// How much is searched for whole frames behind a broken one. A torn write is never longer than one frame.
 const SEARCH_BYTES_MAX: u64 = 64 << 20;
+/// The unit that a disk writes entirely or not at all.
+const SECTOR_BYTES: usize = 512;
+
+/// Why the last segment may end in invalid data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    /// Writes may have been interrupted by a crash.
+    Original,
+    /// The file was read while it was being written.
+    Copy,
+}
 
 /// Opens the spool in `dir`, and makes it if there is none.
 ///
@@ -27,6 +38,16 @@ const SEARCH_BYTES_MAX: u64 = 64 << 20;
 /// [`SpoolError::Corrupt`] when anything but a torn end is broken or missing; [`SpoolError::OtherSpool`];
 /// [`SpoolError::InUse`]; [`SpoolError::Io`] and [`SpoolError::DiskFull`]. Nothing is changed then.
 pub fn open(dir: &Path, id: SpoolId, config: Config) -> Result<(Writer, Spool), SpoolError> {
+    open_from(Source::Original, dir, id, config)
+}
+
+/// Like [`open`] for either kind of source.
+pub(super) fn open_from(
+    source: Source,
+    dir: &Path,
+    id: SpoolId,
+    config: Config,
+) -> Result<(Writer, Spool), SpoolError> {
     fs::create_dir_all(dir).map_err(|source| SpoolError::io("create", dir, source))?;
     let lock = lock(dir)?;
     let (durable, durable_through) = SyncTracker::open(dir)?;
@@ -36,7 +57,7 @@ pub fn open(dir: &Path, id: SpoolId, config: Config) -> Result<(Writer, Spool), 
         .collect::<Result<Vec<_>, _>>()?;
     connected(&headers)?;
     let (tail, last, index) = match headers.pop() {
-        Some(last) => recover(last, durable_through, &config)?,
+        Some(last) => recover(source, last, durable_through, &config)?,
         None if durable_through.segment > 0 => {
             let path = segment::path(dir, durable_through.segment);
             return Err(SpoolError::corrupt(&path, 0, "the file is missing"));
@@ -143,6 +164,7 @@ fn begin(dir: &Path, id: SpoolId) -> Result<(Tail, SegmentFile, Index), SpoolErr
 
 /// Verifies the last segment, cuts off its torn end, and answers where the spool ends.
 fn recover(
+    source: Source,
     mut last: SegmentFile,
     durable: SpoolPosition,
     config: &Config,
@@ -165,7 +187,7 @@ fn recover(
             Ok(None) => break,
             Err(ReadError::Io(source)) => return Err(SpoolError::io("read", &last.path, source)),
             Err(ReadError::Frame(what)) => {
-                if frame_after(&last, offset)? {
+                if source == Source::Original && is_damaged(&last, offset)? {
                     return Err(SpoolError::corrupt(&last.path, offset, what));
                 }
                 break;
@@ -178,9 +200,9 @@ fn recover(
         return Err(SpoolError::corrupt(&last.path, scan.whole, what));
     }
     if scan.whole < last.bytes {
-        let torn = last.bytes - scan.whole;
-        tracing::info!(file = %last.path.display(), torn_bytes = torn,
-            "truncated an incomplete transaction at the end of the spool");
+        let bytes = last.bytes - scan.whole;
+        tracing::info!(file = %last.path.display(), bytes,
+            "truncated the spool after its last complete transaction");
         let cut = last.file.set_len(scan.whole);
         cut.map_err(|source| SpoolError::io("truncate", &last.path, source))?;
         last.bytes = scan.whole;
@@ -228,8 +250,9 @@ impl Scan {
     }
 }
 
-/// Whether any whole frame begins after the broken one at `offset`: then it was not torn by a crash.
-fn frame_after(found: &SegmentFile, offset: u64) -> Result<bool, SpoolError> {
+/// Whether a crash cannot explain the invalid frame at `offset`: a valid frame follows it, and no sector before that
+/// one still has its preallocated zeros. After a power failure, any sector since the last sync may be unwritten.
+fn is_damaged(found: &SegmentFile, offset: u64) -> Result<bool, SpoolError> {
     let length = (found.bytes - offset).min(SEARCH_BYTES_MAX);
     let mut bytes = vec![0; length as usize];
     let read = found.file.read_exact_at(&mut bytes, offset);
@@ -241,5 +264,10 @@ fn frame_after(found: &SegmentFile, offset: u64) -> Result<bool, SpoolError> {
         let Some(length) = length.filter(|&length| length <= rest.len()) else { return false };
         Frame::parse(bytes.slice(*start..*start + length)).is_ok()
     };
-    Ok((1..bytes.len()).any(|start| whole(&start)))
+    let Some(next) = (1..bytes.len()).find(whole) else { return Ok(false) };
+    let mut sector_ends =
+        (SECTOR_BYTES - offset as usize % SECTOR_BYTES..=next).step_by(SECTOR_BYTES);
+    let is_unwritten =
+        |end: usize| bytes[end.saturating_sub(SECTOR_BYTES)..end].iter().all(|byte| *byte == 0);
+    Ok(!sector_ends.any(is_unwritten))
 }

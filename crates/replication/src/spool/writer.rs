@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::durable::{SpoolPosition, SyncTracker};
 use super::frame::{self, Builder, Frame, LARGE_BYTES};
 use super::segment::{self, HEADER_BYTES, Index, Segment, SegmentHeader};
-use super::{Header, SharedState, SpoolError, Tail};
+use super::{Header, SharedState, SpoolError, SyncFuture, Tail};
 
 /// The one owner of a spool's end. It writes into the system's memory; [`Writer::sync`] makes that durable.
 ///
@@ -27,6 +27,8 @@ pub struct Writer {
     file: Arc<File>,
     /// The end of what is in the file; beyond the segment's published end while a transaction is open.
     written: u64,
+    /// The file may contain zeros from `written` up to here.
+    preallocated: u64,
     /// Frames that follow in the file and are not written yet.
     held: BytesMut,
     /// Where the complete transactions end, shown or not.
@@ -45,6 +47,12 @@ pub struct Writer {
 /// So many frames of the usual size are written together, or fewer when they are shown.
 const HELD_FRAMES: usize = 4;
 
+/// How many zeros are written beyond the last frame. A sync that only overwrites blocks need not write the file's
+/// metadata, which halves its cost.
+const PREALLOCATED_BYTES_MAX: u64 = 256 << 10;
+/// A segment below this size is not preallocated, and neither is a write of this size.
+const SMALL_BYTES: u64 = 32 << 10;
+
 /// The transaction that is being appended.
 #[derive(Debug)]
 struct OpenTransaction {
@@ -61,6 +69,8 @@ enum TransactionSource {
 
 impl Drop for Writer {
     fn drop(&mut self) {
+        // Recovery removes the zeros too.
+        let _ = self.remove_zeros();
         // Closing alone would not do: a process that is being spawned at this moment holds a copy of the descriptor.
         let _ = self.lock.unlock();
     }
@@ -82,6 +92,7 @@ impl Writer {
             segment,
             file: Arc::new(file),
             written: end,
+            preallocated: end,
             held: BytesMut::new(),
             complete_end: end,
             shown: tail.clone(),
@@ -320,6 +331,17 @@ impl Writer {
         }
     }
 
+    /// Like [`Writer::sync`], for a commit that waits. A sync that is [expected to be brief](SyncTracker::is_brief)
+    /// blocks the calling thread, because waking another thread, and being woken by it, takes about as long.
+    pub(crate) fn sync_urgently(&self) -> SyncFuture {
+        let position = SpoolPosition { segment: self.segment.number, offset: self.segment.end() };
+        if !self.durable.is_brief(position) {
+            return Box::pin(self.sync());
+        }
+        let synced = self.durable.sync(&self.file, &self.segment.path, position);
+        Box::pin(std::future::ready(synced.map(|()| self.shown.clone())))
+    }
+
     fn frame_bytes_max(&self) -> u64 {
         self.shared.config.frame_bytes_max.min(u64::from(u32::MAX))
     }
@@ -399,6 +421,9 @@ impl Writer {
         match self.file.write_all_at(&self.held, self.written) {
             Ok(()) => {
                 self.written = self.end();
+                if (self.held.len() as u64) < SMALL_BYTES {
+                    self.preallocate();
+                }
                 if self.held.capacity() > 2 * self.held_bytes_max() {
                     self.held = BytesMut::new();
                 }
@@ -414,6 +439,28 @@ impl Writer {
                 Err(SpoolError::io("write", &self.segment.path, source))
             }
         }
+    }
+
+    /// Appends zeros if the previous ones are used up.
+    fn preallocate(&mut self) {
+        if self.written < self.preallocated.max(SMALL_BYTES) {
+            return;
+        }
+        let room = self.shared.config.segment_bytes.saturating_sub(self.written);
+        let bytes = room.min(self.written / 4).min(PREALLOCATED_BYTES_MAX);
+        self.preallocated = self.written + bytes;
+        // A full disk is reported by the write of a frame that does not fit.
+        let _ = self.file.write_all_at(&vec![0; bytes as usize], self.written);
+    }
+
+    /// Truncates the file after its last frame. Returns whether it may have been longer.
+    fn remove_zeros(&mut self) -> io::Result<bool> {
+        let has_zeros = self.preallocated > self.written;
+        if has_zeros {
+            self.file.set_len(self.written)?;
+            self.preallocated = self.written;
+        }
+        Ok(has_zeros)
     }
 
     /// Forgets everything that was not shown.
@@ -433,7 +480,7 @@ impl Writer {
 
     /// Cuts the file.
     fn cut(&mut self, end: u64) {
-        self.written = end;
+        (self.written, self.preallocated) = (end, end);
         self.segment.cut(end);
         self.wake_readers();
         if let Err(error) = self.file.set_len(end) {
@@ -473,6 +520,14 @@ impl Writer {
             "trimming must not remove the active spool segment"
         );
         let position = SpoolPosition { segment: self.segment.number, offset: self.written };
+        let shorten = |writer: &mut Self| match writer.remove_zeros()? {
+            true => writer.file.sync_data(),
+            false => Ok(()),
+        };
+        if let Err(source) = shorten(self) {
+            self.durable.fail(&self.segment.path);
+            return Err(SpoolError::io("truncate", &self.segment.path, source));
+        }
         self.durable.sync(&self.file, &self.segment.path, position)?;
         let header = SegmentHeader {
             id: self.shared.id,
@@ -486,6 +541,7 @@ impl Writer {
         self.segment.seal();
         (self.segment, self.file) = (next, Arc::new(file));
         (self.written, self.complete_end) = (HEADER_BYTES, HEADER_BYTES);
+        self.preallocated = HEADER_BYTES;
         Ok(())
     }
 }

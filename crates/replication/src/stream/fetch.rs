@@ -266,7 +266,10 @@ async fn receive(
         }
         if dirty && syncing.is_none() && answers.hurry() > Class::Local {
             dirty = false;
-            syncing = Some(Box::pin(writer.sync()));
+            // In class `applied`, the commit also waits for the apply worker, which may need this thread.
+            let is_quorum = answers.hurry() == Class::Quorum;
+            syncing =
+                Some(if is_quorum { writer.sync_urgently() } else { Box::pin(writer.sync()) });
         }
     }
 }

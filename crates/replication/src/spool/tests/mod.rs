@@ -7,6 +7,7 @@ mod crash;
 mod follow;
 mod lifecycle;
 mod open;
+mod preallocation;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
