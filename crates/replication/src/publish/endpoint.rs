@@ -22,6 +22,8 @@ pub(super) struct EndpointMarks {
     is_applied_class: bool,
     /// Whether it is the agent's own transaction, which never waits for other members.
     is_exempt: bool,
+    /// Whether it has changed anything replicated besides the agents' own tables.
+    pub(super) has_client_change: bool,
     /// Whether it resolves an orphan.
     pub(super) is_replay: bool,
     /// Where it was prepared, if it was.
@@ -40,6 +42,7 @@ impl EndpointMarks {
             marked: None,
             is_applied_class: false,
             is_exempt: false,
+            has_client_change: false,
             is_replay: false,
             prepared_at: None,
         })
@@ -49,7 +52,7 @@ impl EndpointMarks {
     pub(super) fn begin(&mut self, commit_lsn: Lsn) {
         (self.is_in_range, self.marked) = (self.ranges.contains(commit_lsn), None);
         (self.is_applied_class, self.is_exempt, self.is_replay) = (false, false, false);
-        self.prepared_at = None;
+        (self.prepared_at, self.has_client_change) = (None, false);
     }
 
     /// The transaction is the agent's own, so no range applies to it.
@@ -83,9 +86,10 @@ impl EndpointMarks {
         self.marked.map_or(self.is_in_range, |marked| marked == CommitDurability::Members)
     }
 
-    /// Whether the session of the transaction may be waiting until other members have applied it.
+    /// Whether the session of the transaction may be waiting until other members have applied it. Peers then stop
+    /// applying in batches for a while. A wait that this misses ends with the next batch.
     pub(super) fn may_await_visibility(&self) -> bool {
-        self.is_applied_class || (self.marked.is_none() && !self.is_exempt)
+        self.is_applied_class || self.marked.is_none() && !self.is_exempt && self.has_client_change
     }
 
     /// The weakest durability that the transaction may have committed with, or `None` for a direct write.

@@ -25,6 +25,7 @@ use super::pending_responses::PendingResponses;
 use super::prepared::PreparedStatements;
 use super::sequence_state::{Residue, SequenceFunctions};
 use super::settings::{Settings, is_local_scope};
+use super::trailing_call::TrailingCall;
 use super::trusted_login::Login;
 use crate::wire::messages;
 use crate::wire::socket::Socket;
@@ -38,7 +39,7 @@ const FAILED_ASKED_FOR: Duration = Duration::from_millis(750);
 const TRUSTED_LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const INITIAL_STATE: &str =
     concat!(include_str!("initial_scope.sql"), include_str!("sequence_functions.sql"));
-const FUNCTION_CALL_RESPONSE: u8 = b'V';
+pub(super) const FUNCTION_CALL_RESPONSE: u8 = b'V';
 
 /// An open session on a server.
 pub(crate) struct Connection {
@@ -59,6 +60,7 @@ pub(crate) struct Connection {
     /// has prepared it.
     pub(crate) unnamed: Option<((u64, u64), u64)>,
     pub(crate) expected: PendingResponses,
+    pub(crate) trailing_call: Option<TrailingCall>,
     /// Its session has opened an endpoint bracket in the WAL, which the router must close.
     pub(crate) is_bracketed: bool,
     /// Whether `synapsedb.commit_scope` was other than `local` when it was opened, from whatever source.
@@ -138,15 +140,8 @@ impl Connection {
         function: u32,
         arguments: &[Option<&[u8]>],
     ) -> Result<String, QueryError> {
-        let (mut body, mut request) = (Vec::new(), Vec::new());
-        body.put_u32(function);
-        body.put_u16(0);
-        body.put_u16(arguments.len() as u16);
-        for argument in arguments {
-            body.put_u32(argument.map_or(u32::MAX, |value| value.len() as u32));
-            body.put_slice(argument.unwrap_or_default());
-        }
-        messages::put_message(&mut request, b'F', &[&body, b"\0\0"]);
+        let mut request = Vec::new();
+        put_call(&mut request, function, arguments);
         Ok(self.request(&request).await?.into_iter().flatten().flatten().collect())
     }
 
@@ -216,10 +211,7 @@ impl Connection {
                 backend::DATA_ROW => rows.push(row(&body).map_err(QueryError::Broken)?),
                 backend::ERROR_RESPONSE => {
                     failed = messages::error_field(&body, b'M').map(str::to_owned);
-                    self.note_last_words(&body);
                 }
-                backend::PARAMETER_STATUS => self.note_parameter(&body),
-                backend::NOTIFICATION_RESPONSE => self.heard.push(body),
                 backend::READY_FOR_QUERY => {
                     self.status = body.first().copied().unwrap_or(b'I');
                     self.hear(&mut buffer);
@@ -227,11 +219,22 @@ impl Connection {
                 }
                 _ => {}
             }
+            self.note_side_effects(tag, body);
+        }
+    }
+
+    /// Records what a message means for the session, apart from the router's own request.
+    pub(super) fn note_side_effects(&mut self, tag: u8, body: Bytes) {
+        match tag {
+            backend::ERROR_RESPONSE => self.note_last_words(&body),
+            backend::PARAMETER_STATUS => self.note_parameter(&body),
+            backend::NOTIFICATION_RESPONSE => self.heard.push(body),
+            _ => {}
         }
     }
 
     /// Takes the notifications that came behind an answer; whatever else did is kept for whoever reads next.
-    fn hear(&mut self, buffer: &mut BytesMut) {
+    pub(super) fn hear(&mut self, buffer: &mut BytesMut) {
         while buffer.first() == Some(&backend::NOTIFICATION_RESPONSE)
             && let Some(&[_, a, b, c, d]) = buffer.first_chunk()
             && let length @ 4.. = u32::from_be_bytes([a, b, c, d]) as usize
@@ -243,7 +246,7 @@ impl Connection {
     }
 
     /// Takes note of an ErrorResponse body with which the server ends the session.
-    pub(super) fn note_last_words(&mut self, body: &[u8]) {
+    pub(crate) fn note_last_words(&mut self, body: &[u8]) {
         if matches!(messages::error_field(body, b'V'), Some("FATAL" | "PANIC")) {
             let mut message = Vec::new();
             messages::put_message(&mut message, backend::ERROR_RESPONSE, &[body]);
@@ -257,6 +260,19 @@ impl Connection {
             Rc::make_mut(&mut self.reported).insert(name.to_owned(), value.to_owned());
         }
     }
+}
+
+/// Encodes a FunctionCall with values in text format.
+pub(crate) fn put_call(out: &mut Vec<u8>, function: u32, arguments: &[Option<&[u8]>]) {
+    let mut body = Vec::with_capacity(64);
+    body.put_u32(function);
+    body.put_u16(0);
+    body.put_u16(arguments.len() as u16);
+    for argument in arguments {
+        body.put_u32(argument.map_or(u32::MAX, |value| value.len() as u32));
+        body.put_slice(argument.unwrap_or_default());
+    }
+    messages::put_message(out, b'F', &[&body, b"\0\0"]);
 }
 
 /// Encodes a Query.
@@ -442,6 +458,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         prepared: PreparedStatements::default(),
         unnamed: None,
         expected: PendingResponses::default(),
+        trailing_call: None,
         is_bracketed: false,
         starts_global: false,
         starts_serializable: false,

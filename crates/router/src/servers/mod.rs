@@ -48,6 +48,7 @@ pub(crate) mod settings;
 pub(crate) mod shared_listener;
 pub(crate) mod subscriber;
 pub(crate) mod traffic;
+pub(crate) mod trailing_call;
 pub(crate) mod trusted_login;
 pub(crate) mod workers;
 

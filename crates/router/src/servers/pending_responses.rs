@@ -252,6 +252,14 @@ impl PendingResponses {
         self.cycles
     }
 
+    /// Like [`cycles`](Self::cycles), including those of the router's own requests.
+    pub(crate) fn readies(&self) -> usize {
+        let is_own = |due: &&PendingResponse| {
+            matches!(due, PendingResponse::HiddenSync | PendingResponse::Prelude)
+        };
+        self.cycles + self.due.iter().filter(is_own).count()
+    }
+
     /// Whether the statement that the server works on came by a Query.
     pub(crate) fn is_simple(&self) -> bool {
         let ends = |due: &&PendingResponse| {

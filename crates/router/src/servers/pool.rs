@@ -173,6 +173,7 @@ impl Pool {
         if server.exemption.take().is_some() {
             self.shrinks.set(true);
         }
+        server.is_cut |= server.trailing_call.is_some();
         if server.cancel.is_pending() {
             self.keep_apart(server);
             return;

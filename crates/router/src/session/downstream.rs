@@ -9,6 +9,7 @@ use super::commit_warnings::CommitWarnings;
 use super::{Session, commit_scope, unknown_gid};
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::{SkippedMessage, Verdict};
+use crate::servers::trailing_call::TrailingCall;
 use crate::wire::messages::{self, HEADER_BYTES};
 use crate::wire::splice::Splice;
 
@@ -64,7 +65,8 @@ pub(super) fn take<'a>(
         let is_own = server.expected.is_marking()
             || server.expected.is_prelude()
             || session.wrapper.is_ending();
-        if whole > LOOKED_AT_BYTES_MAX || !is_looked_at(tag) && !is_own {
+        let is_trailing = server.trailing_call.as_ref().is_some_and(TrailingCall::is_responding);
+        if !is_trailing && (whole > LOOKED_AT_BYTES_MAX || !is_looked_at(tag) && !is_own) {
             let here = whole.min(data.len() - at);
             if is_dropped {
                 splice.drop(at, at + here);
@@ -135,7 +137,8 @@ pub(super) enum Action {
 }
 
 fn look(session: &mut Session, server: &mut Connection, tag: u8, body: &[u8]) -> Action {
-    if tag == backend::NOTICE_RESPONSE && session.warnings.take_confirmed()
+    if answers_trailing_call(session, server, tag, body)
+        || tag == backend::NOTICE_RESPONSE && session.warnings.take_confirmed()
         || server.expected.is_prelude() && answers_prelude(server, tag, body)
         || answers_marker(session, server, tag, body)
     {
@@ -237,6 +240,25 @@ fn ready(session: &mut Session, server: &mut Connection, status: u8) -> Action {
     // What the client is told instead follows.
     let kept = session.leaves_open(server) || session.keeps_back_ready(server);
     if session.withholds_for_ddl(server) || kept { Action::Drop } else { Action::Pass }
+}
+
+/// Whether a message belongs to the response to the trailing call.
+fn answers_trailing_call(
+    session: &mut Session,
+    server: &mut Connection,
+    tag: u8,
+    body: &[u8],
+) -> bool {
+    if !server.trailing_call.as_mut().is_some_and(|call| call.takes(tag, body)) {
+        return false;
+    }
+    if tag == backend::ERROR_RESPONSE {
+        server.note_last_words(body);
+    } else if tag == backend::READY_FOR_QUERY {
+        let result = server.trailing_call.take().and_then(|call| call.result);
+        session.trailing_call_ended(server, result.as_deref());
+    }
+    true
 }
 
 /// Whether a message belongs to the hidden response to the router's own Query.

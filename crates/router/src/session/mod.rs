@@ -35,6 +35,7 @@ mod sequence_reach;
 mod sequence_values;
 mod shards;
 mod split;
+mod sql_text;
 pub(crate) mod startup_settings;
 mod statement_pooling;
 pub(crate) mod statements;
@@ -326,9 +327,10 @@ impl Session {
                 };
             }
             let turn = std::future::poll_fn(|cx| self.poll_relay(cx, &mut checkout)).await;
-            if checkout.server.is_bracketed && matches!(turn, StopReason::Quiet | StopReason::Rerun)
+            if matches!(turn, StopReason::Quiet | StopReason::Rerun)
+                && (checkout.server.is_bracketed || checkout.server.trailing_call.is_some())
             {
-                Box::pin(self.close_bracket(&mut checkout.server)).await;
+                Box::pin(self.finish_own_requests(&mut checkout.server)).await;
             }
             if let Some(change) = self.ddl.due {
                 Box::pin(self.announce_ddl(change)).await;
@@ -352,6 +354,17 @@ impl Session {
                     Err(ended) => return ended,
                 },
             };
+        }
+    }
+
+    /// Completes what the router has added to the client's requests, all of which have their responses.
+    async fn finish_own_requests(&mut self, server: &mut Connection) {
+        if server.trailing_call.is_some() {
+            let result = server.finish_trailing_call().await;
+            self.trailing_call_ended(server, result.as_deref());
+        }
+        if server.is_bracketed {
+            self.close_bracket(server).await;
         }
     }
 

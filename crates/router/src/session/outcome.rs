@@ -356,6 +356,17 @@ impl RequestTracker {
         self.pending.is_some()
     }
 
+    /// Whether the request that was just sent has a marker, and ends its transaction without beginning another.
+    pub(super) fn ends_transaction(&self) -> bool {
+        self.pending.as_deref().is_some_and(|pending| {
+            let ends = match pending.kind {
+                CommitKind::CommitByQuery { .. } | CommitKind::Write => true,
+                CommitKind::Commit { .. } => pending.batch.is_some_and(|it| it.executes == 1),
+            };
+            ends && pending.is_all && pending.ahead == 0 && !pending.chains()
+        })
+    }
+
     /// This was sent with a marker.
     pub(super) fn mark(&mut self, pending: Box<PendingCommit>) {
         self.pending = Some(pending);

@@ -58,6 +58,10 @@ impl Pacing {
         self.is_paused = false;
     }
 
+    pub(super) fn note_backlog(&mut self, has_input: bool) {
+        self.has_backlog |= has_input;
+    }
+
     pub(super) fn take_backlog(&mut self) -> bool {
         std::mem::take(&mut self.has_backlog)
     }

@@ -250,7 +250,10 @@ impl Session {
 
     /// Whether the client's next message must wait.
     pub(super) fn holds_back(&self, server: &Connection) -> bool {
-        self.pacing.holds_back(server) || self.scope.is_probing() || self.wrapper.must_resubmit()
+        self.pacing.holds_back(server)
+            || self.scope.is_probing()
+            || self.wrapper.must_resubmit()
+            || server.trailing_call.is_some()
     }
 
     /// Whether there may be something to pass on to the server, and room for it there.

@@ -192,8 +192,9 @@ impl Session {
     /// Begins with these values, which were checked.
     pub(crate) fn begin_with(&mut self, startup_settings: StartupSettings) {
         for (setting, value) in &startup_settings {
-            let set = self.set_own(*setting, value);
-            debug_assert!(set.is_ok(), "startup settings were validated: {set:?}");
+            if let Err(error) = self.set_own(*setting, value) {
+                tracing::error!("could not apply a validated startup setting: {error:?}");
+            }
         }
         self.startup_settings = startup_settings;
     }

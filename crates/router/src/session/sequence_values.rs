@@ -5,6 +5,7 @@
 //! value that the router could not read is undefined; it is never an older value or that of another client.
 
 use std::rc::Rc;
+use std::time::Instant;
 
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::sequence_use::{self, Use};
@@ -12,9 +13,10 @@ use synapsedb_pg::sql::traits::Flags;
 
 use super::Session;
 use super::sequence_reach::{Draws, ReachCache};
-use crate::servers::connection::Connection;
+use crate::servers::connection::{Connection, put_call};
 use crate::servers::pool::Pool;
 use crate::servers::sequence_state::{LAST, Residue, Values};
+use crate::servers::trailing_call::TrailingCall;
 use crate::wire::messages::error_field;
 
 /// How many values a session keeps.
@@ -214,18 +216,68 @@ impl Session {
         Vec::new()
     }
 
+    /// Appends the call that reads the values to a request that ends the transaction, if the result cannot depend on
+    /// anything that the router learns later. `readies` is the number of outstanding ReadyForQuery messages.
+    pub(super) fn pipeline_sequence_read(
+        &self,
+        server: &mut Connection,
+        readies: usize,
+        out: &mut Vec<u8>,
+    ) {
+        let (Some(draws), Some(functions)) = (&self.sequences.draws, server.sequence_functions)
+        else {
+            return;
+        };
+        let is_plain = draws.reach.may_draw
+            && draws.unresolved.is_empty()
+            && !draws.has_ended
+            && server.residue.is_none()
+            && !self.keeps_server()
+            && !self.traits.has(Flags::MAY_HOLD)
+            && !self.custom.has_value_readers()
+            && !self.custom.may_views_draw()
+            && !self.custom.must_load_setters(&self.worker, Instant::now());
+        if is_plain {
+            let arguments = Arguments::new(draws, None, false);
+            put_call(out, functions.take_sequence_values, &arguments.values());
+            server.trailing_call = Some(TrailingCall::after(readies));
+        }
+    }
+
+    /// Takes the result of that call. After a failure, the values are read again before the connection is released.
+    pub(super) fn trailing_call_ended(&mut self, server: &mut Connection, result: Option<&str>) {
+        self.pacing.note_backlog(!self.inbox.is_empty());
+        if result.is_some() {
+            self.sequences.draws = None;
+            self.save_result(server, result, false, self.worker.schema.relations());
+        }
+    }
+
     /// Saves the values of a connection that is about to be released.
     pub(super) async fn save_sequence_values(&mut self, server: &mut Connection) {
         let Some(draws) = self.sequences.draws.take().filter(|draws| draws.reach.may_draw) else {
             return;
         };
-        let is_inherited = self.sequences.inherited(server).is_some();
-        let version = self.worker.schema.relations();
-        let mut residue = server.residue.take().unwrap_or_default();
+        let (version, residue) = (self.worker.schema.relations(), server.residue.as_ref());
         // Calls in stored code are not rewritten, and succeed only on this connection.
-        let mut keeps = residue.has_cache || self.custom.has_value_readers();
-        if let Some(words) = take_values(server, &draws, residue.values.get(LAST), keeps).await {
-            self.sequences.save(&words, &mut residue, is_inherited);
+        let keeps = residue.is_some_and(|it| it.has_cache) || self.custom.has_value_readers();
+        let arguments = Arguments::new(&draws, residue.and_then(|it| it.values.get(LAST)), keeps);
+        let words = take_values(server, &arguments).await;
+        self.save_result(server, words.as_deref(), keeps, version);
+    }
+
+    /// Saves the result of a call in this version of the schema. The call discards the values unless it `keeps` them.
+    fn save_result(
+        &mut self,
+        server: &mut Connection,
+        words: Option<&str>,
+        mut keeps: bool,
+        version: u64,
+    ) {
+        let is_inherited = self.sequences.inherited(server).is_some();
+        let mut residue = server.residue.take().unwrap_or_default();
+        if let Some(words) = words {
+            self.sequences.save(words, &mut residue, is_inherited);
             self.sequences.last_version = words.starts_with(LAST).then_some(version);
         } else {
             self.sequences.saved.clear();
@@ -240,24 +292,30 @@ impl Session {
     }
 }
 
+/// The arguments of `synapsedb.take_sequence_values()`.
+struct Arguments([Option<String>; 5]);
+
+impl Arguments {
+    fn new(draws: &Draws, last: Option<&i64>, keeps: bool) -> Self {
+        let oids: Vec<_> = draws.reach.sequences.iter().map(u32::to_string).collect();
+        let flag = |value| Some(if value { "t" } else { "f" }.to_owned());
+        Self([
+            Some(format!("{{{}}}", oids.join(","))),
+            flag(draws.reach.is_dynamic),
+            flag(!draws.needs_full_search),
+            last.map(i64::to_string),
+            flag(keeps),
+        ])
+    }
+
+    fn values(&self) -> [Option<&[u8]>; 5] {
+        self.0.each_ref().map(|value| value.as_deref().map(str::as_bytes))
+    }
+}
+
 /// Calls `synapsedb.take_sequence_values()`; `None` if the database lacks the function or the call fails.
-async fn take_values(
-    server: &mut Connection,
-    draws: &Draws,
-    last: Option<&i64>,
-    keeps: bool,
-) -> Option<String> {
-    let oids: Vec<_> = draws.reach.sequences.iter().map(u32::to_string).collect();
-    let (candidates, last) = (format!("{{{}}}", oids.join(",")), last.map(i64::to_string));
-    let flag = |value| Some(if value { "t" } else { "f" });
-    let arguments = [
-        Some(&*candidates),
-        flag(draws.reach.is_dynamic),
-        flag(!draws.needs_full_search),
-        last.as_deref(),
-        flag(keeps),
-    ];
+async fn take_values(server: &mut Connection, arguments: &Arguments) -> Option<String> {
     let function = server.sequence_functions?.take_sequence_values;
-    let words = server.call(function, &arguments.map(|value| value.map(str::as_bytes))).await;
+    let words = server.call(function, &arguments.values()).await;
     words.inspect_err(|error| tracing::debug!("could not read sequence values: {error}")).ok()
 }

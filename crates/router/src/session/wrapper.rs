@@ -1,8 +1,8 @@
 //! Runs an autocommit Query inside a hidden transaction block, so that the endpoint marker can precede its commit.
 //!
 //! The query string is sent unchanged. The server's last CommandComplete is withheld until the commit has succeeded,
-//! which is when the server would have sent it. A block that only needs the scope guard is *pipelined*: its end is sent
-//! without waiting for the response, and fails with a hidden error if the request has failed.
+//! which is when the server would have sent it. The end of a *pipelined* block is sent without waiting for the
+//! response, and fails with a hidden error if the request has failed.
 //!
 //! If the commit scope may be global, the wrapper does not commit by itself. It *resubmits* the COMMIT as the client's
 //! next request, which is then intercepted like any other.
@@ -35,6 +35,8 @@ pub(super) struct Wrapper {
     pub(super) prepared_marker: Option<StatementId>,
     /// The end of the block does not wait for the response to the request.
     is_pipelined: bool,
+    /// A request of the session has failed in a hidden block. The server logs the hidden errors of a pipelined one.
+    pub(super) has_failed: bool,
     /// The end of the block, until it can be sent.
     unsent_end: Option<End>,
     /// The last CommandComplete, and the ParameterStatus messages after it.
@@ -133,6 +135,7 @@ impl Wrapper {
             self.phase = Phase::Inactive;
             return false;
         }
+        self.has_failed |= status != b'T';
         self.unsent_end = Some(if status == b'T' { self.commit } else { End::Rollback });
         self.phase = Phase::Ending;
         true
@@ -167,17 +170,29 @@ impl Wrapper {
         if let Some(query) = self.unsent_query.take_if(|_| !inbox.is_passing()) {
             inbox.push_front(query);
         }
-        if let Some(end) = self.unsent_end.take_if(|_| !inbox.is_passing()) {
-            let prepared = self.prepared_marker.take().filter(|id| server.prepared.is_known(*id));
-            let execute = prepared.map(|id| format!("execute {NAME_PREFIX}{id}"));
-            let (check, sql) = match end {
-                End::MarkAndCommit => (execute.as_deref().unwrap_or(ENDPOINT_MARKER), ";commit"),
-                End::GuardAndCommit => (GUARD, ";commit"),
-                End::Rollback => ("", "rollback"),
-            };
-            put_message(&mut server.unsent, b'Q', &[check.as_bytes(), sql.as_bytes(), b"\0"]);
-            server.unnamed = None;
+        if self.has_unsent_end() && !inbox.is_passing() {
+            let mut unsent = std::mem::take(&mut server.unsent);
+            self.put_end(server, &mut unsent);
+            server.unsent = unsent;
         }
+    }
+
+    pub(super) fn has_unsent_end(&self) -> bool {
+        self.unsent_end.is_some()
+    }
+
+    /// Appends the end of the hidden block to `out`, if it is due.
+    pub(super) fn put_end(&mut self, server: &mut Connection, out: &mut Vec<u8>) {
+        let Some(end) = self.unsent_end.take() else { return };
+        let prepared = self.prepared_marker.take().filter(|id| server.prepared.is_known(*id));
+        let execute = prepared.map(|id| format!("execute {NAME_PREFIX}{id}"));
+        let (check, sql) = match end {
+            End::MarkAndCommit => (execute.as_deref().unwrap_or(ENDPOINT_MARKER), ";commit"),
+            End::GuardAndCommit => (GUARD, ";commit"),
+            End::Rollback => ("", "rollback"),
+        };
+        put_message(out, b'Q', &[check.as_bytes(), sql.as_bytes(), b"\0"]);
+        server.unnamed = None;
     }
 }
 

@@ -181,6 +181,9 @@ fn as_postgres(program: &str) -> Command {
 }
 
 fn bin_dir() -> PathBuf {
+    if let Some(directory) = std::env::var_os("PGBIN") {
+        return directory.into();
+    }
     let newest = (15..=18).rev().map(|major| format!("/usr/lib/postgresql/{major}/bin"));
     newest.map(PathBuf::from).find(|path| path.exists()).expect("PostgreSQL 15 to 18 is installed")
 }

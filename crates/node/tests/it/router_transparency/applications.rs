@@ -141,7 +141,7 @@ async fn sessions_survive_a_password_change(cluster: &Cluster) {
     }
     alter(r#"alter role "Shop app" password 'new'"#).await;
     let next = if primary(cluster).await.number() == 1 { 2 } else { 1 };
-    cluster.command(&["switchover", "--to", &next.to_string()]);
+    crate::failover::make_primary(cluster, next).await;
     for (id, client) in &mut sessions {
         assert_eq!(
             client.value("begin; select session_user, lastval()").await,

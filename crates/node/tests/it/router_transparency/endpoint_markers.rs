@@ -8,7 +8,7 @@ use synapsedb_dev::{Cluster, eventually};
 
 use super::markers::{TABLES, batch, batches};
 use super::script::{Part, Step, bind_to, execute, parse, q, raw, same_in, sync, until, x};
-use super::wire::Wire;
+use super::wire::{Wire, needs_sync_before_query};
 use crate::failover::says;
 use crate::{NOTICED, binary};
 
@@ -121,7 +121,10 @@ fn internal_commits() -> Vec<Step> {
         q("call twice()").shows(&["C CALL", "Z I"]),
         batches(&["call twice()"]).shows(&["C CALL", "Z I"]),
         q("do $$ begin insert into t values ('bracket'); commit; raise 'failed'; end $$"),
-        x(batch(BRACKET).into_iter().chain([query(BRACKET)])),
+        x(batch(BRACKET)
+            .into_iter()
+            .chain(needs_sync_before_query().then(sync))
+            .chain([query(BRACKET)])),
         q(&format!("insert into t values ('bracket') -- {}", "x".repeat(2 << 20))),
         q("create index concurrently on t (v)").shows(&["C CREATE INDEX"]),
         batches(&["create index concurrently on t (v)"]).shows(&["C CREATE INDEX"]),

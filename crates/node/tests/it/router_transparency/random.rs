@@ -11,7 +11,7 @@ use synapsedb_dev::client::Server;
 use tokio::time::{Duration, sleep};
 
 use super::script::{Part, bind_to, close, describe, execute, parse, q, sync};
-use super::wire::Wire;
+use super::wire::{Wire, needs_sync_before_query};
 use crate::routed::{Way, database, routed_apart};
 
 /// Sessions of each way, whose seeds begin with `SYNAPSEDB_TEST_SEED`, or with 1.
@@ -90,7 +90,7 @@ impl Burst {
             for _ in 0..random.random_range(0..=PARTS_MAX) {
                 burst.part(random);
             }
-            if random.random_bool(0.1) {
+            if random.random_bool(0.1) && !needs_sync_before_query() {
                 burst.query(TEXTS.choose(random).unwrap());
             }
             burst.add(sync(), "Sync".to_owned());

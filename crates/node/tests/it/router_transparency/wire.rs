@@ -264,3 +264,12 @@ pub async fn cancel(port: u16, pid: i32, key: &[u8]) {
     let _ = stream.read_to_end(&mut answer).await;
     assert!(answer.is_empty());
 }
+
+/// Whether the server mishandles a Query that follows an Execute without a Sync. PostgreSQL 18 does not commit then,
+/// and fails the next request with "StartTransactionCommand: unexpected state STARTED", also on a direct connection.
+pub fn needs_sync_before_query() -> bool {
+    use synapsedb_dev::postgres::{major_version, programs};
+    static MAJOR: std::sync::LazyLock<u16> =
+        std::sync::LazyLock::new(|| major_version(&programs(None).unwrap()).unwrap());
+    *MAJOR >= 18
+}

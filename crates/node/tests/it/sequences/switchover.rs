@@ -2,7 +2,7 @@
 
 use synapsedb_dev::{Cluster, HttpPort, eventually};
 
-use crate::{NOTICED, cluster};
+use crate::NOTICED;
 
 /// Two rounds of the blocks of a `smallserial`. Depending on its creator, a node's first free block is in the second.
 const TWO_ROUNDS: i64 = 2 * 16 * 511;
@@ -26,7 +26,7 @@ async fn insert(cluster: &Cluster, table: &str) -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn values_stay_unique_and_rise_across_primaries() {
-    let cluster = cluster(3).await;
+    let cluster = crate::failover::patient_cluster().await;
     imports_directly_before_a_switchover(&cluster).await;
     fifty_switchovers(&cluster).await;
     an_overrun_is_reported(&cluster).await;
@@ -145,7 +145,8 @@ async fn an_overrun_is_reported(cluster: &Cluster) {
     let burst = "alter sequence fast cache 100; select max(nextval('fast')) from generate_series(1, 1500000)";
     cluster.write_endpoint().sql(burst).await;
     eventually("the overrun is reported", NOTICED, async || {
-        let status = cluster.node(primary).http(HttpPort::Raft, "/ready").await.to_string();
+        let response = cluster.node(primary).try_http(HttpPort::Raft, "/ready").await;
+        let (_, status) = response.map_err(|error| format!("{error:#}"))?;
         if status.contains("may have returned the same values") { Ok(()) } else { Err(status) }
     })
     .await;

@@ -116,9 +116,9 @@ $reachable$;
 -- PostgreSQL cannot list the sequences that a session has used, and probing one takes a lock and raises an error. The
 -- candidates are therefore probed first, then the sequences with unreported statistics, and only then all others. The
 -- statistics are conclusive only if they exist and a single transaction has run.
-create or replace function synapsedb.take_sequence_values(
+create or replace function synapsedb.search_sequence_values(
     candidates oid[], is_dynamic boolean, is_single boolean, known_last bigint, keep boolean)
-returns text language plpgsql set search_path = pg_catalog, pg_temp set lock_timeout = '5ms' as $take$
+returns text language plpgsql set search_path = pg_catalog, pg_temp as $search$
 declare
     probes_max constant integer := 1000;
     words text := '';
@@ -170,6 +170,31 @@ begin
         discard sequences;
     end if;
     return words;
+end
+$search$;
+
+-- Like search_sequence_values(), but shorter for the usual transaction, which has advanced its only candidate. Names are
+-- qualified, because changing search_path would slow down the client's next statement too.
+create or replace function synapsedb.take_sequence_values(
+    candidates oid[], is_dynamic boolean, is_single boolean, known_last bigint, keep boolean)
+returns text language plpgsql set lock_timeout = '5ms' as $take$
+declare
+    words pg_catalog.text;
+begin
+    if pg_catalog.cardinality(candidates) operator(pg_catalog.=) 1 and not is_dynamic and not keep then
+        begin
+            if pg_catalog.lastval() operator(pg_catalog.=) pg_catalog.currval(candidates[1])
+                and (pg_catalog.pg_sequence_parameters(candidates[1])).cache_size operator(pg_catalog.=) 1
+            then
+                words := pg_catalog.concat(
+                    'last=', pg_catalog.lastval(), ' ', synapsedb.sequence_key(candidates[1]), '=', pg_catalog.lastval());
+                discard sequences;
+                return words;
+            end if;
+        exception when others then null;
+        end;
+    end if;
+    return synapsedb.search_sequence_values(candidates, is_dynamic, is_single, known_last, keep);
 end
 $take$;
 

@@ -57,7 +57,8 @@ impl Table {
     }
 
     pub(crate) fn push(&mut self, row: Vec<Field>) {
-        debug_assert_eq!(row.len(), self.columns.len());
+        #[cfg(test)]
+        assert_eq!(row.len(), self.columns.len());
         self.rows.push(row);
     }
 

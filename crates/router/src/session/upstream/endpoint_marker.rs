@@ -8,21 +8,25 @@
 //!
 //! Other transactions in the replicated database get the scope guard in place of the marker, and no bracket.
 
+use synapsedb_core::lease;
+use synapsedb_core::state::Level;
 use synapsedb_pg::sql::commits::{Commits, Shape};
 use synapsedb_pg::sql::traits::Flags;
 
 use super::Forwarder;
 use super::outcome_marker::WROTE;
-use crate::config::Endpoint;
+use crate::config::{Endpoint, WithoutMajority};
 use crate::servers::baseline::Baseline;
 use crate::servers::connection::{self, Connection};
 use crate::servers::pending_responses::StatementId;
 use crate::session::Session;
 use crate::session::marker_sql::{ENDPOINT_MARKER, GUARD};
+use crate::session::sql_text::without_comments;
 use crate::wire::messages::{Failure, put_message};
 
-const PREPARE_MARKER: &str = include_str!("../prepare_marker.sql");
-const OPEN_BRACKET: &str = include_str!("../bracket_open.sql");
+const PREPARE_MARKER: &str = without_comments!(include_str!("../prepare_marker.sql"));
+const OPEN_BRACKET: &str = without_comments!(include_str!("../bracket_open.sql"));
+const CLOSE_BRACKET: &str = without_comments!(include_str!("../bracket_close.sql"));
 /// The name of the router's portal, and of its statement where that is prepared for a single use.
 const NAME: &[u8] = b"__synapsedb_marker";
 const CONTROL: Flags = Flags::BEGIN.with(Flags::END);
@@ -152,6 +156,19 @@ impl Session {
             || self.worker.markers.may_queries_write(&self.account.database)
     }
 
+    /// Whether the commit of a wrapped endpoint transaction may be sent with its statement. The write permit can expire
+    /// before the server reaches it, which only atomic failover makes harmless: the transaction is then an orphan.
+    fn pipelines_commit(&self) -> bool {
+        let state = self.worker.routes.cluster.state.borrow();
+        !self.wrapper.has_failed
+            && !self.preamble.precedes_query()
+            && state.level >= Level::TERMS
+            && lease::needs_majority(
+                &state,
+                self.worker.config().without_majority == WithoutMajority::Write,
+            )
+    }
+
     /// Opens a bracket for `server` on a second connection, and lets the waiting request continue.
     ///
     /// # Errors
@@ -187,7 +204,7 @@ impl Session {
     /// Closes the connection's bracket. No request may be in progress.
     pub(crate) async fn close_bracket(&mut self, server: &mut Connection) {
         (server.is_bracketed, server.unnamed) = (false, None);
-        if let Err(error) = server.ask(include_str!("../bracket_close.sql")).await {
+        if let Err(error) = server.ask(CLOSE_BRACKET).await {
             tracing::debug!("could not close an endpoint bracket, which will expire: {error}");
         }
     }
@@ -266,11 +283,11 @@ impl Forwarder<'_, '_> {
             }
             Plan::Wrapper { copies_in } => {
                 let marks = self.session.marks_endpoint();
-                self.session.wrapper.prepared_marker =
-                    marks.then(|| self.provide_marker()).flatten();
+                let marker = marks.then(|| self.provide_marker()).flatten();
                 self.prelude("begin");
-                // The commit of an endpoint transaction waits, because the write permit may expire meanwhile.
-                self.session.wrapper.start(marks, !marks && !copies_in);
+                let is_pipelined = !marks || marker.is_some() && self.session.pipelines_commit();
+                self.session.wrapper.prepared_marker = marker;
+                self.session.wrapper.start(marks, is_pipelined && !copies_in);
             }
             Plan::Bracket if !self.session.marks_endpoint() => {}
             Plan::Bracket if self.session.inbox.is_batch_open() => self.open_bracket_in_batch(),

@@ -13,11 +13,12 @@ use super::{Forwarder, NAMES_BYTES_MAX, Step};
 use crate::servers::account::add;
 use crate::session::commit_scope::{Commit, Probe, USE_LOCAL_SESSION};
 use crate::session::router_settings::raise;
+use crate::session::sql_text::without_comments;
 use crate::session::statements;
 use crate::session::wrapper::Resubmission;
 use crate::wire::messages::{HEADER_BYTES, put_message, second_text};
 
-const PROBE: &str = include_str!("../scope_probe.sql");
+const PROBE: &str = without_comments!(include_str!("../scope_probe.sql"));
 /// A Query up to this size is buffered and examined even if it exceeds `router.query_bytes_max`.
 pub(super) const QUERY_BYTES_MAX: usize = 16 << 20;
 

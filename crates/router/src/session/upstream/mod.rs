@@ -142,12 +142,34 @@ impl<'a> Forwarder<'a, '_> {
         // A Query without a Sync in front of it is passed over when something there has failed: the Sync must follow.
         let ends = tag == b'S' || matches!(tag, b'Q' | b'F') && !in_batch;
         if ends && matches!(step, Step::Next) {
+            self.follow_request();
             self.session.sent_one();
         } else if matches!((tag, &step), (b'Q' | b'F', Step::Next)) {
             // An earlier wait for a probe must not hold back that Sync.
             self.session.pacing.resume();
         }
         Ok(step)
+    }
+
+    /// Appends the router's messages that need not wait for the response to the request that has just been passed on.
+    fn follow_request(&mut self) {
+        let Self { session, server, splice, at, data } = self;
+        if session.inbox.is_passing() {
+            return;
+        }
+        let is_wrapped = session.wrapper.has_unsent_end();
+        if is_wrapped {
+            session.wrapper.put_end(server, splice.output_at(*at));
+        }
+        if session.sequences.is_pending()
+            && (is_wrapped || session.requests.ends_transaction())
+            && !session.preamble.precedes_query()
+            && server.expected.cycles() == 1
+            && *at == data.len()
+        {
+            let readies = server.expected.readies() + usize::from(is_wrapped);
+            session.pipeline_sequence_read(server, readies, splice.output_at(*at));
+        }
     }
 
     fn pass_on(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {

@@ -43,6 +43,11 @@ struct Preamble {
 }
 
 impl PreambleState {
+    /// Whether the current Query has a preamble, after whose failure the server would skip what follows the Query.
+    pub(super) fn precedes_query(&self) -> bool {
+        self.due.is_some() || self.lacks_sync
+    }
+
     /// Takes an error. If the server skips the Query because of it, sends the Sync whose response ends the Query.
     pub(crate) fn failed(&mut self, server: &mut Connection) {
         let expected = &server.expected;
