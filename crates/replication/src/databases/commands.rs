@@ -163,29 +163,34 @@ async fn complete(manager: &Manager, name: String) -> Result<()> {
     }
     let request = Request::Await { name, id, target };
     for node in manager.running_peers() {
-        let mut call = std::pin::pin!(manager.cluster.peers.call_json::<()>(
-            node,
-            SERVICE,
-            &request,
-            CONTENTS_TIMEOUT
-        ));
+        let mut call = std::pin::pin!(await_peer(manager, node, &request));
         // A node that fails meanwhile catches up when it returns.
         while manager.node().is_up(node) {
-            match timeout(10 * POLL, &mut call).await {
-                Ok(Err(error))
-                    if matches!(
-                        error.downcast_ref(),
-                        Some(CallError::Remote { .. } | CallError::Timeout { .. })
-                    ) =>
-                {
-                    return Err(error);
-                }
-                Ok(_) => break,
-                Err(_) => {}
+            if let Ok(result) = timeout(10 * POLL, &mut call).await {
+                result?;
+                break;
             }
         }
     }
     Ok(())
+}
+
+/// Sends the request again after a connection failure, because the node may still be running.
+async fn await_peer(manager: &Manager, node: NodeId, request: &Request) -> Result<()> {
+    let mut first_failure = None;
+    loop {
+        let call = manager.cluster.peers.call_json::<()>(node, SERVICE, request, CONTENTS_TIMEOUT);
+        let Err(error) = call.await else { return Ok(()) };
+        match error.downcast_ref() {
+            Some(CallError::Unreachable { .. } | CallError::Disconnected { .. })
+                if first_failure.get_or_insert_with(Instant::now).elapsed() < TIMEOUT =>
+            {
+                sleep(10 * POLL).await;
+            }
+            Some(CallError::UnknownPeer { .. }) => return Ok(()),
+            _ => return Err(error),
+        }
+    }
 }
 
 /// Waits until the local commits of a database, which can include its entire contents, are in its spool.
