@@ -12,7 +12,6 @@ static CLUSTER: Shared = Shared::new();
 /// and their next statements would queue behind it.
 async fn shared() -> Borrowed {
     let cluster = CLUSTER.cluster(binary()).await;
-    failover::pause(&cluster).await;
     failover::make_primary(&cluster, 1).await;
     cluster
 }
@@ -169,8 +168,21 @@ async fn a_copy_of_a_locked_table_has_the_rows_of_the_last_writer() {
 async fn a_migration_can_drain_a_table_long_after_it_created_statistics() {
     let cluster = crate::cluster(3).await;
     failover::make_primary(&cluster, 1).await;
-    let [migration, _] = sessions(&cluster, "statistics", "create table t (a int, b int)").await;
+    // The trigger makes the peers apply everything row by row.
+    let checked = "create table t (a int, b int);
+        create function ignore() returns trigger language plpgsql as 'begin return null; end';
+        create constraint trigger late after insert on t initially deferred for each row execute function ignore();
+        alter table t enable always trigger late";
+    for (schema, objects) in [("statistics", "create table t (a int, b int)"), ("checked", checked)]
+    {
+        let [migration, _] = sessions(&cluster, schema, objects).await;
+        drain_after_statistics(&cluster, &migration).await;
+    }
+}
+
+async fn drain_after_statistics(cluster: &Cluster, migration: &Session) {
     migration.rows("begin; create statistics s on a, b from t").await.unwrap();
+    cluster.node(3).sql("select pg_logical_emit_message(true, 'audit', 'no rows')").await;
     let probe = "select max(xmin::text) from synapsedb.probe where node = 2";
     let before = cluster.node(2).agent_server().value(probe).await;
     eventually("node 2 writes a probe", NOTICED, async || {
@@ -179,4 +191,24 @@ async fn a_migration_can_drain_a_table_long_after_it_created_statistics() {
     })
     .await;
     migration.rows("alter table t alter a set not null; commit").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_type_change_is_checked_after_it_has_waited_in_its_commit() {
+    let cluster = shared().await;
+    let objects = "create type state as enum ('new'); create domain code as text; create table t (a int, b int)";
+    let [holder, migration] = sessions(&cluster, "waited", objects).await;
+    let ddl = "begin; create table u (s state default 'new'); alter domain code set not null";
+    migration.rows(ddl).await.unwrap();
+    let rename =
+        "begin; alter type state rename value 'new' to 'open'; create statistics s on a, b from t";
+    holder.rows(rename).await.unwrap();
+    let pid = migration.rows("select pg_backend_pid()").await.unwrap().remove(0);
+    let release = async {
+        let waits = format!("select count(*) from pg_locks where pid = {pid} and not granted");
+        let server = cluster.node(1).agent_server();
+        eventually("the commit waits", NOTICED, async || server.shows(&waits, &["1"]).await).await;
+        holder.rows("commit").await.unwrap();
+    };
+    tokio::join!(assert_serialization_failure(&migration, "commit"), release);
 }

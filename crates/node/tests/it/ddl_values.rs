@@ -69,6 +69,14 @@ async fn replica_role_ddl_is_replicated_from_endpoints_only() {
     cluster.all_show(relations, &["replica_role", "replica_role_v_idx"]).await;
     cluster.all_show_as(1, "select * from replica_role order by 1").await;
 
+    // The definition lock would stop the apply workers until the commit.
+    let types = "set session_replication_role = replica; begin;
+        create domain replica_role_code as int; alter domain replica_role_code set default 1;
+        select count(*) from pg_locks
+        where pid = pg_backend_pid() and relation = 'synapsedb.definition_lock'::regclass and mode = 'ExclusiveLock';
+        rollback";
+    assert_eq!(endpoint.rows(types).await, ["0"]);
+
     // The agent's functions set the same role for their local DDL.
     endpoint
         .sql(

@@ -39,9 +39,82 @@ async fn expressions_see_the_settings_of_the_writer() {
         .all_show("select tgname from pg_trigger where tgrelid = 'fast.plain'::regclass", &[])
         .await;
     barriers_recompute_nothing(&cluster).await;
+    updates_by_a_unique_index_change_all_columns(&cluster).await;
+    merge_into_a_parent_computes_generated_columns(&cluster).await;
+    set_logged_uses_the_search_path_of_its_statement(&cluster).await;
     patterns_are_independent_of_the_session(&cluster).await;
     settings_grant_no_privilege(&cluster).await;
     retry_uses_the_settings(&cluster).await;
+}
+
+/// Without the old row, the stream would not show which columns a trigger or an identity has changed.
+async fn updates_by_a_unique_index_change_all_columns(cluster: &Cluster) {
+    let setup = "create schema by_index; set local search_path = by_index;
+        create function shown(int) returns text language plpgsql immutable as 'begin return to_timestamp($1); end';
+        create function bump() returns trigger language plpgsql
+            as 'begin new.n := nullif(new.n + 1, 3); return new; end';
+        create table kept (k int not null unique, n int, note text, at text generated always as (shown(n)) stored);
+        create table bumped (like kept including all);
+        create trigger bump before update on bumped for each row execute function bump();
+        create table numbered (k int not null unique, n int, note text, id int generated always as identity);
+        create table renumbered (k int generated always as identity unique, n int, note text);
+        alter table renumbered alter note set storage external;
+        create table computed (n int, k int not null generated always as (2 * n) stored unique);
+        alter table computed replica identity using index computed_k_key;
+        insert into computed values (1), (2), (3); delete from computed where n = 3;
+        create table parted (id int not null, k int not null) partition by range (id);
+        create table part partition of parted (unique (k)) default;
+        alter table part replica identity using index part_k_key; insert into parted values (1, 1);
+        alter table parted add primary key (id); update parted set id = 2";
+    cluster.node(1).sql(setup).await;
+    cluster.all_show("select n from by_index.computed order by n", &["1", "2"]).await;
+    cluster.all_show("table by_index.parted", &["2|1"]).await;
+    for (table, last) in [
+        ("kept", "k = 5"),
+        ("bumped", "k = 5"),
+        ("numbered", "id = default"),
+        ("renumbered", "k = default"),
+    ] {
+        for sql in [
+            "alter table by_index.# replica identity using index #_k_key",
+            "insert into by_index.# (k, n, note) overriding system value values (100, 1, '')",
+            "begin; set local timezone = 'Asia/Tokyo'; update by_index.# set note = repeat('x', 3000); commit",
+            &format!("update by_index.# set {last}"),
+        ] {
+            cluster.node(1).sql(&sql.replace('#', table)).await;
+            assert_replicated(cluster, &format!("by_index.{table}")).await;
+        }
+    }
+}
+
+/// The triggers of the child's check, which the parent gets too, expose a defect of PostgreSQL 15.
+async fn merge_into_a_parent_computes_generated_columns(cluster: &Cluster) {
+    let setup = "create schema merged; set local search_path = merged;
+        create function same(int) returns int language plpgsql immutable as 'begin return $1; end';
+        create table parent (id int primary key, gone int, n int, v varchar(3),
+            copy text generated always as (v) stored);
+        create table child (check (same(n) > 0)) inherits (parent); alter table parent drop gone;
+        create function shout() returns trigger language plpgsql as 'begin new.v := upper(new.v); return new; end';
+        create trigger zealous before insert on parent for each row execute function shout();
+        alter table parent disable trigger all; alter table parent enable trigger all;
+        insert into parent values (1, 1, 'a')";
+    cluster.node(1).sql(setup).await;
+    let merge = "merge into merged.parent using generate_series(1, 2) g on id = g
+        when matched then update set n = 5 when not matched then insert values (g, 2, 'b')";
+    cluster.node(1).sql(merge).await;
+    cluster.all_show("table merged.parent order by id", &["1|5|A|A", "2|2|B|B"]).await;
+}
+
+async fn set_logged_uses_the_search_path_of_its_statement(cluster: &Cluster) {
+    let setup = "create schema loaded; create schema helpers; set local search_path = loaded, helpers;
+        create function helpers.successor(int) returns int immutable return $1 + 1;
+        create function next(int) returns int language plpgsql immutable as 'begin return successor($1); end';
+        create unlogged table indexed (n int); create index on indexed (next(n));
+        create unlogged table computed (n int, m int generated always as (next(n)) stored unique);
+        create index on computed (next(m)); insert into indexed values (1); insert into computed values (1);
+        alter table indexed set logged; alter table computed set logged";
+    cluster.node(1).sql(setup).await;
+    cluster.all_show("select * from loaded.indexed, loaded.computed", &["1|1|2"]).await;
 }
 
 async fn barriers_recompute_nothing(cluster: &Cluster) {

@@ -119,8 +119,34 @@ async fn incomplete_node_serves_no_reads_and_is_complete_only_once_it_is_equal()
     a.sql(&deposit(3, 3, 80)).await;
     bank.all_show("select balance from accounts where id = 3", &["180"]).await;
     assert_eq!(b.rows("select is_gap from synapsedb.quarantine").await, ["f"]);
-    bank.command(&["switchover", "--to", &b_number]);
+    crate::failover::make_primary(&bank, b.number()).await;
     assert_eq!(bank.primary(b).await.number(), b.number());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gap_follows_its_table_when_another_table_takes_the_name() {
+    let bank = Bank::start(3, |_| {}).await;
+    let ([a, b, _], endpoint) = (roles(&bank).await, bank.endpoint(bank.node(1)));
+    let create = "create table t (id int primary key, n int)";
+    endpoint.sql(create).await;
+    bank.all_show("select count(*) from t", &["0"]).await;
+    only_here(b, "alter table t add constraint small check (n < 50)").await;
+    for sql in ["insert into t values (1, 60)", "alter table t rename to t_old", create] {
+        endpoint.sql(sql).await;
+    }
+    bank.all_show(
+        "select to_regclass('t_old') is not null and to_regclass('t') is not null",
+        &["t"],
+    )
+    .await;
+    let (_, output, error) = run(&bank, &["repl", "retry"], &["--all"]);
+    assert!(output.contains("1 still quarantined"), "{output}{error}");
+    let reason = b.value("select reason from synapsedb.quarantine").await;
+    assert!(reason.contains("has been renamed to") && reason.contains("t_old"), "{reason}");
+    await_incomplete(a, &[b]).await;
+    only_here(b, "alter table t_old drop constraint small").await;
+    await_incomplete(a, &[]).await;
+    assert_eq!(b.rows("table t_old union all select 0, count(*) from t").await, ["1|60", "0|0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -212,6 +238,7 @@ async fn database_is_rejected_without_a_complete_node_until_the_loss_is_accepted
         "synapsedb",
         "--yes",
     ]);
+    bank.primary(new).await;
     assert_eq!(endpoint.rows(BOOKS).await, ["170 105 100 100", "2"]);
     await_incomplete(new, &[]).await;
     bank.assert_books("170 105 100 100", "2").await;

@@ -53,12 +53,16 @@ async fn keys_of_any_type_are_found_on_every_path() {
         create table keyless# (k TYPE, n int); create index on keyless# (k);
         create table deferred# (k TYPE primary key deferrable, n int)";
     one.sql(&for_all_types(tables)).await;
+    // The agents' own rows can conflict when a cluster starts.
+    cluster.all_show("table keyed0", &[]).await;
+    let slow = async || two.metric("synapsedb_replication_slow_transactions_total", "").await;
+    let slow_before = slow().await;
     let fast = "insert into keyed# select @, @, n, 0, repeat('x', 3000) from generate_series(1, 7) n;
         insert into keyless# select k, n from keyed#; update keyless# set n = n + 1; delete from keyless# where n = 2;
         update keyed# set v = 1; delete from keyed# where n = 7; update keyed# set v = 2 where n = 1";
     one.sql(&for_all_types(fast)).await;
     assert_converged(&cluster).await;
-    assert_eq!(two.metric("synapsedb_replication_slow_transactions_total", "").await, 0.0);
+    assert_eq!(slow().await, slow_before);
 
     let earlier = "update keyed# set large = 'lost' where n = 1;
         insert into keyed# select @, (select @ from abs(9) n), n from abs(7) n";
@@ -131,6 +135,11 @@ async fn temporal_keys_and_virtual_columns_on_postgresql_18() {
         insert into doubled (n, v) values (1, 1); update doubled set v = 2";
     cluster.node(1).sql(generated).await;
     cluster.all_show("table doubled", &["1|2|2"]).await;
+    let extended = "create type step as enum ('a', 'c'); create table steps (k step primary key);
+        insert into steps values ('c'); alter type step add value 'b' before 'c'; alter type step add value 'd';
+        alter table steps alter k set default 'b'; insert into steps values ('d'), (default), ('a')";
+    cluster.node(1).sql(extended).await;
+    cluster.all_show("select k from steps where k > 'a' order by k", &["b", "c", "d"]).await;
     for table in ["by_key", "by_unique"] {
         let insert = |row| format!("insert into {table} values ({row})");
         concurrently(&cluster, &[(1, &insert("1, 7, '[1,5)'")), (2, &insert("2, 7, '[3,9)'"))])
@@ -147,4 +156,40 @@ async fn temporal_keys_and_virtual_columns_on_postgresql_18() {
     }
     cluster.node(1).sql("insert into item values (1, 1); update item set net = 2").await;
     assert_converged(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_users_cast_from_text_does_not_change_replicated_values() {
+    let cluster = unverified_cluster(2).await;
+    let one = cluster.node(1);
+    let schema = "
+        create type level as enum ('low', 'high', 'other'); create domain known as level;
+        create function parse(text) returns level immutable return 'other'::level;
+        create function parse(varchar) returns level immutable return 'other'::level;
+        create cast (text as level) with function parse(text) as assignment;
+        create cast (varchar as level) with function parse(varchar);
+        create table keyed (id int, l level, k known, primary key (id, l));
+        create table deferred (id int, l level, k known, primary key (l, id) deferrable);
+        create table keyless (id int, l level, k known); create index on keyless (l)";
+    one.sql(schema).await;
+    for table in ["keyed", "deferred", "keyless"] {
+        for sql in [
+            "insert into # select n, 'low', 'high' from generate_series(1, 40) n",
+            "update # set k = 'low' where id <= 20",
+            "update # set l = 'high' where id = 1",
+            "delete from # where id > 2",
+            "alter table # add r level default case when random() < 2 then 'high'::level end",
+        ] {
+            one.sql(&sql.replace('#', table)).await;
+        }
+        let rows = ["1|high|low|high", "2|low|low|high"];
+        cluster.all_show(&format!("table {table} order by id"), &rows).await;
+    }
+    assert_converged(&cluster).await;
+
+    let hidden = crate::verify::behind_the_back(cluster.node(2)).await;
+    hidden.rows("delete from keyed where id = 2").await.unwrap();
+    drop(hidden);
+    cluster.command(&["verify", "keyed", "--repair", "--from", "1", "--yes"]);
+    cluster.all_show("select l from keyed order by id", &["high", "low"]).await;
 }

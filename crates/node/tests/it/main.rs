@@ -72,6 +72,7 @@ mod privileges;
 mod raft;
 mod released;
 mod repl;
+mod round_trips;
 mod routed;
 mod router;
 mod router_transparency;
@@ -104,7 +105,7 @@ use std::time::Duration;
 
 use synapsedb_dev::client::Server;
 use synapsedb_dev::shared::Borrowed;
-use synapsedb_dev::{Binary, Cluster, HttpPort, Node, Shared};
+use synapsedb_dev::{Binary, Cluster, Node, Shared};
 
 /// How long a change may take to be seen: so long that it says nothing of how fast the machine is, or how busy.
 const NOTICED: Duration = Duration::from_secs(120);
@@ -125,14 +126,10 @@ async fn shared() -> Borrowed {
         for node in cluster.nodes() {
             node.configure("router.write_wait_ms", 60_000);
             node.configure("router.read_wait_ms", 60_000);
+            failover::tolerate_silence(node);
         }
     };
-    let cluster = CLUSTER.configured(binary(), configure).await;
-    // Its tests rely on one primary.
-    if cluster.node(1).http(HttpPort::Raft, "/raft/status").await["state"]["paused"] != true {
-        failover::pause(&cluster).await;
-    }
-    cluster
+    CLUSTER.configured(binary(), configure).await
 }
 
 /// A cluster of a test's own.
@@ -193,13 +190,23 @@ fn failure(cluster: &Cluster, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
-/// Says why a test shows nothing on this machine.
+/// Reports that a test cannot run because a tool is missing. `./test.sh --require-tools` counts that as a failure.
 fn skip(reason: &str) {
+    // Only root can install packages, and use nftables and mounts.
+    record_skip(if rustix::process::geteuid().is_root() { "tool" } else { "machine" }, reason);
+}
+
+/// Reports that a test cannot run on this machine, whatever is installed.
+fn skip_on_this_machine(reason: &str) {
+    record_skip("machine", reason);
+}
+
+fn record_skip(cause: &str, reason: &str) {
     eprintln!("skipped: {reason}");
     // The test runner counts the test as passed; `test.sh` corrects that from this file.
     if let Some(path) = std::env::var_os("SYNAPSEDB_TEST_SKIPS") {
-        let line =
-            format!("{} {}\n", std::thread::current().name().unwrap(), reason.replace('\n', " "));
+        let (thread, reason) = (std::thread::current(), reason.replace('\n', " "));
+        let line = format!("{} {cause} {reason}\n", thread.name().unwrap());
         let mut file = std::fs::File::options().create(true).append(true).open(path).unwrap();
         file.write_all(line.as_bytes()).unwrap();
     }

@@ -9,6 +9,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::{NOTICED, binary, shared};
 
 mod owner_code;
+mod owner_types;
 
 static CLUSTER: Shared = Shared::new();
 /// One test at a time: they change the whole database or pause agents.
@@ -45,12 +46,17 @@ async fn every_function_pins_its_search_path() {
         // These read the caller's search_path, with the caller's privileges.
         "client_capture_ddl|f|t",
         "client_start_ddl|f|t",
+        // These evaluate the expressions of a table as its writer.
+        "fill_generated_columns|f|f",
+        "fill_row|f|t",
         // Runs a part of the caller's query, with the caller's privileges.
         "gather_shards|f|t",
         // Commits, which a SET clause forbids. Only the agent can call it.
         "look_at_sequences|f|f",
         // Like gather_shards.
         "scan_shards|f|t",
+        // Contains only qualified names, and has the caller's privileges.
+        "take_sequence_values|f|t",
     ];
     assert_eq!(cluster.node(1).rows(unpinned).await, exceptions);
 }

@@ -6,7 +6,6 @@ use synapsedb_dev::shared::Borrowed;
 use synapsedb_dev::{Cluster, Node, Shared, eventually, transactions};
 use tokio::sync::{Mutex, MutexGuard};
 
-use crate::failover::pause;
 use crate::{NOTICED, binary};
 
 static CLUSTER: Shared = Shared::new();
@@ -37,7 +36,7 @@ impl Votes {
             |cluster: &Cluster| cluster.nodes().iter().for_each(transactions::tolerate_stalls);
         let cluster = CLUSTER.configured(binary(), configure).await;
         if cluster.node(1).value("select to_regclass('gate') is null").await == "t" {
-            pause(&cluster).await;
+            crate::failover::pause(&cluster).await;
             cluster.write_endpoint().sql(GATE).await;
             transactions::warm_up(&cluster, &cluster.write_endpoint()).await;
         }
@@ -197,6 +196,7 @@ async fn expressions_are_evaluated_with_the_settings_of_the_writer() {
              as 'begin return extract(hour from $1); end';
          create table zoned (at timestamptz primary key, other timestamptz, n int,
              hour int generated always as (local_hour(other)) stored);
+         create table zoned_numbered (like zoned including all, id int generated always as identity);
          create table zoned_keyless (at timestamptz references zoned, n int, check (local_hour(at) = 9))",
     )
     .await;
@@ -211,6 +211,10 @@ async fn expressions_are_evaluated_with_the_settings_of_the_writer() {
     votes.commit("set local timezone = 'Asia/Tokyo'; update zoned set other = other").await;
     votes.cluster.all_show("select hour from zoned order by n", &["9", "21"]).await;
     votes.assert_equal(&["zoned_keyless"]).await;
+    let insert = "insert into zoned_numbered (at, other) values (now(), '2020-01-02 09:00')";
+    votes.commit(&format!("set local timezone = 'Asia/Tokyo'; {insert}")).await;
+    votes.commit("set local timezone = 'UTC'; update zoned_numbered set id = default").await;
+    votes.assert_equal(&["zoned_numbered"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

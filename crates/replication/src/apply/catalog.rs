@@ -213,6 +213,8 @@ impl ApplyWorker<'_> {
             Ok(LocalColumn {
                 name: text(row, 1)?.to_owned(),
                 type_name: text(row, 2)?.to_owned(),
+                input_type: text(row, 18)?.to_owned(),
+                has_guarded_type: row[12].is_some() && text(row, 17)? == "t",
                 always_identity: text(row, 3)? == "t",
                 generated: text(row, 4)? == "t",
                 in_primary_key: text(row, 5)? == "t",

@@ -5,6 +5,7 @@ use serde::Deserialize;
 use synapsedb_pg::quote;
 
 use super::generated::GeneratedColumn;
+use super::shape::ValueSource;
 use crate::placement::filter::LocalShards;
 use crate::recent::equality::Equality;
 use crate::recent::keys;
@@ -18,6 +19,10 @@ pub(crate) struct LocalColumn {
     pub(crate) name: String,
     /// The type with its modifier, as SQL.
     pub(crate) type_name: String,
+    /// The same as the target of a cast from text; see `synapsedb.input_type()`.
+    pub(crate) input_type: String,
+    /// The type is an enum or a domain without user code, to which its owner can attach some.
+    pub(crate) has_guarded_type: bool,
     /// `GENERATED ALWAYS AS IDENTITY`: cannot be updated.
     pub(crate) always_identity: bool,
     /// `GENERATED ALWAYS AS (…) STORED`: computed here.
@@ -31,6 +36,25 @@ pub(crate) struct LocalColumn {
     pub(crate) missing: Option<String>,
     /// It is null in those rows, although it may have a default by now.
     pub(crate) is_initially_null: bool,
+}
+
+impl LocalColumn {
+    /// Whether user code may run if the origin lacks this column. Its default is such code, and so is a literal of a
+    /// guarded type, which the server converts before it runs the guard.
+    pub(super) fn is_filled_by_user_code(&self) -> bool {
+        !self.generated && (self.missing.is_none() || self.has_guarded_type)
+    }
+
+    /// SQL for the value with this number.
+    pub(super) fn value(&self, source: ValueSource, number: usize) -> String {
+        match source {
+            // The server would run the checks of a parameter's domain before it repeats the statement's guard.
+            ValueSource::Statement if self.has_guarded_type => {
+                format!("${number}::text::{}", self.type_name)
+            }
+            _ => source.value(number, &self.input_type),
+        }
+    }
 }
 
 /// The definition of the local table.

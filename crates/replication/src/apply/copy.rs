@@ -112,6 +112,9 @@ impl ApplyWorker<'_> {
                     Some(b'R') => self.plans.name(raw),
                     Some(b'I' | b'U' | b'D') => {
                         let plan = self.plan(relation_id(&raw)).await?;
+                        if raw[0] == b'U' && self.plans[plan].may_be_recomputed_by_vote() {
+                            return Err(self.refuse("it may renumber a row".to_owned()));
+                        }
                         if self.disposition(plan, &raw)? == Disposition::Apply {
                             self.note(plan, &[self.decode_change(&raw)?])?;
                         }

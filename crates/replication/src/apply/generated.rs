@@ -51,6 +51,11 @@ impl Plan {
             && (self.renumbers(change) || self.columns.iter().any(PlanColumn::compared))
     }
 
+    /// Whether a vote may have applied an update by inserting the row again, and so computed other values.
+    pub(super) fn may_be_recomputed_by_vote(&self) -> bool {
+        self.has_hidden_values() && self.columns.iter().any(PlanColumn::compared)
+    }
+
     /// The new row without the unassigned inputs that have the same value in `old`.
     pub(super) fn assigned<'v>(&self, old: &[Value<'_>], new: &[Value<'v>]) -> Tuple<'v> {
         let values = self.columns.iter().zip(new).enumerate().map(|(place, (column, new))| {

@@ -1,5 +1,6 @@
 //! Generates the statements and parameters that write the changes of one relation to the local table of the same name.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -114,9 +115,7 @@ impl Plan {
             let value = column.missing.as_deref().map(quote::literal).or(null)?;
             Some((quote::ident(&column.name), format!("{value}::{}", column.type_name)))
         });
-        // The default of a column that an insert omits is user code too.
-        let omits =
-            |column: &LocalColumn| !told(column) && !column.generated && column.missing.is_none();
+        let omits = |column: &LocalColumn| !told(column) && column.is_filled_by_user_code();
         let access = if local.iter().any(omits) { Access::Owner } else { described.access.clone() };
         Ok(Self {
             number,
@@ -173,7 +172,11 @@ impl Plan {
     pub(super) fn sql(&self, shape: &Shape) -> String {
         match shape {
             Shape::Insert | Shape::Update(_) | Shape::Delete => {
-                self.row(shape, ValueSource::Statement)
+                let is_owners = self.has_user_code();
+                self.row(
+                    shape,
+                    if is_owners { ValueSource::Uncast } else { ValueSource::Statement },
+                )
             }
             Shape::InsertMany | Shape::UpdateMany(_) | Shape::DeleteMany => {
                 self.row(shape, ValueSource::Many)
@@ -208,7 +211,10 @@ impl Plan {
                 let values = numbered().map(|(number, _)| slice(format!("v{}", before + number)));
                 (Some("b").filter(|_| bound.is_some()), list(bound.into_iter().chain(values)))
             }
-            ValueSource::Statement | ValueSource::Procedure(_) | ValueSource::Only { .. } => {
+            ValueSource::Statement
+            | ValueSource::Uncast
+            | ValueSource::Procedure(_)
+            | ValueSource::Only { .. } => {
                 return None;
             }
         };
@@ -221,8 +227,7 @@ impl Plan {
         let written = self.columns.iter().filter(|column| column.insertable());
         let names = written.clone().map(|column| quote::ident(&column.local.name));
         let names = list(names.chain(self.added.iter().map(|(name, _)| name.clone())));
-        let values =
-            (1..).zip(written).map(|(number, column)| place.value(number, &column.local.type_name));
+        let values = (1..).zip(written).map(|(number, column)| column.local.value(place, number));
         let values = list(values.chain(self.added.iter().map(|(_, value)| value.clone())));
         let names = if names.is_empty() { names } else { format!("({names})") };
         let into = format!("insert into {} as t {names} overriding system value", self.table);
@@ -257,6 +262,12 @@ impl Plan {
         self.access == Access::Owner
     }
 
+    /// Whether the statements that resolve conflicts must run as the owner. Unlike those of [`Plan::sql`], they may
+    /// contain literals and parameters of the columns' types.
+    pub(super) fn resolves_as_owner(&self) -> bool {
+        self.has_user_code() || self.columns.iter().any(|column| column.local.has_guarded_type)
+    }
+
     /// The statement as it runs with the privileges of the table's owner, and its parameters, which are the large ones.
     ///
     /// # Errors
@@ -277,7 +288,12 @@ impl Plan {
             _ => Argument::Literal(text.as_deref()),
         });
         let arguments: Vec<_> = arguments.collect();
-        let mut statement = OwnerStatement::with_arguments(&self.table, sql, &arguments).always();
+        // The owner neither needs the guard nor has the privileges for it.
+        let sql = match self.guard() {
+            guard if guard.is_empty() => Cow::Borrowed(sql),
+            guard => Cow::Owned(sql.replace(&guard, "")),
+        };
+        let mut statement = OwnerStatement::with_arguments(&self.table, &sql, &arguments).always();
         if self.searches_schema {
             statement = statement.searching(&self.schema);
         }
@@ -296,7 +312,7 @@ impl Plan {
         if self.primary_key {
             let matches = keys.enumerate().map(|(index, column)| {
                 let LocalColumn { name, type_name, equality, .. } = &column.local;
-                let value = place.value(first + index, type_name);
+                let value = column.local.value(place, first + index);
                 equal(equality.as_ref(), &format!("t.{}", quote::ident(name)), &value, type_name)
             });
             let found = matches.collect::<Vec<_>>().join(" and ");
@@ -362,7 +378,7 @@ impl Plan {
         let (mut sets, mut compared) = (Vec::new(), String::new());
         for (number, column) in (1..).zip(updated.iter().map(|index| &self.columns[*index])) {
             let LocalColumn { name, type_name, .. } = &column.local;
-            let (name, value) = (quote::ident(name), place.value(number, type_name));
+            let (name, value) = (quote::ident(name), column.local.value(place, number));
             if column.compared() {
                 // An update may not set it: a row with another value takes the slow path.
                 let _ = write!(compared, " and t.{name} = {value}");
@@ -420,15 +436,15 @@ impl Plan {
     /// without the bound.
     pub(super) fn unchecked(&self, shape: &Shape) -> String {
         match shape {
-            Shape::Insert | Shape::InsertMany => self.insert(ValueSource::Statement),
+            Shape::Insert | Shape::InsertMany => self.insert(ValueSource::Uncast),
             Shape::Update(present) | Shape::UpdateMany(present) => {
-                self.update_found(present, ValueSource::Statement, &[], |_| false).0
+                self.update_found(present, ValueSource::Uncast, &[], |_| false).0
             }
             Shape::Delete | Shape::DeleteMany => {
                 format!(
                     "delete from only {} as t where {}{}",
                     self.table,
-                    self.find(1, ValueSource::Statement),
+                    self.find(1, ValueSource::Uncast),
                     self.guard()
                 )
             }
@@ -442,14 +458,14 @@ impl Plan {
         if let Shape::Update(present) = shape
             && !has_policy
         {
-            return self.update_found(present, ValueSource::Statement, &self.added, |_| false).0;
+            return self.update_found(present, ValueSource::Uncast, &self.added, |_| false).0;
         }
         self.unchecked(shape)
     }
 
     /// SQL that finds the row by its key; its parameters begin with number `first`.
     pub(super) fn found(&self, first: usize) -> String {
-        self.find(first, ValueSource::Statement)
+        self.find(first, ValueSource::Uncast)
     }
 
     /// A statement was prepared in vain.

@@ -10,8 +10,9 @@ use super::plan::Plan;
 use crate::recent::relation_id;
 use crate::writer_settings::WriterSettings;
 
-/// How many outdated plans an apply worker keeps, with their prepared statements, before it drops all plans.
-const OUTDATED_MAX: usize = 1000;
+/// By how many the outdated plans may outnumber the current ones before an apply worker drops all plans. Their
+/// statements stay prepared until then, and each replicated DDL statement reads all prepared statements several times.
+const OUTDATED_MAX: usize = 100;
 
 /// The same for all plans: one is needed for each table or partition that is written.
 const PLANS_MAX: usize = 20_000;
@@ -118,7 +119,7 @@ impl PlanCache {
 
     /// Whether there are so many that they are to be dropped.
     pub(super) fn are_many(&self) -> bool {
-        self.made.len() > (self.known.len() + OUTDATED_MAX).min(PLANS_MAX)
+        self.made.len() > (2 * self.known.len() + OUTDATED_MAX).min(PLANS_MAX)
     }
 
     /// Statements were prepared in vain.

@@ -45,6 +45,9 @@ impl Shape {
 pub(super) enum ValueSource {
     /// It is a prepared statement: parameters `$1`, `$2`, …
     Statement,
+    /// As [`Statement`](Self::Statement), but no parameter is cast. The table's owner, as whom the statement may run,
+    /// need not have the privilege to name the columns' types.
+    Uncast,
     /// It is a prepared statement for many rows: columns `c1`, `c2`, … of `s`, which reads parameters that are arrays.
     Many,
     /// It stands in a procedure: variables `c1`, `c2`, … of the types of their elements, numbered on from here, and the
@@ -71,7 +74,7 @@ impl ValueSource {
     /// The value with this number, counted from 1 within the statement.
     pub(super) fn value(self, number: usize, type_name: &str) -> String {
         match self {
-            Self::Statement => format!("${number}"),
+            Self::Statement | Self::Uncast => format!("${number}"),
             Self::Many | Self::Group { .. } => cast(&format!("s.c{number}"), type_name),
             Self::Procedure(before) => cast(&format!("c{}", before + number), type_name),
             Self::Only { kind, before } => {
@@ -83,7 +86,7 @@ impl ValueSource {
     /// Up to which commit time writers were certainly seen: the parameter behind the values.
     pub(super) fn bound(self, number: usize) -> String {
         match self {
-            Self::Statement | Self::Many => format!("${number}::timestamptz"),
+            Self::Statement | Self::Uncast | Self::Many => format!("${number}::timestamptz"),
             Self::Procedure(_) => "bound_".to_owned(),
             Self::Group { .. } => "s.b".to_owned(),
             Self::Only { kind, .. } => format!("b{kind}[f{kind}]"),
@@ -97,7 +100,7 @@ impl ValueSource {
              select synapsedb.unmet() where exists (select from met where is_seen is not true)"
         );
         match self {
-            Self::Statement => statement,
+            Self::Statement | Self::Uncast => statement,
             Self::Many => format!("{statement} or (select count(*) from met) > ${count}::bigint"),
             Self::Procedure(_) | Self::Group { .. } | Self::Only { .. } => {
                 format!("{sql} and {check}")
@@ -113,7 +116,7 @@ impl ValueSource {
                 "with met as ({sql} returning 1) \
                  select synapsedb.unmet() where (select count(*) from met) <> ${count}::bigint"
             ),
-            Self::Statement => format!(
+            Self::Statement | Self::Uncast => format!(
                 "with met as ({sql} returning 1) \
                  select synapsedb.unmet() where not exists (select from met)"
             ),

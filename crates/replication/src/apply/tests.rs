@@ -23,6 +23,7 @@ fn local(name: &str, type_name: &str, in_primary_key: bool) -> LocalColumn {
     LocalColumn {
         name: name.into(),
         type_name: type_name.into(),
+        input_type: type_name.into(),
         in_primary_key,
         ..LocalColumn::default()
     }

@@ -84,6 +84,8 @@ pub(crate) struct ApplyWorker<'a> {
     applied_any: bool,
     /// The commit LSN of the last probe that was read.
     last_probe: Option<Lsn>,
+    /// The commit LSN of the last transaction that runs no statement on a user's table.
+    last_without_tables: Option<Lsn>,
 }
 
 impl<'a> ApplyWorker<'a> {
@@ -116,6 +118,7 @@ impl<'a> ApplyWorker<'a> {
             first: false,
             applied_any: false,
             last_probe: None,
+            last_without_tables: None,
         };
         worker.prepare().await?;
         Ok(worker)
@@ -246,6 +249,10 @@ impl<'a> ApplyWorker<'a> {
         if is_probe {
             self.last_probe = frame.commit_lsn();
         }
+        let has_tables = !is_probe && !has_only_messages(&frame);
+        if !has_tables {
+            self.last_without_tables = frame.commit_lsn();
+        }
         self.notice_catalog().await?;
         self.check_deferred_triggers().await?;
         if self.mode.is_row_by_row(frame.is_last())
@@ -263,7 +270,7 @@ impl<'a> ApplyWorker<'a> {
             }
             return self.apply_row_by_row(Some(frame)).await;
         }
-        if !is_probe && self.take_into_run(&frame).await? {
+        if has_tables && self.take_into_run(&frame).await? {
             return Ok(());
         }
         self.send_run().await?;
@@ -281,6 +288,11 @@ impl<'a> ApplyWorker<'a> {
             self.end().await?;
         }
         Ok(())
+    }
+
+    /// DDL that holds the lock can be waiting for a probe or a marker.
+    pub(super) fn needs_definition_lock(&self, commit_lsn: Lsn) -> bool {
+        self.last_without_tables != Some(commit_lsn)
     }
 
     /// Whether a table or a policy has changed since plans were made anew.
@@ -452,8 +464,7 @@ impl<'a> ApplyWorker<'a> {
             let previous = self.cursor.sent().0.to_be_bytes();
             self.session.execute("begin", &[Parameter::Binary(&previous)], Purpose::Other)?;
         }
-        // DDL that holds this lock can be waiting for a probe.
-        if self.last_probe != Some(header.commit_lsn) {
+        if self.needs_definition_lock(header.commit_lsn) {
             self.session.execute("share_definitions", &[], Purpose::Other)?;
         }
         self.record_copy(header)
@@ -497,4 +508,14 @@ impl<'a> ApplyWorker<'a> {
 /// Whether a message describes `synapsedb.probe`. The names follow the tag and the OID.
 fn is_probe_relation(message: &[u8]) -> bool {
     matches!(message, [b'R', _, _, _, _, names @ ..] if names.starts_with(b"synapsedb\0probe\0"))
+}
+
+/// Whether a frame is a whole transaction that consists of logical messages other than DDL.
+fn has_only_messages(frame: &Frame) -> bool {
+    let is_plain_message = |raw: &[u8]| {
+        raw.first() == Some(&b'M')
+            && matches!(pgoutput::decode(raw),
+                Ok(Message::LogicalMessage { prefix, .. }) if prefix != crate::ddl::PREFIX)
+    };
+    frame.is_first() && frame.is_last() && frame.message_slices().all(is_plain_message)
 }

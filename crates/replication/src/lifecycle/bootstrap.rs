@@ -92,6 +92,7 @@ const SCHEMA: &[(&str, &str)] = &[
     ("the wrappers of large object functions", include_str!("schema/large_object_wrappers.sql")),
     ("the emptying of unlogged tables", include_str!("schema/unlogged.sql")),
     ("the settings of writers", include_str!("schema/writer_settings.sql")),
+    ("the workaround for MERGE", include_str!("schema/merge_defect.sql")),
     ("the triggers for those settings", include_str!("schema/settings_triggers.sql")),
     ("the check for virtual columns", include_str!("schema/virtual_columns.sql")),
     ("the activity view", include_str!("schema/activity.sql")),

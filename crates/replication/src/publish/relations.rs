@@ -54,6 +54,8 @@ pub(super) struct Relation {
     pub(super) is_policy: bool,
     /// Whether it is `synapsedb.probe`, which only agents write.
     pub(super) is_probe: bool,
+    /// Whether only agents write its rows.
+    pub(super) is_agents: bool,
     /// The number of the transaction that last repeated it: every spooled transaction explains itself.
     pub(super) spooled_in: u64,
     /// Where its keys stand, if it has a primary key here.
@@ -106,6 +108,8 @@ impl RelationCache {
             row_use: RowUse::of(relation),
             is_policy: policies::is_policy(&relation.schema, &relation.name),
             is_probe: relation.schema == "synapsedb" && relation.name == "probe",
+            is_agents: relation.schema == "synapsedb"
+                && matches!(relation.name.as_str(), "probe" | "sequence_taken" | "global_object"),
             spooled_in: 0,
             keys: None,
             foreign: ForeignKeys::default(),

@@ -144,6 +144,9 @@ impl Publisher<'_> {
             anyhow!("the replication stream contains a change of unknown relation {id}")
         })?;
         let kind = relation.kind;
+        if kind != RelationKind::Internal && !relation.is_agents {
+            self.endpoint.has_client_change = true;
+        }
         if kind == RelationKind::Replicated && relation.spooled_in != self.transactions {
             relation.spooled_in = self.transactions;
             self.written.push(id);

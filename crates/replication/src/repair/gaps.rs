@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::obsolete::move_to_conflict_log;
 use super::quarantine::{self, RetryOutcome};
@@ -16,6 +16,7 @@ use super::verify::reconcile::{self, Reconciled};
 use crate::this_node::ThisNode;
 use crate::this_node::gaps::{self, TableGap};
 
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// The pause after an unsuccessful attempt, as a multiple of its duration. It doubles from the first to the second.
 const PAUSE_FACTORS: (u32, u32) = (2, 64);
@@ -63,6 +64,8 @@ pub(super) async fn skip_all(node: &ThisNode) -> Result<usize> {
     // An accepted difference only causes a warning, like one from a direct write.
     node.table_writes.record(row.get::<_, Vec<u32>>(1), true);
     close(node, &ids, "An operator has accepted the loss").await?;
+    // The routers follow the cluster state. Without a majority, the report follows later.
+    let _ = timeout(REPORT_TIMEOUT, gaps::report(node)).await;
     tracing::warn!(count = ids.len(), "discarded all quarantined changes and gaps on request");
     Ok(ids.len())
 }
@@ -149,7 +152,15 @@ async fn repair(comparisons: &Comparisons, gap: &TableGap) -> Result<()> {
     // The statement would later change the repaired rows a second time.
     let awaits_ddl = node.gaps.stored().iter().any(|gap| gap.table.is_none() && !gap.may_repair);
     ensure!(!awaits_ddl, "a quarantined schema change must be retried or skipped first");
-    let entries = entries(node, gap).await?;
+    if let Some((schema, name)) = &gap.table {
+        node.shared_sql()
+            .await?
+            .execute(include_str!("sql/bind_gaps.sql"), &[schema, name])
+            .await?;
+    }
+    let (version, entries) = (name_version(node, gap).await?, entries(node, gap).await?);
+    // Otherwise the table would count as dropped, and its gap as closed.
+    ensure!(entries.contains_key(&gap.last_id), "the table was renamed");
     let quarantined: Vec<_> =
         entries.iter().filter_map(|(id, is_quarantined)| is_quarantined.then_some(*id)).collect();
     match reconcile::run(comparisons, gap).await? {
@@ -172,11 +183,18 @@ async fn repair(comparisons: &Comparisons, gap: &TableGap) -> Result<()> {
         }
     }
     ensure!(
-        self::entries(node, gap).await? == entries,
-        "the table was renamed, or a change was retried"
+        self::entries(node, gap).await? == entries && name_version(node, gap).await? == version,
+        "the table was altered, or a change was retried"
     );
     close(node, &Vec::from_iter(entries.into_keys()), "The table equals that of a complete node")
         .await
+}
+
+/// A value that changes whenever the name of the gap's table passes to another table, even if it returns.
+async fn name_version(node: &ThisNode, gap: &TableGap) -> Result<Option<String>> {
+    let (schema, name) = gap.table.clone().unzip();
+    let sql = include_str!("sql/name_version.sql");
+    Ok(node.shared_sql().await?.query_opt(sql, &[&schema, &name]).await?.map(|row| row.get(0)))
 }
 
 /// The IDs that a repair supersedes, and whether each is a quarantined change.

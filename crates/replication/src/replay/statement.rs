@@ -264,7 +264,7 @@ fn candidates(target: &Target, rows: &[RowChange<'_>]) -> String {
         wanted.push(format!("key[{}] as v{place}", place + 1));
         let (name, value) = (
             format!("t.{}", quote::ident(&column.name)),
-            format!("d.v{place}::{}", column.type_name),
+            format!("d.v{place}::{}", column.input_type),
         );
         equal.push(equality::equal(by.as_ref(), &name, &value, &column.type_name));
     }

@@ -71,6 +71,8 @@ pub(super) struct Column {
     type_id: u32,
     /// Without a type modifier, which the assignment applies.
     pub(super) type_name: String,
+    /// The same as the target of a cast from text.
+    pub(super) input_type: String,
     /// The equality operator of the primary key or of the replica identity.
     pub(super) equal: Option<Operator>,
     /// The collation of that index, if it is not the collation of the column.

@@ -20,7 +20,7 @@ use utoipa::{OpenApi, ToSchema};
 use super::agent::Agent;
 use super::compare::{self, Outcome, Purpose};
 
-/// For this long, a comparison is repeated if it is inconclusive.
+/// For this long, a comparison is repeated if it is inconclusive or has omitted a running node.
 const RETRY_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Abandons the comparisons of requests that have timed out long ago, so that they cannot pile up.
@@ -96,7 +96,10 @@ async fn conclusive(agent: &Agent) -> Outcome {
     let deadline = Instant::now() + RETRY_PERIOD;
     loop {
         let outcome = compare::compare(agent, Purpose::Request).await;
-        if outcome.differences.is_some() || Instant::now() >= deadline {
+        let lacks_node = outcome.skipped.values().any(|skip| skip.is_brief);
+        let is_final =
+            outcome.differences.as_ref().is_some_and(|found| !found.is_empty() || !lacks_node);
+        if is_final || Instant::now() >= deadline {
             return outcome;
         }
         sleep(RETRY_PAUSE).await;

@@ -64,6 +64,8 @@ pub(super) struct Skip {
     pub(super) reason: String,
     /// Whether the reason can end without a restart of that node's agent, which would start a comparison.
     pub(super) is_temporary: bool,
+    /// Whether it can end within seconds, like a lock or the start of a suspended database.
+    pub(super) is_brief: bool,
 }
 
 struct Comparison<'a> {
@@ -97,7 +99,8 @@ impl<'a> Comparison<'a> {
             let state = view.members.get(&node).map(|member| member.state);
             if matches!(state, Some(MemberState::Down | MemberState::Left)) {
                 // A network partition ends without a restart.
-                comparison.skip(node, Skip::temporary("its agent does not respond"));
+                let skip = Skip::temporary("its agent does not respond");
+                comparison.skip(node, Skip { is_brief: false, ..skip });
             }
         }
         comparison
@@ -167,7 +170,7 @@ impl<'a> Comparison<'a> {
             if Some(state.version) != wanted {
                 let reason =
                     format!("it runs another major version of PostgreSQL ({})", state.version);
-                self.skip(*node, Skip { reason, is_temporary: false });
+                self.skip(*node, Skip { reason, is_temporary: false, is_brief: false });
             }
             Some(state.version) == wanted
         });
@@ -259,7 +262,7 @@ impl<'a> Comparison<'a> {
 
 impl Skip {
     fn temporary(reason: impl ToString) -> Self {
-        Self { reason: reason.to_string(), is_temporary: true }
+        Self { reason: reason.to_string(), is_temporary: true, is_brief: true }
     }
 }
 
@@ -293,6 +296,7 @@ async fn call<T: DeserializeOwned>(
             Some(CallError::Remote { .. }) => Skip {
                 reason: "its agent is of an earlier release, or is still starting".to_owned(),
                 is_temporary: false,
+                is_brief: true,
             },
             _ => Skip::temporary(error),
         })?

@@ -11,7 +11,7 @@ use crate::verify::spoil;
 const RUNS: &str = "select coalesce(pg_sequence_last_value('runs'), 0)";
 
 /// Writes on node 1, and waits until all nodes have applied or quarantined the transaction.
-async fn replicate(cluster: &Cluster, sql: &str) {
+pub(super) async fn replicate(cluster: &Cluster, sql: &str) {
     let one = cluster.node(1);
     one.sql(sql).await;
     one.sql(
@@ -23,7 +23,11 @@ async fn replicate(cluster: &Cluster, sql: &str) {
 }
 
 /// Asserts that the step makes node 2 run `probe()`, and that no node has run it as a superuser.
-async fn assert_unprivileged(cluster: &Cluster, what: &str, step: impl Future<Output = ()>) {
+pub(super) async fn assert_unprivileged(
+    cluster: &Cluster,
+    what: &str,
+    step: impl Future<Output = ()>,
+) {
     let before = cluster.node(2).value(RUNS).await;
     step.await;
     assert_ne!(cluster.node(2).value(RUNS).await, before, "{what}: the code must have run");
@@ -33,7 +37,7 @@ async fn assert_unprivileged(cluster: &Cluster, what: &str, step: impl Future<Ou
     }
 }
 
-async fn assert_no_quarantine(cluster: &Cluster) {
+pub(super) async fn assert_no_quarantine(cluster: &Cluster) {
     cluster.all_show("select reason from synapsedb.quarantine", &[]).await;
 }
 

@@ -66,7 +66,7 @@ pub(in crate::apply) fn apply_set(plan: &Plan, set: &ChangeSet) -> String {
             });
             let assigned = columns().filter(|(_, column)| !plan.is_unassigned(column));
             let assignments = assigned.map(|(number, column)| {
-                let value = ValueSource::Many.value(number, &column.local.type_name);
+                let value = column.local.value(ValueSource::Many, number);
                 format!("{} = {value}", quote::ident(&column.local.name))
             });
             format!(
@@ -131,7 +131,8 @@ fn indexes(plan: &Plan) -> Vec<Vec<IndexColumn<'_>>> {
 /// The condition that a column of `k` equals a value in text form.
 fn matches((_, column, equality): &IndexColumn<'_>, text: &str) -> String {
     let name = format!("k.{}", quote::ident(&column.local.name));
-    equal(*equality, &name, text, &column.local.type_name)
+    let value = format!("{text}::{}", column.local.input_type);
+    equal(*equality, &name, &value, &column.local.type_name)
 }
 
 /// The text form of a column of `k`. The column's own collation might consider different texts equal.

@@ -40,7 +40,7 @@ impl StoredStatement {
         sql: &str,
         parameters: &[Parameter<'_>],
     ) -> Self {
-        if !plan.has_user_code() {
+        if !plan.resolves_as_owner() {
             return Self::new(session, sql.to_owned(), parameters);
         }
         match plan.for_owner(sql, parameters) {

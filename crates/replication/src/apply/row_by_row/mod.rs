@@ -319,8 +319,11 @@ impl ApplyWorker<'_> {
         self.plans.begin();
         self.row_by_row.begin();
         self.session.fire_triggers_immediately(matches!(constraints, Constraints::Immediate));
-        for sql in ["begin", timing, include_str!("../sql/share_definitions.sql")] {
+        for sql in ["begin", timing] {
             self.session.queue(sql, &[])?;
+        }
+        if self.row_by_row.replay.is_active() || self.needs_definition_lock(header.commit_lsn) {
+            self.session.queue(include_str!("../sql/share_definitions.sql"), &[])?;
         }
         if !self.row_by_row.replay.is_active() {
             self.record_copy(header)?;
@@ -385,7 +388,7 @@ impl ApplyWorker<'_> {
         parameters: &[Parameter<'_>],
         columns: usize,
     ) -> ChangeResult<StatementResult> {
-        match self.plans[plan].has_user_code() {
+        match self.plans[plan].resolves_as_owner() {
             true => self.query_as_owner(plan, sql, parameters, columns).await,
             false => self.query(sql, parameters).await,
         }

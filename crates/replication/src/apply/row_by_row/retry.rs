@@ -107,6 +107,14 @@ impl ApplyWorker<'_> {
             return Err(ChangeError::row("the quarantined change has no message"));
         };
         self.check_awaited_statement(&id).await?;
+        // The change names its table as it was then, which may be the name of another table now.
+        let renamed = self.query(include_str!("sql/renamed_table.sql"), &parameters[..1]).await?;
+        if let Some(row) = renamed.rows.first() {
+            return Err(ChangeError::row(format!(
+                "its table has been renamed to {}; copy the row with `synapsedb verify --repair`",
+                text(row, 0)?
+            )));
+        }
         let commit_lsn: Lsn = text(row, 2)?.parse().map_err(anyhow::Error::from)?;
         let unix_us: i64 = text(row, 3)?.parse().map_err(anyhow::Error::from)?;
         let commit_time = Timestamp::from_unix_us(unix_us);

@@ -20,14 +20,16 @@ select c.oid::text,
             where r.ev_class = c.oid and r.ev_type <> '1' and r.ev_enabled in ('R', 'A')) as fires,
     not coalesce(k.indimmediate, true) as key_is_deferrable,
     c.relkind = 'p' as is_partitioned,
-    (select synapsedb.plain_signature(pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)))) as signature,
+    (select synapsedb.guarded_signature(pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)))) as signature,
     synapsedb.is_initially_null(c.oid, a.attnum),
     (select synapsedb.row_filter(pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)))),
     synapsedb.key_equality(k.indexrelid, pg_catalog.array_position((k.indkey::int2[])[0:k.indnkeyatts - 1], a.attnum))::text,
     (select pg_catalog.json_build_object('uses_settings', synapsedb.uses_writer_settings(r),
             'has_skippable_checks', synapsedb.has_skippable_checks(r),
             'generated', array(select pg_catalog.to_json(g) from synapsedb.generated_inputs(r) g))::text
-        from pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)) r) as expressions
+        from pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)) r) as expressions,
+    not synapsedb.is_base_type(a.atttypid) as has_alterable_type,
+    synapsedb.input_type(a.atttypid, a.atttypmod)
 from pg_catalog.pg_class c
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace
 -- A table without columns has one row here, without a name.

@@ -497,14 +497,14 @@ begin
     if logged is not null then
         -- default_search_path() looks for these triggers, which an unlogged table does not have.
         perform synapsedb.refresh_settings_triggers(array[logged::oid]);
-        perform synapsedb.publish_discard(logged);
+        perform synapsedb.publish_discard(logged, path);
     elsif tag = 'ALTER TABLE' and source ~* 'detach.*(concurrently|finalize)' then
         is_detach := true;
         perform synapsedb.publish_pending_detach(object);
     end if;
     entry := synapsedb.tell_ddl(told::text);
     if logged is not null then
-        perform synapsedb.publish_rows(logged, null);
+        perform synapsedb.publish_rows(logged, null, path);
     elsif is_detach then
         perform synapsedb.publish_detach_constraints();
     elsif tag = 'CREATE TABLE' and (octet_length(source) > 100000 or source ~* 'including') then

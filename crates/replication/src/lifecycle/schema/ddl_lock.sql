@@ -189,10 +189,15 @@ $require$;
 create or replace function synapsedb.check_ddl_lock() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $check$
 declare
-    gate constant bigint := pg_sequence_last_value('synapsedb.ddl_gate'::regclass);
     statement constant text := extract(epoch from statement_timestamp());
+    gate bigint;
     epoch text;
 begin
+    -- The commit would otherwise wait for this lock after the checks.
+    if current_setting('synapsedb.has_changed_type', true) = 'on' then
+        perform synapsedb.take_definition_lock(1600);
+    end if;
+    gate := pg_sequence_last_value('synapsedb.ddl_gate'::regclass);
     if current_setting('synapsedb.ddl_epoch', true) not in ('', 'none', coalesce(synapsedb.open_epoch(gate), '')) then
         epoch := synapsedb.acquire_ddl_lock(true);
     end if;

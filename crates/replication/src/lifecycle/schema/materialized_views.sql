@@ -75,8 +75,8 @@ begin
         select attnum, atttypid, atttypmod from pg_attribute where attrelid = relation and attnum > 0
         union all
         select number, typbasetype, typtypmod from types join pg_type on oid = type and typtype = 'd')
-    select string_agg(format('computed[%s]::%s as c%1$s', number, format_type(type, modifier)), ', ' order by number) into columns
-        from types join pg_type on oid = type and typtype <> 'd';
+    select string_agg(format('computed[%s]::%s as c%1$s', number, synapsedb.input_type(type, modifier)), ', ' order by number)
+        into columns from types join pg_type on oid = type and typtype <> 'd';
     perform synapsedb.unpack_batches(entry);
     execute format('create view %1$s as select %2$s from %1$s_received order by number', work, columns);
     begin

@@ -40,6 +40,28 @@ begin
 end
 $cast$;
 
+-- Like format_type(), for a cast that must read a text with the type's input function. A user's cast from text can compute
+-- something else, so the result then leads through another string type, as in "pg_catalog.varchar::mood".
+create or replace function synapsedb.input_type(type oid, modifier integer) returns text
+language plpgsql stable strict set search_path = pg_catalog, pg_temp as $input$
+declare
+    base oid := type;
+    detour text;
+begin
+    if exists (select from pg_cast where castsource = 'text'::regtype and castmethod = 'f' and oid >= 16384) then
+        while (select typtype = 'd' from pg_type where oid = base) loop
+            base := (select typbasetype from pg_type where oid = base);
+        end loop;
+        select 'pg_catalog.' || nullif(source, 'text') || '::' into detour
+        from unnest('{text, varchar, bpchar}'::text[]) with ordinality s (source, place)
+        where not exists (select from pg_cast
+            where (castsource, casttarget) = (source::regtype, base) and castmethod = 'f' and oid >= 16384)
+        order by place limit 1;
+    end if;
+    return concat(detour, format_type(type, modifier));
+end
+$input$;
+
 -- The cast for both operands of index_operator(), which must already have the type of the key column.
 create or replace function synapsedb.index_cast(index oid, place integer) returns text
 language plpgsql stable strict set search_path = pg_catalog, pg_temp as $cast$

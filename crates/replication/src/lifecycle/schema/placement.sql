@@ -64,7 +64,7 @@ begin
     from synapsedb.distribution d join pg_attribute a on (a.attrelid, a.attnum) = (d.relation, d.key) where d.relation = target;
     select string_agg(format('%s.%I', alias, a.attname), ', ' order by n),
         'array[' || string_agg(format('synapsedb.canonical(%s.%I)', alias, a.attname), ', ' order by n) || ']::text collate "C"',
-        string_agg(format('(k.k::text[])[%s]::%s', n, format_type(a.atttypid, a.atttypmod)), ', ' order by n)
+        string_agg(format('(k.k::text[])[%s]::%s', n, synapsedb.input_type(a.atttypid, a.atttypmod)), ', ' order by n)
     into key, key_text, parsed
     from pg_constraint c, unnest(c.conkey) with ordinality u (attnum, n), pg_attribute a
     where c.conrelid = target and c.contype = 'p' and (a.attrelid, a.attnum) = (target, u.attnum);
@@ -77,7 +77,7 @@ returns table (index oid, place integer, type oid, stored text, given text) lang
 set search_path = pg_catalog, pg_temp as $columns$
 begin
     return query select c.conindid, n::integer, a.atttypid, format('t.%I', a.attname) collate "default",
-        format('(%s::text[])[%s]::%s', key, n, format_type(a.atttypid, a.atttypmod))
+        format('(%s::text[])[%s]::%s', key, n, synapsedb.input_type(a.atttypid, a.atttypmod))
     from pg_constraint c, unnest(c.conkey) with ordinality u (attnum, n), pg_attribute a
     where c.conrelid = target and c.contype = 'p' and (a.attrelid, a.attnum) = (target, u.attnum);
 end

@@ -9,8 +9,8 @@ begin
     return array(
         select called[2]::oid from regexp_matches(expression, ':(funcid|opfuncid) ([0-9]+)', 'g') called
         where not (
-            select (p.oid < 16384 or (select lanname in ('c', 'internal') from pg_language where oid = p.prolang))
-                and (p.provolatile = 'i' or p.provolatile = 's' and (called[1] = 'opfuncid' or p.proname = 'now'))
+            select bool_and((p.oid < 16384 or (select lanname in ('c', 'internal') from pg_language where oid = p.prolang))
+                and (p.provolatile = 'i' or p.provolatile = 's' and (called[1] = 'opfuncid' or p.proname = 'now')))
             from pg_proc p where p.oid = called[2]::oid)
         union all
         select 'byteaout'::regproc::oid where synapsedb.hides_dependency(expression));
@@ -128,6 +128,15 @@ begin
 end
 $drop$;
 
+create or replace function synapsedb.with_ancestors(tables oid[]) returns setof oid
+language plpgsql rows 2 set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
+set plan_cache_mode = force_generic_plan as $ancestors$
+begin
+    return query with recursive family (id) as (
+        select unnest(tables) union select unnest(array(select inhparent from pg_inherits where inhrelid = id)) from family) table family;
+end
+$ancestors$;
+
 -- The cached plans date from when the catalogs were small, and must not scan them in a migration of thousands of tables.
 create or replace function synapsedb.refresh_settings_triggers(tables oid[]) returns void
 language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
@@ -146,9 +155,7 @@ begin
         for wanted in select * from synapsedb.wanted_settings_triggers(t.oid) where t.relpersistence = 'p' loop
             names := names || wanted.name;
             perform synapsedb.add_settings_trigger(id, wanted.name, wanted.function, wanted.type, wanted.arguments, wanted.columns)
-            from (with recursive family (id) as (
-                    select t.oid union select unnest(array(select inhparent from pg_inherits where inhrelid = id)) from family)
-                table family) f
+            from synapsedb.with_ancestors(array[t.oid]) id
             where (select relkind <> 'f' from pg_class where oid = id);
         end loop;
         continue when not t.relhastriggers;
@@ -165,6 +172,9 @@ begin
             end if;
         end loop;
     end loop;
+    if current_setting('server_version_num')::integer < 160000 then
+        perform synapsedb.compensate_merge_defect(tables);
+    end if;
 end
 $refresh$;
 
@@ -195,7 +205,9 @@ language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $calling
 declare
     functions oid[] := array[function];
 begin
-    if (select provolatile = 'i' from pg_proc where oid = function) and exists (select from pg_trigger where tgname = 'synapsedb_settings')
+    -- An old snapshot can show two versions of a function that its transaction has replaced.
+    if exists (select from pg_proc where oid = function and provolatile = 'i')
+        and exists (select from pg_trigger where tgname = 'synapsedb_settings')
     then
         functions := array(with recursive callers (id) as (
             select function union
@@ -208,7 +220,7 @@ begin
     end if;
     return array(
         select coalesce((select conrelid from pg_constraint where tableoid = d.classid and oid = d.objid and contype = 'c'
-                and (select provolatile = 'i' from pg_proc where oid = d.refobjid)),
+                and exists (select from pg_proc where oid = d.refobjid and provolatile = 'i')),
             (select attrelid from pg_attrdef e join pg_attribute on (attrelid, attnum, attgenerated) = (adrelid, adnum, 's')
                 where e.tableoid = d.classid and e.oid = d.objid))
         from pg_depend d where refclassid = 'pg_proc'::regclass and refobjid = any (functions));
@@ -229,9 +241,9 @@ begin
         -- A replaced function may read further custom parameters.
         perform synapsedb.refresh_settings_triggers(array(select tgrelid from pg_trigger where tgname = 'synapsedb_settings'))
         from pg_event_trigger_ddl_commands() c
-        where c.schema_name !~ '^(pg_|synapsedb$)' and (
-            select provolatile = 'i' and coalesce(pg_get_function_sqlbody(oid), prosrc) ~* 'current_setting'
-            from pg_proc where oid = c.objid);
+        where c.schema_name !~ '^(pg_|synapsedb$)' and exists (
+            select from pg_proc
+            where oid = c.objid and provolatile = 'i' and coalesce(pg_get_function_sqlbody(oid), prosrc) ~* 'current_setting');
     else
         perform synapsedb.refresh_settings_triggers(synapsedb.tables_of_command()
             || nullif(current_setting('synapsedb.exposed_triggers', true), '')::oid[]);
@@ -264,7 +276,7 @@ begin
         source := lower(source);
         with exposed as (
             update pg_trigger set tgisinternal = false from pg_class c
-            where c.oid = tgrelid and starts_with(tgname, 'synapsedb_setting') and tgisinternal
+            where c.oid = tgrelid and tgname ~ '^(synapsedb_setting|~synapsedb_generated)' and tgisinternal
                 and strpos(source, lower(c.relname)) > 0 and pg_has_role(caller, c.relowner, 'usage')
             returning tgrelid)
         select array_agg(tgrelid) into tables from exposed;
@@ -275,7 +287,7 @@ $expose$;
 
 revoke all on function synapsedb.wanted_settings_triggers(oid), synapsedb.lock_settings_triggers(regclass),
     synapsedb.add_settings_trigger(oid, name, regproc, integer, text[], name[]), synapsedb.drop_settings_trigger(oid),
-    synapsedb.refresh_settings_triggers(oid[]) from public;
+    synapsedb.with_ancestors(oid[]), synapsedb.refresh_settings_triggers(oid[]) from public;
 
 do $triggers$
 begin

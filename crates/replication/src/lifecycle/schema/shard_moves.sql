@@ -154,7 +154,8 @@ begin
             from jsonb_array_elements(batch -> 'rows') with ordinality e (r, n) order by 1, n desc) versions;
         foreach statement in array array[format('delete from only %s where %s', target, synapsedb.has_keys(target, last.keys)), (
             select format('insert into %s (%s) overriding system value select %s from (select unnest(%L::text[])::text[] as v offset 0) given',
-                target, string_agg(quote_ident(name), ', '), string_agg(format('v[%s]::%s', n, format_type(atttypid, atttypmod)), ', '), last.rows)
+                target, string_agg(quote_ident(name), ', '),
+                string_agg(format('v[%s]::%s', n, synapsedb.input_type(atttypid, atttypmod)), ', '), last.rows)
             from unnest(names) with ordinality u (name, n) join pg_attribute on (attrelid, attname) = (target, name::name)
             where attgenerated = '')]
         loop

@@ -9,11 +9,20 @@ language sql stable set search_path = pg_catalog, pg_temp as $path$
         coalesce(split_part(synapsedb.default_search_path(array[relation]), ', pg_fallback', 1), 'pg_temp')) from pg_class where oid = relation
 $path$;
 
+-- The same, preceded by the search_path of the DDL statement that causes the copy, if there is one.
+create or replace function synapsedb.copy_search_path(relation regclass, ddl_path text) returns text
+language sql stable set search_path = pg_catalog, pg_temp as $path$
+    select concat('pg_catalog, ' || nullif(trim(ddl_path), '') || ', ', synapsedb.table_search_path(relation))
+$path$;
+
+drop function if exists synapsedb.publish_as_owner(regclass, text, text), synapsedb.publish_rows(regclass, text),
+    synapsedb.publish_discard(regclass);
+
 -- Has the other nodes run a statement on a table as its owner. If there is a condition, each node evaluates it first.
-create or replace function synapsedb.publish_as_owner(relation regclass, statement text, condition text) returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $publish$
+create or replace function synapsedb.publish_as_owner(relation regclass, statement text, condition text, ddl_path text default null)
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $publish$
 declare
-    path constant text := synapsedb.table_search_path(relation);
+    path constant text := synapsedb.copy_search_path(relation, ddl_path);
     owner name;
     is_restricted boolean;
 begin
@@ -34,7 +43,7 @@ begin
 end
 $publish$;
 
-create or replace function synapsedb.publish_rows(relation regclass, condition text) returns void language plpgsql
+create or replace function synapsedb.publish_rows(relation regclass, condition text, ddl_path text default null) returns void language plpgsql
 set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set extra_float_digits = 3
 set bytea_output = hex set lc_monetary = 'C' as $publish$
 declare
@@ -64,7 +73,7 @@ begin
     query := format('select ''('' || array_to_string(array[%s]::text[], '','') || '')'' from only %s', literals, relation);
     if role is not null then
         query := format('select * from synapsedb.call_as(%s, %L, %L, ''row_text text'') as r (row_text text)',
-            role, synapsedb.default_search_path(array[relation]), query);
+            role, synapsedb.scan_search_path(relation, ddl_path), query);
     end if;
     -- A FOR loop would fetch 50 rows at a time, whatever their size.
     open rows no scroll for execute query;
@@ -83,9 +92,9 @@ begin
             perform length(convert_to(query, getdatabaseencoding()), getdatabaseencoding());
             if is_exact then
                 perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.move_rows(%L, %L, %L) where %s',
-                    relation, query, synapsedb.table_search_path(relation), coalesce(condition, 'true')), current_user);
+                    relation, query, synapsedb.copy_search_path(relation, ddl_path), coalesce(condition, 'true')), current_user);
             else
-                perform synapsedb.publish_as_owner(relation, query, condition);
+                perform synapsedb.publish_as_owner(relation, query, condition, ddl_path);
             end if;
             batch := '{}';
             bytes := 0;
@@ -108,13 +117,14 @@ end
 $logged$;
 
 -- Has the other nodes discard the rows of their own unlogged table. TRUNCATE would be rejected if a foreign key references it.
-create or replace function synapsedb.publish_discard(relation regclass) returns void
+create or replace function synapsedb.publish_discard(relation regclass, ddl_path text default null) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $discard$
 begin
     perform synapsedb.tell_statement('ALTER TABLE', format('lock table only %s in access exclusive mode', relation), current_user);
-    perform synapsedb.publish_as_owner(relation, format('delete from only %s', relation), null);
+    perform synapsedb.publish_as_owner(relation, format('delete from only %s', relation), null, ddl_path);
 end
 $discard$;
 
-revoke all on function synapsedb.table_search_path(regclass), synapsedb.publish_as_owner(regclass, text, text),
-    synapsedb.publish_rows(regclass, text), synapsedb.newly_logged(), synapsedb.publish_discard(regclass) from public;
+revoke all on function synapsedb.table_search_path(regclass), synapsedb.copy_search_path(regclass, text),
+    synapsedb.publish_as_owner(regclass, text, text, text), synapsedb.publish_rows(regclass, text, text), synapsedb.newly_logged(),
+    synapsedb.publish_discard(regclass, text) from public;

@@ -51,6 +51,12 @@ begin
             when tag in ('CREATE STATISTICS', 'CREATE INDEX', 'ALTER SCHEMA') execute function synapsedb.lock_definitions();
         alter event trigger synapsedb_lock_definitions enable always;
     end if;
+    if not exists (select from pg_event_trigger where evtname = 'synapsedb_lock_type_definitions') then
+        create event trigger synapsedb_lock_type_definitions on ddl_command_end
+            when tag in ('CREATE CAST', 'ALTER DOMAIN', 'ALTER TYPE', 'ALTER EXTENSION')
+            execute function synapsedb.lock_type_definitions();
+        alter event trigger synapsedb_lock_type_definitions enable always;
+    end if;
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_refresh_schema_tables') then
         create event trigger synapsedb_refresh_schema_tables on ddl_command_end when tag in ('ALTER SCHEMA')
             execute function synapsedb.refresh_schema_tables();

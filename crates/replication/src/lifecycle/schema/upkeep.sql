@@ -16,6 +16,7 @@ $set$;
 
 -- A table whose primary key names no rows, or without one, replicates updates and deletes by its whole rows (REPLICA
 -- IDENTITY FULL). So does one with a key for which the user has named another index: the peers look for the key.
+-- Without a key, another index is not enough if the table has generated or identity columns, whose updates need the old row.
 -- Its plan is kept from when the catalogs were small: a migration of thousands of tables must not look through all of them.
 create or replace function synapsedb.identify_table(relation oid) returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off as $identify$
@@ -43,7 +44,9 @@ begin
     end if;
     if not names_rows and described.relreplident in ('d', 'n')
         or described.relreplident = 'i' and (key is not null
-            or not exists (select from pg_index where indrelid = relation and indisreplident))
+            or not exists (select from pg_index where indrelid = relation and indisreplident)
+            or exists (select from pg_attribute
+                where attrelid = relation and not attisdropped and (attgenerated <> '' or attidentity = 'a')))
     then
         perform synapsedb.set_replica_identity(relation, 'full');
         insert into synapsedb.keyless values (relation) on conflict do nothing;
@@ -115,8 +118,8 @@ begin
                 -- Descendants gain and lose their keys with the table, but are not reported.
                 perform synapsedb.identify_table(c.oid) from unnest(synapsedb.with_descendants(array[command.objid])) member
                     join pg_class c on c.oid = member
-                    where c.relpersistence = 'p'
-                        and (c.relreplident = 'f') = exists (select from pg_index where indrelid = c.oid and indisprimary);
+                    where c.relpersistence = 'p' and (c.relreplident = 'i'
+                        or (c.relreplident = 'f') = exists (select from pg_index where indrelid = c.oid and indisprimary));
             end if;
         end if;
     end loop;

@@ -3,8 +3,8 @@
 --
 -- Objects with OIDs below 16384 came with the server. Only superusers can define base types and functions in C.
 
--- Whether a value of the type can be converted without user code. The owner of any other type can add constraints, attributes
--- or casts to it at any time, without locking the tables that use it.
+-- Whether only a superuser can attach code to the type. The owner of any other type can add constraints, attributes or casts
+-- to it without locking the tables that use it.
 create or replace function synapsedb.is_base_type(type oid) returns boolean
 language plpgsql stable set search_path = pg_catalog, pg_temp as $base$
 begin
@@ -14,10 +14,49 @@ begin
 end
 $base$;
 
+-- Whether the type is an enum or an array of one.
+create or replace function synapsedb.is_enum_type(type oid) returns boolean
+language plpgsql stable set search_path = pg_catalog, pg_temp as $enum$
+begin
+    return exists (
+        select from pg_type t left join pg_type element on element.oid = t.typelem
+        where t.oid = is_enum_type.type and coalesce(element.typtype, t.typtype) = 'e');
+end
+$enum$;
+
+-- Whether a value of the type can be converted without user code. For an enum or a domain, the result holds as long as the
+-- caller has locked synapsedb.definition_lock. An array of a domain does not qualify: its input function runs the checks.
+create or replace function synapsedb.is_plain_type(type oid) returns boolean
+language plpgsql stable set search_path = pg_catalog, pg_temp as $plain$
+declare
+    described record;
+begin
+    if synapsedb.is_base_type(type) then
+        return true;
+    end if;
+    select typtype, typbasetype, array[oid, typelem, typarray] as family into described from pg_type where oid = type;
+    if not found or exists (select from pg_cast where castsource = any (described.family) or casttarget = any (described.family)) then
+        return false;
+    elsif described.typtype <> 'd' then
+        return synapsedb.is_enum_type(type);
+    end if;
+    -- The signature names only one base type, and old rows may violate a check that is not valid. A skipped check hides its code.
+    return not exists (select from pg_type where oid = described.typbasetype and typtype = 'd')
+        and not exists (select from pg_constraint where contypid = type
+            and (not convalidated or oid in (select id from synapsedb.skipped_check)))
+        and synapsedb.is_plain_type(described.typbasetype) and not coalesce(synapsedb.calls_user_code(
+        (select string_agg(conbin::text, ' ') from pg_constraint where contypid = type)), false);
+end
+$plain$;
+
 -- Whether a stored expression may do something that PostgreSQL wrongly treats as immutable: convert bytea or a floating-point
 -- number to text, which depends on settings, or use a user's text search configuration, which can be altered.
-create or replace function synapsedb.hides_dependency(expression text) returns boolean language sql immutable
-    return pg_catalog.strpos(expression, '{COERCEVIAIO') > 0 and expression ~ ':(var|funcresult|opresult)type (17|700|701) '
+create or replace function synapsedb.hides_dependency(expression text) returns boolean language sql stable
+    return pg_catalog.strpos(expression, '{COERCEVIAIO') > 0 and exists (
+            -- A domain has the output function of its base type.
+            select from pg_catalog.regexp_matches(expression, ':(?:vartype|funcresulttype|opresulttype|typeId) ([0-9]+)', 'g') used
+                join pg_catalog.pg_type on oid = used[1]::pg_catalog.oid
+            where typoutput = any ('{pg_catalog.byteaout, pg_catalog.float4out, pg_catalog.float8out}'::pg_catalog.regproc[]))
         or expression ~ ':vartype 3734 |:consttype 3734 [^}]*[[] -?[0-9]+ (?!([1-5]?[0-9]|6[0-3]) 0 0 )';
 
 -- Built-in functions count too unless they are immutable: a CHECK constraint may call pg_read_file() or query_to_xml().
@@ -38,7 +77,9 @@ begin
             -- The planner may substitute an operator's negator or commutator.
             when field = 'opno' then not exists (
                 select from pg_operator o join pg_roles r on r.oid = o.oprowner where o.oid = object and r.rolsuper)
-            else not synapsedb.is_base_type(object) end);
+            when field = 'vartype' then not synapsedb.is_plain_type(object)
+            -- A conversion to a domain runs its checks.
+            else not synapsedb.is_base_type(object) and not synapsedb.is_enum_type(object) end);
 end
 $calls$;
 
@@ -46,19 +87,21 @@ $calls$;
 create or replace function synapsedb.is_settings_trigger(function oid) returns boolean
 language plpgsql stable set search_path = pg_catalog, pg_temp as $is$
 begin
-    return function::regproc::text in ('synapsedb.capture_writer_settings', 'synapsedb.note_writer_setting');
+    return function::regproc::text in ('synapsedb.capture_writer_settings', 'synapsedb.note_writer_setting',
+        'synapsedb.fill_generated_columns');
 end
 $is$;
 
 -- Null if the table has user code for a session with session_replication_role = replica. Otherwise a text that changes when a
 -- column is added, whose default would be evaluated, or when the name of a column's type changes. Volatile, so that it sees
 -- what was committed while the caller waited for its lock.
-create or replace function synapsedb.plain_signature(relation oid) returns text
+create or replace function synapsedb.guarded_signature(relation oid) returns text
 language plpgsql volatile set search_path = pg_catalog, pg_temp as $signature$
 begin
     return (
         select md5(concat(c.relnatts, ' ', (
-            select string_agg(format_type(a.atttypid, null), ',' order by a.attnum) from pg_attribute a
+            select string_agg(concat(format_type(t.oid, null), ' ' || format_type(nullif(t.typbasetype, 0), null)), ',' order by a.attnum)
+            from pg_attribute a join pg_type t on t.oid = a.atttypid
             where a.attrelid = c.oid and a.attnum > 0 and a.atttypid >= 16384)))
         from pg_class c
         where c.oid = relation and c.relkind = 'r'
@@ -67,7 +110,7 @@ begin
                     and not (tgisinternal and synapsedb.is_settings_trigger(tgfoid))))
             and not exists (select from pg_rewrite where ev_class = relation and ev_enabled in ('R', 'A'))
             and not exists (select from pg_attribute
-                where attrelid = relation and case when atttypid >= 16384 then not synapsedb.is_base_type(atttypid) end)
+                where attrelid = relation and case when atttypid >= 16384 then not synapsedb.is_plain_type(atttypid) end)
             and not coalesce(synapsedb.calls_user_code((
                 select string_agg(expression, ' ') from (
                     select conbin::text from pg_constraint where conrelid = relation
@@ -87,11 +130,22 @@ begin
 end
 $signature$;
 
+-- Like guarded_signature(), but null for a table with an enum or a domain. Only the apply worker's statements are safe with
+-- those: they are built without literals of such types, and check the signature after they have waited for their locks.
+create or replace function synapsedb.plain_signature(relation oid) returns text
+language plpgsql volatile set search_path = pg_catalog, pg_temp as $signature$
+begin
+    return case when not exists (select from pg_attribute
+        where attrelid = relation and case when atttypid >= 16384 then not synapsedb.is_base_type(atttypid) end)
+    then synapsedb.guarded_signature(relation) end;
+end
+$signature$;
+
 -- Raises an error unless a table still has a signature. The argument is the signature followed by the table's name.
 create or replace function synapsedb.check_plain(expected text) returns boolean
 language plpgsql volatile set search_path = pg_catalog, pg_temp as $check$
 begin
-    if synapsedb.plain_signature(substr(expected, 33)::regclass) is distinct from left(expected, 32) then
+    if synapsedb.guarded_signature(substr(expected, 33)::regclass) is distinct from left(expected, 32) then
         raise exception 'the definition of table % has changed since the statement was built', substr(expected, 33)
             using errcode = 'SY001';
     end if;
@@ -118,5 +172,6 @@ begin
 end
 $schema$;
 
-revoke all on function synapsedb.is_base_type(oid), synapsedb.calls_user_code(text), synapsedb.plain_signature(oid),
-    synapsedb.check_plain(text) from public;
+revoke all on function synapsedb.is_base_type(oid), synapsedb.is_enum_type(oid), synapsedb.is_plain_type(oid),
+    synapsedb.calls_user_code(text), synapsedb.guarded_signature(oid), synapsedb.plain_signature(oid), synapsedb.check_plain(text)
+    from public;

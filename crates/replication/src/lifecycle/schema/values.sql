@@ -72,7 +72,7 @@ begin
     select string_agg(quote_ident(a.attname), ', ' order by a.attnum),
         string_agg(format('%I %s', a.attname, format_type(a.atttypid, a.atttypmod)), ', ' order by a.attnum),
         string_agg(case when a.attname = any (given) then format('v.given[%s]::%s as %I', array_position(given, a.attname),
-            format_type(a.atttypid, a.atttypmod), a.attname) else format('m.%I', a.attname) end, ', ' order by a.attnum),
+            synapsedb.input_type(a.atttypid, a.atttypmod), a.attname) else format('m.%I', a.attname) end, ', ' order by a.attnum),
         string_agg(format('%I = default', a.attname), ', ') filter (where a.attname = any (given)
             and (a.attidentity <> '' or pg_get_expr(d.adbin, d.adrelid) like 'nextval(%'))
         into columns, definitions, taken, defaults

@@ -2,7 +2,17 @@
 -- keeps a session named `synapsedb barrier <id>`. A table lock would hold up the apply workers too, and would let the writers
 -- run just before the DDL.
 
--- A waiting writer has locked the table already, so it must give way when the agent needs a lock.
+-- Whether the agent waits for a lock of this session, directly or behind other sessions. The removal of lifted barriers does
+-- not count, because it gives up at once.
+create or replace function synapsedb.blocks_agent() returns boolean language sql set search_path = pg_catalog, pg_temp as $blocks$
+    with recursive agent as (select * from synapsedb.agent_sessions()), waiting (pid) as (
+        select pid from agent where waits_for_lock
+        union
+        select unnest(pg_blocking_pids(pid)) from waiting where pid not in (select pid from agent where name = 'synapsedb ddl'))
+    select exists (select from waiting where pid = pg_backend_pid())
+$blocks$;
+
+-- A waiting writer has locked the table already, so it must give way when the agent needs that lock.
 create or replace function synapsedb.await_barrier() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $await$
 declare
@@ -10,14 +20,14 @@ declare
     -- A table can have the triggers of several lifted barriers.
     lifted text := coalesce(current_setting('synapsedb.lifted_barriers', true), '');
     is_up boolean;
-    is_needed boolean;
+    agent_waits boolean;
 begin
     while strpos(lifted, '<' || tg_argv[0] || '>') = 0 loop
-        select bool_or(name = 'synapsedb barrier ' || tg_argv[0]), bool_or(waits_for_lock) into is_up, is_needed
+        select bool_or(name = 'synapsedb barrier ' || tg_argv[0]), bool_or(waits_for_lock) into is_up, agent_waits
             from synapsedb.agent_sessions();
         if is_up is not true or (synapsedb.read_ddl_gate()).state = 'unavailable' then
             lifted := set_config('synapsedb.lifted_barriers', lifted || '<' || tg_argv[0] || '>', true);
-        elsif is_needed then
+        elsif agent_waits and synapsedb.blocks_agent() then
             raise exception 'could not serialize access due to a concurrent change of table "%" on another node', tg_table_name
                 using errcode = 'serialization_failure', hint = 'The statement had no effect. Retry the transaction.';
         elsif clock_timestamp() >= deadline then
@@ -80,5 +90,5 @@ begin
 end
 $drop$;
 
-revoke all on function synapsedb.await_barrier(), synapsedb.raise_barrier(text, text, text, integer),
+revoke all on function synapsedb.blocks_agent(), synapsedb.await_barrier(), synapsedb.raise_barrier(text, text, text, integer),
     synapsedb.lifted_barriers(), synapsedb.drop_barrier_triggers(regclass, name[]) from public;

@@ -25,7 +25,8 @@ drop function if exists synapsedb.note_undistributed_write(), synapsedb.note_dis
 drop event trigger if exists synapsedb_writer_settings;
 drop event trigger if exists synapsedb_writer_settings_start;
 drop event trigger if exists synapsedb_check_virtual_columns;
-drop function if exists synapsedb.capture_writer_settings(), synapsedb.note_writer_setting() cascade;
+drop function if exists synapsedb.capture_writer_settings(), synapsedb.note_writer_setting(),
+    synapsedb.fill_generated_columns() cascade;
 drop event trigger if exists synapsedb_watch_start;
 drop event trigger if exists synapsedb_watch_end;
 drop event trigger if exists synapsedb_note_captured;
@@ -41,6 +42,7 @@ drop event trigger if exists synapsedb_note_drop;
 drop event trigger if exists synapsedb_note_rewrite;
 drop event trigger if exists synapsedb_note_dropped_columns;
 drop event trigger if exists synapsedb_lock_definitions;
+drop event trigger if exists synapsedb_lock_type_definitions;
 drop event trigger if exists synapsedb_refresh_schema_tables;
 drop event trigger if exists synapsedb_note_rename;
 drop event trigger if exists synapsedb_acquire_ddl_lock;

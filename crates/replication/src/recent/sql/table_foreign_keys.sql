@@ -18,7 +18,7 @@ select pg_catalog.json_build_object(
                 'has_parent', synapsedb.foreign_key_equality(f.oid, k.place::integer,
                     pg_catalog.format('p.%I', p.attname), pg_catalog.format('c.%I', a.attname), false),
                 'has_value', synapsedb.foreign_key_equality(f.oid, k.place::integer,
-                    pg_catalog.format('k.v%s::%s', k.place, pg_catalog.format_type(p.atttypid, -1)),
+                    pg_catalog.format('k.v%s::%s', k.place, synapsedb.input_type(p.atttypid, -1)),
                     pg_catalog.format('c.%I', a.attname), true),
                 'has_unique_text', array[a.atttypid, p.atttypid] <@ '{int2, int4, int8, uuid, text, varchar}'::pg_catalog.regtype[]::oid[]
                     and not exists (select from pg_catalog.pg_collation l where l.oid = p.attcollation and not l.collisdeterministic))

@@ -3,5 +3,8 @@
 select id, kind not in ('retried', 'different') from synapsedb.gap
 where id <= $3 and (table_name is null and $2::text is null or (schema_name, table_name) = ($1, $2))
 union
-select id, true from synapsedb.quarantine where id <= $3 and (schema_name, table_name) = ($1, $2) and kind <> 'truncate'
+select id, true from synapsedb.quarantine
+where id <= $3 and kind <> 'truncate' and is_gap is not true
+    and case when exists (select from pg_catalog.pg_class where oid = local_relation)
+        then local_relation = synapsedb.relation_oid($1, $2) else (schema_name, table_name) = ($1, $2) end
 order by 1

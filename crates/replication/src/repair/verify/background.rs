@@ -74,7 +74,7 @@ async fn schedule(comparisons: &Comparisons, mut versions: TableVersions) -> Res
         let now_ms = epoch.elapsed().as_millis() as u64;
         let is_urgent =
             has_urgent_work(comparisons, members.len()) && urgent_budget.allows_urgent(now_ms);
-        let is_pass_due = is_pass_due(comparisons) && budget.allows(now_ms);
+        let is_pass_due = is_pass_due(comparisons, members.len()) && budget.allows(now_ms);
         if members.is_empty() || node.gaps.cause().is_some() || !(is_urgent || is_pass_due) {
             continue;
         }
@@ -116,12 +116,20 @@ fn has_urgent_work(comparisons: &Comparisons, available: usize) -> bool {
     !contents.urgent.is_empty() || contents.urgent_scan.is_some()
 }
 
-fn is_pass_due(comparisons: &Comparisons) -> bool {
-    let config = &comparisons.node.config.verify;
-    let rested =
-        comparisons.journal.lock().passes.last_ended.and_then(|ended| ended.elapsed().ok());
+fn is_pass_due(comparisons: &Comparisons, available: usize) -> bool {
+    let (node, passes) = (&comparisons.node, &comparisons.journal.lock().passes);
+    // With all members back, a pass that lacked one of them does not count.
+    let last = match available == node.other_members().len() {
+        true => passes
+            .last_full
+            .as_ref()
+            .map(|(ended, _)| *ended)
+            .filter(|at| Some(*at) == passes.last_ended),
+        false => passes.last_ended,
+    };
+    let (config, rested) = (&node.config.verify, last.and_then(|ended| ended.elapsed().ok()));
     config.background_percent > 0
-        && comparisons.node.is_serving_primary()
+        && node.is_serving_primary()
         && rested
             .is_none_or(|rested| rested >= Duration::from_millis(config.background_interval_ms))
 }

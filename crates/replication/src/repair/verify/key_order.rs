@@ -47,6 +47,9 @@ impl KeyOrder {
         for (column, row) in order.0.iter_mut().zip(rows) {
             let cast = row.get::<_, Option<&str>>(0).unwrap_or_default();
             column.operand += cast;
+            if let Some(input_type) = row.get::<_, Option<&str>>(5) {
+                column.casts = format!("::{input_type}");
+            }
             column.casts += cast;
             for (operator, place) in column.operators.iter_mut().zip(1_usize..) {
                 if let Some(name) = row.get::<_, Option<String>>(place) {

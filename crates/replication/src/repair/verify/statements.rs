@@ -152,7 +152,7 @@ impl Statements {
                         .columns
                         .iter()
                         .zip(1..)
-                        .map(|(column, place)| format!("${place}::text::{}", column.r#type)),
+                        .map(|(column, place)| format!("${place}::{}", column.r#type)),
                 ),
             ),
         ];

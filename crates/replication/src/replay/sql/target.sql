@@ -81,6 +81,7 @@ select pg_catalog.json_build_object(
             'name', a.attname,
             'type_id', a.atttypid::bigint,
             'type_name', pg_catalog.format_type(a.atttypid, -1),
+            'input_type', synapsedb.input_type(a.atttypid, -1),
             'equal', k.equal,
             'key_collation', nullif(k.collation_id, a.attcollation)::pg_catalog.regcollation::text,
             'in_primary_key', exists (select from elements e where e.attnum = a.attnum and e.indisprimary and e.indimmediate),
