@@ -51,8 +51,9 @@ in_volume() { docker-compose run --rm --no-deps --entrypoint bash postgres2 -c "
 # A start that was cut off while initdb ran is made up for by the next one.
 a_half_made_volume() {
     # shellcheck disable=SC2016
-    in_volume 'timeout -s KILL 0.3 initdb --pgdata="$PGDATA/.making"; test ! -e "$PGDATA/PG_VERSION" -a -d "$PGDATA/.making"' \
-        >/dev/null && up
+    in_volume 'initdb --pgdata="$PGDATA/.making" &
+        while [ ! -e "$PGDATA/.making/PG_VERSION" ] && kill -0 $!; do sleep 0.01; done
+        kill -9 $!; test ! -e "$PGDATA/PG_VERSION" -a -d "$PGDATA/.making"' >/dev/null && up
 }
 
 # Half of a copy is not taken for a new volume.

@@ -253,8 +253,10 @@ check 'SYNAPSEDB_TLS=required rejects unencrypted connections' requires_tls
 down
 check 'a cluster starts whose volume was half made' a_half_made_volume
 check 'the commands of the deployment guide' python3 tests/integration/test_deployment_guide.py
+is_healthy() { docker exec synapsedb-manager1 synapsedb status 2>&1 | grep -w HEALTHY >/dev/null; }
+check 'the cluster is healthy after the restarts of the guide' await is_healthy
 check 'rules and dashboards have data' monitoring
-as_admin() { docker exec "synapsedb-manager$1" synapsedb psql --admin -Atc "$2"; }
+as_admin() { docker exec "synapsedb-manager$1" synapsedb psql "$1" --admin -Atc "$2"; }
 has_role() { [ "$(as_admin 2 "select count(*) from pg_roles where rolname = 'shop'")" = 1 ]; }
 administers() { as_admin 1 'create role shop login' && await has_role; }
 check 'the administrator creates a role, which replicates' administers
@@ -277,7 +279,7 @@ fourth_joins() {
     docker-compose "${fourth[@]}" up -d node4 >/dev/null 2>&1
     await has_joined
 }
-has_joined() { [ "$(count 5435)" = 1000 ] && docker exec synapsedb-manager1 synapsedb status | grep HEALTHY >/dev/null; }
+has_joined() { [ "$(count 5435)" = 1000 ] && is_healthy; }
 check 'a fourth node joins' fourth_joins
 echo "test result: $passed passed; $failed failed"
 [ "$failed" = 0 ]

@@ -34,8 +34,10 @@ class Anomaly(Exception):
 class TimedSession(Session):
     """A session that disconnects when the server does not respond, as an application with a socket timeout does."""
 
+    timeout_seconds = RESPONSE_TIMEOUT_SECONDS
+
     def run(self, statement: str) -> list[str]:
-        timer = threading.Timer(RESPONSE_TIMEOUT_SECONDS, self.process.kill)
+        timer = threading.Timer(self.timeout_seconds, self.process.kill)
         timer.start()
         try:
             return super().run(statement)

@@ -24,6 +24,8 @@ def database_and_large_object_replicate():
 
         def all_servers_have_it():
             for port in SERVERS:
+                # CREATE DATABASE does not wait for a node that has missed a heartbeat.
+                assert query(url(port), "select datconnlimit from pg_database where datname = 'documents'") == ["-1"]
                 assert query(url(port, "documents"), content) == ["text"]
 
         eventually(all_servers_have_it)
@@ -76,6 +78,8 @@ def sessions_survive_a_password_change():
 
 
 if __name__ == "__main__":
+    # Unlike the clients of the bank, these do not retry.
+    TimedSession.timeout_seconds = 120
     database_and_large_object_replicate()
     additional_database_is_sharded()
     sessions_survive_a_password_change()

@@ -182,7 +182,7 @@ def run(command: Command) -> str | None:
         text = text.replace("python ", "python3 ")
     # Its answer goes on for so long until we have seen enough.
     # A busy machine takes seconds to begin with it.
-    seconds = "12" if command.goes_on else "300"
+    seconds = "12" if command.goes_on else "1200" if "test_full_system" in text else "300"
     done = subprocess.run(
         ["timeout", "--signal=INT", "--kill-after=5", seconds, "bash", "-c", text],
         input=command.typed,

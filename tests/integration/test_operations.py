@@ -77,7 +77,8 @@ class Cluster:
 
         before = starts()
         with ThreadPoolExecutor() as pool:
-            pool.submit(self.run, node, "timeout", "200", "bash", "-c", KILL, "-", self.directory(node), activity)
+            limit = str(TIMEOUT_SECONDS - 10)
+            pool.submit(self.run, node, "timeout", limit, "bash", "-c", KILL, "-", self.directory(node), activity)
             output = self.command(*arguments)
         assert starts() >= before + 2, f"the task of node {node} was not interrupted"
         self.await_healthy()

@@ -11,9 +11,15 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{Epoch, NodeId};
+use crate::state::ClusterState;
 
 /// Clocks may differ in their rate by one part in so many.
 const DRIFT: u64 = 50;
+
+/// Whether writes stop when the lease ends. Of two nodes, neither can replace the other without it.
+pub fn needs_majority(state: &ClusterState, writes_without_majority: bool) -> bool {
+    state.active_nodes().count() > 2 && !writes_without_majority
+}
 
 /// What a node has promised.
 #[derive(Clone, Debug, Default)]

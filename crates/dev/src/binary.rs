@@ -106,11 +106,12 @@ impl Binary {
             .with_context(|| format!("run {}", self.path.display()))?;
         if !output.status.success() {
             bail!(
-                "{} {} failed ({}): {}",
+                "{} {} failed ({}): {}\n{}",
                 self.path.display(),
                 arguments.join(" "),
                 output.status,
-                String::from_utf8_lossy(&output.stderr).trim()
+                String::from_utf8_lossy(&output.stderr).trim(),
+                String::from_utf8_lossy(&output.stdout).trim()
             );
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())

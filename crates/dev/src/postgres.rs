@@ -48,6 +48,17 @@ pub fn programs(version: Option<u16>) -> Result<PathBuf> {
         .with_context(|| format!("no PostgreSQL server of {wanted:?} in /usr/lib/postgresql"))
 }
 
+/// The major version of the server in this directory.
+///
+/// # Errors
+/// The server cannot be run.
+pub fn major_version(programs: &Path) -> Result<u16> {
+    let output = Command::new(programs.join("postgres")).arg("--version").output()?;
+    let version = String::from_utf8(output.stdout)?;
+    let major = version.split(|it: char| !it.is_ascii_digit()).find_map(|it| it.parse().ok());
+    major.context("could not determine the version of PostgreSQL")
+}
+
 impl Postgres {
     /// Makes a server with these lines in its configuration and starts it on a free port. Its superuser is
     /// `postgres` with the password `password`.

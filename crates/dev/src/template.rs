@@ -23,7 +23,7 @@ const SCRIPT: &str = include_str!("initdb.sh");
 /// When its file cannot be written.
 pub(crate) fn set_password(node: &Node) -> Result<()> {
     let file = node.folder().join("secrets/agent.password");
-    fs::write(&file, format!("the agent of node {}", node.number()))
+    fs::write(&file, format!("agent-of-node-{}", node.number()))
         .with_context(|| format!("write {}", file.display()))
 }
 

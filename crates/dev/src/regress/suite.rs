@@ -73,17 +73,14 @@ pub(crate) fn source(programs: &Path, root: Option<&Path>) -> Result<PathBuf> {
 
 /// PostgreSQL's sources in the cache, fetched if they are not there.
 fn fetched(programs: &Path) -> Result<PathBuf> {
-    let major = programs.parent().and_then(Path::file_name).context("a version of PostgreSQL")?;
+    let major = crate::postgres::major_version(programs)?.to_string();
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
     let cache = cache.or_else(home).context("neither XDG_CACHE_HOME nor HOME is set")?;
-    let folder = cache.join("synapsedb-regress").join(major);
+    let folder = cache.join("synapsedb-regress").join(&major);
     if !folder.join("src/test/regress/parallel_schedule").is_file() {
         let mut fetch = Command::new("sh");
-        fetch
-            .args(["-c", FETCH, "fetch"])
-            .arg(format!("postgresql-{}", major.display()))
-            .arg(&folder);
+        fetch.args(["-c", FETCH, "fetch"]).arg(format!("postgresql-{major}")).arg(&folder);
         output(fetch).context("fetch PostgreSQL's sources; or name them with --source")?;
     }
     Ok(folder)

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rand::prelude::*;
 use tokio::task::JoinSet;
 
@@ -27,17 +28,23 @@ pub type Outcomes = BTreeMap<u64, Result<(), String>>;
 pub struct Clients {
     stop: Arc<AtomicBool>,
     commits: Arc<AtomicU64>,
+    throttled_from: Arc<Mutex<Option<Instant>>>,
     tasks: JoinSet<Outcomes>,
 }
 
 impl Clients {
     /// Starts a client for each seed. `remote` is the share of the transactions that involve a second warehouse.
     pub fn start(endpoint: &Server, seeds: std::ops::Range<u64>, remote: f64) -> Self {
-        let mut clients =
-            Self { stop: Arc::default(), commits: Arc::default(), tasks: JoinSet::new() };
+        let mut clients = Self {
+            stop: Arc::default(),
+            commits: Arc::default(),
+            throttled_from: Arc::default(),
+            tasks: JoinSet::new(),
+        };
         for seed in seeds {
             let (endpoint, stop, commits) =
                 (endpoint.clone(), clients.stop.clone(), clients.commits.clone());
+            let throttled_from = clients.throttled_from.clone();
             clients.tasks.spawn(async move {
                 let (mut rng, mut outcomes) = (StdRng::seed_from_u64(seed), Outcomes::new());
                 while !stop.load(Ordering::Relaxed) {
@@ -50,12 +57,21 @@ impl Clients {
                         let result = run(&session, &statements(&mut rng, tag, remote)).await;
                         commits.fetch_add(result.is_ok().into(), Ordering::Relaxed);
                         outcomes.insert(tag, result);
+                        if throttled_from.lock().is_some_and(|from| from <= Instant::now()) {
+                            tokio::time::sleep(Duration::from_millis(500)).await;
+                        }
                     }
                 }
                 outcomes
             });
         }
         clients
+    }
+
+    /// Lets the clients run at full speed for ten more seconds, and slowly after that, so that a node that is behind
+    /// gets the CPU time to catch up.
+    pub fn burst(&self) {
+        *self.throttled_from.lock() = Some(Instant::now() + Duration::from_secs(10));
     }
 
     /// The number of acknowledged transactions.

@@ -128,9 +128,11 @@ impl Member {
         self.raft.state().active_nodes().any(is_older)
     }
 
-    /// Whether writes stop here when the lease ends. Of two nodes neither can replace the other without it.
     pub(super) fn needs_majority(&self) -> bool {
-        self.raft.state().active_nodes().count() > 2 && !self.router.writes_without_majority()
+        synapsedb_core::lease::needs_majority(
+            &self.raft.state(),
+            self.router.writes_without_majority(),
+        )
     }
 
     /// Notes that a node is told to pass writes until then; false if it must not be.

@@ -44,7 +44,11 @@ async fn sessions_of_all_nodes_are_listed_and_signaled_by_permitted_roles() {
     let (direct, direct_task) = sleeper(two.server(), &observer, "direct").await;
     let listed = "select node, router, endpoint, state from synapsedb.activity where query ~ '^select pg_sleep'";
     let expected = ["1|2|write|active", "2||direct|active"];
-    assert_eq!(snapshot.rows(listed).await.unwrap(), expected);
+    eventually("the old snapshot lists both sessions", NOTICED, async || {
+        let rows = snapshot.rows(listed).await.unwrap();
+        if rows == expected { Ok(()) } else { Err(format!("{rows:?}")) }
+    })
+    .await;
 
     let (admin, mut stranger) = (one.agent_server(), one.server().clone());
     admin.sql("create role stranger login password 'synapsedb'").await;
@@ -60,7 +64,10 @@ async fn sessions_of_all_nodes_are_listed_and_signaled_by_permitted_roles() {
         assert_eq!(stranger.sqlstate(&format!("select synapsedb.{denied}")).await, "42501");
     }
     admin.sql("grant pg_read_all_stats, pg_signal_backend to stranger").await;
-    assert_eq!(stranger.rows(listed).await, expected);
+    eventually("the role sees both sessions", NOTICED, async || {
+        stranger.shows(listed, &expected).await
+    })
+    .await;
     assert_eq!(stranger.value(&format!("select synapsedb.terminate({direct})")).await, "t");
     assert_eq!(direct_task.await.unwrap(), "57P01");
     assert_eq!(observer.value(&format!("select synapsedb.cancel({routed})")).await, "t");

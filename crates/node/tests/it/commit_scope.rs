@@ -11,7 +11,7 @@ use crate::router_transparency::script::{
     Part, Step, bind, bind_to, describe, execute, parse, q, raw, run, sync, x,
 };
 use crate::router_transparency::wire::{Wire, cancel};
-use crate::{NOTICED, binary, failover};
+use crate::{NOTICED, binary};
 
 const MAJORITY: [(&str, &str); 1] = [("options", "-c synapsedb.commit_scope=majority")];
 const ON_NODE_2: [(&str, &str); 1] = [("options", "-c synapsedb.route=node:2")];
@@ -69,7 +69,6 @@ async fn cluster() -> Fixture {
     cluster.switch_split_on();
     cluster.nodes().iter().for_each(transactions::tolerate_stalls);
     cluster.start().await;
-    failover::pause(&cluster).await;
     cluster.write_endpoint().sql(SCHEMA).await;
     cluster.all_show("select count(*) from child", &["0"]).await;
     transactions::warm_up(&cluster, &cluster.write_endpoint()).await;

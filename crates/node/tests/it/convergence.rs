@@ -113,7 +113,9 @@ async fn meet(
     for (index, case) in cases.iter().enumerate() {
         let query = numbered(case.query, number(index));
         for node in cluster.nodes() {
-            if let Err(reason) = node.shows(&query, case.expected).await {
+            // A recheck can remove the losing row after the markers have arrived.
+            let shows = async || node.shows(&query, case.expected).await;
+            if let Err(reason) = synapsedb_dev::try_eventually(NOTICED, shows).await {
                 wrong.push(format!("{}, met in the order {order:?}: {reason}", case.name));
             }
         }

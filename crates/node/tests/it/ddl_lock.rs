@@ -30,6 +30,7 @@ async fn ddl_on_different_nodes_runs_as_on_one_server() {
     drain::check_constraint_fails_on_a_row_in_flight(&cluster).await;
     drain::rows_in_flight_get_the_initial_values_of_new_columns(&cluster).await;
     drain::rename_waits_for_open_writers_and_holds_up_new_ones(&cluster).await;
+    drain::held_writer_ignores_that_the_agent_waits_for_another_session(&cluster).await;
     drain::writer_that_wants_the_lock_is_in_a_deadlock_with_the_drain(&cluster).await;
     drain::unexamined_statement_fails_if_rows_are_in_flight(&cluster).await;
     assert_agreement(&cluster).await;

@@ -365,8 +365,8 @@ async fn an_acknowledged_row_survives_the_disk_of_its_origin() {
         eventually(&what, NOTICED, async || survivor.shows(&lost, &["0"]).await).await;
     }
     let all = "select count(*), sum(id) from precious";
-    let expected = cluster.node(2).value(all).await;
     eventually("the survivors are equal", NOTICED, async || {
+        let expected = cluster.node(2).value(all).await;
         cluster.node(3).shows(all, &[&expected]).await
     })
     .await;

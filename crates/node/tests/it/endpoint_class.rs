@@ -27,9 +27,14 @@ async fn new_clusters_default_to_quorum_at_the_endpoints() {
         let (mut wire, _) = Wire::login(&write, &[parameter]).await;
         assert_eq!(wire.query(CLASS).await[1], "D local");
     }
-    for node in cluster.nodes() {
-        node.agent_server().sql("alter database synapsedb set synchronous_commit = local").await;
-    }
+    cluster
+        .node(1)
+        .agent_server()
+        .sql("alter database synapsedb set synchronous_commit = local")
+        .await;
+    let is_set = "select count(*) from pg_db_role_setting
+        where setrole = 0 and 'synchronous_commit=local' = any (setconfig)";
+    cluster.all_show(is_set, &["1"]).await;
     assert_eq!(write.rows(CLASS).await, ["local"]);
 }
 

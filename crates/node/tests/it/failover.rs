@@ -64,7 +64,7 @@ pub async fn says(cluster: &Cluster, arguments: &[&str], words: &str) {
     .await;
 }
 
-/// Pauses failover. On a saturated machine, a stall of one second would otherwise replace the primary.
+/// Pauses failover, for a scenario that stops or stalls the primary and must not have it replaced.
 pub async fn pause(cluster: &Cluster) {
     says(cluster, &["pause"], "Failover is paused").await;
 }
@@ -72,6 +72,19 @@ pub async fn pause(cluster: &Cluster) {
 /// Resumes failover after [`pause`].
 pub async fn resume(cluster: &Cluster) {
     says(cluster, &["resume"], "Failover is on").await;
+}
+
+/// For tests that rely on one primary: an overloaded machine can silence it for longer than the default permits.
+pub fn tolerate_silence(node: &Node) {
+    node.configure("failover.reachable_age_ms", 5_000);
+}
+
+/// A cluster of three nodes that [`tolerate_silence`].
+pub async fn patient_cluster() -> Cluster {
+    let cluster = crate::binary().lay_out(3);
+    cluster.nodes().iter().for_each(tolerate_silence);
+    cluster.start().await;
+    cluster
 }
 
 /// Makes a node the primary. A switchover is refused while its target is suspected.
@@ -183,7 +196,8 @@ async fn a_hung_disk_moves_the_primary_unless_paused_and_nodes_are_drained_and_f
     })
     .await;
     let endpoint = router(&cluster, 2);
-    cluster.command(&["pause"]);
+    pause(&cluster).await;
+    make_primary(&cluster, 1).await;
     says(&cluster, &["status"], "failover is paused").await;
     cluster.node(1).hang_disk(true);
     says(&cluster, &["history"], "node 1 reports: its disk is stalled").await;
@@ -207,6 +221,13 @@ async fn a_hung_disk_moves_the_primary_unless_paused_and_nodes_are_drained_and_f
     })
     .await;
     assert!(session.rows("commit").await.is_err());
+    for node in cluster.nodes() {
+        eventually("every agent knows the new primary", NOTICED, async || {
+            let known = primary(node).await.to_string();
+            if known == last { Ok(()) } else { Err(known) }
+        })
+        .await;
+    }
     for _ in 0..10 {
         assert_eq!(cluster.read_endpoint().session().await.rows(WHERE).await.unwrap(), [last]);
     }

@@ -80,6 +80,8 @@ async fn sets_change_exactly_the_rows_that_single_statements_would() {
          create type mood as enum ('sad', 'glad')",
     )
     .await;
+    // The agents' own rows can conflict when a cluster starts.
+    cluster.all_show("select to_regtype('mood') is not null", &["t"]).await;
     let columns =
         "n numeric, name text collate folded, doc json, long text, flag \"char\", list int[]";
     for (table, extra, index) in [

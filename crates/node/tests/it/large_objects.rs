@@ -25,7 +25,6 @@ async fn assert_replicated(cluster: &Cluster, origin: &Node) {
 }
 
 async fn functions_and_commands_replicate(cluster: &Cluster) {
-    pause(cluster).await;
     make_primary(cluster, 1).await;
     let (first, endpoint) = (cluster.node(1), cluster.write_endpoint());
     first.sql(include_str!("large_objects/random.sql")).await;
@@ -228,7 +227,6 @@ async fn existing_objects_are_adopted_and_differences_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn additional_databases_have_objects_activity_and_empty_unlogged_tables() {
     let cluster = cluster(2).await;
-    pause(&cluster).await;
     make_primary(&cluster, 1).await;
     let endpoint = cluster.write_endpoint();
     endpoint.sql("create database model").await;

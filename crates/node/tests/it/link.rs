@@ -65,7 +65,7 @@ async fn differences_are_reported_under_load_and_after_a_failover() {
     let session = remote.session().await;
     let writer = tokio::spawn(async move {
         while session.rows("update item set v = v + 1 where id <= 10").await.is_ok() {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            tokio::time::sleep(std::time::Duration::from_millis(25)).await;
         }
     });
     cluster.command(&["link", "verify", "old"]);

@@ -185,7 +185,7 @@ async fn restore(site: &Site, everywhere: &impl AsyncFn(&str)) {
     for machine in 1..=3 {
         site.run(machine, &short);
     }
-    let one_more = "insert into shared (machine) values (4)";
+    let one_more = "insert into shared (machine) select 4 where not exists (select from shared where machine = 4)";
     eventually("the restored nodes work", NOTICED, async || {
         let output = site.run(1, &["psql", "--write", "-qAtc", one_more]);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();

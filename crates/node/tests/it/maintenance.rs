@@ -2,7 +2,7 @@
 
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
-use crate::failover::{make_primary, pause};
+use crate::failover::make_primary;
 use crate::{NOTICED, binary};
 
 async fn file_of(node: &Node, relation: &str) -> String {
@@ -23,7 +23,6 @@ async fn start() -> Cluster {
         node.configure("router.write_wait_ms", 60_000);
     }
     cluster.start().await;
-    pause(&cluster).await;
     make_primary(&cluster, 1).await;
     cluster
         .node(1)

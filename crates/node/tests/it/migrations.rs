@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use synapsedb_dev::client::Session;
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
-use crate::failover::{make_primary, pause};
+use crate::failover::make_primary;
 use crate::{NOTICED, cluster};
 
 const LOG: &str = "select string_agg(entry, ' ' order by entry) from log";
@@ -260,7 +260,6 @@ impl Project {
     async fn start() -> Self {
         let cluster = cluster(3).await;
         make_primary(&cluster, 1).await;
-        pause(&cluster).await;
         cluster.node(1).sql("create table log (entry text, id bigserial primary key)").await;
         cluster.all_show("select count(*) from log", &["0"]).await;
         Self { cluster, directory: tempfile::tempdir().unwrap() }

@@ -28,7 +28,6 @@ async fn admit(cluster: &Cluster, node: u16) -> Result<(), String> {
 async fn removed_nodes_free_their_slots_but_not_their_sequence_values() {
     let mut cluster = crate::cluster(3).await;
     // A primary that is not the sequence's creator moves node 3 to an unused block, which is not reserved.
-    crate::failover::pause(&cluster).await;
     crate::failover::make_primary(&cluster, 1).await;
     let insert = "insert into t select from generate_series(1, 10)";
     cluster.node(1).sql("create table t (id serial primary key)").await;

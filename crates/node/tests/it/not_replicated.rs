@@ -52,6 +52,8 @@ async fn unlogged_tables_are_empty_on_a_new_primary_but_survive_a_restart() {
         node.sql("insert into cart values (2)").await;
         node.sql("begin; select from cart for update; prepare transaction 'cart'").await;
     }
+    // A statement waits longer for a takeover than a login does.
+    let session = endpoint.session().await;
     first.kill_agent();
     bank.fail_over(first, bank.node(3)).await;
     let unblock = async {
@@ -66,7 +68,7 @@ async fn unlogged_tables_are_empty_on_a_new_primary_but_survive_a_restart() {
         }
     };
     // The query must wait instead of reading the stale row.
-    assert_eq!(tokio::join!(endpoint.value(count), unblock).0, "0");
+    assert_eq!(tokio::join!(session.rows(count), unblock).0.unwrap(), ["0"]);
     assert_eq!(endpoint.value("select tgenabled from pg_trigger where tgname = 'keep'").await, "A");
 }
 

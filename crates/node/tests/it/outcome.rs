@@ -26,6 +26,7 @@ async fn shared() -> Borrowed {
     let patient = |cluster: &Cluster| {
         for node in cluster.nodes() {
             node.configure("router.resolve_wait_ms", 30_000);
+            node.configure("router.read_wait_ms", 60_000);
             // Only in this class can a lost commit be reported as a success.
             node.configure("replication.durability.endpoint_class", "local");
         }

@@ -95,9 +95,11 @@ async fn the_first_write_stays() {
         ],
     )
     .await;
-    cluster.all_show("select v from firsts", &["three"]).await;
+    // The marker shows that node 2 has also applied the losing insert of node 1.
+    cluster.node(1).sql("insert into firsts values (2, 'marker')").await;
+    cluster.all_show("select v from firsts order by id", &["three", "marker"]).await;
     cluster.node(2).sql("update firsts set v = 'after'").await;
-    cluster.all_show("select v from firsts", &["after"]).await;
+    cluster.all_show("select v from firsts", &["after", "after"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -29,7 +29,8 @@ async fn data_of_earlier_releases_opens_whole() {
         .map_or_else(|| root().join("../shared/released"), PathBuf::from);
     let archives = archives(&folder);
     if archives.is_empty() {
-        return skip(&format!("{} has no data of earlier releases", folder.display()));
+        let reason = format!("{} has no data of earlier releases", folder.display());
+        return crate::skip_on_this_machine(&reason);
     }
     if !rustix::process::geteuid().is_root() {
         return skip("data of earlier releases has its place where only root may write");
@@ -48,7 +49,9 @@ async fn data_of_earlier_releases_opens_whole() {
             "111f9a1" => data_of_111f9a1(&nodes).await,
             "83bfbad" => data_of_83bfbad(&released, &nodes).await,
             "a509d863" => data_of_a509d863(&released, &nodes).await,
-            _ => skip(&format!("{name} opens, but this test does not know its contents")),
+            _ => {
+                crate::skip_on_this_machine(&format!("{name} opens, but its contents are unknown"))
+            }
         }
     }
 }

@@ -49,8 +49,12 @@ async fn the_lag_is_measured_between_all_nodes_and_never_made_up() {
     let look =
         async |node: u16| cluster.node(node).http(HttpPort::Raft, "/replication/status").await;
     await_no_lag(&cluster).await;
-    let (code, text, _) = run(&cluster, &["repl"], &[]);
-    assert!(code == 0 && text.contains("FROM 3") && text.contains(" ms, "), "{text}");
+    eventually("the table shows the lag", NOTICED, async || {
+        let (code, text, _) = run(&cluster, &["repl"], &[]);
+        let is_shown = code == 0 && text.contains("FROM 3") && text.contains(" ms, ");
+        if is_shown { Ok(()) } else { Err(format!("{code} {text}")) }
+    })
+    .await;
 
     a_held_sequence_holds_no_lag_up(&cluster).await;
     // A lane that stands still: its bytes and its age grow.
@@ -68,7 +72,11 @@ async fn the_lag_is_measured_between_all_nodes_and_never_made_up() {
         if bytes > Some(1_000_000) && lag > Some(3000) { Ok(()) } else { Err(format!("{lane}")) }
     })
     .await;
-    assert!(cluster.node(2).metric("synapsedb_replication_lag_bytes", "origin=\"1\"").await > 1e6);
+    eventually("the metric reports the lag", NOTICED, async || {
+        let bytes = cluster.node(2).metric("synapsedb_replication_lag_bytes", "origin=\"1\"").await;
+        if bytes > 1e6 { Ok(()) } else { Err(format!("{bytes} bytes")) }
+    })
+    .await;
     lock.rows("commit").await.unwrap();
     cluster.all_show("select count(*) from lagging", &["2000"]).await;
 

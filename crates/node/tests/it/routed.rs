@@ -31,6 +31,7 @@ pub async fn routed_apart() -> Borrowed {
 /// Three such nodes, over whose agents the kernel spreads the clients. Node 1 is the primary.
 pub async fn routed_by_three() -> Borrowed {
     let cluster = THREE_AGENTS.configured(binary(), small).await;
+    // The databases of these tests exist only on node 1.
     failover::pause(&cluster).await;
     failover::make_primary(&cluster, 1).await;
     cluster

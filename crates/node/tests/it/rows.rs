@@ -2,7 +2,7 @@
 
 use synapsedb_dev::place::available_bytes;
 
-use crate::{cluster, shared, skip};
+use crate::{cluster, shared};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_can_change() {
@@ -471,7 +471,7 @@ async fn a_truncate_empties_a_rewritten_table_without_a_key() {
 async fn a_row_arrives_whose_text_is_longer_than_a_server_can_make() {
     // Each server tries to make the text.
     if available_bytes().is_some_and(|bytes| bytes < 6 << 30) {
-        return skip("it needs 6 GiB of memory");
+        return crate::skip_on_this_machine("it needs 6 GiB of memory");
     }
     let cluster = cluster(2).await;
     cluster.node(1).sql("create table digits (id int primary key, v numeric[], note text)").await;

@@ -36,7 +36,11 @@ async fn pg_cron_runs_each_job_once_and_follows_the_primary() {
 
     // The server of node 1 keeps running with its scheduler.
     one.kill_agent();
-    cluster.command(&["switchover", "--to", "2", "--force"]);
+    eventually("node 2 is the primary", NOTICED, async || {
+        let error = crate::repl::run(&cluster, &["switchover"], &["--to", "2", "--force"]).2;
+        if failover::primary(two).await == 2 { Ok(()) } else { Err(error) }
+    })
+    .await;
     await_runs(three, "2").await;
     assert_eq!(one.value("select synapsedb.is_primary()").await, "f");
     one.start();

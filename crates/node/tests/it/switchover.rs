@@ -11,7 +11,7 @@ use crate::{NOTICED, cluster};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_costs_no_client_an_error() {
-    let cluster = cluster(3).await;
+    let cluster = crate::failover::patient_cluster().await;
     cluster.node(1).sql("create table counted (n bigint primary key, v bigint not null)").await;
     cluster.node(1).sql("insert into counted values (1, 0)").await;
     cluster.all_show("select count(*) from counted", &["1"]).await;

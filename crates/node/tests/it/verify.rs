@@ -23,7 +23,7 @@ const ORIGIN: &str = "select pg_replication_origin_create('synapsedb_settle')
 static ALONE: Mutex<()> = Mutex::const_new(());
 
 /// A session whose changes the agents do not see: what a defect of replication would leave behind.
-async fn behind_the_back(node: &Node) -> Session {
+pub(crate) async fn behind_the_back(node: &Node) -> Session {
     let session = agent(node).session().await;
     // The session before may still be ending.
     eventually("the origin is free", NOTICED, async || {

@@ -35,8 +35,10 @@ async fn failures_are_reported_and_another_node_takes_over() {
     done(&cluster, &["backup", "now"], &["--node", "2"]);
     done(&cluster, &["backup", "now"], &["--node", "3"]);
     let backup = names(&cluster).remove(0);
-    let status = observer.http(HttpPort::Backup, "/backup/status").await;
-    assert_eq!((&status["last"]["id"], &status["archive"]["node"]), (&json!(backup), &json!(3)));
+    await_status(observer, |status| {
+        status["last"]["id"] == backup && status["archive"]["node"] == 3
+    })
+    .await;
 
     let store = cluster.data().join("backups").join(cluster_id(&cluster));
     let (wal, aside) = (store.join("wal/3-1"), store.join("aside"));

@@ -1,10 +1,10 @@
 //! DDL that can invalidate writes on other nodes.
 
-use synapsedb_dev::Cluster;
+use synapsedb_dev::{Cluster, eventually};
 
 use super::{await_sleep, open, outcome, routed, spawn};
-use crate::dumps;
 use crate::failover::says;
+use crate::{NOTICED, dumps};
 
 async fn create(cluster: &Cluster, table: &str) {
     cluster.node(1).sql(&format!("create table {table} (id int primary key, v int)")).await;
@@ -85,6 +85,24 @@ pub async fn rename_waits_for_open_writers_and_holds_up_new_ones(cluster: &Clust
     cluster.all_show("select id, w from renamed", &["1|1"]).await;
     while outcome(&late, insert).await == "40001" {}
     cluster.all_show("select id, w from renamed order by id", &["1|1", "2|2"]).await;
+}
+
+pub async fn held_writer_ignores_that_the_agent_waits_for_another_session(cluster: &Cluster) {
+    create(cluster, "held").await;
+    create(cluster, "unrelated").await;
+    let (node, insert) = (cluster.node(3), "insert into held values (1, 1)");
+    let ddl = open(cluster.node(1), "alter table held rename v to w").await;
+    let writer = spawn(node.session().await, insert);
+    await_sleep(node, insert).await;
+    let blocker = open(node, "lock unrelated").await;
+    cluster.node(2).sql("insert into unrelated values (1, 1)").await;
+    let has_waited = "select count(*) from pg_locks
+        where relation = 'unrelated'::regclass and waitstart < now() - interval '200 ms'";
+    eventually("an apply worker waits", NOTICED, async || node.shows(has_waited, &["1"]).await)
+        .await;
+    blocker.rows("rollback").await.unwrap();
+    ddl.rows("rollback").await.unwrap();
+    assert_eq!(writer.await.unwrap().1, "ok");
 }
 
 pub async fn writer_that_wants_the_lock_is_in_a_deadlock_with_the_drain(cluster: &Cluster) {

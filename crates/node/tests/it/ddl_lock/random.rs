@@ -35,6 +35,7 @@ const DDL: [&str; 14] = [
 #[derive(Default)]
 struct Load {
     is_stopped: AtomicBool,
+    is_light: AtomicBool,
     schema_changes: AtomicUsize,
     rows: AtomicUsize,
 }
@@ -92,7 +93,8 @@ async fn run(
         (StdRng::seed_from_u64(seed), Vec::new(), None);
     let mut id = seed * 1_000_000;
     while !load.is_stopped.load(Ordering::Relaxed) {
-        tokio::time::sleep(Duration::from_millis(30)).await;
+        let pause_ms = if load.is_light.load(Ordering::Relaxed) { 1000 } else { 30 };
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         let Some(open) = &session else {
             if let Ok(new) = place.try_session().await {
                 session = new.rows(&setup).await.is_ok().then_some(new);
@@ -178,8 +180,11 @@ async fn random_ddl_with_writers_and_kills_leaves_equal_schemas() {
         victim.kill_agent();
         victim.kill_postgres();
         clients.await_progress(15).await;
+        // A node can catch up only if the load leaves it CPU time.
+        clients.0.is_light.store(true, Ordering::Relaxed);
         victim.start();
         await_ready_or_reseed(&cluster).await;
+        clients.0.is_light.store(false, Ordering::Relaxed);
     }
     acknowledged.extend(clients.finish().await);
     await_ready_or_reseed(&cluster).await;

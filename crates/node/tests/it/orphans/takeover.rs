@@ -71,6 +71,7 @@ async fn new_primary_applies_everything_received_before_its_first_write() {
     commit_and_send(&bank, old, &statements).await;
     old.kill_agent();
     let new = bank.fail_over(old, bank.others(old)[0]).await;
+    bank.primary(new).await;
     bank.local_session(new).await.rows(&deposit(4, 2, 5)).await.unwrap();
     for (node, reader) in bank.others(old).into_iter().zip(readers) {
         let commit = reader.rows("commit").await;
@@ -113,6 +114,7 @@ async fn transaction_that_arrives_during_the_takeover_is_atomic() {
         wait_received(node, old.node, end).await;
     }
     drop(lag);
+    bank.primary(new).await;
     bank.endpoint(new).sql(&deposit(2, 1, 5)).await;
     assert_withdrawal_is_atomic(&bank, &old, new).await;
 }
@@ -150,6 +152,7 @@ async fn takeover_completes_when_the_former_primary_reports_the_highest_position
     old.node.kill_agent();
     drop(cut);
 
+    bank.primary(new).await;
     bank.endpoint(new).sql(&deposit(2, 1, 5)).await;
     old.node.start();
     says(&bank, &["node", "resume", &number], "is in service").await;
@@ -173,6 +176,7 @@ async fn follower_that_is_cut_off_with_the_primary_applies_no_orphan() {
     old.resume();
     wait_received(follower, old.node, end).await;
     let new = bank.fail_over(old.node, majority[0]).await;
+    bank.primary(new).await;
     bank.endpoint(new).sql(&deposit(2, 1, 5)).await;
     assert_eq!(follower.rows(BOOKS).await, ["100 100 100 100", ""]);
     drop(cuts);

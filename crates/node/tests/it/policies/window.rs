@@ -241,7 +241,10 @@ async fn what_is_forgotten_goes_by_the_time(cluster: &Cluster) {
     let hold = Hold { holder: here.session().await };
     cannot_be_decided(cluster, &hold, 8).await;
     everything_was_seen(cluster, "windowed_seen").await;
-    assert!(here.log().contains(FORGOTTEN), "{}", here.log_tail());
+    eventually("node 1 prunes its conflict history", NOTICED, async || {
+        if here.log().contains(FORGOTTEN) { Ok(()) } else { Err(here.log_tail()) }
+    })
+    .await;
     is_mended(cluster).await;
     cluster.all_show("select count(*) from windowed where id = 8", &["0"]).await;
 

@@ -11,6 +11,7 @@ use crate::NOTICED;
 pub(super) async fn progress(clients: &Clients) {
     let wanted = clients.commits() + 30;
     eventually("transactions commit", NOTICED, async || {
+        clients.burst();
         (clients.commits() >= wanted)
             .then_some(())
             .ok_or(format!("{} of {wanted}", clients.commits()))
@@ -138,6 +139,7 @@ async fn suggested_keys_stay_consistent_while_owners_fail() {
     retry(&cluster.write_endpoint().session().await, warehouses::TABLES).await;
     cluster.all_show("select count(*) from warehouse", &["24"]).await;
     let clients = Clients::start(&cluster.write_endpoint(), 0..4, 0.3);
+    clients.burst();
     let output = cluster.command(&["shards", "suggest", "--apply"]);
     assert!(output.contains("deleting from public.item needs two-phase commit"), "{output}");
     cluster

@@ -97,9 +97,13 @@ async fn recovers_unapplied_changes(cluster: &Cluster) {
 
     // An unapplied change of placement must not replace the placement of the restore.
     await_placement(cluster, 3, 2).await;
-    let outdated = r#"begin; select from synapsedb.set_placements('{"public.late": null}', 1);
-        select count(*) from synapsedb.shard_replicas where relation = 'public.late'::regclass; rollback"#;
-    assert_eq!(archiver.agent_server().rows(outdated).await.concat(), "128");
+    let replicas =
+        "select count(*) from synapsedb.shard_replicas where relation = 'public.late'::regclass";
+    cluster.all_show(replicas, &["128"]).await;
+    let outdated = r#"select from synapsedb.set_placements('{"public.late": null}', 1)"#;
+    let rows =
+        archiver.agent_server().rows(&format!("begin; {outdated}; {replicas}; rollback")).await;
+    assert_eq!(rows.concat(), "128");
 }
 
 async fn keeps_the_last_copy(cluster: &Cluster) {

@@ -17,6 +17,7 @@ async fn a_workload_stays_consistent_while_nodes_join_fail_and_leave() {
     let mut cluster = crate::cluster(3).await;
     retry(&cluster.write_endpoint().session().await, warehouses::TABLES).await;
     let clients = Clients::start(&cluster.write_endpoint(), 0..3, 0.3);
+    clients.burst();
     distribute(&cluster, &TABLES.map(|table| (table, "w")), 2).await;
     observe(&cluster, &clients).await;
     cluster.join(None);
