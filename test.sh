@@ -4,21 +4,27 @@ set -euo pipefail
 
 usage() {
     cat <<'TEXT'
-Usage: ./test.sh [--all [--minutes=N]]
+Usage: ./test.sh [--all [--minutes=N]] [--require-tools]
 
 Runs the lints, the unit tests, the twelve checks of a running cluster and a cluster test of every component.
 
-  --all        Also run all other cluster tests, and the tests in containers if Docker is available.
-  --minutes=N  Start no further group of cluster tests that would end more than N minutes after the start.
-               The omitted tests are listed, and counted as skipped.
+  --all            Also run all other cluster tests, the default ones on PostgreSQL 18, and the tests in containers
+                   if Docker is available.
+  --minutes=N      Start no further group of cluster tests that would end more than N minutes after the start.
+                   The omitted tests are listed, and counted as skipped.
+  --require-tools  Count a test as failed instead of skipped if a tool that it needs is missing.
+
+SYNAPSEDB_TEST_POSTGRES=15|16|17|18 runs the tests on that major version, which micromamba installs.
 TEXT
 }
 
 all=''
 minutes=''
+require_tools=''
 for option in "$@"; do
     case $option in
     --all) all=yes ;;
+    --require-tools) require_tools=yes ;;
     --minutes=[1-9] | --minutes=[1-9][0-9] | --minutes=[1-9][0-9][0-9]) minutes=${option#*=} ;;
     -h | --help)
         usage
@@ -150,15 +156,23 @@ skip() {
     skipped=$((skipped + 1))
 }
 
+skip_for_missing_tool() {
+    [ -n "$require_tools" ] || { skip "$1" && return; }
+    say "failed: $1"
+    failed=$((failed + 1))
+}
+
 # Runs a check that needs a tool, or reports that the tool is missing.
 check_with() {
     local tool=$1
     shift
-    if command -v "$tool" >/dev/null; then check "$@"; else skip "$1, because $tool could not be installed"; fi
+    if command -v "$tool" >/dev/null; then check "$@"; else
+        skip_for_missing_tool "$1, because $tool could not be installed"
+    fi
 }
 
-# The drivers, the browser and the extensions for the tests. Each is omitted if it cannot be installed. JDBC is used only
-# if a JDK is already installed.
+# The drivers, the browser and the extensions for the tests. Each is omitted if it cannot be installed. A JDK for JDBC is
+# installed only with --require-tools.
 prepare_drivers() {
     local packages=() package
     [ -n "$(packaged_major)" ] || return 0
@@ -166,7 +180,9 @@ prepare_drivers() {
         chromium-driver python3-selenium "postgresql-$(packaged_major)"-{cron,pglogical}; do
         dpkg -s "$package" >/dev/null 2>&1 || packages+=("$package")
     done
-    if command -v javac >/dev/null && [ ! -e /usr/share/java/postgresql.jar ]; then
+    if [ -n "$require_tools" ] && ! command -v javac >/dev/null; then
+        packages+=(default-jdk-headless libpostgresql-jdbc-java)
+    elif command -v javac >/dev/null && [ ! -e /usr/share/java/postgresql.jar ]; then
         packages+=(libpostgresql-jdbc-java)
     fi
     if [ "$(id -u)" -ne 0 ] && ! command -v sudo >/dev/null; then return 0; fi
@@ -188,22 +204,6 @@ unpack_modules() {
     (cd "$folder" && apt-get download "$1" node-split2 node-xtend) || return 1
     for package in "$folder"/*.deb; do dpkg -x "$package" "$folder" || return 1; done
     node -e "require('pg')"
-}
-
-# Two major versions of PostgreSQL for an upgrade, and a second store that speaks like S3. Both versions come from
-# conda-forge, so that they are of one age: pg_upgrade may refuse what a later minor release has written.
-# Not below the home directory, which the user of the servers may not enter.
-prepare_peers() {
-    local folder package
-    folder=/var/tmp/synapsedb-test-tools-$(id -u)
-    command -v micromamba >/dev/null && mkdir -p "$folder" && [ -O "$folder" ] || return 1
-    for package in postgresql=15 postgresql=17 postgresql=18 moto; do
-        [ -d "$folder/${package/=/-}/bin" ] ||
-            micromamba create --quiet --yes --prefix "$folder/${package/=/-}" --channel conda-forge "$package" || return 1
-    done
-    export SYNAPSEDB_TEST_POSTGRES_18=$folder/postgresql-18/bin
-    export SYNAPSEDB_TEST_MOTO=$folder/moto/bin/moto_server
-    export SYNAPSEDB_TEST_UPGRADE=$folder/postgresql-15/bin:$folder/postgresql-17/bin
 }
 
 # A cut between nodes is made with nftables, clocks that differ with libfaketime: installed where that may be done.
@@ -228,9 +228,15 @@ prepare_postgres "${extra[@]}"
 prepare_build
 prepare_drivers
 prepare_test_tools
+if [ -n "${SYNAPSEDB_TEST_POSTGRES:-}" ]; then
+    use_postgresql "$SYNAPSEDB_TEST_POSTGRES" || {
+        say "could not install PostgreSQL $SYNAPSEDB_TEST_POSTGRES with micromamba; no test was run"
+        exit 1
+    }
+fi
 hindrance=''
 if [ -n "$all" ]; then
-    prepare_peers || say 'skipped: the tests with moto and of a major upgrade, whose programs micromamba installs'
+    prepare_peers || say 'could not install moto and other versions of PostgreSQL with micromamba'
     hindrance=$(scripts/test-docker.sh --possible) || true
 fi
 # The images are built concurrently. Their test runs by itself, because it would overload a small machine otherwise.
@@ -266,7 +272,7 @@ if [ -n "$images" ]; then
     else
         # Most often the mirrors do not answer from within containers.
         tail -n 20 "$log/images"
-        hindrance='its images could not be built'
+        skip_for_missing_tool 'the cluster in containers, because its images could not be built'
     fi
 fi
 
@@ -275,6 +281,9 @@ cluster_tests() {
     SYNAPSEDB_TEST_TIMES=$log/times SYNAPSEDB_TEST_SKIPS=$log/skips \
         cargo test --workspace --locked --test it -- --test-threads="$THREADS" --exact "$@"
 }
+quick_tests_on_18() (
+    use_postgresql 18 && cluster_tests "${QUICK_TESTS[@]}"
+)
 all_quick_tests_exist() {
     ! printf '%s\n' "${QUICK_TESTS[@]}" | grep -vxF -f <(printf '%s\n' "${names[@]}")
 }
@@ -298,6 +307,13 @@ run_groups() {
 }
 mapfile -t names < <(cargo test --workspace --locked --quiet --test it -- --list | sed -n 's/: test$//p')
 check 'the names in QUICK_TESTS' all_quick_tests_exist
+if [ -n "$all" ] && [ -z "${SYNAPSEDB_TEST_POSTGRES:-}" ]; then
+    if [ -n "${SYNAPSEDB_TEST_POSTGRES_18:-}" ]; then
+        step 'cluster tests on PostgreSQL 18' quick_tests_on_18
+    else
+        skip_for_missing_tool 'the cluster tests on PostgreSQL 18, because it could not be installed'
+    fi
+fi
 if [ -z "$all" ]; then
     step 'cluster tests' cluster_tests "${QUICK_TESTS[@]}"
 elif [ -z "$minutes" ]; then
@@ -307,8 +323,8 @@ else
 fi
 if [ -n "$hindrance" ]; then skip "the cluster in containers, because $hindrance"; fi
 if [ -s "$log/skips" ]; then
-    while read -r name reason; do
-        skip "$name: $reason"
+    while read -r name cause reason; do
+        if [ "$cause" = tool ]; then skip_for_missing_tool "$name: $reason"; else skip "$name: $reason"; fi
         passed=$((passed - 1))
     done < <(sort -u -k 1,1 "$log/skips")
 fi

@@ -1,4 +1,5 @@
-# Provides promtool, shellcheck, ruff and deno for test.sh, which sources this file after prepare.sh.
+# Provides promtool, shellcheck, ruff, deno, moto and other versions of PostgreSQL for test.sh, which sources this file
+# after prepare.sh.
 # Missing tools are unpacked into the build directory. That needs no root, and does not start the Prometheus service,
 # whose port the Docker test uses.
 # shellcheck shell=bash
@@ -40,4 +41,35 @@ prepare_test_tools() {
     [ "$(ruff --version 2>/dev/null)" = "ruff $RUFF_VERSION" ] || install_from_pypi ruff "$RUFF_VERSION" || true
     [ "$(deno -v 2>/dev/null)" = "deno $DENO_VERSION" ] || install_from_pypi deno "$DENO_VERSION" || true
     hash -r
+}
+
+# Installs packages from conda-forge into the environment of this name, and prints the directory of its programs. That is
+# not below the home directory, which the user of the servers may not enter.
+conda_programs() {
+    local folder
+    folder=/var/tmp/synapsedb-test-tools-$(id -u)
+    command -v micromamba >/dev/null && mkdir -p "$folder" && [ -O "$folder" ] || return 1
+    [ -d "$folder/$1/bin" ] ||
+        micromamba create --quiet --yes --prefix "$folder/$1" --channel conda-forge "${@:2}" >&2 || return 1
+    echo "$folder/$1/bin"
+}
+
+postgresql_programs() {
+    conda_programs "postgresql-$1-pgvector" "postgresql=$1" pgvector ||
+        conda_programs "postgresql-$1" "postgresql=$1"
+}
+
+# Makes the tests use this major version. Those that run `synapsedb up` find it on the PATH.
+use_postgresql() {
+    SYNAPSEDB_TEST_BIN_DIR=$(postgresql_programs "$1") || return 1
+    export SYNAPSEDB_TEST_BIN_DIR PGBIN=$SYNAPSEDB_TEST_BIN_DIR PATH=$SYNAPSEDB_TEST_BIN_DIR:$PATH
+}
+
+# PostgreSQL 18, a second S3 server, and two major versions for an upgrade. Both of those come from conda-forge, so that
+# they are equally recent: pg_upgrade may refuse what a later minor release has written.
+prepare_peers() {
+    local old new moto latest
+    old=$(conda_programs postgresql-15 postgresql=15) && new=$(conda_programs postgresql-17 postgresql=17) &&
+        moto=$(conda_programs moto moto) && latest=$(postgresql_programs 18) || return 1
+    export SYNAPSEDB_TEST_UPGRADE=$old:$new SYNAPSEDB_TEST_MOTO=$moto/moto_server SYNAPSEDB_TEST_POSTGRES_18=$latest
 }
