@@ -135,7 +135,7 @@ async fn adopt_database(
 }
 
 async fn adopt(manager: &Manager, name: String) -> Result<()> {
-    let survey = manager.fresh_survey().await?;
+    let survey = manager.fresh_survey(WAIT_MAX).await?;
     let found = survey.named(&name).with_context(|| {
         format!("this node has no additional database \"{name}\"; nothing was changed")
     })?;

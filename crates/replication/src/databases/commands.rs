@@ -58,7 +58,7 @@ async fn respond(manager: &Manager, request: Request) -> Result<()> {
             None => Ok(()),
         },
         Request::Complete { names, held } => {
-            let survey = manager.fresh_survey().await?;
+            let survey = manager.fresh_survey(TIMEOUT).await?;
             // After a rename, the held database has the last of the names.
             let found =
                 held.and_then(|held| survey.named(&held).or_else(|| survey.named(names.last()?)));
@@ -126,7 +126,7 @@ async fn hold(manager: &Manager, role: &str, name: &str, is_template: bool) -> R
         manager.catch_up(Some(id), TIMEOUT).await?;
     }
     entry.state.lock().holds.push(Instant::now());
-    manager.fresh_survey().await?;
+    manager.fresh_survey(TIMEOUT).await?;
     while entry.instance().is_some() || entry.state.lock().is_changing {
         ensure!(
             started.elapsed() < TIMEOUT && !entry.state.lock().holds.is_empty(),
@@ -212,7 +212,7 @@ async fn await_agreement(
     is_current: impl Fn(&ClusterState) -> bool,
 ) -> Result<Option<DatabaseId>> {
     let started = Instant::now();
-    let mut survey = manager.fresh_survey().await?;
+    let mut survey = manager.fresh_survey(TIMEOUT).await?;
     loop {
         let state = manager.state();
         let related: Vec<_> = survey

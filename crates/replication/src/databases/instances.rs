@@ -94,12 +94,11 @@ impl Manager {
         self.survey.borrow().clone()
     }
 
-    /// A survey that starts after this call.
-    pub(super) async fn fresh_survey(&self) -> Result<Arc<Survey>> {
+    /// Waits at most `limit` for a survey that starts after this call.
+    pub(super) async fn fresh_survey(&self, limit: Duration) -> Result<Arc<Survey>> {
         let (now, mut surveys) = (Instant::now(), self.survey.subscribe());
         self.wake.notify_one();
-        let survey =
-            timeout(WAIT_MAX, surveys.wait_for(|survey| survey.started >= Some(now))).await;
+        let survey = timeout(limit, surveys.wait_for(|survey| survey.started >= Some(now))).await;
         Ok(survey.context("the server does not respond")??.clone())
     }
 

@@ -104,7 +104,7 @@ impl Manager {
 
     /// Waits until the local commits of all databases are in their spools.
     async fn publish(&self) -> Result<()> {
-        let (survey, state) = (self.fresh_survey().await?, self.state());
+        let (survey, state) = (self.fresh_survey(WAIT_MAX).await?, self.state());
         if !survey.databases.iter().any(Observed::is_replicated) {
             return Ok(());
         }
