@@ -68,3 +68,21 @@ async fn an_agent_restarts_beside_an_open_migration() {
     }
     cluster.all_show("select count(*) from first_step, second_step", &["0"]).await;
 }
+
+/// An agent replaces hundreds of functions at every start, and so do some migrations.
+#[tokio::test(flavor = "multi_thread")]
+async fn creating_a_function_does_not_read_all_other_functions() {
+    let cluster = shared().await;
+    let session = cluster.node(1).server().session().await;
+    let create = "create or replace function upkeep_constant() returns int immutable return 1";
+    let rows_read = "select seq_tup_read + idx_tup_fetch from pg_stat_xact_sys_tables where relname = 'pg_proc'";
+    session.rows("begin").await.unwrap();
+    let mut counts = Vec::new();
+    // The first statement fills the session's caches.
+    for _ in 0..2 {
+        session.rows(create).await.unwrap();
+        counts.push(session.rows(rows_read).await.unwrap()[0].parse::<u64>().unwrap());
+    }
+    session.rows("rollback").await.unwrap();
+    assert!(counts[1] - counts[0] < 1000, "rows read from pg_proc: {counts:?}");
+}

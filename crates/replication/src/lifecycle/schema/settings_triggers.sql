@@ -238,12 +238,12 @@ begin
         if synapsedb.captures_ddl() then
             perform synapsedb.await_local_writers(synapsedb.tables_calling(objid)) from pg_event_trigger_ddl_commands();
         end if;
-        -- A replaced function may read further custom parameters.
+        -- A replaced function may read further custom parameters. With EXISTS, the planner would search every function.
         perform synapsedb.refresh_settings_triggers(array(select tgrelid from pg_trigger where tgname = 'synapsedb_settings'))
         from pg_event_trigger_ddl_commands() c
-        where c.schema_name !~ '^(pg_|synapsedb$)' and exists (
-            select from pg_proc
-            where oid = c.objid and provolatile = 'i' and coalesce(pg_get_function_sqlbody(oid), prosrc) ~* 'current_setting');
+        where c.schema_name !~ '^(pg_|synapsedb$)' and (
+            select provolatile = 'i' and coalesce(pg_get_function_sqlbody(oid), prosrc) ~* 'current_setting'
+            from pg_proc where oid = c.objid);
     else
         perform synapsedb.refresh_settings_triggers(synapsedb.tables_of_command()
             || nullif(current_setting('synapsedb.exposed_triggers', true), '')::oid[]);
