@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use synapsedb_cluster::http::api::rfc3339;
 use synapsedb_dev::client::{Server, words};
@@ -16,8 +16,12 @@ use crate::update::{Supervised, UPGRADE};
 use crate::{NOTICED, cluster, skip};
 
 const ACCOUNTS: u64 = 20;
-/// The pause between the transfers of one writer, which leaves processor time for the operation under test.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The shortest and the longest pause of a writer.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// A writer pauses this many times as long as its transfer took. A node that catches up applies the transfers of all
+/// writers one after another, so they must leave it the same margin on a machine of any speed.
+const PAUSE_FACTOR: u32 = 3;
 /// The total balance, and the number of accounts whose balance contradicts the ledger.
 const AUDIT: &str = "select sum(balance), count(*) filter (where balance <> 100
         + (select count(*) from ledger where payee = a.id) - (select count(*) from ledger where payer = a.id))
@@ -89,7 +93,7 @@ async fn write(
 ) -> Vec<u64> {
     let (mut acknowledged, mut id) = (Vec::new(), writer * 1_000_000);
     while !stop.load(Ordering::Relaxed) {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(PAUSE_MIN).await;
         let Ok(session) = endpoint.try_session().await else { continue };
         let mut result = session.batch_execute("set synapsedb.commit_scope = 'majority'").await;
         while result.is_ok() && !stop.load(Ordering::Relaxed) {
@@ -100,6 +104,7 @@ async fn write(
                  where id in ({payer}, {payee});
                  insert into ledger values ({id}, {payer}, {payee})"
             );
+            let started = Instant::now();
             for sql in ["begin", &transfer, "commit"] {
                 if result.is_ok() {
                     result = session.batch_execute(sql).await;
@@ -112,7 +117,8 @@ async fn write(
                 }
                 Err(error) => eprintln!("transfer {id}: {}", words(error)),
             }
-            tokio::time::sleep(PAUSE).await;
+            let pause = started.elapsed() * PAUSE_FACTOR;
+            tokio::time::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
         }
     }
     acknowledged
