@@ -32,6 +32,9 @@ node=${data%/*}
 if [ -e "$node/postgres.log" ]; then
     exec "$real" --pgdata "$data" --pwfile "$password" "$@"
 fi
+# initdb stores a verifier as it is.
+verifier=${0%/*}/$(cat "$password").verifier
+if [ -f "$verifier" ]; then password=$verifier; fi
 # Servers of tests are killed: what they share in memory has to go with their data.
 setting='dynamic_shared_memory_type = mmap'
 key=$({ "$real" --version && printf '%s\n' "$@" "${node##*/}" "$setting" && cat "$password"; } | sha256sum)

@@ -17,14 +17,21 @@ use crate::postgres::{self, OS_USER};
 /// What stands in for `initdb`.
 const SCRIPT: &str = include_str!("initdb.sh");
 
-/// Gives a node that was not started yet the password that goes with the copied data.
+/// Gives a node that was not started yet the password that goes with the copied data. Its verifier has one iteration,
+/// because an agent logs in dozens of times during its start.
 ///
 /// # Errors
-/// When its file cannot be written.
+/// When a file cannot be written.
 pub(crate) fn set_password(node: &Node) -> Result<()> {
-    let file = node.folder().join("secrets/agent.password");
-    fs::write(&file, format!("agent-of-node-{}", node.number()))
-        .with_context(|| format!("write {}", file.display()))
+    let password = format!("agent-of-node-{}", node.number());
+    let verifier = synapsedb_pg::scram::verifier(&password, Default::default(), 1);
+    let files = [
+        (programs_of(node.folder()).join(format!("{password}.verifier")), verifier),
+        (node.folder().join("secrets/agent.password"), password),
+    ];
+    files.iter().try_for_each(|(file, text)| {
+        fs::write(file, text).with_context(|| format!("write {}", file.display()))
+    })
 }
 
 /// Where the programs are that the cluster of a node uses, if it copies its data.

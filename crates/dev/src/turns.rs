@@ -10,7 +10,8 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-/// How many tests with servers run at a time; without it, one more than the machine has processors: they wait often.
+/// How many tests with servers run at a time. The default is the number of processors: the tests keep them busy, and
+/// each further cluster adds its heartbeats and polling to the load. It is at least 2.
 const TURNS: &str = "SYNAPSEDB_TEST_CLUSTERS";
 /// The file that gets a line `SECONDS NAME` for each of these tests when it has ended.
 const TIMES: &str = "SYNAPSEDB_TEST_TIMES";
@@ -77,7 +78,7 @@ impl Drop for Turn {
 fn at_most() -> usize {
     let given = std::env::var(TURNS).ok().and_then(|text| text.parse().ok());
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    given.unwrap_or(processors + 1).max(1)
+    given.unwrap_or(processors.max(2)).max(1)
 }
 
 #[cfg(test)]

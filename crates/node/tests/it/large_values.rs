@@ -81,7 +81,9 @@ async fn a_conflict_of_large_values_keeps_the_losing_one_in_the_log() {
     // An agent may publish its node's value while it compares that value with the other.
     assert_copies(&cluster, 3, async {
         concurrently(&cluster, &[(1, &insert('x')), (2, &insert('y'))]).await;
-        cluster.all_show("select title, right(v, 1) from t", &["y|y"]).await;
+        // Polling the value itself would take more CPU time than replicating it.
+        cluster.all_show("select title from t", &["y"]).await;
+        cluster.all_show("select right(v, 1) from t", &["y"]).await;
         cluster.all_show("select type from synapsedb.conflict", &["insert_insert"]).await;
     })
     .await;
@@ -137,8 +139,9 @@ async fn a_merge_of_large_values_takes_at_most_twice_their_size() {
     // There are three large values: both versions and the result.
     assert_copies(&cluster, 2 * 3, async {
         concurrently(&cluster, &[(1, &insert('x')), (2, &insert('y'))]).await;
-        let rows = "select title, right(v, 1), octet_length(v) from t";
-        cluster.all_show(rows, &[&format!("xy|y|{VALUE_BYTES}")]).await;
+        let rows = "select title, octet_length(v) from t";
+        cluster.all_show(rows, &[&format!("xy|{VALUE_BYTES}")]).await;
+        cluster.all_show("select right(v, 1) from t", &["y"]).await;
     })
     .await;
     cluster.all_show("select count(*) from synapsedb.quarantine", &["0"]).await;
