@@ -90,6 +90,7 @@ mod tls;
 mod tls_required;
 mod two_phase;
 mod txn_commands;
+mod uninstalling;
 mod update;
 mod upkeep;
 mod values;
