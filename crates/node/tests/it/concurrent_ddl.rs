@@ -181,7 +181,9 @@ async fn a_migration_can_drain_a_table_long_after_it_created_statistics() {
 }
 
 async fn drain_after_statistics(cluster: &Cluster, migration: &Session) {
-    migration.rows("begin; create statistics s on a, b from t").await.unwrap();
+    // The constraint mode makes the transaction hold the definition lock from the start.
+    let begin = "begin; create statistics s on a, b from t; set constraints all immediate";
+    migration.rows(begin).await.unwrap();
     cluster.node(3).sql("select pg_logical_emit_message(true, 'audit', 'no rows')").await;
     let probe = "select max(xmin::text) from synapsedb.probe where node = 2";
     let before = cluster.node(2).agent_server().value(probe).await;
@@ -194,6 +196,21 @@ async fn drain_after_statistics(cluster: &Cluster, migration: &Session) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn replication_continues_while_a_transaction_creates_statistics() {
+    let cluster = shared().await;
+    let objects = "create table t (a int, b int); create table other (id int primary key)";
+    let [migration, _] = sessions(&cluster, "continued", objects).await;
+    cluster.all_show("select count(*) from continued.other", &["0"]).await;
+    migration.rows("begin; create statistics s on a, b from t").await.unwrap();
+    for node in cluster.nodes() {
+        node.sql(&format!("insert into continued.other values ({})", node.number())).await;
+    }
+    migration.rows("alter table t alter a set not null").await.unwrap();
+    cluster.all_show("select count(*) from continued.other", &["3"]).await;
+    migration.rows("commit").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_type_change_is_checked_after_it_has_waited_in_its_commit() {
     let cluster = shared().await;
     let objects = "create type state as enum ('new'); create domain code as text; create table t (a int, b int)";
@@ -201,7 +218,8 @@ async fn a_type_change_is_checked_after_it_has_waited_in_its_commit() {
     let ddl = "begin; create table u (s state default 'new'); alter domain code set not null";
     migration.rows(ddl).await.unwrap();
     let rename =
-        "begin; alter type state rename value 'new' to 'open'; create statistics s on a, b from t";
+        "begin; alter type state rename value 'new' to 'open'; create statistics s on a, b from t;
+        set constraints all immediate";
     holder.rows(rename).await.unwrap();
     let pid = migration.rows("select pg_backend_pid()").await.unwrap().remove(0);
     let release = async {

@@ -49,6 +49,10 @@ begin
     if background_build is not null then
         perform synapsedb.check_pending_build(background_build::bigint);
     end if;
+    if tg_tag = 'CREATE STATISTICS' then
+        perform synapsedb.lock_definitions_at_commit();
+        return;
+    end if;
     -- An index on a plain list of columns has no expression.
     if tg_tag = 'CREATE INDEX'
         and (current_query() !~* 'concurrently' or current_query() ~ '^[\w\s."]*\([\w\s,"]*\)[\s;]*$')
@@ -60,7 +64,7 @@ begin
 end
 $lock$;
 
--- Precedes the commit of a transaction that has changed a type.
+-- Precedes the commit of a transaction that has changed a type or created a statistics object.
 create or replace function synapsedb.lock_for_changed_types() returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $types$
 begin
@@ -93,19 +97,14 @@ begin
 end
 $trigger$;
 
--- Runs at the end of a statement, whose changes no other transaction can see yet. Adding a value to an enum leaves its row
--- in pg_type unchanged, and needs no lock.
-create or replace function synapsedb.lock_type_definitions() returns event_trigger
-language plpgsql security definer set search_path = pg_catalog, pg_temp as $lock$
+-- Suffices for changes that no other transaction can see before the commit. The agent's own DDL takes the lock at once.
+create or replace function synapsedb.lock_definitions_at_commit() returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $lock$
 declare
     is_replica constant boolean := current_setting('session_replication_role') = 'replica';
     place tid;
 begin
-    if tg_tag not in ('CREATE CAST', 'ALTER DOMAIN') and not exists (
-        select from pg_type where typtype in ('e', 'd') and case when age(xmin) <= 0 then synapsedb.is_own_xid(xmin) end)
-    then
-        return;
-    elsif is_replica and not synapsedb.coordinates_ddl() then
+    if is_replica and not synapsedb.coordinates_ddl() then
         perform synapsedb.lock_for_changed_types();
         return;
     elsif is_replica then
@@ -117,6 +116,18 @@ begin
     perform set_config('synapsedb.has_changed_type', 'on', true);
     if is_replica then
         set local session_replication_role = replica;
+    end if;
+end
+$lock$;
+
+-- Runs at the end of a statement. Adding a value to an enum leaves its row in pg_type unchanged, and needs no lock.
+create or replace function synapsedb.lock_type_definitions() returns event_trigger
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $lock$
+begin
+    if tg_tag in ('CREATE CAST', 'ALTER DOMAIN') or exists (
+        select from pg_type where typtype in ('e', 'd') and case when age(xmin) <= 0 then synapsedb.is_own_xid(xmin) end)
+    then
+        perform synapsedb.lock_definitions_at_commit();
     end if;
 end
 $lock$;
@@ -135,4 +146,4 @@ end
 $name$;
 
 revoke all on function synapsedb.take_definition_lock(integer), synapsedb.lock_for_changed_types(), synapsedb.lock_types_at_commit(),
-    synapsedb.lock_by_name(text) from public;
+    synapsedb.lock_definitions_at_commit(), synapsedb.lock_by_name(text) from public;
