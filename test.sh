@@ -288,14 +288,14 @@ all_quick_tests_exist() {
     ! printf '%s\n' "${QUICK_TESTS[@]}" | grep -vxF -f <(printf '%s\n' "${names[@]}")
 }
 # The first group depends on the commit, so that a slow machine does not always omit the same tests. A group can
-# take half as long again as any before it.
+# take twice as long as any before it.
 run_groups() {
     local size=$((${#names[@]} / GROUP_COUNT + 1)) longest=0 first turn started group
     first=$(git rev-list --count HEAD 2>/dev/null || echo 0)
     for ((turn = 0; turn < GROUP_COUNT; turn++)); do
         group=("${names[@]:(first + turn) % GROUP_COUNT * size:size}")
         [ "${#group[@]}" -gt 0 ] || continue
-        if ((turn > 0 && SECONDS + longest * 3 / 2 > minutes * 60)); then
+        if ((turn > 0 && SECONDS + longest * 2 > minutes * 60)); then
             say "skipped for lack of time: the cluster tests from ${group[0]} to ${group[-1]}"
             skipped=$((skipped + ${#group[@]}))
             continue
