@@ -8,6 +8,7 @@ use synapsedb_dev::client::Server;
 use synapsedb_dev::postgres::{as_user, programs};
 use synapsedb_dev::{Cluster, Node, eventually, process};
 
+use crate::cli::succeeded;
 use crate::{NOTICED, cluster, failover};
 
 const PAGE: &str = include_str!("../../../../docs/uninstalling.md");
@@ -75,9 +76,9 @@ async fn the_documented_procedure_leaves_a_standalone_server() {
         where not exists (select from pg_replication_slots where slot_name = 'synapsedb_archive')";
     superuser("shop").sql(slot).await;
     for database in DATABASES {
-        succeeded(run_script(&superuser(database), "Database script"));
+        succeeded(&run_script(&superuser(database), "Database script"));
     }
-    succeeded(run_script(&superuser("synapsedb"), "Server script"));
+    succeeded(&run_script(&superuser("synapsedb"), "Server script"));
 
     for database in DATABASES {
         assert_eq!(superuser(database).rows(LEFTOVERS).await, Vec::<String>::new());
@@ -119,7 +120,7 @@ async fn start_without_agent(node: &Node) {
     let path = format!("{}:{}", programs(None).unwrap().display(), std::env::var("PATH").unwrap());
     let mut shell = as_user(Path::new("sh"));
     shell.args(["-ec", script]).env("PGDATA", &pgdata).env("PATH", path);
-    succeeded(shell.output().unwrap());
+    succeeded(&shell.output().unwrap());
 }
 
 async fn refuses_to_drop_dependents(superuser: &Server) {
@@ -139,7 +140,7 @@ async fn assert_application_works(server: &Server) {
     server.sql("alter type mood add value 'fair'; create table later (id serial)").await;
     server.sql("select lo_put(4242, 0, 'j'), lo_unlink(lo_create(0))").await;
     assert_eq!(server.value("select encode(lo_get(4242), 'escape')").await, "jello");
-    let dump = succeeded(client("pg_dump", server).arg("--no-owner").output().unwrap());
+    let dump = succeeded(&client("pg_dump", server).arg("--no-owner").output().unwrap());
     assert!(dump.contains("lo_create('4242')") && !dump.contains("synapsedb."), "{dump}");
 }
 
@@ -163,9 +164,4 @@ fn client(program: &str, server: &Server) -> Command {
     let mut command = Command::new(programs(None).unwrap().join(program));
     command.arg("-d").arg(server.url());
     command
-}
-
-fn succeeded(output: Output) -> String {
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
 }
