@@ -16,13 +16,15 @@ pub struct Binary {
     path: PathBuf,
     /// Whether its clusters are made the quick way: with data in memory, which is copied where it can be.
     pub(crate) quick: bool,
+    /// The script that installs its internal schema in the template of such a cluster.
+    pub(crate) schema: Option<fn() -> String>,
 }
 
 /// The binary to test: the one that `SYNAPSEDB_BIN` names, else `built`, which an integration test of the package
 /// gets from `env!("CARGO_BIN_EXE_synapsedb")`.
 pub fn binary(built: impl Into<PathBuf>) -> Binary {
     let path = std::env::var_os(OVERRIDE).map_or_else(|| built.into(), PathBuf::from);
-    Binary { path, quick: true }
+    Binary { path, quick: true, schema: None }
 }
 
 impl Binary {
@@ -33,7 +35,7 @@ impl Binary {
     /// When there is none, with the command that builds it.
     pub fn find() -> Result<Self> {
         if let Some(path) = std::env::var_os(OVERRIDE) {
-            return Ok(Self { path: path.into(), quick: false });
+            return Ok(Self { path: path.into(), quick: false, schema: None });
         }
         let target =
             std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into);
@@ -43,12 +45,18 @@ impl Binary {
         let Some(path) = found.into_iter().find(|path| path.is_file()) else {
             bail!("no synapsedb binary was found; build it with: cargo build --release");
         };
-        Ok(Self { path, quick: false })
+        Ok(Self { path, quick: false, schema: None })
     }
 
     /// Another binary, whose clusters are created in the same way.
     pub(crate) fn with_path(&self, path: PathBuf) -> Self {
-        Self { path, ..self.clone() }
+        Self { path, schema: None, ..self.clone() }
+    }
+
+    /// Starts clusters from servers in which `script` has installed the schema, unless `SYNAPSEDB_BIN` is set.
+    #[must_use]
+    pub fn with_schema(self, script: fn() -> String) -> Self {
+        Self { schema: std::env::var_os(OVERRIDE).is_none().then_some(script), ..self }
     }
 
     /// Where it is.

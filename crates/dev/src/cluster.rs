@@ -69,6 +69,9 @@ impl Layout {
         if copied {
             template::programs(&programs)?;
             cluster.nodes.iter().try_for_each(template::set_password)?;
+            if let Some(schema) = self.binary.schema {
+                template::add_database(&programs, &cluster.nodes, &schema())?;
+            }
         }
         Ok(cluster)
     }

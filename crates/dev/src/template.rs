@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -32,6 +33,20 @@ pub(crate) fn set_password(node: &Node) -> Result<()> {
     files.iter().try_for_each(|(file, text)| {
         fs::write(file, text).with_context(|| format!("write {}", file.display()))
     })
+}
+
+/// Adds the application's role and database to the data that the nodes will copy, and runs `schema` in that database.
+///
+/// # Errors
+/// When a file cannot be written.
+pub(crate) fn add_database(programs: &Path, nodes: &[Node], schema: &str) -> Result<()> {
+    static VERIFIER: LazyLock<String> =
+        LazyLock::new(|| synapsedb_pg::scram::verifier("synapsedb", Default::default(), 4096));
+    for node in nodes {
+        fs::write(node.folder().join("secrets/role.verifier"), &*VERIFIER)?;
+    }
+    let script = format!(include_str!("template.sql"), verifier = *VERIFIER, schema = schema);
+    Ok(fs::write(programs.join("template.sql"), script)?)
 }
 
 /// Where the programs are that the cluster of a node uses, if it copies its data.

@@ -48,7 +48,7 @@ use this_node::scope::Scope;
 use this_node::user_writes::UserWrites;
 
 pub use config::{Config, DurabilityConfig};
-pub use lifecycle::{seed, upgrade};
+pub use lifecycle::{installation, seed, upgrade};
 pub use monitoring::Handle;
 pub use monitoring::orphan_periods::{OrphanPeriod, WalPoint};
 pub use repair::obsolete::SchemaComparison;

@@ -47,6 +47,7 @@ mod idle;
 mod import;
 mod incarnation;
 mod incomplete;
+mod installation;
 mod join;
 mod key_types;
 mod keyless;
@@ -116,6 +117,7 @@ static CLUSTER: Shared = Shared::new();
 /// The binary of this build.
 fn binary() -> Binary {
     synapsedb_dev::binary(env!("CARGO_BIN_EXE_synapsedb"))
+        .with_schema(synapsedb_replication::installation::script)
 }
 
 /// The cluster that all tests share which break nothing.

@@ -69,7 +69,7 @@ async fn an_agent_restarts_beside_an_open_migration() {
     cluster.all_show("select count(*) from first_step, second_step", &["0"]).await;
 }
 
-/// An agent replaces hundreds of functions at every start, and so do some migrations.
+/// An upgrade of the agent replaces hundreds of functions, and so do some migrations.
 #[tokio::test(flavor = "multi_thread")]
 async fn creating_a_function_does_not_read_all_other_functions() {
     let cluster = shared().await;

@@ -160,7 +160,7 @@ async fn set_up(manager: &Manager, database: &ServerDatabase) -> Result<Client> 
     )
     .await?;
     client.batch_execute(include_str!("sql/begin_install.sql")).await?;
-    bootstrap::install(&client, node, id).await?;
+    bootstrap::install(&client, node, id, true).await?;
     client
         .batch_execute(&quote::fill(
             include_str!("sql/end_install.sql"),

@@ -4,6 +4,7 @@
 pub(crate) mod bootstrap;
 pub(crate) mod catalog;
 pub(crate) mod guard;
+pub mod installation;
 pub(crate) mod removal;
 pub mod seed;
 pub mod upgrade;

@@ -408,7 +408,8 @@ revoke all on function synapsedb.owner_function_body(oid), synapsedb.owner_funct
     from public;
 
 -- Removes the owner functions and bypass roles of dropped roles, and the functions of earlier releases.
-do $cleanup$
+create or replace function synapsedb.drop_obsolete_owner_objects() returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $cleanup$
 declare
     function regprocedure;
     role regrole;
@@ -436,3 +437,6 @@ begin
     end loop;
 end
 $cleanup$;
+revoke all on function synapsedb.drop_obsolete_owner_objects() from public;
+-- Before hide.sql makes the functions of earlier releases members of the extension.
+select synapsedb.drop_obsolete_owner_objects();

@@ -16,9 +16,6 @@ create table if not exists synapsedb.computed_batch (
     rows json not null,
     primary key (id, number)
 );
--- The statement of these was skipped.
-delete from synapsedb.computed_batch
-    where received_at < now() - interval '1 day' and not exists (select from synapsedb.quarantine where kind = 'ddl');
 
 -- An expression for the text forms of columns of the table "t". IS NULL would also be true for a composite value of nulls.
 create or replace function synapsedb.text_array_sql(columns jsonb) returns text

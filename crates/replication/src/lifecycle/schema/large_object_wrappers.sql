@@ -176,5 +176,3 @@ revoke all on function synapsedb.to_node_tree(text), synapsedb.renumber_function
     synapsedb.copy_wrapper_privileges(), synapsedb.replace_lo_manage(boolean), synapsedb.update_large_object_wrappers(),
     synapsedb.set_large_object_replication(boolean), synapsedb.publish_large_objects(oid), synapsedb.large_object_digest(oid)
     from public;
-
-select synapsedb.update_large_object_wrappers();

@@ -60,9 +60,6 @@ revoke all on function synapsedb.maintain_publications() from public;
 
 do $install$
 begin
-    update synapsedb.all_tables_publication set publication = p.oid from pg_catalog.pg_publication p
-    where name = pubname and publication <> p.oid;
-    perform synapsedb.maintain_publications();
     if not exists (select from pg_catalog.pg_event_trigger where evtname = 'synapsedb_upkeep_publications') then
         create event trigger synapsedb_upkeep_publications on ddl_command_end
             when tag in ('CREATE PUBLICATION', 'ALTER PUBLICATION', 'DROP PUBLICATION', 'DROP OWNED', 'CREATE SCHEMA',

@@ -94,7 +94,6 @@ revoke all on function synapsedb.lease_session(), synapsedb.guard_cron(), synaps
 
 do $install$
 begin
-    perform synapsedb.guard_cron();
     if not exists (select from pg_catalog.pg_event_trigger where evtname = 'synapsedb_upkeep_schedulers') then
         create event trigger synapsedb_upkeep_schedulers on ddl_command_end when tag in ('CREATE EXTENSION', 'ALTER EXTENSION')
             execute function synapsedb.upkeep_schedulers();

@@ -301,7 +301,5 @@ begin
         alter event trigger synapsedb_writer_settings enable always;
         alter event trigger synapsedb_writer_settings_start enable always;
     end if;
-    -- Tables can predate the event triggers, and pg_upgrade does not keep internal triggers.
-    perform synapsedb.refresh_settings_triggers(array(select oid from pg_catalog.pg_class where oid >= 16384));
 end
 $triggers$;

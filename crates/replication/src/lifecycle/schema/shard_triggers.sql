@@ -306,7 +306,5 @@ begin
         alter event trigger synapsedb_shards disable;
         alter event trigger synapsedb_shards_drop disable;
     end if;
-    -- pg_upgrade does not keep internal triggers.
-    perform synapsedb.refresh_shard_triggers(null) where exists (select from synapsedb.distribution);
 end
 $triggers$;

@@ -1,0 +1,2 @@
+-- pg_upgrade does not keep internal triggers.
+select synapsedb.refresh_shard_triggers(null) where exists (select from synapsedb.distribution)
