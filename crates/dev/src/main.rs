@@ -122,8 +122,8 @@ enum Measured {
     Replication(bench::Options),
     /// Tables and transactions of various shapes and sizes, compared with PostgreSQL's logical replication.
     Shapes(bench::shapes::Options),
-    /// Commits through the write endpoint, compared with PgBouncer and streaming replication.
-    Commit(bench::commit::Options),
+    /// Ordinary transactions, compared with logical and streaming replication, or with another binary.
+    Scoreboard(bench::scoreboard::Options),
     /// Two-phase commit, compared with commits of class `quorum`.
     Transactions(bench::transactions::Options),
     /// The statements on their way through the router, beside PgBouncer and HAProxy.
@@ -235,7 +235,7 @@ fn bench(subject: Measured) -> Result<()> {
     match subject {
         Measured::Replication(options) => async_run(bench::run(binary, options)),
         Measured::Shapes(options) => async_run(bench::shapes::run(binary, options)),
-        Measured::Commit(options) => async_run(bench::commit::run(binary, options)),
+        Measured::Scoreboard(options) => async_run(bench::scoreboard::run(binary, options)),
         Measured::Transactions(options) => async_run(bench::transactions::run(binary, options)),
         Measured::Router(options) => async_run(bench::router::run(binary, options)),
         Measured::Sharding(options) => async_run(bench::sharding::run(binary, options)),

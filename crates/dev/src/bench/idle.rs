@@ -45,14 +45,14 @@ struct Load {
 /// A cluster cannot be started, or does not fail over.
 pub async fn run(binary: Binary, options: Options) -> Result<()> {
     let baseline = binary.with_path(options.baseline.clone());
-    println!("| what | measured | compared with | ratio | aim |\n|---|---|---|---|---|");
+    println!("| what | measured | compared with | ratio |\n|---|---|---|---|");
     for &nodes in &options.nodes {
         let (load, failover) = measure(&binary, nodes, &options).await?;
         let (base_load, base_failover) = measure(&baseline, nodes, &options).await?;
-        print_loads(&format!("{nodes} nodes, against the baseline"), load, base_load, 0.5);
+        print_loads(&format!("{nodes} nodes, against the baseline"), load, base_load);
         if let Some((time, base)) = failover.zip(base_failover) {
             let ratio = time.div_duration_f64(base);
-            println!("| failover, {nodes} nodes | {time:.2?} | {base:.2?} | {ratio:.2} | 1 |");
+            println!("| failover, {nodes} nodes | {time:.2?} | {base:.2?} | {ratio:.2} |");
         }
     }
     if options.tables > 0 {
@@ -61,17 +61,17 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
         create_tables(&cluster, options.tables).await?;
         // Autovacuum and the comparison of the schemas follow a migration.
         let full = idle_load(&cluster, 90, &options).await?;
-        print_loads(&format!("{} tables, against none", options.tables), full, empty, 1.2);
+        print_loads(&format!("{} tables, against none", options.tables), full, empty);
     }
     Ok(())
 }
 
-fn print_loads(what: &str, load: Load, base: Load, aim: f64) {
+fn print_loads(what: &str, load: Load, base: Load) {
     let ratio = (load.agents + load.servers) / (base.agents + base.servers);
     let [load, base] = [load, base].map(|Load { agents, servers }| {
         format!("{:.1}% (agents {agents:.1}, servers {servers:.1})", agents + servers)
     });
-    println!("| CPU, {what} | {load} | {base} | {ratio:.2} | {aim} |");
+    println!("| CPU, {what} | {load} | {base} | {ratio:.2} |");
 }
 
 async fn measure(

@@ -5,7 +5,6 @@
 //! are printed as a table and, if asked for, written as JSON; `docs/benchmarks.md` says what each figure means.
 
 pub mod backup;
-pub mod commit;
 pub mod console;
 mod cpu;
 mod cpu_limit;
@@ -21,6 +20,7 @@ pub mod pglogical;
 mod report;
 pub mod router;
 pub mod schema;
+pub mod scoreboard;
 pub mod shapes;
 pub mod sharding;
 mod system;
