@@ -42,6 +42,9 @@ pub trait ReplicationService: Send + Sync {
     /// The default `synchronous_commit` at the write and split endpoints, if it differs from the server's.
     fn endpoint_synchronous_commit(&self) -> Option<&'static str>;
 
+    /// How long flow control delays the response to a commit that wrote.
+    fn commit_delay(&self) -> Duration;
+
     /// Whether all roles may write transaction markers.
     fn may_write_markers(&self) -> bool;
 

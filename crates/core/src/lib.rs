@@ -6,7 +6,7 @@
 //!
 //! | shape | signature | modules |
 //! |---|---|---|
-//! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`two_phase`] |
+//! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
 //! | | | [`doctor`], [`gap`], [`link`] |
@@ -28,6 +28,7 @@ pub mod doctor;
 pub mod drift;
 pub mod durability;
 pub mod failover;
+pub mod flow;
 pub mod gap;
 pub mod group;
 pub mod guard;

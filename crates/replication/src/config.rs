@@ -75,6 +75,8 @@ pub struct Config {
     pub ddl_delay_max_ms: u64,
     /// The same for `pg_dump`.
     pub ddl_dump_delay_max_ms: u64,
+    /// The longest delay that flow control adds to a commit; 0 disables it.
+    pub flow_control_delay_max_ms: u64,
     /// How long a vote on a global transaction may make no progress.
     pub vote_timeout_ms: u64,
     /// How long a former primary delays reverting its orphans for prepared transactions; then it rolls them back.
@@ -163,6 +165,7 @@ impl Default for Config {
             lock_timeout_ms: 10_000,
             ddl_delay_max_ms: 4_000,
             ddl_dump_delay_max_ms: 3_600_000,
+            flow_control_delay_max_ms: 1_000,
             vote_timeout_ms: 5_000,
             prepared_timeout_ms: 3_600_000,
             conflict_rows_max: 100_000,

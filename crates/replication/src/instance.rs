@@ -10,6 +10,7 @@ use synapsedb_cluster::postgres;
 
 use crate::config::Config;
 use crate::durability::Durability;
+use crate::monitoring::flow_control::FlowControl;
 use crate::monitoring::{Handle, Subsystems, api, lag, position};
 use crate::recent::RecentWrites;
 use crate::repair::verify::Comparisons;
@@ -50,6 +51,7 @@ pub(crate) fn create(
         sequences: repair::sequences::Sequences::new(recent.clone()),
         durability: Arc::new(Durability::new(node, &mut registry)),
         comparisons: Arc::new(Comparisons::new(recent.clone(), &mut registry)),
+        flow: FlowControl::new(&mut registry),
         recent,
         positions: position::PositionSession::new(),
     });

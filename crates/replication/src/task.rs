@@ -126,6 +126,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     loops.spawn(foreign_keys::run(recent.clone(), stop.clone()));
     loops.spawn(recent::maintenance::run(recent.clone(), stop.clone()));
     loops.spawn(parts.two_phase.clone().run(stop.clone()));
+    loops.spawn(parts.flow.clone().run(recent.clone(), stop.clone()));
     loops.spawn(recheck::run(recent.clone(), stop.clone()));
     loops.spawn(repeated(parts.clone(), stop.clone(), SessionTask::Probe));
     if recent.node.database().is_main() {
@@ -333,6 +334,10 @@ async fn generation(recent: &Arc<RecentWrites>) -> Result<()> {
     recent.node.applied.reset(visible);
     recent.node.applied.set_durable(durable);
     await_spools(recent).await?;
+    if opened.has_changed()? {
+        // The apply workers would be restarted as soon as they had logged in.
+        return Ok(());
+    }
     rebuild::rebuild(recent, &recent.node.applied.visible()).await?;
     apply::restored::apply(recent).await?;
     let mut lanes = JoinSet::new();

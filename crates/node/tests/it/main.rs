@@ -38,6 +38,7 @@ mod durability;
 mod endpoint_class;
 mod expressions;
 mod failover;
+mod flow_control;
 mod globals;
 mod gossip;
 mod groups;

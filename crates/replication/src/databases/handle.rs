@@ -277,6 +277,10 @@ impl ReplicationService for Database {
         self.manager.main.endpoint_synchronous_commit()
     }
 
+    fn commit_delay(&self) -> Duration {
+        self.entry.instance().map_or(Duration::ZERO, |instance| instance.replication.commit_delay())
+    }
+
     fn may_write_markers(&self) -> bool {
         self.rule(ReplicationService::may_write_markers)
     }

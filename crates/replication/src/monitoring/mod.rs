@@ -2,6 +2,7 @@
 
 pub mod api;
 pub(crate) mod conflicts;
+pub(crate) mod flow_control;
 pub(crate) mod lag;
 pub(crate) mod late_transactions;
 mod lock_holders;
@@ -53,6 +54,7 @@ pub(crate) struct Subsystems {
     pub(crate) comparisons: Arc<Comparisons>,
     pub(crate) two_phase: Arc<TwoPhase>,
     pub(crate) positions: position::PositionSession,
+    pub(crate) flow: Arc<flow_control::FlowControl>,
 }
 
 /// Reads what replication is doing.
@@ -264,6 +266,10 @@ impl ReplicationService for Handle {
         let class = self.parts.durability.endpoint_class();
         (class > self.parts.recent.node.config.durability.class)
             .then(|| super::durability::settings::level(class))
+    }
+
+    fn commit_delay(&self) -> Duration {
+        self.parts.flow.delay()
     }
 
     fn may_write_markers(&self) -> bool {

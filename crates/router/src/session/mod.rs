@@ -354,6 +354,9 @@ impl Session {
                     Err(ended) => return ended,
                 },
             };
+            if let Some(delay) = self.token_report.take_delay() {
+                Box::pin(tokio::time::sleep(delay)).await;
+            }
         }
     }
 

@@ -88,16 +88,21 @@ impl Markers {
         self.rule(database, ReplicationService::is_scope_mentioned)
     }
 
-    /// Whether a database is replicated and has this property.
-    fn rule(
+    pub(super) fn commit_delay(&self, database: &str) -> Duration {
+        self.rule(database, ReplicationService::commit_delay)
+    }
+
+    /// A property of a database, or its default if the database is not replicated.
+    fn rule<T: Default>(
         &self,
         database: &str,
-        rule: impl Fn(&(dyn ReplicationService + 'static)) -> bool,
-    ) -> bool {
-        match self.cluster.is_main(database) {
-            true => self.cluster.replication.as_deref().is_some_and(rule),
-            false => self.cluster.additional(database).is_some_and(|additional| rule(&*additional)),
-        }
+        rule: impl Fn(&(dyn ReplicationService + 'static)) -> T,
+    ) -> T {
+        let value = match self.cluster.is_main(database) {
+            true => self.cluster.replication.as_deref().map(rule),
+            false => self.cluster.additional(database).map(|additional| rule(&*additional)),
+        };
+        value.unwrap_or_default()
     }
 
     pub(super) fn next(&self) -> Id {

@@ -1,0 +1,113 @@
+//! Measures this node's backlog, reports it to the other nodes, and derives the delay that this node's routers add to
+//! commits. The rules are in [`synapsedb_core::flow`]. Nothing is sent while apply keeps up.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::tick;
+use synapsedb_core::flow::{Backlog, INTERVAL_MS, Meter, Sample, Throttle};
+use synapsedb_core::ids::NodeId;
+
+use crate::recent::RecentWrites;
+use crate::this_node::ThisNode;
+
+/// The call that delivers a node's [`Backlog`].
+const REPORT: &str = "replication.backlog";
+const INTERVAL: Duration = Duration::from_millis(INTERVAL_MS);
+/// How long a report counts.
+const REPORT_AGE_MAX: Duration = Duration::from_millis(1_250);
+
+/// The flow control of one database.
+#[derive(Default)]
+pub(crate) struct FlowControl {
+    reports: Mutex<BTreeMap<NodeId, (Backlog, Instant)>>,
+    delay_us: AtomicU64,
+    delay_metric: Gauge<f64, AtomicU64>,
+}
+
+impl FlowControl {
+    pub(crate) fn new(registry: &mut Registry) -> Arc<Self> {
+        let flow = Self::default();
+        registry.register(
+            "synapsedb_replication_flow_control_delay_seconds",
+            "The delay of each commit through this node's endpoints while all possible successors fall behind",
+            flow.delay_metric.clone(),
+        );
+        Arc::new(flow)
+    }
+
+    pub(crate) fn delay(&self) -> Duration {
+        Duration::from_micros(self.delay_us.load(Ordering::Relaxed))
+    }
+
+    /// Runs until `stop`.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        recent: Arc<RecentWrites>,
+        stop: Shutdown,
+    ) -> Result<()> {
+        recent.node.peers.serve_json(REPORT, &self, async |flow, from, backlog| {
+            flow.reports.lock().insert(from, (backlog, Instant::now()));
+            Ok(())
+        });
+        stop.run_until_cancelled(self.regulate(&recent)).await;
+        Ok(())
+    }
+
+    async fn regulate(&self, recent: &RecentWrites) {
+        let node = &recent.node;
+        let delay_max_us = node.config.flow_control_delay_max_ms.saturating_mul(1_000);
+        let mut meters = BTreeMap::<NodeId, Meter>::new();
+        let (mut throttle, mut writes) = (Throttle::default(), node.writes.watch());
+        loop {
+            writes.due().await;
+            let at_ms = tick::lease_clock_ms();
+            let (tails, applied) = (recent.spools.tails(), node.applied.visible());
+            let origins = tails.iter().filter(|(origin, _)| *origin != node.identity.node);
+            let backlogs = origins.filter_map(|(origin, received)| {
+                let sample = Sample { at_ms, received, applied: applied.get(origin) };
+                meters.entry(origin).or_default().record(sample)
+            });
+            let backlog = backlogs.max();
+            let report = async {
+                if let Some(backlog) = backlog {
+                    self.report(node, backlog).await;
+                }
+            };
+            tokio::join!(report, tick::rest(INTERVAL));
+            let delay_us = throttle.update(self.successor_reports(node), delay_max_us);
+            self.delay_us.store(delay_us, Ordering::Relaxed);
+            self.delay_metric.set(self.delay().as_secs_f64());
+            writes.repeat_if(delay_us > 0);
+        }
+    }
+
+    async fn report(&self, node: &ThisNode, backlog: Backlog) {
+        self.reports.lock().insert(node.identity.node, (backlog, Instant::now()));
+        // The next report replaces one that is lost. Agents of earlier releases refuse the call.
+        let send = |peer| node.peers.call_json::<()>(peer, REPORT, &backlog, INTERVAL);
+        join_all(node.peers.others().into_iter().map(send)).await;
+    }
+
+    /// The current report of each node that could replace the primary.
+    fn successor_reports(&self, node: &ThisNode) -> Vec<Option<Backlog>> {
+        let state = node.raft.state();
+        let successors = state.active_nodes().filter(|&member| {
+            state.primary != Some(member)
+                && !state.is_fenced(member)
+                && state.gaps.is_complete(member)
+                && (member == node.identity.node || node.is_up(member))
+        });
+        let mut reports = self.reports.lock();
+        reports.retain(|_, (_, received)| received.elapsed() <= REPORT_AGE_MAX);
+        successors.map(|member| reports.get(&member).map(|(backlog, _)| *backlog)).collect()
+    }
+}
