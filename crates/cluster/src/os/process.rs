@@ -12,6 +12,9 @@ use tokio::io::Interest;
 
 /// How often a process that is no child is looked at.
 const POLL: Duration = Duration::from_millis(50);
+/// Fields of `/proc/<pid>/stat`.
+const PARENT: usize = 4;
+const START_TIME: usize = 22;
 
 /// This program, also when its file was replaced while it ran.
 pub fn own_program() -> Result<PathBuf> {
@@ -49,6 +52,15 @@ impl Process {
     pub fn is_stopped(&self) -> bool {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('T'))
+    }
+
+    /// The earliest of its children that is still alive.
+    pub fn oldest_child(&self) -> Option<Self> {
+        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        pids.filter(|pid| stat_field(*pid, PARENT) == Some(self.pid.into()))
+            .filter_map(Self::find)
+            .min_by_key(|child| (child.started, child.pid))
     }
 
     /// Where its program can be read, also after the file was replaced.
@@ -107,15 +119,20 @@ impl Process {
     }
 }
 
-/// The start time of a living process, from `/proc/<pid>/stat`.
+/// The start time of a living process.
 fn started(pid: u32) -> Option<u64> {
+    stat_field(pid, START_TIME)
+}
+
+/// A field of `/proc/<pid>/stat` of a living process, by its number in proc(5).
+fn stat_field(pid: u32, number: usize) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name is in parentheses and may contain anything; the fields after it count from the state (field 3).
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     if matches!(*fields.first()?, "Z" | "X") {
         return None;
     }
-    fields.get(19)?.parse().ok()
+    fields.get(number - 3)?.parse().ok()
 }
 
 #[cfg(test)]

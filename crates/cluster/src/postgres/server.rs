@@ -32,9 +32,12 @@ pub(super) struct Server {
     log_from: u64,
 }
 
-/// Detects a postmaster that a signal has stopped. Probes take far longer, as an unresponsive server may just be busy.
+/// Detects a server that a signal has stopped. Probes take far longer, as an unresponsive server may just be busy.
 pub(super) struct SuspensionDetector {
     process: Process,
+    /// The checkpointer of an adopted server. The kernel resumes a stopped postmaster when its agent dies, but not its
+    /// children: the server then accepts sessions, but cannot replicate.
+    oldest_child: Option<Process>,
     /// At so many in a row it was. They are counted and not timed: the whole machine may have stood still.
     looks: u32,
 }
@@ -44,16 +47,21 @@ impl SuspensionDetector {
     pub(super) async fn suspended(&mut self) {
         while self.looks < STOPPED_LOOKS {
             tick::rest(LOOKED_EVERY).await;
-            self.looks = if self.process.is_stopped() { self.looks + 1 } else { 0 };
+            self.looks = if self.is_stopped() { self.looks + 1 } else { 0 };
         }
     }
 
     /// Returns when it goes on, or has ended.
     pub(super) async fn resumed(&mut self) {
         self.looks = 0;
-        while self.process.is_stopped() {
+        while self.is_stopped() {
             tick::rest(LOOKED_EVERY).await;
         }
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.process.is_stopped()
+            || self.oldest_child.is_some_and(|child| child.is_stopped() && self.process.is_alive())
     }
 }
 
@@ -108,7 +116,13 @@ impl Server {
 
     /// Tells from now on whether a signal has stopped it.
     pub(super) fn suspension(&self) -> SuspensionDetector {
-        SuspensionDetector { process: self.process, looks: 0 }
+        let oldest_child = self.is_adopted().then(|| self.process.oldest_child()).flatten();
+        let mut detector = SuspensionDetector { process: self.process, oldest_child, looks: 0 };
+        // The first probe would succeed before the detector has looked often enough.
+        if detector.is_stopped() {
+            detector.looks = STOPPED_LOOKS;
+        }
+        detector
     }
 
     /// Whether an agent before this one started it.

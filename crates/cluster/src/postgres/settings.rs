@@ -4,7 +4,7 @@
 use synapsedb_pg::Config;
 
 /// Applied to every session of the agent. `transaction_timeout` is unknown to servers before version 17, which would
-/// reject the connection; `schema.sql` sets it for the agent's role instead.
+/// reject the connection; `role_settings.sql` sets it for the agent's role instead.
 const PINNED: &[(&str, &str)] = &[
     // Identity and name resolution.
     ("role", "none"),

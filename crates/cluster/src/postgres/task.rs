@@ -132,7 +132,7 @@ impl Task {
                     return ServerExit::Failed { reason, ready };
                 }
                 () = suspension.suspended() => {
-                    self.down("a signal has stopped the postmaster: send it SIGCONT".to_owned());
+                    self.down("a signal has stopped the server: send SIGCONT to its processes".to_owned());
                     stop.run_until_cancelled(suspension.resumed()).await;
                     continue;
                 }

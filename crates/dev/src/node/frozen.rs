@@ -23,6 +23,11 @@ impl Node {
 }
 
 impl Frozen {
+    /// Resumes only the postmaster, as the kernel does when its agent dies.
+    pub fn resume_postmaster(&self) {
+        self.0.iter().take(1).for_each(|pid| process::send(*pid, Signal::CONT));
+    }
+
     /// Kills the processes, so that they never run the statements that they have received meanwhile.
     ///
     /// # Panics

@@ -479,3 +479,20 @@ async fn a_node_that_starts_alone_is_read_directly_and_serves_when_others_follow
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_agent_detects_a_server_of_which_only_the_postmaster_runs() {
+    let cluster = crate::cluster(1).await;
+    let node = cluster.node(1);
+    let frozen = node.freeze_postgres().await;
+    node.kill_agent();
+    frozen.resume_postmaster();
+    node.start();
+    eventually("the server counts as failed", NOTICED, async || match node.ready().await {
+        Err(reason) if reason.contains("a signal has stopped the server") => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+    drop(frozen);
+    cluster.wait_ready().await;
+}
