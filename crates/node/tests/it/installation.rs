@@ -35,6 +35,11 @@ async fn the_schema_is_installed_atomically_and_only_after_a_change() {
     let trigger = "select evtenabled from pg_event_trigger where evtname = 'synapsedb_upkeep'";
     assert_eq!(server.rows(trigger).await, ["A"]);
 
+    only_here(node, "revoke all on schema synapsedb from public").await;
+    restart_agent(&cluster, node).await;
+    let usage = "select has_schema_privilege('synapsedb', 'synapsedb', 'usage')";
+    assert_eq!(server.rows(usage).await, ["t"]);
+
     // As in an earlier release, a column is missing. A client's lock keeps the agent from adding it.
     node.kill_agent();
     let downgrade = "alter table synapsedb.shard_map rename stored to former;

@@ -240,6 +240,8 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
         .sql(&format!("create table scan (body oid default lo_from_bytea(0, 'scan')); {add_scan}"))
         .await;
 
+    first.agent_server().sql("create publication everything for all tables").await;
+
     // What pg_upgrade refuses leaves the node as it was.
     first.sql("create table refused (f regproc)").await;
     let one = ["update", "run", "--node", "1", "--bin-dir", newer];
@@ -251,6 +253,10 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
     assert_eq!(first.rows(writers).await, before);
     first.sql("alter table kept add column w int; update kept set w = 1 where v = 0").await;
     cluster.all_show("select sum(v) || ' ' || sum(w) from kept", &[&format!("{written} 3")]).await;
+
+    first.sql("create schema later; create table later.t (id int primary key)").await;
+    let published = "select count(*) from pg_publication_tables where (pubname, schemaname) = ('everything', 'later')";
+    cluster.all_show(published, &["1"]).await;
 
     crate::databases::create_shop(cluster).await;
     let late = write_until_shutdown(cluster, 3).await;

@@ -95,7 +95,7 @@ const STARTUP: &[(&str, &str)] = &[
     ("the settings of roles", include_str!("startup/role_settings.sql")),
     ("the removal of obsolete objects", include_str!("startup/cleanup.sql")),
     ("the triggers of distributed tables", include_str!("startup/shard_triggers.sql")),
-    ("the publications for all tables", include_str!("startup/publications.sql")),
+    ("the publications for all tables", "select synapsedb.maintain_publications()"),
     ("the guards of schedulers", "select synapsedb.guard_cron()"),
     ("the wrappers of large object functions", "select synapsedb.update_large_object_wrappers()"),
     ("the triggers for the settings of writers", include_str!("startup/settings_triggers.sql")),

@@ -10,4 +10,12 @@ begin
     end if;
 end
 $wrappers$;
+do $publications$
+begin
+    -- The next DDL would remove the entries whose OIDs no longer exist.
+    if pg_catalog.to_regclass('synapsedb.all_tables_publication') is not null then
+        update synapsedb.all_tables_publication set publication = p.oid from pg_catalog.pg_publication p where pubname = name;
+    end if;
+end
+$publications$;
 analyze

@@ -11,6 +11,11 @@ select (select extversion from pg_catalog.pg_extension where oid = 16383),
         -- The DDL of partially stored tables replaces definition_digests().
         (select pg_catalog.sum(pg_catalog.hashtext(p.prosrc)) from member m join pg_catalog.pg_proc p on p.oid = m.objid
             where m.classid = 'pg_catalog.pg_proc'::pg_catalog.regclass and p.proname <> 'definition_digests'),
+        -- Dumps contain the privileges that have changed since hide.sql.
+        (select pg_catalog.sum(pg_catalog.hashtext(acl::text)) from member join (
+            select tableoid, oid, nspacl from pg_catalog.pg_namespace
+            union all select tableoid, oid, relacl from pg_catalog.pg_class
+            union all select tableoid, oid, proacl from pg_catalog.pg_proc) o (classid, objid, acl) using (classid, objid)),
         array(select (evtname, evtenabled = 'O', evttags) from pg_catalog.pg_event_trigger
             where evtname ~ '^!?synapsedb_' order by evtname),
         (select pg_catalog.to_jsonb(p) - 'oid' from pg_catalog.pg_publication p where pubname = 'synapsedb'),
