@@ -9,6 +9,7 @@ use synapsedb_dev::eventually;
 use crate::{NOTICED, cluster};
 
 const DELAY: &str = "synapsedb_replication_flow_control_delay_seconds";
+const INSERT: &str = "insert into slow default values";
 
 /// A peer applies at most 20 rows per second.
 const SCHEMA: &str = "create table slow (id serial primary key);
@@ -28,10 +29,18 @@ async fn the_backlog_of_slow_peers_stays_short() {
     };
     let written = AtomicU64::new(0);
     // Together, the writers would commit up to 80 rows per second.
-    let write = async |_| {
+    let write = async |number: u32| {
         let session = endpoint.session().await;
+        let options = ["create temp table pin ()", "set synapsedb.report_token = on"];
+        if let Some(option) = options.get(number as usize) {
+            session.rows(option).await.unwrap();
+        }
         loop {
-            session.rows("insert into slow default values").await.unwrap();
+            match number % 3 {
+                0 => session.batch_execute(INSERT).await.unwrap(),
+                1 => drop(session.query(INSERT, &[]).await.unwrap()),
+                _ => session.batch_execute(&format!("begin; {INSERT}; commit")).await.unwrap(),
+            }
             written.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -200,3 +200,21 @@ async fn the_agents_file_is_read_again_on_request() {
     std::fs::write(&file, before).unwrap();
     assert!(reload(&cluster).contains("changed: resolve_wait_ms"), "back");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_in_session_mode_keeps_its_connection_when_tokens_are_reported() {
+    let cluster = crate::binary().lay_out(1);
+    cluster.node(1).configure("router.pool_mode", "session");
+    cluster.start().await;
+    let session = cluster.write_endpoint().session().await;
+    let backend = session.rows("select pg_backend_pid()").await.unwrap();
+    for sql in [
+        "create table t (id serial primary key)",
+        "set synapsedb.report_token = on",
+        "insert into t default values",
+    ] {
+        session.rows(sql).await.unwrap();
+    }
+    assert_eq!(session.rows("select pg_backend_pid()").await.unwrap(), backend);
+    assert_eq!(session.rows("select lastval() = max(id) from t").await.unwrap(), ["t"]);
+}

@@ -239,7 +239,8 @@ fn ready(session: &mut Session, server: &mut Connection, status: u8) -> Action {
     }
     // What the client is told instead follows.
     let kept = session.leaves_open(server) || session.keeps_back_ready(server);
-    if session.withholds_for_ddl(server) || kept { Action::Drop } else { Action::Pass }
+    let is_withheld = session.withholds_for_ddl(server) || kept;
+    if session.withholds_for_flow(server, is_withheld) { Action::Drop } else { Action::Pass }
 }
 
 /// Whether a message belongs to the response to the trailing call.
@@ -318,6 +319,7 @@ fn completed(session: &mut Session, server: &mut Connection, body: &[u8]) -> Act
     session.requests.complete();
     session.note_completion(body);
     session.note_ddl(body);
+    session.flow.note_completion(body);
     if matches!(body, b"DISCARD ALL\0" | b"DISCARD SEQUENCES\0") {
         session.sequences.saved.clear();
         server.residue = None;

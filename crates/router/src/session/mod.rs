@@ -12,6 +12,7 @@ mod databases;
 mod ddl_announcement;
 mod downstream;
 pub(crate) mod drop_database;
+mod flow_control;
 mod global_commit;
 pub(crate) mod handover;
 mod input_buffer;
@@ -79,6 +80,7 @@ use commit_scope::ScopeState;
 use commit_warnings::CommitWarnings;
 use custom_settings::CustomSettings;
 use ddl_announcement::DdlAnnouncement;
+use flow_control::FlowState;
 use input_buffer::InputBuffer;
 use local_response::LocalResponder;
 use maintenance::MaintenanceTracker;
@@ -115,6 +117,7 @@ pub(crate) struct Session {
     custom: CustomSettings,
     sequences: SequenceValues,
     ddl: DdlAnnouncement,
+    flow: FlowState,
     /// Read and not passed on: the beginning of a message, or requests that wait for a connection.
     inbox: InputBuffer,
     /// For the client, and not taken by it yet.
@@ -216,6 +219,7 @@ impl Session {
             sequences: SequenceValues::new(worker.reach.of(&account.database)),
             custom: CustomSettings::new(worker.setters.of(&account.database)),
             ddl: DdlAnnouncement::default(),
+            flow: FlowState::default(),
             worker,
             io,
             account,
@@ -335,6 +339,7 @@ impl Session {
             if let Some(change) = self.ddl.due {
                 Box::pin(self.announce_ddl(change)).await;
             }
+            let delay = self.flow.due.take();
             kept = match turn {
                 StopReason::Quiet if !self.lets_go() && !self.ending => {
                     downstream::forward_notifications(self, &mut checkout.server);
@@ -354,8 +359,8 @@ impl Session {
                     Err(ended) => return ended,
                 },
             };
-            if let Some(delay) = self.token_report.take_delay() {
-                Box::pin(tokio::time::sleep(delay)).await;
+            if let Some(delay) = delay {
+                Box::pin(self.delay_response(delay)).await;
             }
         }
     }
@@ -581,7 +586,8 @@ impl Session {
                 let wanted = found.wanted(&self.baseline.settings);
                 self.wanted = self.worker.servers.settings.intern(wanted);
                 self.parse_state.set_settings(&self.worker.statements, &self.wanted);
-                let placed = self.place_channels(&mut checkout, found.channels, found.pin);
+                let pin = self.baseline.dedicated.or(found.pin);
+                let placed = self.place_channels(&mut checkout, found.channels, pin);
                 match Box::pin(placed).await {
                     Ok(pin) => self.entry.pin.set(pin),
                     Err(_) => {
@@ -689,6 +695,7 @@ impl Session {
             seen.has(Flags::CALLS.with(Flags::SETS_UNNAMED)) && scope_setters::spells_scope(text);
         let seen = seen.with(self.custom.note_calls(&self.worker, text, seen));
         self.traits = self.traits.with(seen);
+        self.flow.note_statement(seen);
         self.parse_state.note_change(&self.worker.statements, text, seen);
         let may_repeat = self.entry.route.get().to == Endpoint::Read;
         // What the router has taken for a read calls nothing that would not be undone.

@@ -132,6 +132,7 @@ impl Session {
         !self.keeps_server()
             || self.token_report.keeps_ready()
             || self.ddl.due.is_some()
+            || self.flow.due.is_some()
             || self.entry.pin.get() == Some(super::listen::BORROWED)
             || (self.baseline.dedicated.is_none() && self.may_have_changed())
     }

@@ -1,9 +1,6 @@
 //! Reports the consistency token after each write to clients that request it. The token is sent as the ParameterStatus
 //! `synapsedb.token` before the write's ReadyForQuery, which is withheld until the token is known. The same
-//! mechanism delays the end of a transaction that changes the default commit scope or the list of databases, and
-//! of every write during flow control.
-
-use std::time::Duration;
+//! mechanism delays the end of a transaction that changes the default commit scope or the list of databases.
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::version::VersionVector;
@@ -11,7 +8,6 @@ use synapsedb_pg::sql::statement::OwnSetting;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::Session;
-use crate::config::Endpoint;
 use crate::route::token;
 use crate::servers::connection::Connection;
 
@@ -27,8 +23,6 @@ pub(super) struct TokenReport {
     has_written: bool,
     /// A ReadyForQuery waits for the token.
     kept_ready: bool,
-    /// How long flow control delays that ReadyForQuery once the server connection has been released.
-    delay: Duration,
 }
 
 impl TokenReport {
@@ -56,11 +50,6 @@ impl TokenReport {
         self.kept_ready
     }
 
-    /// The delay that must precede the next output, if any.
-    pub(super) fn take_delay(&mut self) -> Option<Duration> {
-        Some(std::mem::take(&mut self.delay)).filter(|delay| !delay.is_zero())
-    }
-
     /// Tells the client its token, and that the server is ready.
     pub(super) fn send(&mut self, token: &VersionVector, out: &mut Vec<u8>) {
         if !self.kept_ready || !self.is_enabled {
@@ -86,22 +75,15 @@ impl Session {
     /// Whether the ReadyForQuery that has just come waits for the token.
     pub(super) fn keeps_back_ready(&mut self, server: &Connection) -> bool {
         // What a function does is not known.
-        let wrote = self.traits.has(Flags::WRITES.with(Flags::CALLS));
-        let is_last = server.status == b'I'
-            && server.expected.is_settled()
-            && !self.inbox.is_batch_open()
-            && !self.ending;
-        let report = &mut self.token_report;
-        report.delay = match is_last && wrote && self.entry.route.get().to == Endpoint::Write {
-            true => self.worker.markers.commit_delay(&self.account.database),
-            false => Duration::ZERO,
-        };
-        report.kept_ready = is_last
-            && (report.is_enabled && wrote
-                || !report.delay.is_zero()
-                || self.scope.changes_default
-                || self.databases.has_commands());
-        report.kept_ready
+        let wrote = Flags::WRITES.with(Flags::CALLS);
+        let reports_token = self.token_report.is_enabled && self.traits.has(wrote);
+        self.token_report.kept_ready =
+            (reports_token || self.scope.changes_default || self.databases.has_commands())
+                && server.status == b'I'
+                && server.expected.is_settled()
+                && !self.inbox.is_batch_open()
+                && !self.ending;
+        self.token_report.kept_ready
     }
 
     /// Whether the transaction at hand counts as a write: by its words, or since a function may have written at the

@@ -528,12 +528,14 @@ impl<'a> Forwarder<'a, '_> {
         session.may_hide_scope |= super::scope_setters::hides_setter(text, traits);
         let seen = traits.with(session.custom.note_calls(&session.worker, text, traits));
         session.traits = session.traits.with(seen);
+        session.flow.note_statement(seen);
         seen
     }
 
     /// Records the execution of the unnamed statement.
     fn note_use_of_unnamed(&mut self, traits: Flags) {
         self.session.traits = self.session.traits.with(traits);
+        self.session.flow.note_statement(traits);
         // In most databases no function changes settings.
         let sets = traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
         if sets || self.session.custom.may_have_setters(&self.session.worker) {
