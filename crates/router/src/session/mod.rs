@@ -205,7 +205,6 @@ impl Session {
             database: account.database.clone(),
             ..ReadState::default()
         };
-        let locks = LockRouting::new(worker.lock_functions.of(&account.database));
         let unnamed = UnnamedStatement::of(entry.client.pid);
         let split = SplitState::at(entry.client.endpoint, &worker.catalogs, &account.database);
         let (wanted, reported) = (Rc::clone(&baseline.settings), Rc::clone(&baseline.reported));
@@ -218,6 +217,7 @@ impl Session {
         Self {
             sequences: SequenceValues::new(worker.reach.of(&account.database)),
             custom: CustomSettings::new(worker.setters.of(&account.database)),
+            locks: LockRouting::new(worker.lock_functions.of(&account.database)),
             ddl: DdlAnnouncement::default(),
             flow: FlowState::default(),
             worker,
@@ -253,7 +253,6 @@ impl Session {
             home: None,
             retry: RetryBuffer::default(),
             split,
-            locks,
             shards: shards::ShardState::default(),
             preamble: PreambleState::default(),
             maintenance: MaintenanceTracker::default(),
@@ -331,9 +330,8 @@ impl Session {
                 };
             }
             let turn = std::future::poll_fn(|cx| self.poll_relay(cx, &mut checkout)).await;
-            if matches!(turn, StopReason::Quiet | StopReason::Rerun)
-                && (checkout.server.is_bracketed || checkout.server.trailing_call.is_some())
-            {
+            let is_open = checkout.server.is_bracketed || checkout.server.trailing_call.is_some();
+            if is_open && matches!(turn, StopReason::Quiet | StopReason::Rerun) {
                 Box::pin(self.finish_own_requests(&mut checkout.server)).await;
             }
             if let Some(change) = self.ddl.due {
