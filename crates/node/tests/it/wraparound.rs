@@ -32,6 +32,8 @@ async fn advance(node: &Node, xid: u32, statement: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_rows_are_not_attributed_to_recent_transactions() {
     let cluster = crate::binary().lay_out(3);
+    // The agents must create the database from the aged template1.
+    std::fs::remove_file(cluster.data().join("programs/template.sql")).ok();
     let initdb = std::fs::File::options().append(true).open(cluster.data().join("programs/initdb"));
     initdb.unwrap().write_all(AGE_SERVER.as_bytes()).unwrap();
     cluster.nodes().iter().for_each(synapsedb_dev::transactions::tolerate_stalls);
