@@ -1,6 +1,7 @@
 //! What replication leaves of a writer's speed: pgbench's TPC-B-like script while two receivers apply.
 
 use std::process::Command;
+use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -12,6 +13,9 @@ use super::measure;
 use super::system::System;
 use crate::client::Server;
 use crate::postgres::programs;
+
+/// The label of the number of transactions in the output of pgbench.
+pub(super) const PROCESSED: &str = "number of transactions actually processed: ";
 
 /// How long the receivers may take to catch up.
 const CATCH_UP: Duration = Duration::from_secs(120);
@@ -51,7 +55,7 @@ pub(super) async fn measure(system: &System, options: &Options) -> Result<Writte
     measure::rest(system, &session).await?;
     vacuum(system).await?;
     let before = Usage::of(system).await?;
-    let (per_second, transactions) = tpcb(origin, "", options.clients, options.seconds).await?;
+    let (per_second, transactions) = tpcb(origin, options.clients, options.seconds).await?;
     let end = Instant::now();
     for receiver in system.receivers() {
         tokio::time::timeout(CATCH_UP, measure::settle(receiver, &session)).await??;
@@ -66,20 +70,19 @@ pub(super) async fn measure(system: &System, options: &Options) -> Result<Writte
     Ok(Written { per_second, parts, transactions, behind_s })
 }
 
-/// Runs pgbench's TPC-B-like script with these `PGOPTIONS`. Returns the transactions per second and in total.
-pub(super) async fn tpcb(
-    server: &Server,
-    settings: &str,
-    clients: u32,
-    seconds: u32,
-) -> Result<(f64, u64)> {
+/// Runs pgbench's TPC-B-like script. Returns the transactions per second and in total.
+async fn tpcb(server: &Server, clients: u32, seconds: u32) -> Result<(f64, u64)> {
     let (clients, seconds) = (clients.to_string(), seconds.to_string());
     let arguments = ["-n", "-b", "tpcb-like", "-T", &seconds, "-c", &clients, "-j", "2"];
-    let text = run_pgbench(server, settings, &arguments).await?;
-    let field = |name| text.lines().find_map(|line| line.strip_prefix(name)?.split(' ').next());
-    let per_second = field("tps = ").context("pgbench printed no tps")?.parse()?;
-    let transactions = field("number of transactions actually processed: ");
-    Ok((per_second, transactions.context("pgbench printed no number of transactions")?.parse()?))
+    let text = run_pgbench(server, "", &arguments).await?;
+    Ok((figure(&text, "tps = ")?, figure(&text, PROCESSED)?))
+}
+
+/// The number that follows a label in the output of pgbench.
+pub(super) fn figure<T: FromStr>(output: &str, label: &str) -> Result<T> {
+    let value = output.lines().find_map(|line| line.strip_prefix(label)?.split(' ').next());
+    let number = value.and_then(|value| value.parse().ok());
+    number.with_context(|| format!("pgbench printed no number after \"{label}\""))
 }
 
 /// Runs pgbench and returns its output.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 
 use super::report::median;
-use super::writer::run_pgbench;
+use super::writer::{PROCESSED, figure, run_pgbench};
 use crate::binary::Binary;
 use systems::{Replication, System};
 use workloads::{WORKLOADS, Workload};
@@ -112,10 +112,6 @@ async fn measure(
     let started = Instant::now();
     let output = run_pgbench(&endpoint, settings, &arguments).await?;
     system.await_replicas().await?;
-    let number = |label: &str| -> Result<f64> {
-        let value = output.lines().find_map(|line| line.strip_prefix(label)?.split(' ').next());
-        Ok(value.with_context(|| format!("pgbench did not print \"{label}\""))?.parse()?)
-    };
-    let seconds = started.elapsed().as_secs_f64() - number("initial connection time = ")? / 1_000.0;
-    Ok(number("number of transactions actually processed: ")? / seconds)
+    let logins_ms: f64 = figure(&output, "initial connection time = ")?;
+    Ok(figure::<f64>(&output, PROCESSED)? / (started.elapsed().as_secs_f64() - logins_ms / 1_000.0))
 }
