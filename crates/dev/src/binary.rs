@@ -27,6 +27,11 @@ pub fn binary(built: impl Into<PathBuf>) -> Binary {
     Binary { path, quick: true, schema: None }
 }
 
+/// Whether `SYNAPSEDB_BIN` names another binary than the one built for the tests. That binary may lack failpoints.
+pub fn is_overridden() -> bool {
+    std::env::var_os(OVERRIDE).is_some()
+}
+
 impl Binary {
     /// The binary for a tool that Cargo tells nothing: `SYNAPSEDB_BIN`, else the one beside the running tool, else
     /// the release or debug build in the target directory. Its clusters lie on the disk, as those of users do.
@@ -56,7 +61,7 @@ impl Binary {
     /// Starts clusters from servers in which `script` has installed the schema, unless `SYNAPSEDB_BIN` is set.
     #[must_use]
     pub fn with_schema(self, script: fn() -> String) -> Self {
-        Self { schema: std::env::var_os(OVERRIDE).is_none().then_some(script), ..self }
+        Self { schema: (!is_overridden()).then_some(script), ..self }
     }
 
     /// Where it is.

@@ -66,6 +66,7 @@ pub struct Node {
     cut: Mutex<Option<Cut>>,
     clock: Mutex<Option<Clock>>,
     disk: Mutex<Option<slow_disk::SlowDisk>>,
+    failpoints: Mutex<String>,
 }
 
 impl Node {
@@ -96,6 +97,7 @@ impl Node {
             cut: Mutex::new(None),
             clock: Mutex::new(None),
             disk: Mutex::new(None),
+            failpoints: Mutex::default(),
         }
     }
 
@@ -191,7 +193,7 @@ impl Node {
             Err(_) => Command::new(self.binary.path()),
         };
         let log = self.log_file()?;
-        command.envs(self.own_environment());
+        command.envs(self.own_environment()).env("FAILPOINTS", self.failpoints.lock().as_str());
         let child = command
             .arg("agent")
             .arg("--config")
@@ -458,6 +460,11 @@ impl Node {
         if let Err(error) = configure_file(&self.folder.join("agent.toml"), key, value.into()) {
             panic!("node {}: set {key}: {error:#}", self.number);
         }
+    }
+
+    /// Sets the agent's failpoints from its next start on, as `name=action;name=action` in the syntax of `fail`.
+    pub fn set_failpoints(&self, failpoints: &str) {
+        *self.failpoints.lock() = failpoints.to_owned();
     }
 
     /// The agent's log so far.

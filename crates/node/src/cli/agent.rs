@@ -54,6 +54,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     super::log_to_stderr(
         "info,openraft=warn,openraft::replication=off,openraft::engine::handler::replication_handler=error",
     );
+    // Reads the environment variable FAILPOINTS, but only in the binary that is built for the tests.
+    let _failpoints = fail::has_failpoints().then(fail::FailScenario::setup);
     let dir = &config.node.data_dir;
     std::fs::create_dir_all(dir)
         .with_context(|| format!("could not create directory {}", dir.display()))?;

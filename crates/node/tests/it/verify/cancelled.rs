@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use synapsedb_dev::{HttpPort, eventually};
+use synapsedb_dev::{HttpPort, Node, eventually};
+use tokio::task::spawn_blocking;
 
 use super::{ALONE, verify};
-use crate::{NOTICED, binary, shared};
+use crate::{NOTICED, binary, disable_verification, shared, skip_on_this_machine};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_comparison_at_a_time_and_it_can_be_cancelled() {
@@ -17,9 +18,8 @@ async fn one_comparison_at_a_time_and_it_can_be_cancelled() {
     let lock = cluster.node(2).session().await;
     lock.rows("begin; lock table held").await.unwrap();
     let data = cluster.data().to_str().unwrap().to_owned();
-    let first = tokio::task::spawn_blocking(move || {
-        binary().run(&["verify", "--data", &data, "--node", "1", "held"])
-    });
+    let first =
+        spawn_blocking(move || binary().run(&["verify", "--data", &data, "--node", "1", "held"]));
     let mut id = String::new();
     eventually("the comparison runs", NOTICED, async || {
         let jobs = cluster.node(1).http(HttpPort::Raft, "/replication/verify").await;
@@ -38,7 +38,7 @@ async fn one_comparison_at_a_time_and_it_can_be_cancelled() {
     let said = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(second.status.code() == Some(1) && said.contains(&id), "{said}");
     let url = cluster.node(1).url(HttpPort::Raft, &format!("/replication/verify/{id}"));
-    tokio::task::spawn_blocking(move || cancel(&url)).await.unwrap();
+    spawn_blocking(move || cancel(&url)).await.unwrap();
     let first = first.await.unwrap();
     let said = String::from_utf8_lossy(&first.stdout).into_owned();
     assert!(first.status.code() == Some(1) && said.contains("CANCELLED"), "{said}");
@@ -74,23 +74,43 @@ fn ended(node: &str, id: &str) -> Value {
     }
 }
 
-/// What a comparison had asked when it was cancelled may arrive after its end.
+async fn await_log(node: &Node, message: &str) {
+    eventually(message, NOTICED, async || {
+        if node.log().contains(message) { Ok(()) } else { Err(node.log_tail()) }
+    })
+    .await;
+}
+
+/// A request of a canceled comparison can arrive after the end of that comparison.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cancelled_comparison_leaves_no_node_taken() {
-    let _alone = ALONE.lock().await;
-    let cluster = shared().await;
-    cluster.node(1).sql("create table cancelled (id int primary key)").await;
+    if synapsedb_dev::binary::is_overridden() {
+        return skip_on_this_machine("the binary that SYNAPSEDB_BIN names may have no failpoints");
+    }
+    let cluster = binary().lay_out(2);
+    let (coordinator, peer) = (cluster.node(1), cluster.node(2));
+    disable_verification(&cluster);
+    // The held request must not time out, because the coordinator would not send the end to that node.
+    coordinator.configure("replication.verify.barrier_timeout_ms", 120_000);
+    peer.set_failpoints("verify::hold_request=1*return");
+    cluster.start().await;
+    coordinator.sql("create table cancelled (id int primary key)").await;
     cluster.all_show("select count(*) from cancelled", &["0"]).await;
-    let [first, other] = [1, 3].map(|number| cluster.node(number).url(HttpPort::Raft, ""));
-    let rounds = move || {
-        for round in 0..100 {
-            let id = started(&first, "cancelled");
-            std::thread::sleep(Duration::from_micros(500 * (round % 20)));
-            cancel(&format!("{first}/replication/verify/{id}"));
-            ended(&first, &id);
-            let next = ended(&other, &started(&other, "cancelled"));
-            assert_eq!(next["verdict"], "equal", "round {round}: {next:#}");
-        }
-    };
-    tokio::task::spawn_blocking(rounds).await.unwrap();
+
+    let url = coordinator.url(HttpPort::Raft, "");
+    let id = spawn_blocking(move || started(&url, "cancelled")).await.unwrap();
+    await_log(peer, &format!("holds a request of comparison {id}")).await;
+    let released = format!("has released a request of comparison {id}");
+    let url = coordinator.url(HttpPort::Raft, "");
+    let first = spawn_blocking(move || {
+        cancel(&format!("{url}/replication/verify/{id}"));
+        ended(&url, &id)
+    });
+    let first = first.await.unwrap();
+    assert_eq!(first["state"], "cancelled", "{first:#}");
+    await_log(peer, &released).await;
+
+    let url = peer.url(HttpPort::Raft, "");
+    let next = spawn_blocking(move || ended(&url, &started(&url, "cancelled"))).await.unwrap();
+    assert_eq!(next["verdict"], "equal", "{next:#}");
 }

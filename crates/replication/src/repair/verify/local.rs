@@ -57,8 +57,27 @@ pub(super) async fn answer(comparisons: &Comparisons, from: NodeId, call: Call) 
             session.lock().await.take_if(|session| session.job == call.job);
             json(&())
         }
-        _ => with_session(comparisons, &mut *session.lock().await, from, call).await,
+        _ => {
+            if !call.is_automatic && is_held_by_failpoint() {
+                hold_until_end(comparisons, call.job).await;
+            }
+            with_session(comparisons, &mut *session.lock().await, from, call).await
+        }
     }
+}
+
+fn is_held_by_failpoint() -> bool {
+    fail::fail_point!("verify::hold_request", |_| true);
+    false
+}
+
+/// Lets the end of a comparison overtake one of its requests. Only tests reach this function.
+async fn hold_until_end(comparisons: &Comparisons, job: Uuid) {
+    tracing::info!("a failpoint holds a request of comparison {job}");
+    while !comparisons.has_ended(job) {
+        tokio::time::sleep(WAITER_CHECK_INTERVAL).await;
+    }
+    tracing::info!("a failpoint has released a request of comparison {job}");
 }
 
 fn json(answer: &impl Serialize) -> Result<Bytes> {
