@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::Mutex as Turn;
+use tokio::sync::{Mutex as Turn, MutexGuard};
 
 use crate::{Binary, Cluster, turns};
 
@@ -20,7 +20,11 @@ static MADE: Mutex<Vec<&'static Shared>> = Mutex::new(Vec::new());
 /// A cluster that several tests use. It is made for the first that asks, ended when it has been idle while another
 /// cluster starts, and made again when somebody asks after all; else the [`Reaper`](crate::reaper::Reaper) ends it with
 /// the test process.
-pub struct Shared(Turn<Option<Arc<Lent>>>);
+pub struct Shared {
+    cell: Turn<Option<Arc<Lent>>>,
+    /// Held by the test that uses the cluster [exclusively](Shared::exclusive).
+    user: Turn<()>,
+}
 
 /// A cluster, and when it was last given back.
 struct Lent {
@@ -34,7 +38,7 @@ impl Shared {
     /// The cell for a `static` of a test module.
     #[allow(clippy::new_without_default, reason = "const, for a static")]
     pub const fn new() -> Self {
-        Self(Turn::const_new(None))
+        Self { cell: Turn::const_new(None), user: Turn::const_new(()) }
     }
 
     /// The cluster of three nodes.
@@ -57,6 +61,19 @@ impl Shared {
         self.sized(binary, 3, configure).await
     }
 
+    /// [`Shared::configured`], for tests that use the cluster one after another, in any order.
+    ///
+    /// # Panics
+    /// If the cluster does not become ready.
+    pub async fn exclusive(
+        &'static self,
+        binary: Binary,
+        configure: impl FnOnce(&Cluster),
+    ) -> Exclusive {
+        let user = self.user.lock().await;
+        Exclusive { cluster: self.configured(binary, configure).await, _user: user }
+    }
+
     /// [`Shared::configured`], with another number of nodes.
     ///
     /// # Panics
@@ -69,7 +86,7 @@ impl Shared {
     ) -> Borrowed {
         // Before the cell is locked: who makes the cluster must not wait for somebody who waits for it.
         turns::take();
-        let mut turn = self.0.lock().await;
+        let mut turn = self.cell.lock().await;
         if let Some(lent) = turn.as_ref().filter(|lent| !lent.is_spoilt.load(Ordering::Relaxed)) {
             return Borrowed(Arc::clone(lent));
         }
@@ -89,7 +106,7 @@ impl Shared {
     /// Ends the cluster if nobody has used it for a while.
     fn end_if_idle(&self) {
         // Somebody who makes it or asks for it just now uses it.
-        let Ok(mut turn) = self.0.try_lock() else { return };
+        let Ok(mut turn) = self.cell.try_lock() else { return };
         let idle = |lent: &mut Arc<Lent>| {
             // The count of one is the cell's own: nobody has it borrowed.
             Arc::strong_count(lent) == 1 && lent.returned.lock().elapsed() >= IDLE
@@ -102,6 +119,22 @@ impl Shared {
 pub(crate) fn end_idle() {
     let made = MADE.lock().clone();
     made.into_iter().for_each(Shared::end_if_idle);
+}
+
+/// A shared cluster that only one test is using. The test may inject faults, but must leave all nodes running and
+/// equal.
+pub struct Exclusive {
+    // Dropped first, so that the next test does not receive the cluster of a failed test.
+    cluster: Borrowed,
+    _user: MutexGuard<'static, ()>,
+}
+
+impl Deref for Exclusive {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
 }
 
 /// A shared cluster in the hands of one test: if that test fails, the data is kept.

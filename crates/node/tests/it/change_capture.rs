@@ -22,9 +22,7 @@ async fn await_rows(server: &Server, sql: &str, expected: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn consumers_continue_without_a_gap_when_the_primary_changes() {
-    let cluster = failover::cluster(|_| {}).await;
-    failover::pause(&cluster).await;
-    failover::make_primary(&cluster, 1).await;
+    let cluster = failover::cluster(failover::tolerate_silence).await;
     let write = endpoint(&cluster);
     write.sql("drop table counted").await;
     write.sql(TABLE).await;

@@ -4,34 +4,20 @@ use std::fs;
 
 use crate::{NOTICED, binary};
 
-/// What is done to `agent.toml` and what the refusal has to name.
-const BROKEN: &[(&str, &str, &[&str])] = &[
-    ("[node]", "[node]\nidd = 1", &["agent.toml:", "idd"]),
-    ("[peers]", "[peers]\nlisten_on = \"x\"", &["agent.toml:", "listen_on", "listen"]),
-    ("[raft]", "[raft]\nheartbeat_ms = \"soon\"", &["agent.toml:", "heartbeat_ms"]),
-    ("mode = \"managed\"", "mode = \"borrowed\"", &["agent.toml:", "mode", "managed", "attached"]),
-    ("id = 1\n", "id = 10000\n", &["agent.toml:", "id", "9999"]),
-    ("[router]", "[rooter]", &["agent.toml:", "rooter"]),
-    ("[node]", "[node", &["agent.toml:"]),
-];
-
+/// The unit tests of `ops::config` cover the other kinds of errors.
 #[test]
 fn a_broken_configuration_names_line_key_and_what_is_allowed() {
     let cluster = binary().lay_out(1);
     let path = cluster.node(1).folder().join("agent.toml");
-    let whole = fs::read_to_string(&path).unwrap();
-    for (from, to, names) in BROKEN {
-        assert!(whole.contains(from), "agent.toml has no {from}");
-        fs::write(&path, whole.replacen(from, to, 1)).unwrap();
-        let log = cluster.node(1).refuses_to_start(NOTICED);
-        for name in *names {
-            assert!(log.contains(name), "{to}: the refusal does not name {name}:\n{log}");
-        }
-        assert!(
-            !cluster.node(1).pgdata().exists(),
-            "{to}: something was made although it was refused"
-        );
+    let valid = fs::read_to_string(&path).unwrap();
+    let broken = valid.replacen("mode = \"managed\"", "mode = \"borrowed\"", 1);
+    assert_ne!(broken, valid);
+    fs::write(&path, broken).unwrap();
+    let log = cluster.node(1).refuses_to_start(NOTICED);
+    for name in ["agent.toml:", "mode", "managed", "attached"] {
+        assert!(log.contains(name), "the error does not name {name}:\n{log}");
     }
+    assert!(!cluster.node(1).pgdata().exists(), "the data directory was created");
 }
 
 #[test]

@@ -6,12 +6,32 @@ mod cases;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use synapsedb_dev::cluster::EQUAL_TIMEOUT;
-use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
+use synapsedb_dev::shared::Exclusive;
+use synapsedb_dev::{Cluster, HttpPort, Node, Shared, eventually};
 
 use cases::{AT_ONCE, CASES, Case, TABLES};
 
 use crate::repl::run;
-use crate::{NOTICED, binary, cluster, skip};
+use crate::{NOTICED, binary, cluster, disable_verification, skip};
+
+static CLUSTER: Shared = Shared::new();
+
+/// Waits for the shared cluster. It has no background verification, because one test repairs a difference itself.
+async fn exclusive() -> Exclusive {
+    CLUSTER.exclusive(binary(), disable_verification).await
+}
+
+/// Creates the tables unless an earlier test has done so. Returns the first unused round, which is a multiple of the
+/// number of orders.
+async fn prepare_rounds(cluster: &Cluster) -> usize {
+    let node = cluster.node(1);
+    if node.value("select to_regclass('met_round') is null").await == "t" {
+        node.sql(TABLES).await;
+    }
+    let unused = "select coalesce(max(round) + 1, 0) from met_round";
+    cluster.all_show_as(1, unused).await;
+    node.value(unused).await.parse::<usize>().unwrap().next_multiple_of(ORDERS.len())
+}
 
 /// Replaces the number of the round.
 fn numbered(sql: &str, number: usize) -> String {
@@ -124,13 +144,12 @@ async fn meet(
 }
 
 async fn check(cluster: &Cluster, cases: &[&Case], times: Times) {
-    cluster.node(1).sql(TABLES).await;
-    cluster.all_show("select count(*) from met_round", &["0"]).await;
+    let first_round = prepare_rounds(cluster).await;
     let mut wrong = Vec::new();
     for (round, order) in ORDERS.into_iter().enumerate() {
         // Each pair that meets first once, and another node that rewrites.
         if times != Times::Rewritten || [0, 3, 5].contains(&round) {
-            wrong.extend(meet(cluster, cases, times, round, order).await);
+            wrong.extend(meet(cluster, cases, times, first_round + round, order).await);
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -148,13 +167,13 @@ async fn cluster_with_clocks() -> Result<Cluster, String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_writes_end_alike_on_all_nodes_whoever_meets_first() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     check(&cluster, &CASES.iter().collect::<Vec<_>>(), Times::InOrder).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewrite_between_concurrent_writes_changes_nothing() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     check(&cluster, &CASES.iter().collect::<Vec<_>>(), Times::Rewritten).await;
     for node in cluster.nodes() {
         let aside = "select reason from synapsedb.quarantine";
@@ -278,7 +297,7 @@ async fn a_clock_beyond_the_guard_holds_its_node_back(cluster: &Cluster) {
 /// and giving it up is a difference that a comparison finds.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_skipped_unseen() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     cluster.node(1).sql("create table met_skipped (id int primary key, v int)").await;
     cluster.all_show("select count(*) from met_skipped", &["0"]).await;
     let local = |change: &str| {
@@ -323,7 +342,7 @@ async fn nothing_is_skipped_unseen() {
 /// D5 and D6: node 3 hears of what followed before it hears of the row.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_follows_an_insert_never_overtakes_it() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     let tables = "create table overtaken (id int primary key, v text)";
     cluster.node(1).sql(tables).await;
     cluster.all_show("select count(*) from overtaken", &["0"]).await;
@@ -351,9 +370,9 @@ async fn what_follows_an_insert_never_overtakes_it() {
 /// D12: rows that a truncate had not seen stay, whether they were written before or after it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_truncate_and_concurrent_rows_end_alike_whoever_meets_first() {
-    let cluster = cluster(3).await;
-    let tables = format!("{TABLES}; create table met_emptied (id int primary key, v text)");
-    cluster.node(1).sql(&tables).await;
+    let cluster = exclusive().await;
+    let first_round = prepare_rounds(&cluster).await;
+    cluster.node(1).sql("create table met_emptied (id int primary key, v text)").await;
     cluster.all_show("select count(*) from met_emptied", &["0"]).await;
     for (round, order) in ORDERS.into_iter().enumerate() {
         let case = Case {
@@ -369,7 +388,7 @@ async fn a_truncate_and_concurrent_rows_end_alike_whoever_meets_first() {
             query: "select id, v from met_emptied order by id",
             expected: &["2|before", "3|after", "4|before", "5|after"],
         };
-        let wrong = meet(&cluster, &[&case], Times::InOrder, round, order).await;
+        let wrong = meet(&cluster, &[&case], Times::InOrder, first_round + round, order).await;
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
         cluster.node(1).sql("delete from met_emptied").await;
         cluster.all_show("select count(*) from met_emptied", &["0"]).await;

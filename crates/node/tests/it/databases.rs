@@ -15,12 +15,13 @@ const ITEMS: &str = "select count(*) from item";
 const NAMES: &str =
     "select datname from pg_database where oid >= 16384 and datname <> 'synapsedb' order by 1";
 
-/// Three nodes with a write endpoint each, which suspend an idle database soon. Failover is paused.
+/// Three nodes with a write endpoint each, which suspend an idle database soon.
 async fn cluster() -> Cluster {
-    let cluster =
-        failover::cluster(|node| node.configure("replication.database_idle_ms", 2_000)).await;
-    failover::pause(&cluster).await;
-    cluster
+    failover::cluster(|node| {
+        node.configure("replication.database_idle_ms", 2_000);
+        failover::tolerate_silence(node);
+    })
+    .await
 }
 
 /// Runs a program of PostgreSQL, which must succeed without a warning.
@@ -192,6 +193,8 @@ async fn node_that_was_down_catches_up_and_local_databases_are_adopted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn suspended_database_keeps_quorum_commits_and_survives_failover() {
     let cluster = cluster().await;
+    // Node 1 must remain the primary while its commits wait and its walsender is stopped.
+    failover::pause(&cluster).await;
     let (first, write) = (cluster.node(1), router(&cluster, 2));
     for name in ["busy", "idle"] {
         psql(&write, &format!("create database {name}"));

@@ -6,7 +6,7 @@ use synapsedb_dev::{Cluster, HttpPort, Node, eventually, transactions};
 use tokio::task::JoinHandle;
 use tokio_postgres::error::DbError;
 
-use crate::failover::{make_primary, pause, says};
+use crate::failover::{make_primary, pause, says, tolerate_silence};
 use crate::{NOTICED, binary};
 
 type Outcome = JoinHandle<Result<(), tokio_postgres::Error>>;
@@ -103,6 +103,8 @@ async fn a_session_is_cancelled_if_its_rival_has_committed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ring_is_resolved_without_the_former_leader_and_hides_statements() {
     let cluster = start().await;
+    // The leader may also be the primary.
+    pause(&cluster).await;
     let mut leader = 0;
     eventually("there is a detector", NOTICED, async || {
         leader = stats(cluster.node(1)).await["detector"].as_u64().ok_or("no leader")?;
@@ -136,11 +138,18 @@ async fn a_ring_is_resolved_without_the_former_leader_and_hides_statements() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cycle_is_left_alone_while_a_majority_can_finish() {
+async fn waits_that_are_not_deadlocks_are_left_alone() {
     let cluster = start().await;
+    a_long_wait_is_shown_and_left_alone(&cluster).await;
+    cluster.node(1).sql("update item set v = 0").await;
+    cluster.all_show("select sum(v) from item", &["0"]).await;
+    a_cycle_is_left_alone_while_a_majority_can_finish(&cluster).await;
+}
+
+async fn a_cycle_is_left_alone_while_a_majority_can_finish(cluster: &Cluster) {
     // Delays the only vote that is not part of the cycle.
     let delay = holding(cluster.node(3).server(), 11).await;
-    let ring = Ring::form(&cluster, &[Link { scope: "majority", ..link(1, 1) }, link(2, 1)]).await;
+    let ring = Ring::form(cluster, &[Link { scope: "majority", ..link(1, 1) }, link(2, 1)]).await;
     has_waits(cluster.node(1), "lock", 5).await;
     detector_searches(cluster.node(1)).await;
     run(&delay, &["rollback"]).await;
@@ -151,9 +160,7 @@ async fn a_cycle_is_left_alone_while_a_majority_can_finish() {
     assert_eq!(stats(cluster.node(1)).await["victims"], 0);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_long_wait_is_shown_and_left_alone() {
-    let cluster = start().await;
+async fn a_long_wait_is_shown_and_left_alone(cluster: &Cluster) {
     let node = cluster.node(2);
     for (row, gid) in [(1, "say \"x\""), (2, "bystander")] {
         run(&holding(node.server(), row).await, &[&format!("prepare transaction '{gid}'")]).await;
@@ -179,8 +186,8 @@ async fn a_long_wait_is_shown_and_left_alone() {
     })
     .await;
     assert_eq!(get("/deadlock/graph?format=svg").await.0, 400);
-    says(&cluster, &["locks"], &lock_row(1)).await;
-    says(&cluster, &["locks"], "say \"x\"").await;
+    says(cluster, &["locks"], &lock_row(1)).await;
+    says(cluster, &["locks"], "say \"x\"").await;
     eventually("the JSON output has the prepared transaction", NOTICED, async || {
         let output = binary().run(&["locks", "--json", "--data", cluster.data().to_str().unwrap()]);
         let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -249,8 +256,8 @@ async fn start() -> Cluster {
     let cluster = binary().lay_out(3);
     transactions::separate_endpoints(&cluster);
     cluster.nodes().iter().for_each(transactions::tolerate_stalls);
+    cluster.nodes().iter().for_each(tolerate_silence);
     cluster.start().await;
-    pause(&cluster).await;
     let node = cluster.node(1);
     node.sql("create table gate (id int primary key)").await;
     node.sql("create table warm_up (id uuid primary key default gen_random_uuid())").await;

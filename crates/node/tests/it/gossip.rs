@@ -1,9 +1,19 @@
 //! Gossip: who is alive, seen by every node.
 
 use serde_json::Value;
-use synapsedb_dev::{Cluster, HttpPort, eventually};
+use synapsedb_dev::shared::Exclusive;
+use synapsedb_dev::{Cluster, HttpPort, Shared, eventually};
 
-use crate::{NOTICED, cluster, skip};
+use crate::{NOTICED, binary, skip};
+
+static CLUSTER: Shared = Shared::new();
+
+/// Waits for the shared cluster, and until it has recovered from the faults of the previous test.
+async fn exclusive() -> Exclusive {
+    let cluster = CLUSTER.exclusive(binary(), |_| {}).await;
+    cluster.wait_ready().await;
+    cluster
+}
 
 /// The states of all members as one node sees them, in order.
 async fn states(cluster: &Cluster, number: u16) -> Result<Vec<String>, String> {
@@ -34,7 +44,7 @@ async fn sees(cluster: &Cluster, number: u16, expected: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_agent_is_noticed_and_welcomed_back() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     for node in cluster.nodes() {
         sees(&cluster, node.number(), &["alive", "alive", "alive"]).await;
     }
@@ -50,9 +60,12 @@ async fn a_dead_agent_is_noticed_and_welcomed_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_sides_of_a_cut_see_the_others_down() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     if let Err(reason) = cluster.node(1).can_be_cut_off() {
         return skip(&reason);
+    }
+    for number in [1, 2] {
+        sees(&cluster, number, &["alive", "alive", "alive"]).await;
     }
     cluster.node(1).cut_off();
     sees(&cluster, 1, &["alive", "down", "down"]).await;

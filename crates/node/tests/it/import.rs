@@ -40,9 +40,8 @@ async fn write_orders(source: Server) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_under_load_moves_in_while_a_node_is_down_and_the_primary_changes() {
-    let (cluster, postgres) = (crate::cluster(3).await, source().await);
+    let (cluster, postgres) = (failover::patient_cluster().await, source().await);
     let (source, url) = (postgres.server(), postgres.server().url());
-    failover::pause(&cluster).await;
     failover::make_primary(&cluster, 1).await;
     source.sql(include_str!("import/source.sql")).await;
     let refused = failure(&cluster, &["import", "--from", &url]);

@@ -33,9 +33,15 @@ async fn rows_read(cluster: &Cluster, table: &str, sql: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_are_applied_as_sets_or_through_an_index() {
-    const ROWS: u64 = 5000;
+async fn changes_are_applied_efficiently_and_exactly_on_every_path() {
     let cluster = unverified_cluster(2).await;
+    changes_are_applied_as_sets_or_through_an_index(&cluster).await;
+    sets_change_exactly_the_rows_that_single_statements_would(&cluster).await;
+    the_slow_path_applies_sets_and_finds_the_change_that_fails(&cluster).await;
+}
+
+async fn changes_are_applied_as_sets_or_through_an_index(cluster: &Cluster) {
+    const ROWS: u64 = 5000;
     let load = format!(
         "create table plain (n int, note text); create table indexed (n int, note text, gone date);
          create index on indexed (gone); create index on indexed (n);
@@ -56,31 +62,28 @@ async fn changes_are_applied_as_sets_or_through_an_index() {
         do $$ begin for i in 1..200 loop
             update plain set note = 'seen' where n = i; delete from other where n = i;
         end loop; end $$";
-    let read = rows_read(&cluster, "plain", sets).await;
+    let read = rows_read(cluster, "plain", sets).await;
     assert!(read <= 5 * ROWS, "{read} rows were read");
 
     let single = "do $$ begin for i in 1..100 loop
         update indexed set note = 'seen' where n = i; commit; delete from indexed where n = i; commit;
     end loop; end $$";
-    let read = rows_read(&cluster, "indexed", single).await;
+    let read = rows_read(cluster, "indexed", single).await;
     assert!(read <= 1000, "{read} rows were read");
 
     for table in ["plain", "indexed", "other"] {
-        assert_replicated(&cluster, table).await;
+        assert_replicated(cluster, table).await;
     }
     assert_eq!(cluster.node(2).metric(SLOW, "").await, slow);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn sets_change_exactly_the_rows_that_single_statements_would() {
-    let cluster = unverified_cluster(2).await;
+async fn sets_change_exactly_the_rows_that_single_statements_would(cluster: &Cluster) {
     let node = cluster.node(1);
     node.sql(
         "create collation folded (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
          create type mood as enum ('sad', 'glad')",
     )
     .await;
-    // The agents' own rows can conflict when a cluster starts.
     cluster.all_show("select to_regtype('mood') is not null", &["t"]).await;
     let columns =
         "n numeric, name text collate folded, doc json, long text, flag \"char\", list int[]";
@@ -108,7 +111,7 @@ async fn sets_change_exactly_the_rows_that_single_statements_would() {
              insert into @ (n) values (9); update @ set list = '{}'; update @ set list = null where n > 3",
         ] {
             node.sql(&change.replace('@', table)).await;
-            assert_replicated(&cluster, table).await;
+            assert_replicated(cluster, table).await;
         }
         assert_eq!(cluster.node(2).metric(SLOW, "").await, slow, "{table}");
     }
@@ -117,31 +120,32 @@ async fn sets_change_exactly_the_rows_that_single_statements_would() {
     node.sql("create table chain (n int); insert into chain select generate_series(1, 8)").await;
     cluster.all_show("select count(*) from chain", &["8"]).await;
     let changes = [(1, "update chain set n = n + 1"), (2, "delete from chain where n = 1")];
-    concurrently(&cluster, &changes).await;
+    concurrently(cluster, &changes).await;
     eventually("node 2 applies the updates of the rows that it has", NOTICED, async || {
         cluster.node(2).shows("select min(n), max(n), count(*) from chain", &["3|9|7"]).await
     })
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_slow_path_applies_sets_and_finds_the_change_that_fails() {
+async fn the_slow_path_applies_sets_and_finds_the_change_that_fails(cluster: &Cluster) {
     const ROWS: u64 = 5000;
-    let cluster = unverified_cluster(2).await;
-    let load =
-        format!("create table plain (n int); insert into plain select generate_series(1, {ROWS})");
-    cluster.node(1).sql(&load).await;
-    let inserted = "select n_tup_ins from pg_stat_user_tables where relname = 'plain'";
+    // Once node 1 has this table, it has seen all earlier writes of node 2, so none is concurrent with the load.
+    cluster.node(2).sql("create table checked (n int)").await;
+    cluster.all_show("table checked", &[]).await;
+    cluster.node(1).sql(&format!("insert into checked select generate_series(1, {ROWS})")).await;
+    let inserted = "select n_tup_ins from pg_stat_user_tables where relname = 'checked'";
     eventually("node 2 reports the load", NOTICED, async || {
         cluster.node(2).shows(inserted, &[&ROWS.to_string()]).await
     })
     .await;
-    only_here(cluster.node(2), "alter table plain add check (n <> -1500) not valid").await;
-    let changes = "update plain set n = -n where n <= 2000; delete from plain where n > 3000";
-    let read = rows_read(&cluster, "plain", changes).await;
+    only_here(cluster.node(2), "alter table checked add check (n <> -1500) not valid").await;
+    let changes = "update checked set n = -n where n <= 2000; delete from checked where n > 3000";
+    let read = rows_read(cluster, "checked", changes).await;
     assert!(read <= 40 * ROWS, "{read} rows were read");
     let rows =
-        "select count(*), count(*) filter (where n < 0), min(n) filter (where n > 0) from plain";
+        "select count(*), count(*) filter (where n < 0), min(n) filter (where n > 0) from checked";
     assert_eq!(cluster.node(2).value(rows).await, "3001|1999|1500");
-    assert_eq!(cluster.node(2).value("select count(*) from synapsedb.quarantine").await, "1");
+    let quarantined =
+        "select table_name from synapsedb.quarantine where table_name is distinct from 'chain'";
+    assert_eq!(cluster.node(2).rows(quarantined).await, ["checked"]);
 }

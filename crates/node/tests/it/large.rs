@@ -1,7 +1,8 @@
 //! Transactions far larger than memory should hold pass through the agents in bounded memory.
 
 use synapsedb_dev::cluster::EQUAL_TIMEOUT;
-use synapsedb_dev::{Cluster, eventually};
+use synapsedb_dev::shared::Exclusive;
+use synapsedb_dev::{Cluster, Shared, eventually};
 
 use crate::conflicts::concurrently;
 use crate::{binary, cluster};
@@ -12,6 +13,12 @@ const AGENT_BYTES_MAX: u64 = 256 << 20;
 const ROWS: u32 = 200_000;
 /// Rows of one that takes long enough to be caught in the middle.
 const ROWS_THAT_COME: u32 = 60_000;
+
+static CLUSTER: Shared = Shared::new();
+
+async fn exclusive() -> Exclusive {
+    CLUSTER.exclusive(binary(), |_| {}).await
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_transaction_needs_little_memory_and_is_seen_whole() {
@@ -164,7 +171,7 @@ async fn a_large_transaction_is_applied_while_it_comes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conflicts_are_found_in_a_transaction_that_still_comes() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     cluster.node(1).sql("create table comes_across (id int primary key, text text)").await;
     cluster.node(1).sql("insert into comes_across values (1, 'old'), (2, 'old')").await;
     cluster.all_show("select count(*) from comes_across", &["2"]).await;
@@ -191,7 +198,7 @@ async fn conflicts_are_found_in_a_transaction_that_still_comes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_transaction_survives_a_kill_of_the_agent_that_applies_it() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     cluster.node(1).sql("create table large_killed (id bigint primary key, text text)").await;
     cluster.all_show("select count(*) from large_killed", &["0"]).await;
     let insert =
@@ -211,10 +218,12 @@ async fn a_large_transaction_survives_a_kill_of_the_agent_that_applies_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_transaction_is_put_together_in_the_memory_that_the_stream_asks_for() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     let (node, server) = (cluster.node(1), cluster.node(1).agent_server());
     node.sql("create table large_decoded (id bigint primary key, text text)").await;
     cluster.all_show("select count(*) from large_decoded", &["0"]).await;
+    // The transactions of earlier tests have been decoded, and may have spilled.
+    server.sql("select pg_stat_reset_replication_slot(null)").await;
     // The stream's own setting stands above the server's.
     server.sql("alter system set logical_decoding_work_mem = '64kB'").await;
     server.sql("select pg_reload_conf()").await;

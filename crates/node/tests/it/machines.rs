@@ -13,6 +13,15 @@ const PASSWORD: &str = "not the default";
 struct Site(Machines);
 
 impl Site {
+    /// `None` if the test is skipped.
+    fn new() -> Option<Self> {
+        let machines = Machines::new(3).unwrap();
+        if machines.is_none() {
+            crate::skip("network namespaces need root and the program ip");
+        }
+        machines.map(Self)
+    }
+
     fn run(&self, machine: u8, arguments: &[&str]) -> Output {
         let binary = binary();
         let mut command = self.0.command(machine, binary.path());
@@ -82,8 +91,7 @@ impl Drop for Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_over_several_machines_is_made_and_restored() {
-    let Some(machines) = Machines::new(3).unwrap() else { return };
-    let site = Site(machines);
+    let Some(site) = Site::new() else { return };
     // 1: make. 2: a token for each machine. 3: join.
     site.said(1, &["up", "--detach", "--host", &address(1)]);
     site.sql(1, "create table shared (id serial primary key, machine int)");

@@ -3,9 +3,19 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use synapsedb_dev::{Cluster, HttpPort, eventually};
+use synapsedb_dev::shared::Exclusive;
+use synapsedb_dev::{Cluster, HttpPort, Shared, eventually};
 
-use crate::{NOTICED, cluster, skip};
+use crate::{NOTICED, binary, cluster, skip};
+
+static CLUSTER: Shared = Shared::new();
+
+/// Waits for the shared cluster, and until it has recovered from the faults of the previous test.
+async fn exclusive() -> Exclusive {
+    let cluster = CLUSTER.exclusive(binary(), |_| {}).await;
+    cluster.wait_ready().await;
+    cluster
+}
 
 /// The first value of `key` anywhere in a document.
 fn find<'v>(value: &'v Value, key: &str) -> Option<&'v Value> {
@@ -72,7 +82,7 @@ async fn lasting_leader(cluster: &Cluster) -> u16 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_leader_is_elected_and_the_old_one_follows() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     let first = agreed_leader(&cluster, &[1, 2, 3], None).await;
     cluster.node(first).kill_agent();
     let others: Vec<_> = (1..=3).filter(|number| *number != first).collect();
@@ -84,7 +94,7 @@ async fn another_leader_is_elected_and_the_old_one_follows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_a_quorum_steps_down() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     let first = agreed_leader(&cluster, &[1, 2, 3], None).await;
     if let Err(reason) = cluster.node(first).can_be_cut_off() {
         return skip(&reason);
@@ -105,7 +115,7 @@ async fn a_leader_without_a_quorum_steps_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_state_survives_kills_at_any_moment() {
-    let cluster = cluster(3).await;
+    let cluster = exclusive().await;
     for round in 0..6u64 {
         let node = cluster.node((round % 3) as u16 + 1);
         node.kill_agent();

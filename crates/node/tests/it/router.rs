@@ -113,7 +113,6 @@ async fn a_wrong_password_is_refused_as_postgresql_refuses_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_write_endpoint_moves_when_the_primary_is_lost() {
     let cluster = cluster(3).await;
-    crate::failover::pause(&cluster).await;
     let before = primary(&cluster).await;
     cluster.write_endpoint().sql("create table moved (id serial primary key, v text)").await;
     cluster.all_show("select count(*) from moved", &["0"]).await;
@@ -122,7 +121,6 @@ async fn the_write_endpoint_moves_when_the_primary_is_lost() {
     cluster.all_show("select count(*) from moved", &["30"]).await;
     before.kill_agent();
     before.kill_postgres();
-    crate::failover::resume(&cluster).await;
     let write = cluster.write_endpoint();
     eventually("writes go on", NOTICED, async || {
         let insert = "insert into moved (v) values ('after') returning v";

@@ -285,7 +285,6 @@ async fn compiled_procedures_stay_few_and_are_not_replicated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_in_flight_do_not_affect_an_earlier_one() {
     let cluster = crate::unverified_cluster(3).await;
-    crate::failover::pause(&cluster).await;
     crate::failover::make_primary(&cluster, 1).await;
     let session = cluster.write_endpoint().session().await;
     let table = "create table t (id int primary key, u int unique, body text, n int generated always as identity);

@@ -27,7 +27,8 @@ fn insert(table: &str, from: u32, value: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_committed_parts_of_streamed_transactions_arrive() {
     let cluster = streaming_cluster().await;
-    crate::failover::pause(&cluster).await;
+    // The agent of node 2 is killed below.
+    crate::failover::make_primary(&cluster, 1).await;
     let endpoint = cluster.write_endpoint();
     let (kept, aborted) = (endpoint.session().await, endpoint.session().await);
     let by_value = "select v, count(*) from t group by v order by v";

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::Value;
 use synapsedb_dev::{Cluster, HttpPort, eventually};
 
-use crate::failover::{make_primary, pause, says};
-use crate::{NOTICED, cluster};
+use crate::NOTICED;
+use crate::failover::{make_primary, says};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_costs_no_client_an_error() {
@@ -53,8 +53,7 @@ async fn a_switchover_costs_no_client_an_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_waits_for_prepared_transactions() {
-    let cluster = cluster(3).await;
-    pause(&cluster).await;
+    let cluster = crate::failover::patient_cluster().await;
     make_primary(&cluster, 1).await;
     cluster.node(1).sql("create table account (id int primary key, cents int)").await;
     cluster.node(1).sql("insert into account values (1, 100)").await;

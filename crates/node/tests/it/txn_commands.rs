@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually, transactions};
 
-use crate::failover::{pause, says};
+use crate::failover::{says, tolerate_silence};
 use crate::{NOTICED, binary};
 
 const RECORDS: &str = "select count(*) from synapsedb.global_commit";
@@ -27,8 +27,8 @@ fn assert_refused(cluster: &Cluster, arguments: &[&str], expected: &str) {
 async fn with_table() -> Cluster {
     let cluster = binary().lay_out(3);
     cluster.nodes().iter().for_each(transactions::tolerate_stalls);
+    cluster.nodes().iter().for_each(tolerate_silence);
     cluster.start().await;
-    pause(&cluster).await;
     cluster.write_endpoint().sql("create table t (id int primary key)").await;
     cluster.all_show("select count(*) from t", &["0"]).await;
     cluster

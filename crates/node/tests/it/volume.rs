@@ -15,15 +15,20 @@ async fn apply_sessions(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wide_transactions_and_unique_indexes_stay_on_a_fast_path() {
+async fn the_apply_worker_restarts_only_after_errors_and_reports_them() {
     let cluster = cluster(2).await;
+    wide_transactions_and_unique_indexes_stay_on_a_fast_path(&cluster).await;
+    an_apply_error_that_repeats_is_reported(&cluster).await;
+}
+
+async fn wide_transactions_and_unique_indexes_stay_on_a_fast_path(cluster: &Cluster) {
     let columns: String = (1..35).map(|column| format!(", c{column} int")).collect();
     for table in ["sale", "invoice", "parcel"] {
         cluster.node(1).sql(&format!("create table {table} (id int primary key{columns})")).await;
     }
     cluster.node(1).sql("create unique index on sale (c1)").await;
     cluster.all_show("select count(*) from pg_indexes where tablename = 'sale'", &["2"]).await;
-    let (sessions, peer) = (apply_sessions(&cluster).await, cluster.node(2));
+    let (sessions, peer) = (apply_sessions(cluster).await, cluster.node(2));
     let slow = counter(peer, "slow_transactions_total").await;
     let sales = "do $$ begin for i in 1..200 loop
         insert into sale values (i, i); insert into invoice values (i); insert into parcel values (i); commit;
@@ -32,13 +37,11 @@ async fn wide_transactions_and_unique_indexes_stay_on_a_fast_path() {
     // Each row takes the unique value that the row before it has just released.
     cluster.node(1).sql("update sale set c1 = c1 - 1").await;
     cluster.all_show("select count(*), min(c1) from sale", &["200|0"]).await;
-    assert_eq!(apply_sessions(&cluster).await, sessions, "the apply worker has restarted");
+    assert_eq!(apply_sessions(cluster).await, sessions, "the apply worker has restarted");
     assert_eq!(counter(peer, "slow_transactions_total").await, slow);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_apply_error_that_repeats_is_reported() {
-    let cluster = cluster(2).await;
+async fn an_apply_error_that_repeats_is_reported(cluster: &Cluster) {
     cluster.node(1).sql("create table t (id int primary key)").await;
     cluster.all_show("select count(*) from t", &["0"]).await;
     let peer = cluster.node(2);
@@ -54,14 +57,14 @@ async fn an_apply_error_that_repeats_is_reported() {
         alter table public.t enable replica trigger crash";
     agent(cluster.node(1)).sql(crash).await;
     cluster.node(1).sql("insert into t values (1)").await;
-    says(&cluster, &["status"], "rows of node 1 do not arrive (blocked)").await;
+    says(cluster, &["status"], "rows of node 1 do not arrive (blocked)").await;
     assert!(counter(peer, "apply_failures_total").await >= 3.0);
     let log = peer.log();
     let is_warning = |line: &str| line.contains("WARN") && line.contains("could not apply");
     assert!(log.lines().any(is_warning), "{log}");
     agent(peer).sql("update public.switch set is_on = false").await;
     cluster.all_show("select count(*) from t", &["1"]).await;
-    says(&cluster, &["status"], "HEALTHY").await;
+    says(cluster, &["status"], "HEALTHY").await;
 }
 
 /// Whether the agent has a temporary file open.

@@ -32,11 +32,12 @@ impl Votes {
     /// The cluster, after all nodes have applied `setup`.
     async fn with(setup: &str) -> Self {
         let turn = TURN.lock().await;
-        let configure =
-            |cluster: &Cluster| cluster.nodes().iter().for_each(transactions::tolerate_stalls);
+        let configure = |cluster: &Cluster| {
+            cluster.nodes().iter().for_each(transactions::tolerate_stalls);
+            cluster.nodes().iter().for_each(crate::failover::tolerate_silence);
+        };
         let cluster = CLUSTER.configured(binary(), configure).await;
         if cluster.node(1).value("select to_regclass('gate') is null").await == "t" {
-            crate::failover::pause(&cluster).await;
             cluster.write_endpoint().sql(GATE).await;
             transactions::warm_up(&cluster, &cluster.write_endpoint()).await;
         }

@@ -65,6 +65,23 @@ fn every_problem_is_told_with_its_line() {
 }
 
 #[test]
+fn errors_name_the_file_the_key_and_the_allowed_values() {
+    let cases: [(&str, &[&str]); 5] = [
+        ("[node]\nidd = 1", &["idd"]),
+        ("[peers]\nlisten_on = \"x\"\n[node]", &["listen_on", "listen"]),
+        ("[raft]\nheartbeat_ms = \"soon\"\n[node]", &["heartbeat_ms"]),
+        ("[rooter]\npool_size = 1\n[node]", &["rooter"]),
+        ("[node", &["is not TOML"]),
+    ];
+    for (replacement, names) in cases {
+        let text = GOOD.replacen("[node]", replacement, 1);
+        let error = AgentConfig::parse("agent.toml", &text, &[]).unwrap_err().to_string();
+        assert!(error.starts_with("agent.toml:"), "{error}");
+        assert!(names.iter().all(|name| error.contains(*name)), "{error}");
+    }
+}
+
+#[test]
 fn numbers_that_do_not_fit() {
     refuses(
         "[postgres]\nport = 70000\nhba = [1, 2]\nsettings = \"x\"\n",

@@ -2,11 +2,13 @@
 
 use std::process::Command;
 
+use synapsedb_dev::Cluster;
 use synapsedb_dev::postgres::programs;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn templates_and_dumps_continue_above_the_values_of_all_nodes() {
     let mut cluster = crate::failover::patient_cluster().await;
+    a_dump_covers_rows_whose_range_is_not_announced_yet(&cluster).await;
     let main = cluster.write_endpoint();
     main.sql("create database shop").await;
     cluster.use_database("shop");
@@ -45,9 +47,7 @@ async fn templates_and_dumps_continue_above_the_values_of_all_nodes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_dump_covers_rows_whose_range_is_not_announced_yet() {
-    let cluster = crate::failover::patient_cluster().await;
+async fn a_dump_covers_rows_whose_range_is_not_announced_yet(cluster: &Cluster) {
     let endpoint = cluster.write_endpoint();
     endpoint.sql("create table t (id bigserial primary key)").await;
     cluster.all_show("table t", &[]).await;

@@ -1,12 +1,9 @@
 //! Clusters for global transactions, and the steps that stop a commit at a chosen point.
 
-use std::ops::Deref;
-
 use synapsedb_dev::client::Session;
-use synapsedb_dev::shared::Borrowed;
+use synapsedb_dev::shared::Exclusive;
 use synapsedb_dev::transactions::{self, Client, Outcome, PREPARED};
 use synapsedb_dev::{Cluster, Node, Shared, eventually};
-use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
 use crate::{NOTICED, binary, failover};
@@ -15,43 +12,24 @@ use crate::{NOTICED, binary, failover};
 pub const ATTEMPTS: usize = 5;
 
 static CLUSTER: Shared = Shared::new();
-static TURN: Mutex<()> = Mutex::const_new(());
 static TOLERANT_CLUSTER: Shared = Shared::new();
-static TOLERANT_TURN: Mutex<()> = Mutex::const_new(());
-
-/// A cluster that tests use one after another. A test may inject faults, but must leave all nodes running and equal.
-pub struct Exclusive {
-    // Dropped first, so that the next test does not receive the cluster of a failed test.
-    cluster: Borrowed,
-    _turn: MutexGuard<'static, ()>,
-}
-
-impl Deref for Exclusive {
-    type Target = Cluster;
-
-    fn deref(&self) -> &Cluster {
-        &self.cluster
-    }
-}
 
 /// Waits for the shared cluster with the default timeouts, in which failover is paused. Any commit can fail there.
 pub async fn exclusive() -> Exclusive {
-    let turn = TURN.lock().await;
-    let cluster = CLUSTER.configured(binary(), configure_default).await;
+    let cluster = CLUSTER.exclusive(binary(), configure_default).await;
     cluster.wait_ready().await;
     failover::pause(&cluster).await;
     transactions::warm_up(&cluster, &transactions::endpoint(&cluster, 1)).await;
-    Exclusive { cluster, _turn: turn }
+    cluster
 }
 
 /// Waits for the shared cluster that [tolerates stalls](transactions::tolerate_stalls), in which failover is paused.
 pub async fn exclusive_tolerant() -> Exclusive {
-    let turn = TOLERANT_TURN.lock().await;
-    let cluster = TOLERANT_CLUSTER.configured(binary(), configure_tolerant).await;
+    let cluster = TOLERANT_CLUSTER.exclusive(binary(), configure_tolerant).await;
     cluster.wait_ready().await;
     failover::pause(&cluster).await;
     transactions::warm_up(&cluster, &transactions::endpoint(&cluster, 1)).await;
-    Exclusive { cluster, _turn: turn }
+    cluster
 }
 
 /// The configuration of the cluster of [`exclusive`].
