@@ -200,3 +200,39 @@ async fn what_a_group_writes_more_than_once_ends_as_at_its_origin() {
     let together = "select count(distinct xmin::text) < 100 from line where id > 0";
     assert_eq!(receiver.value(together).await, "t", "the transactions were applied one by one");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_string_that_is_too_long_here_is_quarantined_instead_of_truncated() {
+    let cluster = crate::unverified_cluster(2).await;
+    let (origin, peer) = (cluster.node(1), cluster.node(2));
+    origin.sql("create domain short as varchar(3)").await;
+    let cases = [
+        ("varchar(9)", "varchar(3)", "a", "abcdef"),
+        ("text", "char(3)", "abc", "abcdef"),
+        ("text", "short", "a", "abcdef"),
+        ("text[]", "varchar(3)[]", "{a}", "{abcdef}"),
+        ("varbit", "varbit(3)", "1", "101010"),
+    ];
+    for (number, (wide, narrow, fits, long)) in cases.into_iter().enumerate() {
+        let table = format!("narrowed_{number}");
+        origin.sql(&format!("create table {table} (id int primary key, v {wide})")).await;
+        cluster.all_show(&format!("table {table}"), &[]).await;
+        crate::bad_input::only_here(peer, &format!("alter table {table} alter v type {narrow}"))
+            .await;
+        let write = format!(
+            "do $$ begin for i in 1..100 loop
+                 if i = 90 then insert into {table} values (i, '{long}');
+                 else insert into {table} values (i, '{fits}'); end if;
+                 commit;
+             end loop; end $$"
+        );
+        origin.sql(&write).await;
+        shows(peer, &format!("select max(id) from {table}"), "100").await;
+        let stored = format!("select count(*) from {table} where id = 90");
+        assert_eq!(peer.value(&stored).await, "0", "{narrow}");
+    }
+    assert_eq!(
+        peer.value("select count(*) from synapsedb.quarantine").await,
+        cases.len().to_string()
+    );
+}

@@ -19,7 +19,7 @@ pub(crate) struct LocalColumn {
     pub(crate) name: String,
     /// The type with its modifier, as SQL.
     pub(crate) type_name: String,
-    /// The same as the target of a cast from text; see `synapsedb.input_type()`.
+    /// The target of a cast from text (`synapsedb.input_type()`). A string type has no length limit here.
     pub(crate) input_type: String,
     /// The type is an enum or a domain without user code, to which its owner can attach some.
     pub(crate) has_guarded_type: bool,
@@ -50,7 +50,7 @@ impl LocalColumn {
         match source {
             // The server would run the checks of a parameter's domain before it repeats the statement's guard.
             ValueSource::Statement if self.has_guarded_type => {
-                format!("${number}::text::{}", self.type_name)
+                format!("${number}::text::{}", self.input_type)
             }
             _ => source.value(number, &self.input_type),
         }
