@@ -44,7 +44,12 @@ impl WriterSettings {
 
     /// Makes the statement run with these settings. It must use `synapsedb.stream_text()` for the text of values.
     pub(crate) fn apply_to(&self, statement: OwnerStatement) -> OwnerStatement {
-        statement.with_settings(serde_json::to_string(&*self.0).expect("all keys are strings"))
+        statement.with_settings(self.to_json())
+    }
+
+    /// The form that `synapsedb.as_owner_with()` takes.
+    pub(crate) fn to_json(&self) -> String {
+        serde_json::to_string(&*self.0).expect("all keys are strings")
     }
 
     /// Whether the writer's `UPDATE` has recomputed this column, which must be among `synapsedb.generated_inputs()`.

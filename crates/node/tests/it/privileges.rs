@@ -9,6 +9,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::{NOTICED, binary, shared};
 
 mod owner_code;
+mod owner_groups;
 mod owner_types;
 
 static CLUSTER: Shared = Shared::new();

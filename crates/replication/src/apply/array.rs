@@ -30,6 +30,14 @@ impl Array {
         Self { element, last: bytes.len(), bytes, elements: 0 }
     }
 
+    /// An array of one text, or a single NULL.
+    pub(super) fn of_text(text: Option<String>) -> Self {
+        let mut array = Self::new(Element::Text);
+        let value = text.as_ref().map_or(Value::Null, |text| Value::Text(text.as_bytes()));
+        array.push(value).expect("the text is shorter than 4 GiB");
+        array
+    }
+
     /// Appends a value; answers whether it could be read as an element.
     ///
     /// # Errors

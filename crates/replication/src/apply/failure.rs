@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::wire::backend::ServerError;
 
-use super::worker::ApplyWorker;
+use super::worker::{ApplyWorker, UNMET};
 
 /// The SQLSTATE of a change that must wait for a row of `synapsedb.pending_ddl`. The message names the statement.
 const AWAITS_DDL: &str = "SY003";
@@ -34,6 +34,13 @@ impl Failure {
         self.error
             .as_ref()
             .is_some_and(|error| is_passing(&error.sqlstate) && !is_missing(&error.sqlstate))
+    }
+
+    /// Whether a row was not as its writer had seen it, or a key was in use.
+    pub(crate) fn is_conflict(&self) -> bool {
+        self.error
+            .as_ref()
+            .is_some_and(|error| matches!(error.sqlstate.as_str(), UNMET | "23505" | "23P01"))
     }
 
     /// The background statement that must end before the transaction can be applied.

@@ -11,6 +11,9 @@ const FAILED_RUNS_MAX: u32 = 10;
 /// After this many transactions in a row that met conflicts the next one is expected to meet one too.
 const CONFLICTING_MIN: u32 = 2;
 
+/// The most transactions with user code that are applied individually after a run of one.
+const OWNER_SKIPS_MAX: u32 = 8;
+
 /// How long after a change of the catalogs the triggers are looked at.
 const TRIGGERS_AFTER: Duration = Duration::from_secs(1);
 
@@ -23,6 +26,8 @@ pub(super) struct ApplyMode {
     alone_through: Lsn,
     /// Runs that failed for another reason than a row that was not as expected.
     failed_runs: u32,
+    /// How many transactions with user code follow the last run individually, and how many of them are left.
+    owner_skips: (u32, u32),
     /// How many transactions in a row have met conflicts.
     conflicting: u32,
     /// Whether a trigger may fail at a commit: then every transaction goes row by row, which lets it fail before.
@@ -55,6 +60,20 @@ impl ApplyMode {
     pub(super) fn run_failed(&mut self) -> bool {
         self.failed_runs += 1;
         self.failed_runs == FAILED_RUNS_MAX
+    }
+
+    /// Records a run with user code. A run of one transaction saves nothing, so such runs become rarer.
+    pub(super) fn sent_owner_run(&mut self, transactions: u64) {
+        let longer = (2 * self.owner_skips.0).clamp(1, OWNER_SKIPS_MAX);
+        let skips = if transactions > 1 { 0 } else { longer };
+        self.owner_skips = (skips, skips);
+    }
+
+    /// Whether the next transaction with user code is applied individually. Counts that transaction.
+    pub(super) fn skips_owner_run(&mut self) -> bool {
+        let left = self.owner_skips.1;
+        self.owner_skips.1 = left.saturating_sub(1);
+        left > 0
     }
 
     /// The open transaction has met a conflict.
@@ -115,6 +134,16 @@ mod tests {
         assert!(mode.may_run());
         assert!(mode.run_failed());
         assert!(!mode.may_run());
+    }
+
+    #[test]
+    fn owner_runs_of_one_become_rare_until_a_longer_one_forms() {
+        let mut mode = ApplyMode::default();
+        let skips = [1, 1, 1, 1, 1, 2, 1].map(|transactions| {
+            mode.sent_owner_run(transactions);
+            (0..).take_while(|_| mode.skips_owner_run()).count()
+        });
+        assert_eq!(skips, [1, 2, 4, 8, 8, 0, 1]);
     }
 
     #[test]

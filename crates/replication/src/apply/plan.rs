@@ -149,9 +149,14 @@ impl Plan {
         })
     }
 
+    /// Whether statements run with the settings of the rows' writer.
+    pub(super) fn uses_settings(&self) -> bool {
+        self.expressions.uses_settings && self.has_user_code()
+    }
+
     /// Makes the following statements run with these settings, if the table uses them.
     pub(super) fn adopt(&mut self, settings: Option<&WriterSettings>) {
-        if self.expressions.uses_settings && self.has_user_code() {
+        if self.uses_settings() {
             self.settings = settings.cloned();
             self.exact.iter_mut().for_each(|exact| exact.adopt(settings));
         }
@@ -252,6 +257,22 @@ impl Plan {
         as_owner::plain_table_guard(&self.table, signature)
     }
 
+    /// The table's owner neither needs the guard nor has the privileges for it.
+    pub(super) fn without_guard<'a>(&self, sql: &'a str) -> Cow<'a, str> {
+        match self.guard() {
+            guard if guard.is_empty() => Cow::Borrowed(sql),
+            guard => Cow::Owned(sql.replace(&guard, "")),
+        }
+    }
+
+    /// Whether the change can be part of a group that runs as the table's owner. Triggers, rules and generated
+    /// columns must see the origin's boundaries, and a `DO` block cannot report rows that it has not found.
+    pub(super) fn fits_owner_block(&self, change: &Change<'_>) -> bool {
+        let is_countable = self.has_versions() || matches!(change, Change::Insert { .. });
+        let is_special = self.is_partitioned || self.skips_checks || self.searches_schema;
+        is_countable && !is_special && !self.fires && !self.has_hidden_values()
+    }
+
     /// Whether the table is part of the copy of large objects.
     pub(super) fn is_large_object_table(&self) -> bool {
         self.schema == "synapsedb" && self.name.starts_with("large_object")
@@ -288,11 +309,7 @@ impl Plan {
             _ => Argument::Literal(text.as_deref()),
         });
         let arguments: Vec<_> = arguments.collect();
-        // The owner neither needs the guard nor has the privileges for it.
-        let sql = match self.guard() {
-            guard if guard.is_empty() => Cow::Borrowed(sql),
-            guard => Cow::Owned(sql.replace(&guard, "")),
-        };
+        let sql = self.without_guard(sql);
         let mut statement = OwnerStatement::with_arguments(&self.table, &sql, &arguments).always();
         if self.searches_schema {
             statement = statement.searching(&self.schema);

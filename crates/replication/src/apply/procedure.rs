@@ -1,7 +1,9 @@
 //! Generates the SQL of the procedures that apply transactions of one shape.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use synapsedb_cluster::postgres::as_owner::{self, Argument};
 use synapsedb_pg::quote;
 
 use super::element::Element;
@@ -25,6 +27,8 @@ pub(super) enum ProcedureForm {
     /// All of them together, by one statement for the rows of each kind: of a table, an operation and present columns.
     /// The order of the kinds and of the rows means nothing.
     Together,
+    /// Like [`Each`](Self::Each), in one `DO` block that runs as the owner of tables with user code.
+    AsOwner,
 }
 
 /// What transactions have in common that one procedure repeats.
@@ -52,17 +56,19 @@ impl TransactionShape {
             plans[*plan].goes_together(shape)
                 && kinds[..at].iter().all(|(before, _)| plans[*before].digest != table)
         };
-        if kinds.iter().enumerate().all(apart) {
+        let has_user_code = kinds.iter().any(|(plan, _)| plans[*plan].has_user_code());
+        if !has_user_code && kinds.iter().enumerate().all(apart) {
             return Some(Self { form: ProcedureForm::Together, kinds });
         }
         let all = statements.iter().filter_map(shape).collect();
-        (statements.len() <= EACH_MAX).then_some(Self { form: ProcedureForm::Each, kinds: all })
+        let form = if has_user_code { ProcedureForm::AsOwner } else { ProcedureForm::Each };
+        (statements.len() <= EACH_MAX).then_some(Self { form, kinds: all })
     }
 
     /// Whether a transaction of these statements has this shape.
     pub(super) fn has(&self, statements: &[Statement<'_>]) -> bool {
         match self.form {
-            ProcedureForm::Each => {
+            ProcedureForm::Each | ProcedureForm::AsOwner => {
                 let mut both = self.kinds.iter().zip(statements);
                 self.kinds.len() == statements.len()
                     && both.all(|(kind, statement)| statement.is_of(kind))
@@ -80,7 +86,7 @@ impl TransactionShape {
     /// Which of the kinds a statement at this place in a transaction of the shape is.
     pub(super) fn kind_of(&self, place: usize, statement: &Statement<'_>) -> Option<usize> {
         match self.form {
-            ProcedureForm::Each => Some(place),
+            ProcedureForm::Each | ProcedureForm::AsOwner => Some(place),
             ProcedureForm::Together => self.kinds.iter().position(|kind| statement.is_of(kind)),
         }
     }
@@ -116,8 +122,11 @@ impl Procedure {
     /// The arrays that it takes: their names and the types of their elements.
     fn arrays(&self) -> Vec<(String, &'static str)> {
         let mut arrays = vec![("lsns".to_owned(), "pg_lsn"), ("times".to_owned(), "timestamptz")];
-        if self.shape.form == ProcedureForm::Each {
+        if self.shape.form != ProcedureForm::Together {
             arrays.push(("bounds".to_owned(), "timestamptz"));
+        }
+        if self.shape.form == ProcedureForm::AsOwner {
+            arrays.push(("settings".to_owned(), "text"));
         }
         let mut number = 0;
         for (kind, statement) in (1..).zip(&self.statements) {
@@ -155,6 +164,7 @@ impl Procedure {
         let body = match self.shape.form {
             ProcedureForm::Each => self.each(plans),
             ProcedureForm::Together => self.together(plans),
+            ProcedureForm::AsOwner => self.owner_block(plans),
         };
         let arrays = self.arrays();
         let arrays = arrays.iter().map(|(name, element)| format!(", {name} {element}[]"));
@@ -167,8 +177,8 @@ impl Procedure {
         )
     }
 
-    /// The body that repeats one transaction after the other.
-    fn each(&self, plans: &[Plan]) -> String {
+    /// The statements of one transaction, which read their values from variables.
+    fn transaction(&self, plans: &[Plan]) -> String {
         let mut statements = String::new();
         let kinds = &self.shape.kinds;
         let writes =
@@ -180,7 +190,10 @@ impl Procedure {
         let mut before = 0;
         for ((plan, kind), repeated) in kinds.iter().zip(&self.statements) {
             let plan = &plans[*plan];
-            let _ = write!(statements, "{}; ", plan.row(kind, ValueSource::Procedure(before)));
+            let sql = plan.row(kind, ValueSource::Procedure(before));
+            let is_owners = self.shape.form == ProcedureForm::AsOwner;
+            let sql = if is_owners { plan.without_guard(&sql) } else { sql.as_str().into() };
+            let _ = write!(statements, "{sql}; ");
             if *kind != Shape::Insert {
                 statements.push_str(match plan.has_versions() {
                     true => "if not found then raise exception using errcode = 'SY001'; end if; ",
@@ -189,17 +202,50 @@ impl Procedure {
             }
             before += repeated.elements.len();
         }
+        statements
+    }
+
+    /// Concatenates a text for each value of a transaction, given its number and type.
+    fn for_values(&self, text: fn(usize, &str) -> String) -> String {
         let elements = self.statements.iter().flat_map(|statement| &statement.elements);
-        let list = |part: fn((i32, &Element)) -> String| -> String {
-            (1..).zip(elements.clone()).map(part).collect()
-        };
+        (1..).zip(elements).map(|(number, element)| text(number, element.sql())).collect()
+    }
+
+    /// The body that repeats one transaction after the other.
+    fn each(&self, plans: &[Plan]) -> String {
         format!(
             include_str!("sql/apply_each.plpgsql"),
-            variables = list(|(number, element)| format!(" c{number} {};", element.sql())),
-            arrays = list(|(number, _)| format!(", v{number}")),
-            names = list(|(number, _)| format!(", c{number}")),
-            statements = statements,
+            variables = self.for_values(|number, element| format!(" c{number} {element};")),
+            arrays = self.for_values(|number, _| format!(", v{number}")),
+            names = self.for_values(|number, _| format!(", c{number}")),
+            statements = self.transaction(plans),
         )
+    }
+
+    /// The body that runs each group as the owner of its tables. A `DO` block has no parameters, so the values of the
+    /// group become array literals.
+    fn owner_block(&self, plans: &[Plan]) -> String {
+        let block = format!(
+            include_str!("sql/owner_block.plpgsql"),
+            variables = self.for_values(|number, element| format!(" c{number} {element};")),
+            arrays = self.for_values(|number, element| format!(", ${}::{element}[]", number + 1)),
+            names = self.for_values(|number, _| format!(", c{number}")),
+            statements = self.transaction(plans),
+        );
+        let arrays = format!("bounds{}", self.for_values(|number, _| format!(" v{number}")));
+        let literal = |array| format!("pg_catalog.quote_literal({array}[first_:last_]::text)");
+        let literals: Vec<_> = arrays.split(' ').map(literal).collect();
+        let arguments: Vec<_> = literals.iter().map(|sql| Argument::Expression(sql)).collect();
+        // The first table gets the privileges that its owner has revoked, which takes catalog writes.
+        let tables = self.shape.kinds.iter().map(|(plan, _)| &plans[*plan]);
+        let tables: BTreeSet<_> =
+            tables.map(|plan| (!plan.has_user_code(), plan.table())).collect();
+        let statements = format!(
+            "perform synapsedb.run_owner_block({}, {}, settings[1]::jsonb);",
+            quote::literal(&as_owner::array(tables.into_iter().map(|(_, table)| Some(table)))),
+            as_owner::bind(&block, &arguments),
+        );
+        format!(include_str!("sql/apply_together.plpgsql"), variables = "", statements = statements)
     }
 
     /// The body that repeats all transactions of a group together.

@@ -20,15 +20,16 @@ use synapsedb_pg::pgoutput::{self, Message};
 
 use super::plan::Plan;
 use super::plan_cache::PlanCache;
-use super::procedure::{Procedure, STATEMENTS_MAX, TransactionShape};
+use super::procedure::{Procedure, ProcedureForm, STATEMENTS_MAX, TransactionShape};
 use super::procedure_cache::ProcedureLookup;
 use super::run::{Run, Statement};
 use super::session::{Parameter, Purpose, SqlFailure};
-use super::worker::{ApplyResult, ApplyWorker, is_passing};
+use super::worker::{ApplyError, ApplyResult, ApplyWorker, is_passing};
 use crate::placement::filter::Disposition;
 use crate::recent::{self, WriteSource, outcome};
 use crate::spool::{Frame, Header};
 use crate::terms::marker::Marker;
+use crate::writer_settings::{self, WriterSettings};
 
 /// Tables that it changes, at most.
 const TABLES_MAX: usize = 8;
@@ -51,19 +52,26 @@ impl ApplyWorker<'_> {
             return Ok(false);
         }
         self.recent.duplicates.complete(self.source.origin, &mut header);
-        let Some(statements) = statements(&self.plans, frame) else {
+        let Some((statements, settings)) = statements(&self.plans, frame) else {
             return Ok(false);
         };
-        if !self.run.as_ref().is_some_and(|run| run.procedure.shape.has(&statements)) {
+        let continues =
+            |run: &Run| run.procedure.shape.has(&statements) && run.settings == settings;
+        if !self.run.as_ref().is_some_and(continues) {
             self.send_run().await?;
             let Some(procedure) = self.procedure(&statements).await? else {
                 return Ok(false);
             };
-            if self.is_idle()? {
+            let is_likely_alone = match procedure.shape.form {
+                // User code is slow enough that the worker may never see two transactions at once.
+                ProcedureForm::AsOwner => self.mode.skips_owner_run(),
+                ProcedureForm::Each | ProcedureForm::Together => self.is_idle()?,
+            };
+            if is_likely_alone {
                 // One by itself costs the server less by its own statements.
                 return Ok(false);
             }
-            self.run = Some(Run::new(procedure));
+            self.run.insert(Run::new(procedure)).settings = settings;
         }
         let Some(bound) = self.note_run(&header, &statements) else {
             return Ok(false);
@@ -139,14 +147,35 @@ impl ApplyWorker<'_> {
         let patience = config.apply_group_lock_timeout_ms.min(config.lock_timeout_ms).to_string();
         let mut parameters =
             vec![Parameter::Binary(&previous), Parameter::Text(patience.as_bytes())];
-        let (call, last, transactions) = (run.procedure.call.clone(), run.last, run.transactions);
+        let (procedure, last, transactions) = (run.procedure.clone(), run.last, run.transactions);
         self.recent.node.activity.sent(self.source.origin, last, run.last_time);
         let arrays = run.finish();
         parameters.extend(arrays.iter().map(|array| Parameter::Binary(array)));
-        self.session.execute(&call, &parameters, Purpose::Call)?;
+        self.session.execute(&procedure.call, &parameters, Purpose::Call)?;
         self.session.sync_run(last, transactions);
         self.cursor.advance(last);
-        Ok(())
+        match procedure.shape.form {
+            ProcedureForm::AsOwner => {
+                self.mode.sent_owner_run(transactions);
+                self.await_owner_run(&procedure.shape).await
+            }
+            ProcedureForm::Each | ProcedureForm::Together => Ok(()),
+        }
+    }
+
+    /// Nothing may follow user code in the pipeline: if it fails, it may have replaced prepared statements.
+    async fn await_owner_run(&mut self, shape: &TransactionShape) -> ApplyResult<()> {
+        self.session.expect_owner_code();
+        let result = self.drain_pipeline().await;
+        if let Err(ApplyError::Failed(failure)) = &result
+            && failure.commit_lsn == self.cursor.sent()
+            && !failure.is_passing()
+            && !failure.is_conflict()
+        {
+            // A missing privilege, for example, would fail every run of this shape.
+            self.procedures.mark_unsuitable(shape.clone());
+        }
+        result
     }
 
     /// The procedure for a shape, made when the shape has come often enough. Nothing may be gathered.
@@ -192,8 +221,13 @@ impl ApplyWorker<'_> {
     }
 }
 
-/// The statements of a transaction, if all its tables have plans and it does nothing unusual.
-fn statements<'f>(cache: &PlanCache, frame: &'f Frame) -> Option<Vec<Statement<'f>>> {
+/// The statements of a transaction and the settings that they need, if all its tables have plans and it does nothing
+/// unusual.
+fn statements<'f>(
+    cache: &PlanCache,
+    frame: &'f Frame,
+) -> Option<(Vec<Statement<'f>>, Option<WriterSettings>)> {
+    let (mut last_settings, mut used_settings) = (None, None);
     let mut statements = Vec::with_capacity(TABLES_MAX);
     let mut plans: [(u32, usize); TABLES_MAX] = [(0, 0); TABLES_MAX];
     let mut named = 0;
@@ -210,8 +244,8 @@ fn statements<'f>(cache: &PlanCache, frame: &'f Frame) -> Option<Vec<Statement<'
             // It was noted when it came, and changes nothing: with it the transaction is of the same shape.
             continue;
         }
-        if pgoutput::logical_content(raw, crate::writer_settings::PREFIX).is_some() {
-            // Only tables with user code use the settings.
+        if pgoutput::logical_content(raw, writer_settings::PREFIX).is_some() {
+            last_settings = Some(raw);
             continue;
         }
         let Ok(Message::Change(change)) = pgoutput::decode(raw) else { return None };
@@ -230,10 +264,21 @@ fn statements<'f>(cache: &PlanCache, frame: &'f Frame) -> Option<Vec<Statement<'
             Some(Disposition::Apply) | None => {}
         }
         let fits = width.is_none_or(|width| width == cache[plan].width());
-        if !fits || cache[plan].has_user_code() || statements.len() == STATEMENTS_MAX {
+        let is_other = cache[plan].uses_settings()
+            && *used_settings.get_or_insert(last_settings) != last_settings;
+        if !fits || is_other || statements.len() == STATEMENTS_MAX {
             return None;
         }
         statements.push(Statement { plan, change });
     }
-    (!statements.is_empty()).then_some(statements)
+    if statements.iter().any(|it| cache[it.plan].has_user_code())
+        && !statements.iter().all(|it| cache[it.plan].fits_owner_block(&it.change))
+    {
+        return None;
+    }
+    let settings = match used_settings.flatten() {
+        Some(raw) => Some(WriterSettings::decode(raw)?),
+        None => None,
+    };
+    (!statements.is_empty()).then_some((statements, settings))
 }

@@ -15,6 +15,7 @@ use super::element::Element;
 use super::plan::{Plan, RowChange, Shape};
 use super::procedure::{Procedure, ProcedureForm};
 use crate::spool::Header;
+use crate::writer_settings::WriterSettings;
 
 /// Transactions of a run: about two milliseconds of work.
 const TRANSACTIONS_MAX: u64 = 256;
@@ -144,6 +145,8 @@ pub(super) struct Run {
     times: Array,
     /// For transactions that are repeated one by one.
     bounds: Array,
+    /// The writer's settings, which all transactions of the run share.
+    pub(super) settings: Option<WriterSettings>,
     /// By kind; by statement where they are repeated one by one.
     rows: Vec<RowArrays>,
     pub(super) last: Lsn,
@@ -162,6 +165,7 @@ impl Run {
             lsns: Array::new(Element::Lsn),
             times: Array::new(Element::Timestamptz),
             bounds: Array::new(Element::Timestamptz),
+            settings: None,
             rows: rows.collect(),
             procedure,
             last: Lsn::ZERO,
@@ -233,8 +237,11 @@ impl Run {
     /// The arrays, in the order of the procedure's parameters.
     pub(super) fn finish(self) -> Vec<Vec<u8>> {
         let mut arrays = vec![self.lsns, self.times];
-        if self.procedure.shape.form == ProcedureForm::Each {
+        if self.procedure.shape.form != ProcedureForm::Together {
             arrays.push(self.bounds);
+        }
+        if self.procedure.shape.form == ProcedureForm::AsOwner {
+            arrays.push(Array::of_text(self.settings.map(|settings| settings.to_json())));
         }
         for rows in self.rows {
             if self.procedure.shape.form == ProcedureForm::Together {

@@ -70,8 +70,6 @@ pub(crate) struct Outcome {
     pub(crate) commit_lsn: Lsn,
     /// How many transactions it stands for: more than one only for a run.
     pub(crate) transactions: u64,
-    /// Whether a procedure applied it.
-    pub(crate) run: bool,
     /// Why it failed; the ones after it then fail by the chain guard.
     pub(crate) error: Option<ServerError>,
     /// The DDL statement at which it failed, if it was one.
@@ -92,7 +90,6 @@ enum ExpectedResponse {
 struct SentTransactions {
     commit_lsn: Lsn,
     transactions: u64,
-    run: bool,
 }
 
 /// A connection that applies transactions.
@@ -279,15 +276,12 @@ impl ApplySession {
 
     /// Ends a transaction: the server commits it unless one of its statements failed.
     pub(crate) fn sync(&mut self, commit_lsn: Lsn) {
-        self.sent(SentTransactions { commit_lsn, transactions: 1, run: false });
+        self.sync_run(commit_lsn, 1);
     }
 
     /// Ends a call that applies a run of transactions.
     pub(crate) fn sync_run(&mut self, last: Lsn, transactions: u64) {
-        self.sent(SentTransactions { commit_lsn: last, transactions, run: true });
-    }
-
-    fn sent(&mut self, sent: SentTransactions) {
+        let sent = SentTransactions { commit_lsn: last, transactions };
         frontend::sync(self.writer.buffer());
         self.skips = false;
         self.expected.push_back(ExpectedResponse::Sync(Some(sent)));
@@ -513,18 +507,13 @@ impl ApplySession {
 
     fn ready(&mut self) -> Result<()> {
         match self.expected.pop_front() {
-            Some(ExpectedResponse::Sync(Some(SentTransactions {
-                commit_lsn,
-                transactions,
-                run,
-            }))) => {
+            Some(ExpectedResponse::Sync(Some(SentTransactions { commit_lsn, transactions }))) => {
                 let error = self.error.take();
                 let (failed_ddl, ineffective) =
                     (self.failed_ddl.take(), std::mem::take(&mut self.ineffective));
                 self.outcomes.push_back(Outcome {
                     commit_lsn,
                     transactions,
-                    run,
                     error,
                     failed_ddl,
                     ineffective,

@@ -197,11 +197,7 @@ impl<'a> ApplyWorker<'a> {
         if failure.is_passing() || failure.unreadable {
             return Err(ApplyError::Failed(Box::new(failure)));
         }
-        let expected = failure
-            .error
-            .as_ref()
-            .is_some_and(|error| matches!(error.sqlstate.as_str(), UNMET | "23505"));
-        if failure.run && !expected && self.mode.run_failed() {
+        if failure.run && !failure.is_conflict() && self.mode.run_failed() {
             tracing::warn!(origin = %self.source.origin,
                 "too many runs have failed; applying transactions individually from now on: {}", failure.text());
         }
@@ -409,7 +405,8 @@ impl<'a> ApplyWorker<'a> {
                 Ok(())
             }
             Some(error) => {
-                Err(self.failed(outcome.commit_lsn, error, outcome.failed_ddl, outcome.run))
+                let is_one_of_many = outcome.transactions > 1;
+                Err(self.failed(outcome.commit_lsn, error, outcome.failed_ddl, is_one_of_many))
             }
         }
     }

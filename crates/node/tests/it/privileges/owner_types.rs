@@ -7,7 +7,7 @@ use super::{admin, cluster};
 use crate::NOTICED;
 
 /// Inserts and updates the rows from `first` to `first + 59` on node 1, each in a transaction of its own.
-async fn write_rows(cluster: &Cluster, table: &str, first: u32, value: &str) {
+pub(super) async fn write_rows(cluster: &Cluster, table: &str, first: u32, value: &str) {
     let sql = format!(
         "do $$ begin for i in {first}..{first} + 59 loop
              insert into {table} values (i, '{value}'); update {table} set v = '{value}' where id = i; commit;
@@ -17,8 +17,8 @@ async fn write_rows(cluster: &Cluster, table: &str, first: u32, value: &str) {
     cluster.all_show_as(1, &format!("select id, v from {table} order by id")).await;
 }
 
-/// Writes until node 2 has applied several transactions as one, which it does only without `as_owner()`.
-async fn await_groups(cluster: &Cluster, table: &str, value: &str) {
+/// Writes until node 2 has applied several transactions as one.
+pub(super) async fn await_groups(cluster: &Cluster, table: &str, value: &str) {
     let (mut first, grouped) =
         (0, format!("select count(distinct xmin::text) < count(*) from {table}"));
     eventually(&format!("{table} is applied in groups"), NOTICED, async || {
@@ -51,6 +51,9 @@ async fn enums_and_domains_are_applied_in_groups() {
         );
         replicate(&cluster, &create).await;
         await_groups(&cluster, &table, value).await;
+        let is_plain =
+            format!("select synapsedb.guarded_signature('{table}'::regclass) is not null");
+        assert_eq!(cluster.node(2).agent_server().value(&is_plain).await, "t", "{table}");
     }
     let keyed = "
         create table grouped.keyed (s grouped.state, c grouped.code, n int, primary key (s, c));

@@ -59,7 +59,10 @@ $emit$;
 -- Runs as the writer and with the writer's search_path, which it must read.
 create or replace function synapsedb.capture_writer_settings() returns trigger language plpgsql as $capture$
 begin
-    perform synapsedb.emit_writer_settings(tg_when, tg_op, pg_catalog.current_schemas(false));
+    -- The rows that run_owner_block() applies are not published.
+    if coalesce(pg_catalog.current_setting('synapsedb.in_owner_block', true), '') operator(pg_catalog.=) '' then
+        perform synapsedb.emit_writer_settings(tg_when, tg_op, pg_catalog.current_schemas(false));
+    end if;
     return null;
 end
 $capture$;
@@ -145,7 +148,26 @@ begin
 end
 $with$;
 
-grant execute on function synapsedb.emit_writer_settings(text, text, name[]), synapsedb.stream_text(anyelement) to public;
+-- Runs a PL/pgSQL block that applies a group of transactions to these tables, as their common owner. Any other role could be
+-- subject to their policies.
+create or replace function synapsedb.run_owner_block(names text[], block text, settings jsonb) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $block$
+declare
+    relations constant oid[] := array(select synapsedb.lock_by_name(quoted) from unnest(names) quoted);
+begin
+    if (select count(distinct relowner) from pg_class where oid = any (relations)) > 1 then
+        raise exception 'tables % have different owners', names using errcode = 'feature_not_supported';
+    -- The block cannot tell whether user code has changed a custom parameter.
+    elsif exists (select from pg_trigger where tgrelid = any (relations) and tgisinternal and substr(tgargs, 1, 9) = 'parameter') then
+        raise exception 'tables % depend on custom parameters', names using errcode = 'feature_not_supported';
+    end if;
+    perform set_config('synapsedb.in_owner_block', 'on', true);
+    perform from synapsedb.as_owner_with(names, 'do ' || quote_literal(block), null, false, false, null, settings) as r (n bigint);
+end
+$block$;
+
+grant execute on function synapsedb.emit_writer_settings(text, text, name[]), synapsedb.stream_text(anyelement),
+    synapsedb.writer_setting_names() to public;
 revoke all on function synapsedb.note_writer_setting(), synapsedb.capture_writer_settings(), synapsedb.trusted_schemas(oid, jsonb),
-    synapsedb.adopt_writer_parameters(oid, jsonb), synapsedb.as_owner_with(text[], text, text, boolean, boolean, text, jsonb)
-    from public;
+    synapsedb.adopt_writer_parameters(oid, jsonb), synapsedb.as_owner_with(text[], text, text, boolean, boolean, text, jsonb),
+    synapsedb.run_owner_block(text[], text, jsonb) from public;
