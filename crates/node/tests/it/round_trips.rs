@@ -1,6 +1,7 @@
-//! What an ordinary write costs: round trips between the router and the server, and transactions on the peers.
+//! What an ordinary write costs: round trips to the server, syncs, messages and transactions on the peers.
 
 use std::fs;
+use std::time::Instant;
 
 use synapsedb_dev::client::Session;
 use synapsedb_dev::{Cluster, Node, eventually};
@@ -160,4 +161,31 @@ async fn peers_keep_applying_in_batches_while_the_agent_writes_its_own_tables() 
         cluster.node(2).shows(is_batched, &["t"]).await
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quorum_commit_takes_at_most_one_sync_per_node_and_two_messages_per_peer() {
+    const COMMITS: f64 = 1_000.0;
+    /// A bound for what the timers of three agents add, such as checkpoints and reports of the apply position.
+    const PERIODIC_PER_SECOND: f64 = 100.0;
+    let cluster = cluster(3).await;
+    let session = cluster.write_endpoint().session().await;
+    session.rows("create table event (id bigserial primary key, note text)").await.unwrap();
+    let total = async |name: &str| {
+        let mut sum = 0.0;
+        for node in cluster.nodes() {
+            sum += node.metric(&format!("synapsedb_replication_{name}_total"), "").await;
+        }
+        sum
+    };
+    let started = Instant::now();
+    let before = (total("spool_syncs").await, total("stream_messages").await);
+    for _ in 0..COMMITS as u32 {
+        insert(&session, false).await.unwrap();
+    }
+    let syncs = total("spool_syncs").await - before.0;
+    let messages = total("stream_messages").await - before.1;
+    let periodic = PERIODIC_PER_SECOND * started.elapsed().as_secs_f64();
+    assert!((1.9 * COMMITS..=3.0 * COMMITS + periodic).contains(&syncs), "{syncs} syncs");
+    assert!((1.9 * COMMITS..=4.0 * COMMITS + periodic).contains(&messages), "{messages} messages");
 }

@@ -281,7 +281,7 @@ impl<'a> Publisher<'a> {
                     }
                     tick.stir();
                     if self.syncer.is_dirty() && self.hurry() {
-                        self.syncer.start(self.writer);
+                        self.syncer.start_urgently(self.writer).await;
                     }
                     self.serve_other_databases().await?;
                 }
@@ -291,6 +291,7 @@ impl<'a> Publisher<'a> {
                 }
                 tail = self.syncer.finished() => {
                     self.feedback.synced(tail?.end_lsn);
+                    self.recent.node.metrics.spool_syncs.inc();
                     if self.syncer.is_dirty() && self.hurry() {
                         self.syncer.start(self.writer);
                     }

@@ -32,6 +32,16 @@ impl Syncer {
         }
     }
 
+    /// Like [`Syncer::start`], for a commit that waits. The sync may block the thread, so the tasks that send the
+    /// commit to the peers run first.
+    pub(super) async fn start_urgently(&mut self, writer: &Writer) {
+        if self.running.is_none() {
+            tokio::task::yield_now().await;
+            self.is_dirty = false;
+            self.running = Some(writer.sync_urgently());
+        }
+    }
+
     /// Waits for the sync in progress, or forever if there is none. Cancel safe.
     pub(super) async fn finished(&mut self) -> Result<Tail, SpoolError> {
         synced(&mut self.running).await

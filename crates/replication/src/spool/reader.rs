@@ -29,6 +29,8 @@ pub struct Reader {
     open: bool,
     /// The segment's cuts when it was last looked at.
     cuts: u64,
+    /// Whether the last attempt began at the end of the published frames.
+    is_at_tail: bool,
 }
 
 /// A frame for a reader that does not need the contents of large ones.
@@ -81,6 +83,7 @@ impl Reader {
             pause_max: None,
             open: false,
             cuts,
+            is_at_tail: false,
         })
     }
 
@@ -186,6 +189,11 @@ impl Reader {
             let offset = self.frames.offset();
             let end = self.segment.end();
             self.look(end)?;
+            if std::mem::replace(&mut self.is_at_tail, offset == end)
+                && let Some(latest) = self.segment.latest_at(offset).filter(|_| offset < end)
+            {
+                self.frames.use_block(latest);
+            }
             let limit = match self.pause_max {
                 Some(_) => end.max(self.segment.written()),
                 None => end,

@@ -120,6 +120,8 @@ pub(super) struct Segment {
     sealed: AtomicBool,
     /// Empty for a segment that an earlier process completed.
     index: Mutex<Index>,
+    /// The offset and a copy of the frames that were published last, if they are few.
+    latest: Mutex<(u64, Bytes)>,
 }
 
 impl Segment {
@@ -141,6 +143,7 @@ impl Segment {
             cuts: AtomicU64::new(0),
             sealed: AtomicBool::new(false),
             index: Mutex::new(index),
+            latest: Mutex::default(),
         }
     }
 
@@ -163,6 +166,17 @@ impl Segment {
         assert!(end >= self.end(), "the published end of a spool segment must not move backward");
         assert!(end <= self.written(), "spool frames must be written before they are published");
         self.end.store(end, Ordering::Release);
+    }
+
+    /// Keeps the frames that are published next, so that the readers waiting for them need not read the file.
+    pub(super) fn keep_latest(&self, frames: Bytes) {
+        *self.latest.lock() = (self.end(), frames);
+    }
+
+    /// The frames that were kept, if they start at `offset`.
+    pub(super) fn latest_at(&self, offset: u64) -> Option<Bytes> {
+        let latest = self.latest.lock();
+        (latest.0 == offset).then(|| latest.1.clone())
     }
 
     /// Up to where there are whole frames, shown or not.
@@ -191,6 +205,7 @@ impl Segment {
     /// Says that nothing more will be written to it. Its successor is listed before this is said.
     pub(super) fn seal(&self) {
         self.sealed.store(true, Ordering::Release);
+        self.keep_latest(Bytes::new());
     }
 
     /// Asked before [`Segment::end`], a yes means that the end is final.
@@ -338,6 +353,11 @@ impl Frames {
     /// The frame of this size at the current position, to be read in parts.
     pub(super) fn large_frame(&self, bytes: u64) -> LargeFrame {
         LargeFrame { file: self.file.clone(), unread: self.offset..self.offset + bytes }
+    }
+
+    /// Uses these bytes, which start at the current offset, instead of reading them.
+    pub(super) fn use_block(&mut self, block: Bytes) {
+        self.block = block;
     }
 
     /// What was read ahead may not be in the file any more.

@@ -187,7 +187,11 @@ impl Writer {
             self.tail.commit_lsn >= self.shown.commit_lsn,
             "the commit LSN that spool readers see must not move backward"
         );
+        let is_all_held = self.written == self.segment.end() && self.end() == self.complete_end;
+        let latest = (is_all_held && (self.held.len() as u64) < SMALL_BYTES)
+            .then(|| Bytes::copy_from_slice(&self.held));
         self.write_held()?;
+        self.segment.keep_latest(latest.unwrap_or_default());
         self.segment.publish(self.complete_end);
         self.segment.note(self.tail.commit_lsn, self.complete_end);
         self.shown.clone_from(&self.tail);

@@ -237,12 +237,12 @@ async fn receive(
                 if !recent.node.writes.is_idle() { tick.stir(); }
             }
             tail = synced(&mut syncing) => {
-                answers.now.durable = tail?.commit_lsn;
-                answers.send(&mut stream).await?;
+                answers.synced(recent, &tail?);
+                answers.send(recent, &mut stream).await?;
             }
             _ = visible.changed(), if answers.hurry() == Class::Applied => {
                 answers.now.visible = visible.borrow_and_update().get(origin);
-                answers.send(&mut stream).await?;
+                answers.send(recent, &mut stream).await?;
             }
             () = tick.due() => {
                 if dirty && syncing.is_none() && synced_at.elapsed() >= sync_interval {
@@ -252,7 +252,7 @@ async fn receive(
                 answers.now.visible = visible.borrow().get(origin);
                 recent.node.activity.set_awaited(origin, answers.hurry());
                 tick.looked(!dirty && syncing.is_none() && answers.now == answers.sent);
-                answers.send(&mut stream).await?;
+                answers.send(recent, &mut stream).await?;
                 if let Some(corrupt) = recent.spools.take_corruption(origin) {
                     return Err(corrupt.into());
                 }
@@ -283,6 +283,11 @@ struct AckState {
 }
 
 impl AckState {
+    fn synced(&mut self, recent: &RecentWrites, tail: &Tail) {
+        self.now.durable = tail.commit_lsn;
+        recent.node.metrics.spool_syncs.inc();
+    }
+
     fn hurried(&mut self, hurry: Option<Class>) {
         if let Some(class) = hurry {
             self.wanted = Some((class, Instant::now()));
@@ -295,9 +300,10 @@ impl AckState {
         lately.map_or(Class::Local, |(class, _)| class)
     }
 
-    async fn send(&mut self, stream: &mut PeerStream) -> Result<()> {
+    async fn send(&mut self, recent: &RecentWrites, stream: &mut PeerStream) -> Result<()> {
         if self.now != self.sent {
             self.sent = self.now;
+            recent.node.metrics.stream_messages.inc();
             serve::write_ack(&mut stream.io, self.now).await.context("acknowledge")?;
         }
         Ok(())

@@ -117,7 +117,7 @@ async fn serve(recent: &RecentWrites, durability: &Durability, stream: PeerStrea
 /// Sends what a peer asked for; `durability` is given if commits may wait for its acknowledgments.
 async fn send<W>(
     recent: &RecentWrites,
-    io: &mut W,
+    io: &mut BufWriter<W>,
     mut reader: Reader,
     (peer, request): (NodeId, &SpoolRequest),
     durability: Option<&Durability>,
@@ -163,6 +163,7 @@ where
             io.write_u64_le(term.0).await?;
             io.write_u64_le(lsn.0).await?;
         }
+        recent.node.metrics.stream_messages.inc_by(u64::from(!io.buffer().is_empty()));
         io.flush().await?;
         // A peer that confirms the primary's stream by itself gets the position with the next frame.
         let is_awaited =

@@ -21,6 +21,8 @@ struct ConflictLabels {
 #[derive(Clone, Default)]
 pub(crate) struct Metrics {
     pub(crate) published_transactions: Counter,
+    pub(crate) spool_syncs: Counter,
+    pub(crate) stream_messages: Counter,
     pub(crate) served_bytes: Counter,
     pub(crate) fetched_bytes: Counter,
     applied_transactions: Counter,
@@ -54,6 +56,12 @@ impl Metrics {
             "published_transactions",
             "Local transactions spooled for the peers",
             &metrics.published_transactions,
+        );
+        add("spool_syncs", "Syncs of spools to disk", &metrics.spool_syncs);
+        add(
+            "stream_messages",
+            "Batches of transactions, acknowledgments and keepalives sent to peers",
+            &metrics.stream_messages,
         );
         add("served_bytes", "Bytes of spool sent to peers", &metrics.served_bytes);
         add("fetched_bytes", "Bytes of spool received from peers", &metrics.fetched_bytes);
