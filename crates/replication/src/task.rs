@@ -540,7 +540,8 @@ async fn forget_lives(
 /// What is on this node only and cannot be replicated is told: PostgreSQL shows it to no stream.
 async fn look_at_local(recent: &RecentWrites, client: &client::Client) -> Result<()> {
     let most = i64::try_from(LARGE_OBJECTS_COUNTED_MAX).unwrap_or(i64::MAX);
-    let row = client.query_one(include_str!("sql/not_replicated.sql"), &[&most]).await?;
+    let rows = client.query_again(include_str!("sql/not_replicated.sql"), &[&most]).await?;
+    let row = rows.first().context("the query for local objects returned no row")?;
     let count = |column: usize| u64::try_from(row.get::<_, i64>(column)).unwrap_or_default();
     let databases = row.get(2);
     let found =

@@ -13,12 +13,18 @@ use tokio::time::Instant;
 
 use super::Config;
 use super::instance::AgentInstance;
+use crate::runtime::tick;
+
+/// Two steps of [`tick`].
+const COALESCING_MARGIN_MS: u64 = 100;
 
 /// The SWIM protocol of this node.
 pub(super) struct Swim {
     foca: Foca<AgentInstance, PostcardCodec, StdRng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<AgentInstance>,
     timers: BinaryHeap<Reverse<(Instant, Timer<AgentInstance>)>>,
+    /// Whether timers share the agent's wake-ups. Indirect probes must still have time after the rounding.
+    coalesces: bool,
 }
 
 impl Swim {
@@ -28,6 +34,7 @@ impl Swim {
             foca: Foca::new(instance, foca_config(config), rng, PostcardCodec),
             runtime: AccumulatingRuntime::new(),
             timers: BinaryHeap::new(),
+            coalesces: config.probe_period_ms >= config.probe_rtt_ms + COALESCING_MARGIN_MS,
         }
     }
 
@@ -123,7 +130,8 @@ impl Swim {
             tracing::debug!("gossip: could not handle {what}: {error}");
         }
         while let Some((delay, timer)) = self.runtime.to_schedule() {
-            self.timers.push(Reverse((now + delay, timer)));
+            let due = if self.coalesces { tick::after(now, delay) } else { now + delay };
+            self.timers.push(Reverse((due, timer)));
         }
         // The states are read after every step, so the notifications tell nothing new.
         while self.runtime.to_notify().is_some() {}

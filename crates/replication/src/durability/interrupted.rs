@@ -40,8 +40,13 @@ pub(crate) async fn unblock_publishers(node: &ThisNode) -> Result<()> {
     };
     let mut last: Option<Instant> = None;
     loop {
+        let writers = client.query_again(include_str!("sql/any_writer.sql"), &[]).await?;
         let blockers = include_str!("sql/publisher_blockers.sql");
-        for row in client.query_again(blockers, &[&settings::STANDBY]).await? {
+        let blockers = match writers.is_empty() {
+            true => Vec::new(),
+            false => client.query_again(blockers, &[&settings::STANDBY]).await?,
+        };
+        for row in blockers {
             let pid: i32 = row.get(0);
             CANCELED.lock().push((pid.cast_unsigned(), *last.insert(Instant::now())));
             tracing::info!(pid, "canceling the wait of a commit whose locks block decoding");

@@ -223,7 +223,7 @@ impl<'a> Monitor<'a> {
         let needed = i32::try_from(status.members_needed).unwrap_or(i32::MAX);
         let waiting = i32::try_from(status.waiting_sessions).unwrap_or(i32::MAX);
         self.client
-            .execute(
+            .query_again(
                 include_str!("sql/store_durability.sql"),
                 &[&status.class, &status.state, &since_ms, &needed, &waiting, &members],
             )

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::sql::traits::contains;
 
@@ -77,7 +77,8 @@ impl MarkingRules {
     /// # Errors
     /// The server reports an error.
     pub(crate) async fn check(&self, client: &Client) -> Result<()> {
-        let row = client.query_one(include_str!("sql/marking_rules.sql"), &[]).await?;
+        let rows = client.query_again(include_str!("sql/marking_rules.sql"), &[]).await?;
+        let row = rows.first().context("the query for the marking rules returned no row")?;
         self.is_forbidden.store(!row.get::<_, bool>(0), Ordering::Relaxed);
         for (checks_left, column) in
             [(&self.checks_left, 1), (&self.scope_checks_left, 2), (&self.mention_checks_left, 3)]

@@ -16,6 +16,8 @@ use crate::this_node::{ThisNode, tablespace};
 const AGAIN: Duration = Duration::from_secs(2);
 /// Owners and indexes get a smaller share of the time than roles: a migration gives thousands to look through.
 const OBJECTS_SELDOMER: u32 = 4;
+/// Under constant writes, they are checked at every other turn at most.
+const OBJECTS_INTERVAL_MIN: Duration = LOOK_EVERY.saturating_mul(2);
 /// What is asked of the cluster and of this server, and answered with what is left to do.
 const SETTLE: &str =
     "select kind, name, statement, problem from synapsedb.settle_globals(true, true)";
@@ -52,7 +54,8 @@ pub(crate) async fn run(node: &ThisNode) -> Result<()> {
         if are_objects_stale && Instant::now() >= objects_due {
             let begun = Instant::now();
             are_objects_stale = !tell_objects(&client, &mut owners).await?;
-            objects_due = begun + pause_after(begun.elapsed() * OBJECTS_SELDOMER) - LOOK_EVERY;
+            let pause = pause_after(begun.elapsed() * OBJECTS_SELDOMER).max(OBJECTS_INTERVAL_MIN);
+            objects_due = begun + pause - LOOK_EVERY / 2;
         }
         writes.repeat_if(are_objects_stale || mark != known || !failed.is_empty());
         tick::rest(pause_after(looked)).await;

@@ -125,15 +125,16 @@ declare
     sequences json[] := '{}';
     locked bigint[] := '{}';
 begin
-    perform pg_catalog.set_config('plan_cache_mode', case when selected is null then 'auto' else 'force_custom_plan' end, true);
+    selected := coalesce(selected, array(select seqrelid from pg_catalog.pg_sequence));
+    -- One plan serves any number of sequences.
+    perform pg_catalog.set_config('plan_cache_mode', 'force_generic_plan', true), pg_catalog.set_config('enable_seqscan', 'off', true);
     for s in
         select p.*, n.nspname, c.relname, k.creator, k.low, k.high, k.is_distributed,
             (k.anchor, k.increment) is distinct from (p.seqstart, p.seqincrement) as is_altered
-        from pg_catalog.pg_sequence p
+        from pg_catalog.unnest(selected) wanted join pg_catalog.pg_sequence p on p.seqrelid = wanted
         join pg_catalog.pg_class c on c.oid = p.seqrelid and c.relpersistence = 'p'
         join pg_catalog.pg_namespace n on n.oid = c.relnamespace and n.nspname not in ('synapsedb', 'pg_catalog')
         left join synapsedb.sequence k on k.sequence = p.seqrelid
-        where selected is null or p.seqrelid = any (selected)
     loop
         begin
             value := pg_catalog.pg_sequence_last_value(s.seqrelid);

@@ -134,10 +134,9 @@ impl Server {
         if selected.is_none() {
             unless_refused(self.0.query_again("select synapsedb.track_sequences()", &[]).await)?;
         }
-        let row = self
-            .0
-            .query_one("call synapsedb.look_at_sequences($1::oid[], null)", &[&selected])
-            .await?;
+        let call = "call synapsedb.look_at_sequences($1::oid[], null)";
+        let rows = self.0.query_again(call, &[&selected]).await?;
+        let row = rows.first().context("the scan of the sequences returned no row")?;
         serde_json::from_str(row.get(0)).context("could not parse the state of the sequences")
     }
 
