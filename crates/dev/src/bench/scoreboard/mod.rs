@@ -73,6 +73,13 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
             tokio::time::sleep(REBALANCING).await;
         }
         for &clients in &options.clients {
+            // The first run opens server connections and fills caches.
+            let warm_up = Options { seconds: 1, ..options.clone() };
+            for system in &systems {
+                measure(system, workload, script.path(), clients, &warm_up)
+                    .await
+                    .context(workload.name)?;
+            }
             let mut rates = vec![Vec::new(); systems.len()];
             for _ in 0..options.rounds {
                 for (system, rates) in systems.iter().zip(&mut rates) {
