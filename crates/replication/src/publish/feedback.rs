@@ -28,6 +28,8 @@ pub(super) struct Feedback<'a> {
     from: Lsn,
     /// The end of the last transaction that was spooled.
     spooled: Lsn,
+    /// Whether all earlier commits had been released when that transaction was spooled.
+    is_only_waiter: bool,
     /// Counts the reply requests that have arrived since `requests_since` with no data between them.
     requests: u32,
     requests_since: Instant,
@@ -41,6 +43,7 @@ impl<'a> Feedback<'a> {
             gate,
             from: durable,
             spooled: Lsn::ZERO,
+            is_only_waiter: false,
             reported,
             requests: 0,
             requests_since,
@@ -60,7 +63,13 @@ impl<'a> Feedback<'a> {
     /// Records that a local transaction was spooled.
     pub(super) fn committed(&mut self, commit_lsn: Lsn, end_lsn: Lsn) {
         self.gate.committed(commit_lsn, end_lsn);
+        self.is_only_waiter = self.reported.flush >= self.spooled;
         self.spooled = end_lsn;
+    }
+
+    /// Whether the last commit waits alone. Concurrent commits are served better by syncs in the background.
+    pub(super) fn is_only_waiter(&self) -> bool {
+        self.is_only_waiter
     }
 
     /// Records that the server sent data.

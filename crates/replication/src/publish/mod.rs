@@ -281,7 +281,10 @@ impl<'a> Publisher<'a> {
                     }
                     tick.stir();
                     if self.syncer.is_dirty() && self.hurry() {
-                        self.syncer.start_urgently(self.writer).await;
+                        match self.feedback.is_only_waiter() {
+                            true => self.syncer.start_urgently(self.writer).await,
+                            false => self.syncer.start(self.writer),
+                        }
                     }
                     self.serve_other_databases().await?;
                 }
