@@ -5,7 +5,7 @@ use expect_test::{Expect, expect};
 use synapsedb_core::change::{Column, Relation, ReplicaIdentity, Value};
 use synapsedb_core::ids::NodeId;
 
-use super::column::{LocalColumn, LocalTable};
+use super::column::{Access, LocalColumn, LocalTable};
 use super::plan::{Plan, RowChange, Shape};
 use super::version_check::VersionCheck;
 use crate::recent::inherited::InheritedRows;
@@ -370,6 +370,7 @@ fn indexed(indexes: Vec<UniqueIndex>) -> Plan {
         columns: here,
         ever: 2,
         holds_more: indexes.len() > 1,
+        access: Access::Guarded("signature".into()),
         ..LocalTable::default()
     };
     Plan::new(0, &relation, &local, LocalKeys::new(indexes, None), check()).unwrap()

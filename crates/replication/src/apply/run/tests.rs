@@ -112,6 +112,7 @@ fn the_procedure_meets_all_rows_of_a_group_at_once() {
         t1 := e1[last_];
         if f1 = t1 then update only "public"."t" as t set "id" = v1[f1], "v" = v2[f1]
         where synapsedb.shaped(''"public"."t"''::pg_catalog.regclass, 2)
+        and  E''{"signature\\\\"public\\\\".\\\\"t\\\\""}''::pg_synapsedb.plain_table[] is not null
         and t."id" = v3[f1]
         and (pg_catalog.pg_xact_commit_timestamp(t.xmin) <= b1[f1]
         or (pg_catalog.pg_xact_commit_timestamp_origin(t.xmin)).roident = 1) is not false
@@ -119,6 +120,7 @@ fn the_procedure_meets_all_rows_of_a_group_at_once() {
         else update only "public"."t" as t set "id" = s.c1, "v" = s.c2
         from (select unnest(b1[f1:t1]), unnest(v1[f1:t1]), unnest(v2[f1:t1]), unnest(v3[f1:t1])) as s(b, c1, c2, c3)
         where synapsedb.shaped(''"public"."t"''::pg_catalog.regclass, 2)
+        and  E''{"signature\\\\"public\\\\".\\\\"t\\\\""}''::pg_synapsedb.plain_table[] is not null
         and t."id" = s.c3
         and s.b > ''-infinity''
         and (pg_catalog.pg_xact_commit_timestamp(t.xmin) <= s.b
