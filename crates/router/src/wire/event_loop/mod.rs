@@ -2,7 +2,7 @@
 //!
 //! The loop does only what forwarding a query requires: a readable socket wakes the one task that waits for it. Timers,
 //! name resolution and other rare work are left to the agent's runtime, in whose context a worker runs.
-//! `docs/decisions/032-an-event-loop-of-the-routers-own.md` has the measurements.
+//! `docs/decisions/032-router-event-loop.md` has the measurements.
 
 use std::cell::{Cell, RefCell};
 use std::io;
