@@ -11,9 +11,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::wire::backend;
 use tokio::time::timeout;
 
-use super::{Checkout, Session, downstream};
+use super::client::ClientStream;
+use super::client::input_buffer::InputBuffer;
+use super::context::SessionContext;
+use super::downstream::Action;
+use super::statements::SessionStatements;
 use crate::metrics::EndedBy;
 use crate::servers::account::add;
 use crate::servers::channels::{self, split_at};
@@ -21,11 +26,11 @@ use crate::servers::connection::{Connection, QueryError};
 use crate::servers::session_entry::Termination;
 use crate::servers::shared_listener::{SharedListener, SubscribeError};
 use crate::servers::subscriber::{self, Subscriber};
-use crate::wire::messages::{HEADER_BYTES, header, second_text};
+use crate::wire::messages::{self, HEADER_BYTES, header, second_text};
 
-/// Why a session keeps its connection for the transaction at hand.
+/// The pin reason that lasts only for the current transaction.
 pub(super) const BORROWED: &str = "LISTEN, for the current transaction";
-/// Why a session keeps its connection that listens to what a shared listener is not for.
+/// The pin reasons for channels that a shared listener cannot serve.
 const OTHER_ENCODING: &str = "LISTEN with a client_encoding other than the database encoding";
 const TOO_MANY: &str = "LISTEN on more than router.listen_channels_max channels";
 const FULL: &str = "LISTEN while the shared listener is at router.listener_channels_max";
@@ -44,7 +49,7 @@ struct Subscription {
 enum ChannelOwner {
     /// Nothing on it is the client's any more.
     Shared,
-    /// It stays with the client.
+    /// The server connection, which is pinned for this reason.
     Kept(&'static str),
 }
 
@@ -53,96 +58,43 @@ fn needs_channels(flags: Flags) -> bool {
     flags.has(Flags::BEGIN.with(Flags::CHANNELS))
 }
 
-impl Session {
-    /// Whether the request at hand needs the client's channels on the connection that it was just lent.
-    pub(super) fn must_take_channels(&self) -> bool {
-        let Some(subscriber) = self.entry.subscriber.get() else { return false };
-        subscriber.passed.set(false);
-        if !subscriber.is_shared() || self.keeps_server() {
-            return false;
-        }
-        let mut rest = &self.inbox[..];
-        while let Ok(Some((tag, length))) = header(rest) {
-            let whole = HEADER_BYTES + length;
-            let body = rest.get(HEADER_BYTES..whole);
-            if self.needs_channels(tag, length, body) {
-                return true;
-            }
-            rest = rest.get(whole..).unwrap_or_default();
-        }
-        false
-    }
+/// Transfers a client's channels between its server connection and a shared listener.
+pub(crate) struct ChannelTransfer<'a> {
+    pub(super) context: &'a SessionContext,
+    /// The client's encoding.
+    pub(super) encoding: Option<&'a String>,
+    /// Whether the session uses a shared listener.
+    pub(super) listens: &'a mut bool,
+    pub(super) out: &'a mut Vec<u8>,
+}
 
-    /// Whether a message, as far as it is there, needs the client's channels.
-    fn needs_channels(&self, tag: u8, length: usize, body: Option<&[u8]>) -> bool {
-        if matches!(tag, b'Q' | b'P') && length > self.worker.query_bytes_max() {
-            return true;
-        }
-        let Some(body) = body else { return false };
-        match tag {
-            b'Q' => needs_channels(self.worker.traits(body.strip_suffix(b"\0").unwrap_or(body))),
-            b'P' => second_text(body).is_some_and(|text| needs_channels(self.worker.traits(text))),
-            b'B' => second_text(body).is_some_and(|name| match self.prepared.get(name) {
-                Some(statement) => needs_channels(statement.traits),
-                None => name.is_empty() && needs_channels(self.unnamed.traits()),
-            }),
-            _ => false,
-        }
-    }
-
-    /// Whether a message must wait for a transaction of its own, in which the client's channels are where it runs.
-    pub(super) fn must_wait(
-        &self,
-        subscriber: &Subscriber,
-        server: &Connection,
-        (tag, length): (u8, usize),
-        body: Option<&[u8]>,
-    ) -> bool {
-        if !subscriber.is_shared()
-            || subscriber.passed.get()
-            || !self.needs_channels(tag, length, body)
-        {
-            return false;
-        }
-        let is_between = self.is_between_requests(server) && !server.expected.is_copying();
-        // Else it is in the middle of something that it must not be kept from.
-        let waits = is_between && server.expected.cycles() > 0;
-        subscriber.passed.set(!waits);
-        waits
-    }
-
-    /// Has the connection that the client is lent listen to the client's channels.
+impl ChannelTransfer<'_> {
+    /// Makes the checked-out connection listen on the client's channels.
     ///
     /// # Errors
-    /// The connection was lost on the way: what was notified meanwhile may be, too.
+    /// The connection was lost, and notifications may have been lost with it.
     pub(super) async fn take_channels(
         &mut self,
-        mut checkout: Checkout,
-    ) -> Result<Checkout, Termination> {
-        let Some(Subscription { subscriber, listener }) = self.subscription() else {
-            return Ok(checkout);
+        server: &mut Connection,
+    ) -> Result<(), Termination> {
+        let Some(Subscription { subscriber, listener }) = subscription(self.context) else {
+            return Ok(());
         };
-        if checkout.server.node() != listener.node() {
+        if server.node() != listener.node() {
             subscriber.passed.set(true);
-            return Ok(checkout);
+            return Ok(());
         }
-        match self.channels_to(&mut checkout.server, &subscriber, &listener).await {
+        match self.channels_to(server, &subscriber, &listener).await {
             Ok(true) => {
-                self.entry.pin.set(Some(BORROWED));
-                Ok(checkout)
+                self.context.entry.pin.set(Some(BORROWED));
+                Ok(())
             }
-            Ok(false) => Ok(checkout),
+            Ok(false) => Ok(()),
             Err(why) => {
-                let failure = subscriber::lost(checkout.server.node(), &why.to_string());
-                self.close_checkout(checkout);
+                let failure = subscriber::lost(server.node(), &why.to_string());
                 Err(Termination::telling(EndedBy::Deaf, &failure))
             }
         }
-    }
-
-    fn subscription(&self) -> Option<Subscription> {
-        let subscriber = self.entry.subscriber.get()?;
-        Some(Subscription { subscriber: Rc::clone(subscriber), listener: subscriber.listener()? })
     }
 
     /// Hands the client's channels from the shared listener to a connection; whether that was done.
@@ -161,7 +113,7 @@ impl Session {
         match server.ask(&listener.handover(token, &channels)).await {
             Ok(_) => {}
             Err(QueryError::Refused(why)) => {
-                // Nothing has changed: the client goes on to hear what it hears.
+                // The shared listener continues to serve the client.
                 tracing::debug!(
                     pid = member,
                     "could not move channels from the shared listener: {why}"
@@ -172,26 +124,26 @@ impl Session {
             }
             Err(error) => return Err(error.into()),
         }
-        let patience = Duration::from_millis(self.worker.config().connect_timeout_ms);
+        let patience = Duration::from_millis(self.context.worker.config().connect_timeout_ms);
         match timeout(patience, ended).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => bail!("the shared listener has stopped"),
             Err(_) => bail!("no response within {patience:?}"),
         }
         subscriber.set_listener(None);
-        subscriber.take_all(&mut self.unsent);
+        subscriber.take_all(self.out);
         let heard = std::mem::take(&mut server.heard);
         let (before, behind) = split_at(heard, &listener.post, token).context(NO_TOKEN)?;
         let unlisten = format!("unlisten {}", synapsedb_pg::quote::ident(&listener.post));
         server.ask(&unlisten).await?;
-        // Others' tokens came meanwhile, and what was notified.
+        // Notifications and the tokens of other sessions may have arrived meanwhile.
         let more = std::mem::take(&mut server.heard);
         let no_token = |body: &bytes::Bytes| {
             channels::parse(body).is_none_or(|(_, channel, _)| channel != listener.post)
         };
         let before = before.into_iter().filter(only_here);
         server.heard = before.chain(behind).chain(more).filter(no_token).collect();
-        downstream::forward_notifications(self, server);
+        forward_notifications(self.context, self.out, server);
         Ok(true)
     }
 
@@ -202,13 +154,14 @@ impl Session {
     /// A connection was lost on the way, or the session would have to listen on two nodes.
     pub(super) async fn place_channels(
         &mut self,
-        checkout: &mut Checkout,
+        server: &mut Connection,
+        is_pooled: bool,
         found: BTreeSet<String>,
         pin: Option<&'static str>,
     ) -> Result<Option<&'static str>, Termination> {
-        let shared = self.subscription();
+        let shared = subscription(self.context);
         if found.is_empty() && (shared.is_none() || pin.is_none() && self.fits_encoding(&shared)) {
-            self.reading.listens = shared.is_some();
+            *self.listens = shared.is_some();
             return Ok(pin);
         }
         let deaf = |subscriber: &Subscriber, node, why: &str| {
@@ -216,14 +169,14 @@ impl Session {
             subscriber.end(EndedBy::Deaf, failure);
             subscriber.ended()
         };
-        let (node, server) = (checkout.server.node(), &mut checkout.server);
+        let node = server.node();
         if let Some(Subscription { subscriber, listener }) = &shared {
             if listener.node() != node {
                 subscriber.end(EndedBy::Deaf, subscriber::elsewhere(listener.node(), node));
                 return Err(subscriber.ended());
             }
             if pin.is_some() || !self.fits_encoding(&shared) {
-                // It stays with the client, and so do the channels.
+                // A pinned connection takes over all of the client's channels.
                 return match self.channels_to(server, subscriber, listener).await {
                     Ok(true) => Ok(pin.or(Some(OTHER_ENCODING))),
                     Ok(false) => Err(deaf(subscriber, node, NOT_TRANSFERRED)),
@@ -234,21 +187,19 @@ impl Session {
         if pin.is_some() {
             return Ok(pin);
         }
-        let max = self.worker.config().notifications_bytes_max;
-        let subscriber =
-            Rc::clone(self.entry.subscriber.get_or_init(|| Subscriber::new(&self.entry, max)));
-        match self
-            .share_channels(&mut checkout.server, &subscriber, found, checkout.pool.is_some())
-            .await
-        {
+        let max = self.context.worker.config().notifications_bytes_max;
+        let subscriber = Rc::clone(
+            self.context.entry.subscriber.get_or_init(|| Subscriber::new(&self.context.entry, max)),
+        );
+        match self.share_channels(server, &subscriber, found, is_pooled).await {
             Ok(ChannelOwner::Shared) => {
-                self.reading.listens = true;
+                *self.listens = true;
                 Ok(None)
             }
-            Ok(ChannelOwner::Kept(why)) => match self.subscription() {
+            Ok(ChannelOwner::Kept(why)) => match subscription(self.context) {
                 None => Ok(Some(why)),
                 Some(Subscription { subscriber, listener }) => {
-                    match self.channels_to(&mut checkout.server, &subscriber, &listener).await {
+                    match self.channels_to(server, &subscriber, &listener).await {
                         Ok(true) => Ok(Some(why)),
                         Ok(false) => Err(deaf(&subscriber, node, NOT_TRANSFERRED)),
                         Err(why) => Err(deaf(&subscriber, node, &why.to_string())),
@@ -259,13 +210,9 @@ impl Session {
         }
     }
 
-    /// Whether what a shared listener hears is in the encoding of the client.
+    /// Whether the shared listener uses the client's encoding.
     fn fits_encoding(&self, shared: &Option<Subscription>) -> bool {
-        shared.as_ref().is_none_or(|shared| shared.listener.encoding.as_ref() == self.encoding())
-    }
-
-    fn encoding(&self) -> Option<&String> {
-        self.reported.values().get("client_encoding")
+        shared.as_ref().is_none_or(|shared| shared.listener.encoding.as_ref() == self.encoding)
     }
 
     /// Hands channels from a connection to the shared listener.
@@ -276,19 +223,20 @@ impl Session {
         found: BTreeSet<String>,
         pooled: bool,
     ) -> Result<ChannelOwner> {
-        let config = &self.worker.config();
+        let config = &self.context.worker.config();
         if found.len() + subscriber.channels() > config.listen_channels_max {
             return Ok(ChannelOwner::Kept(TOO_MANY));
         }
-        // A name that is not in UTF-8 is not known well enough to be asked for again.
+        // A name that is not valid UTF-8 cannot be reproduced.
         if !pooled || found.iter().any(|name| name.contains('\u{fffd}')) {
             return Ok(ChannelOwner::Kept(OTHER_ENCODING));
         }
-        let pool = self.account.pool(&self.worker.servers, &server.cancel.address);
-        let Ok(listener) = pool.listener(&self.worker.servers, &self.account).await else {
+        let pool = self.context.account.pool(&self.context.worker.servers, &server.cancel.address);
+        let Ok(listener) = pool.listener(&self.context.worker.servers, &self.context.account).await
+        else {
             return Ok(ChannelOwner::Kept(NO_LISTENER));
         };
-        if listener.encoding.as_ref() != self.encoding() {
+        if listener.encoding.as_ref() != self.encoding {
             return Ok(ChannelOwner::Kept(OTHER_ENCODING));
         }
         if subscriber.listener().is_some_and(|other| !Rc::ptr_eq(&other, &listener)) {
@@ -315,60 +263,164 @@ impl Session {
         }
         let heard = std::mem::take(&mut server.heard);
         let (mut before, _) = split_at(heard, &listener.post, token).context(NO_TOKEN)?;
-        // What the client had before, the listener has delivered.
+        // The listener has already delivered the notifications of the client's earlier channels.
         before.retain(|body| {
             channels::parse(body).is_none_or(|(_, channel, _)| !had.contains(channel))
         });
         server.heard = before;
-        downstream::forward_notifications(self, server);
+        forward_notifications(self.context, self.out, server);
         subscriber.set_listener(Some(listener));
         server.ask("unlisten *").await?;
         server.heard.clear();
-        // It may have changed meanwhile.
-        self.worker
+        // The cluster state may have changed meanwhile.
+        self.context
+            .worker
             .routes
-            .interrupt_if_misrouted(&self.entry, &self.worker.routes.cluster.state.borrow());
+            .interrupt_if_misrouted(&self.context.entry, &self.context.cluster().state.borrow());
         Ok(ChannelOwner::Shared)
     }
+}
 
-    /// Whether the client has heard what it was not told yet.
-    pub(super) fn has_mail(&self) -> bool {
-        self.entry.subscriber.get().is_some_and(|subscriber| subscriber.has_mail())
+/// A client knows its own notifications by its process id, which is not the server's.
+pub(super) fn own_notification(
+    context: &SessionContext,
+    server: &Connection,
+    body: &[u8],
+) -> Action {
+    let pid = body.first_chunk::<4>();
+    if context.baseline.dedicated.is_some() || pid != server.cancel.data.first_chunk() {
+        return Action::Pass;
     }
+    let mut own = context.entry.client.pid.to_be_bytes().to_vec();
+    own.extend_from_slice(&body[4..]);
+    let mut message = Vec::new();
+    messages::put_message(&mut message, backend::NOTIFICATION_RESPONSE, &[&own]);
+    Action::Replace(message.into())
+}
 
-    /// Puts out what the client has heard, if that may stand here.
-    pub(super) fn take_mail(&mut self) {
-        let Some(subscriber) = self.entry.subscriber.get() else { return };
-        if !subscriber.has_mail()
-            || !self.unsent.is_empty()
-            || self.responder.is_in_error()
-            || self.token_report.keeps_ready()
-        {
-            return;
+/// Forwards the notifications that arrived during a query of the router's own.
+pub(super) fn forward_notifications(
+    context: &SessionContext,
+    out: &mut Vec<u8>,
+    server: &mut Connection,
+) {
+    for body in std::mem::take(&mut server.heard) {
+        match own_notification(context, server, &body) {
+            Action::Replace(message) => out.extend_from_slice(&message),
+            Action::Pass | Action::Drop => {
+                let tag = backend::NOTIFICATION_RESPONSE;
+                messages::put_message(out, tag, &[&body]);
+            }
         }
-        subscriber.take_some(&mut self.unsent);
-        add(&self.account.counters.sent, self.unsent.len() as u64);
     }
+}
 
-    /// The session keeps a connection of which nobody knows what it listens to.
-    pub(super) fn must_hear(&self, node: NodeId, why: &str) {
-        if let Some(Subscription { subscriber, .. }) = self.subscription() {
-            subscriber.has_lost(node, why);
+/// Whether the current request needs the client's channels on its new connection.
+pub(super) fn must_take_channels(
+    context: &SessionContext,
+    statements: &SessionStatements,
+    inbox: &InputBuffer,
+) -> bool {
+    let Some(subscriber) = context.entry.subscriber.get() else { return false };
+    subscriber.passed.set(false);
+    if !subscriber.is_shared() || context.keeps_server() {
+        return false;
+    }
+    let mut rest = &inbox[..];
+    while let Ok(Some((tag, length))) = header(rest) {
+        let whole = HEADER_BYTES + length;
+        let body = rest.get(HEADER_BYTES..whole);
+        if message_needs_channels(context, statements, tag, length, body) {
+            return true;
         }
+        rest = rest.get(whole..).unwrap_or_default();
     }
+    false
+}
 
-    /// How a session ends that does not hear any more.
-    pub(super) fn deafened(&self) -> Termination {
-        let subscriber = self.entry.subscriber.get();
-        subscriber
-            .map_or_else(|| Termination::quietly(EndedBy::Deaf), |subscriber| subscriber.ended())
+/// Whether a possibly incomplete message needs the client's channels.
+fn message_needs_channels(
+    context: &SessionContext,
+    statements: &SessionStatements,
+    tag: u8,
+    length: usize,
+    body: Option<&[u8]>,
+) -> bool {
+    if matches!(tag, b'Q' | b'P') && length > context.worker.query_bytes_max() {
+        return true;
     }
+    let Some(body) = body else { return false };
+    match tag {
+        b'Q' => needs_channels(context.worker.traits(body.strip_suffix(b"\0").unwrap_or(body))),
+        b'P' => second_text(body).is_some_and(|text| needs_channels(context.worker.traits(text))),
+        b'B' => second_text(body).is_some_and(|name| match statements.named.get(name) {
+            Some(statement) => needs_channels(statement.traits),
+            None => name.is_empty() && needs_channels(statements.unnamed.traits()),
+        }),
+        _ => false,
+    }
+}
 
-    /// Whether a notification that its own connection has heard comes from the shared listener, too.
-    pub(super) fn is_delivered_elsewhere(&self, body: &[u8]) -> bool {
-        let subscriber = self.entry.subscriber.get();
-        subscriber
-            .zip(channels::parse(body))
-            .is_some_and(|(subscriber, (_, channel, _))| subscriber.delivers(channel))
+/// Whether a message must wait for a transaction of its own, in which the client's channels are where it runs.
+pub(super) fn must_wait(
+    context: &SessionContext,
+    client: &ClientStream,
+    statements: &SessionStatements,
+    subscriber: &Subscriber,
+    server: &Connection,
+    (tag, length): (u8, usize),
+    body: Option<&[u8]>,
+) -> bool {
+    if !subscriber.is_shared()
+        || subscriber.passed.get()
+        || !message_needs_channels(context, statements, tag, length, body)
+    {
+        return false;
     }
+    let is_between = client.is_between_requests(server) && !server.expected.is_copying();
+    // Else it is in the middle of something that it must not be kept from.
+    let waits = is_between && server.expected.cycles() > 0;
+    subscriber.passed.set(!waits);
+    waits
+}
+
+fn subscription(context: &SessionContext) -> Option<Subscription> {
+    let subscriber = context.entry.subscriber.get()?;
+    Some(Subscription { subscriber: Rc::clone(subscriber), listener: subscriber.listener()? })
+}
+
+/// Whether notifications are queued for the client.
+pub(super) fn has_notifications(context: &SessionContext) -> bool {
+    context.entry.subscriber.get().is_some_and(|subscriber| subscriber.has_mail())
+}
+
+/// Moves queued notifications to the client's output, if the protocol state permits it.
+pub(super) fn deliver_notifications(context: &SessionContext, client: &mut ClientStream) {
+    let Some(subscriber) = context.entry.subscriber.get() else { return };
+    if !subscriber.has_mail() || !client.unsent.is_empty() || client.responder.is_in_error() {
+        return;
+    }
+    subscriber.take_some(&mut client.unsent);
+    add(&context.account.counters.sent, client.unsent.len() as u64);
+}
+
+/// The channels of the session's pinned connection could not be determined.
+pub(super) fn note_unknown_channels(context: &SessionContext, node: NodeId, why: &str) {
+    if let Some(Subscription { subscriber, .. }) = subscription(context) {
+        subscriber.has_lost(node, why);
+    }
+}
+
+/// The termination of a session that has lost notifications.
+pub(super) fn termination(context: &SessionContext) -> Termination {
+    let subscriber = context.entry.subscriber.get();
+    subscriber.map_or_else(|| Termination::quietly(EndedBy::Deaf), |subscriber| subscriber.ended())
+}
+
+/// Whether the shared listener also delivers this notification of the session's own connection.
+pub(super) fn is_delivered_elsewhere(context: &SessionContext, body: &[u8]) -> bool {
+    let subscriber = context.entry.subscriber.get();
+    subscriber
+        .zip(channels::parse(body))
+        .is_some_and(|(subscriber, (_, channel, _))| subscriber.delivers(channel))
 }

@@ -11,8 +11,10 @@ use synapsedb_pg::quote;
 use synapsedb_pg::sql::sequence_use::{self, Use};
 use synapsedb_pg::sql::traits::Flags;
 
-use super::Session;
+use super::client::ClientStream;
+use super::context::SessionContext;
 use super::sequence_reach::{Draws, ReachCache};
+use super::settings::ClientSettings;
 use crate::servers::connection::{Connection, put_call};
 use crate::servers::pool::Pool;
 use crate::servers::sequence_state::{LAST, Residue, Values};
@@ -23,7 +25,7 @@ use crate::wire::messages::error_field;
 const SAVED_MAX: usize = 10_000;
 
 /// A session's sequence values.
-pub(super) struct SequenceValues {
+pub(crate) struct SequenceValues {
     pub(super) saved: Values,
     /// The version of the schema in which the sequence of `lastval` is known to exist.
     last_version: Option<u64>,
@@ -108,29 +110,34 @@ impl SequenceValues {
         }
         residue.values.extend(pairs().filter_map(|(key, value)| Some((key.to_owned(), value?))));
     }
-}
 
-impl Session {
     /// Whether a statement with these traits may use a sequence on a pooled connection.
-    fn may_use_sequences(&self, traits: Flags) -> bool {
-        self.baseline.dedicated.is_none()
+    fn may_use_sequences(
+        &self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+        traits: Flags,
+    ) -> bool {
+        context.baseline.dedicated.is_none()
             && (traits.has(Flags::WRITES.with(Flags::CALLS))
-                || self.custom.may_views_draw()
-                || self.worker.markers.may_queries_write(&self.account.database))
+                || settings.custom.may_views_draw()
+                || context.worker.markers.may_queries_write(&context.account.database))
     }
 
     /// Records the execution of a query string. Returns the string to execute instead, if it reads saved values.
-    pub(super) fn note_sequences(
+    pub(super) fn note_statement(
         &mut self,
+        context: &SessionContext,
+        settings: &ClientSettings,
         text: &[u8],
         traits: Flags,
         server: &Connection,
     ) -> Option<Vec<u8>> {
-        if !self.may_use_sequences(traits) {
+        if !self.may_use_sequences(context, settings, traits) {
             return None;
         }
-        let (mut draws, mut calls) = (self.sequences.draws.take().unwrap_or_default(), Vec::new());
-        self.sequences.cache.with(server.node(), self.worker.schema.relations(), |resolved| {
+        let (mut draws, mut calls) = (self.draws.take().unwrap_or_default(), Vec::new());
+        self.cache.with(server.node(), context.worker.schema.relations(), |resolved| {
             sequence_use::scan(text, &mut |found| {
                 draws.note(&found, traits.has(Flags::WRITES), resolved);
                 if let Use::Currval(range) | Use::Lastval(range) = &found {
@@ -138,24 +145,31 @@ impl Session {
                 }
             });
         });
-        self.sequences.draws =
+        self.draws =
             Some(draws).filter(|draws| draws.reach.may_draw || !draws.unresolved.is_empty());
         if calls.is_empty() {
             return None;
         }
-        self.account.reads_sequence_values.set(true);
-        let inherited = self.sequences.inherited(server).map(|residue| &residue.values);
-        if self.sequences.saved.is_empty() && inherited.is_none()
+        context.account.reads_sequence_values.set(true);
+        let inherited = self.inherited(server).map(|residue| &residue.values);
+        if self.saved.is_empty() && inherited.is_none()
             || server.sequence_functions.is_none()
-            || self.reads_differently(traits)
+            || settings.reads_differently(traits)
         {
             return None;
         }
         let (mut rewritten, mut from) = (Vec::new(), 0);
         for (range, is_lastval) in calls {
             rewritten.extend(&text[from..range.start]);
-            rewritten
-                .extend(self.replacement(is_lastval, inherited.unwrap_or(&Values::new())).bytes());
+            rewritten.extend(
+                self.replacement(
+                    context,
+                    settings,
+                    is_lastval,
+                    inherited.unwrap_or(&Values::new()),
+                )
+                .bytes(),
+            );
             from = range.end;
         }
         rewritten.extend(&text[from..]);
@@ -163,13 +177,19 @@ impl Session {
     }
 
     /// The start of the call that replaces `lastval(` or `currval(`.
-    fn replacement(&self, is_lastval: bool, inherited: &Values) -> String {
-        let saved = &self.sequences.saved;
+    fn replacement(
+        &self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+        is_lastval: bool,
+        inherited: &Values,
+    ) -> String {
+        let saved = &self.saved;
         if is_lastval {
             // After a write, a value that equals the inherited one may be new.
-            let is_ambiguous = !inherited.is_empty() && self.traits.has(Flags::WRITES);
-            let may_be_dropped = self.traits.has(Flags::UTILITY)
-                || self.sequences.last_version != Some(self.worker.schema.relations());
+            let is_ambiguous = !inherited.is_empty() && settings.traits().has(Flags::WRITES);
+            let may_be_dropped = settings.traits().has(Flags::UTILITY)
+                || self.last_version != Some(context.worker.schema.relations());
             let sources = saved.iter().filter(|(key, value)| {
                 may_be_dropped && *key != LAST && saved.get(LAST) == Some(value)
             });
@@ -188,21 +208,30 @@ impl Session {
 
     /// Whether a connection's values must be discarded before the session uses it. Preallocated values are not wasted
     /// as long as nothing reads the values.
-    pub(super) fn must_discard_sequences(&self, server: &Connection) -> bool {
-        self.sequences.inherited(server).is_some_and(|residue| {
+    pub(super) fn must_discard(
+        &self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+        server: &Connection,
+    ) -> bool {
+        self.inherited(server).is_some_and(|residue| {
             !residue.has_cache
-                || self.account.reads_sequence_values.get()
-                || self.custom.has_value_readers()
+                || context.account.reads_sequence_values.get()
+                || settings.custom.has_value_readers()
         })
     }
 
     /// Resolves the new names in the transaction's statements. Returns those that belong to routines.
-    pub(super) async fn resolve_names(&mut self, server: &mut Connection) -> Vec<String> {
-        let SequenceValues { draws: Some(draws), cache, .. } = &mut self.sequences else {
+    pub(super) async fn resolve_names(
+        &mut self,
+        context: &SessionContext,
+        server: &mut Connection,
+    ) -> Vec<String> {
+        let SequenceValues { draws: Some(draws), cache, .. } = self else {
             return Vec::new();
         };
         let (version, functions) =
-            (self.worker.schema.relations(), server.find_sequence_functions().await);
+            (context.worker.schema.relations(), server.find_sequence_functions().await);
         if draws.unresolved.is_empty() {
             return Vec::new();
         }
@@ -218,25 +247,26 @@ impl Session {
 
     /// Appends the call that reads the values to a request that ends the transaction, if the result cannot depend on
     /// anything that the router learns later. `readies` is the number of outstanding ReadyForQuery messages.
-    pub(super) fn pipeline_sequence_read(
+    pub(super) fn pipeline_read(
         &self,
+        context: &SessionContext,
+        settings: &ClientSettings,
         server: &mut Connection,
         readies: usize,
         out: &mut Vec<u8>,
     ) {
-        let (Some(draws), Some(functions)) = (&self.sequences.draws, server.sequence_functions)
-        else {
+        let (Some(draws), Some(functions)) = (&self.draws, server.sequence_functions) else {
             return;
         };
         let is_plain = draws.reach.may_draw
             && draws.unresolved.is_empty()
             && !draws.has_ended
             && server.residue.is_none()
-            && !self.keeps_server()
-            && !self.traits.has(Flags::MAY_HOLD)
-            && !self.custom.has_value_readers()
-            && !self.custom.may_views_draw()
-            && !self.custom.must_load_setters(&self.worker, Instant::now());
+            && !context.keeps_server()
+            && !settings.traits().has(Flags::MAY_HOLD)
+            && !settings.custom.has_value_readers()
+            && !settings.custom.may_views_draw()
+            && !settings.custom.must_load_setters(&context.worker, Instant::now());
         if is_plain {
             let arguments = Arguments::new(draws, None, false);
             put_call(out, functions.take_sequence_values, &arguments.values());
@@ -245,22 +275,33 @@ impl Session {
     }
 
     /// Takes the result of that call. After a failure, the values are read again before the connection is released.
-    pub(super) fn trailing_call_ended(&mut self, server: &mut Connection, result: Option<&str>) {
-        self.pacing.note_backlog(!self.inbox.is_empty());
+    pub(super) fn trailing_call_ended(
+        &mut self,
+        context: &SessionContext,
+        client: &mut ClientStream,
+        server: &mut Connection,
+        result: Option<&str>,
+    ) {
+        client.pacing.note_backlog(!client.inbox.is_empty());
         if result.is_some() {
-            self.sequences.draws = None;
-            self.save_result(server, result, false, self.worker.schema.relations());
+            self.draws = None;
+            self.save_result(server, result, false, context.worker.schema.relations());
         }
     }
 
     /// Saves the values of a connection that is about to be released.
-    pub(super) async fn save_sequence_values(&mut self, server: &mut Connection) {
-        let Some(draws) = self.sequences.draws.take().filter(|draws| draws.reach.may_draw) else {
+    pub(super) async fn read_values(
+        &mut self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+        server: &mut Connection,
+    ) {
+        let Some(draws) = self.draws.take().filter(|draws| draws.reach.may_draw) else {
             return;
         };
-        let (version, residue) = (self.worker.schema.relations(), server.residue.as_ref());
+        let (version, residue) = (context.worker.schema.relations(), server.residue.as_ref());
         // Calls in stored code are not rewritten, and succeed only on this connection.
-        let keeps = residue.is_some_and(|it| it.has_cache) || self.custom.has_value_readers();
+        let keeps = residue.is_some_and(|it| it.has_cache) || settings.custom.has_value_readers();
         let arguments = Arguments::new(&draws, residue.and_then(|it| it.values.get(LAST)), keeps);
         let words = take_values(server, &arguments).await;
         self.save_result(server, words.as_deref(), keeps, version);
@@ -274,19 +315,18 @@ impl Session {
         mut keeps: bool,
         version: u64,
     ) {
-        let is_inherited = self.sequences.inherited(server).is_some();
+        let is_inherited = self.inherited(server).is_some();
         let mut residue = server.residue.take().unwrap_or_default();
         if let Some(words) = words {
-            self.sequences.save(words, &mut residue, is_inherited);
-            self.sequences.last_version = words.starts_with(LAST).then_some(version);
+            self.save(words, &mut residue, is_inherited);
+            self.last_version = words.starts_with(LAST).then_some(version);
         } else {
-            self.sequences.saved.clear();
+            self.saved.clear();
             (server.sequence_functions, residue.has_cache, keeps) = (None, false, true);
         }
-        self.sequences.owner = Rc::default();
+        self.owner = Rc::default();
         if keeps || residue.has_cache {
-            residue.owner =
-                if is_inherited { Rc::default() } else { Rc::clone(&self.sequences.owner) };
+            residue.owner = if is_inherited { Rc::default() } else { Rc::clone(&self.owner) };
             server.residue = Some(residue);
         }
     }

@@ -11,14 +11,14 @@ use arc_swap::Guard;
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::traits_cache::TraitsCache;
 
+use super::commit::outcome::Markers;
 use super::custom_settings::SetterCache;
 use super::lock_functions::LockFunctions;
-use super::outcome::Markers;
 use super::per_database::PerDatabase;
 use super::pid;
 use super::sequence_reach::ReachCache;
-use super::split::Catalogs;
-use super::statements::Statements;
+use super::split::catalog::Catalogs;
+use super::statements::shared::Statements;
 use crate::config::Config;
 use crate::config::reload::{ActiveConfig, CachedConfig};
 use crate::route::Routes;

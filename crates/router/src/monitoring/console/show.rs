@@ -17,7 +17,7 @@ use crate::servers::account::Account;
 use crate::servers::connection::Connection;
 use crate::servers::session_entry::Activity;
 use crate::session::Session;
-use crate::session::statements::Statement;
+use crate::session::statements::shared::Statement;
 use crate::session::worker::Worker;
 
 const HELP: &str = "

@@ -15,7 +15,7 @@ pub(crate) struct Parameters<'a>(pub(crate) Vec<Parameter<'a>>);
 
 /// A value as the client has sent it.
 #[derive(Clone, Copy)]
-pub(super) struct Datum<'a> {
+pub(crate) struct Datum<'a> {
     pub(super) bytes: &'a [u8],
     pub(super) is_binary: bool,
 }
@@ -28,7 +28,7 @@ impl<'a> Parameters<'a> {
         parameters
     }
 
-    pub(super) fn get<'v>(&'v self, value: &'v Value) -> Option<Datum<'v>> {
+    pub(crate) fn get<'v>(&'v self, value: &'v Value) -> Option<Datum<'v>> {
         match value {
             Value::Literal(bytes) => Some(Datum { bytes, is_binary: false }),
             Value::Parameter(number) => {

@@ -12,11 +12,11 @@ use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::schema::Schema;
 use synapsedb_cross_shard::{Analysis, Refusal};
 
+use super::ShardState;
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
-use crate::servers::session_entry::Termination;
-use crate::session::router_settings::raise;
-use crate::session::{Checkout, Session};
+use crate::session::context::SessionContext;
+use crate::session::routing::router_settings::raise;
 
 /// How many bytes of statements a session's cache holds.
 const CACHED_BYTES_MAX: usize = 32 << 10;
@@ -38,36 +38,35 @@ pub(crate) struct Analyses {
 pub(crate) struct Remote {
     backend: Option<(NodeId, u32)>,
     /// The catalog of its node, unless the session has it from the wait for all owners.
-    pub(crate) catalog: Option<Arc<Catalog>>,
+    pub(super) catalog: Option<Arc<Catalog>>,
     /// The ticket for the whole transaction.
-    pub(crate) ticket: Option<Box<dyn Ticket>>,
+    pub(super) ticket: Option<Box<dyn Ticket>>,
     /// Whether that ticket has the snapshots of a transaction in `REPEATABLE READ`.
-    pub(crate) is_repeatable: bool,
+    pub(super) is_repeatable: bool,
     holds_commits: bool,
     /// The tickets of statements, and whether each must outlast its request.
-    pub(crate) statements: Vec<(Box<dyn Ticket>, bool)>,
-    pub(crate) has_snapshot: bool,
-    pub(crate) has_borrowed: bool,
-    pub(crate) has_upsert: bool,
+    pub(super) statements: Vec<(Box<dyn Ticket>, bool)>,
+    pub(super) has_snapshot: bool,
+    pub(super) has_borrowed: bool,
+    pub(super) has_upsert: bool,
     /// It has defined an object that the catalog lacks.
-    pub(crate) has_new_object: bool,
+    pub(super) has_new_object: bool,
 }
 
 /// What has been done for the current message.
 #[derive(Default)]
 pub(crate) struct RemoteMessage {
-    pub(crate) wait: Option<Wait>,
-    pub(crate) has_tried_move: bool,
-    pub(crate) is_done: bool,
-    pub(crate) snapshots: Option<Box<dyn Ticket>>,
+    pub(super) has_tried_move: bool,
+    pub(super) is_done: bool,
+    pub(super) snapshots: Option<Box<dyn Ticket>>,
     /// The statement that raises the error of a failed wait.
-    pub(crate) failure: Option<String>,
+    pub(super) failure: Option<String>,
     /// The text that replaces the client's.
-    pub(crate) rewritten: Option<Vec<u8>>,
+    pub(super) rewritten: Option<Vec<u8>>,
     /// The statements that must precede a Query.
-    pub(crate) preamble: Vec<String>,
+    pub(super) preamble: Vec<String>,
     /// The last statement before a Query or Bind.
-    pub(crate) definition_check: Option<String>,
+    pub(super) definition_check: Option<String>,
 }
 
 /// What a message waits for.
@@ -127,29 +126,47 @@ impl Remote {
     }
 }
 
-impl Session {
+impl ShardState {
+    pub(crate) fn has_upsert(&self) -> bool {
+        self.transaction.remote.has_upsert
+    }
+
+    pub(crate) fn rewritten(&self) -> Option<Vec<u8>> {
+        self.message.remote.rewritten.clone()
+    }
+
+    pub(crate) fn preamble(&self) -> Vec<String> {
+        self.message.remote.preamble.clone()
+    }
+
+    pub(crate) fn definition_check(&self) -> Option<&String> {
+        self.message.remote.definition_check.as_ref()
+    }
+
+    pub(crate) fn note_move_attempt(&mut self) {
+        self.message.remote.has_tried_move = true;
+    }
+
+    pub(crate) fn responded(&mut self) {
+        self.transaction.remote.responded();
+    }
+
     /// Provides what the current message waits for.
-    ///
-    /// # Errors
-    /// The server connection of a pinned session was lost.
-    pub(super) async fn await_remote(
+    pub(crate) async fn await_remote(
         &mut self,
+        context: &SessionContext,
         wait: Wait,
-        checkout: Checkout,
-    ) -> Result<Option<Checkout>, Termination> {
-        if let Wait::Move(node) = wait {
-            let moved = self.move_to_node(node, checkout).await;
-            self.shards.message.remote.has_tried_move = true;
-            return moved;
-        }
+        server: &Connection,
+        has_written: bool,
+    ) {
         let started = Instant::now();
-        while let Err(error) = self.obtain(wait, &checkout.server).await {
+        while let Err(error) = self.obtain(context, wait, server).await {
             // An open transaction may hold locks for which the awaited commits wait.
-            let is_final = self.marking.wrote && checkout.server.status != b'I';
-            if is_final || started.elapsed() >= self.worker.config().node_wait(Endpoint::Read) {
+            let is_final = has_written && server.status != b'I';
+            if is_final || started.elapsed() >= context.worker.config().node_wait(Endpoint::Read) {
                 let hint =
                     "Retry the transaction. `synapsedb status` shows the state of the nodes.";
-                self.shards.message.remote.failure = Some(raise(
+                self.message.remote.failure = Some(raise(
                     "40001",
                     &format!("{error:#}"),
                     "The statement was not executed.",
@@ -157,20 +174,23 @@ impl Session {
                 ));
                 break;
             }
-            tokio::time::sleep(Duration::from_millis(self.worker.config().retry_ms)).await;
+            tokio::time::sleep(Duration::from_millis(context.worker.config().retry_ms)).await;
         }
-        self.inbox.set_fresh(true);
-        Ok(Some(checkout))
     }
 
-    async fn obtain(&mut self, wait: Wait, server: &Connection) -> anyhow::Result<()> {
-        let known = self.worker.routes.cluster.shards.clone().zip(self.database_id());
+    async fn obtain(
+        &mut self,
+        context: &SessionContext,
+        wait: Wait,
+        server: &Connection,
+    ) -> anyhow::Result<()> {
+        let known = context.cluster().shards.clone().zip(context.database_id());
         let (service, database) = known.context("the database has been dropped")?;
-        let remote = &mut self.shards.transaction.remote;
+        let remote = &mut self.transaction.remote;
         let ticket = |snapshot, is_repeatable| {
             let request = TicketRequest {
                 pid: server.cancel.pid(),
-                role: self.account.user.clone(),
+                role: context.account.user.clone(),
                 snapshot,
                 is_repeatable,
             };
@@ -186,7 +206,7 @@ impl Session {
                 remote.holds_commits |= shards.is_some();
             }
             Wait::Snapshots(shards) => {
-                self.shards.message.remote.snapshots = Some(ticket(Some(shards), false).await?);
+                self.message.remote.snapshots = Some(ticket(Some(shards), false).await?);
                 remote.holds_commits = true;
             }
         }

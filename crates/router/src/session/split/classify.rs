@@ -9,7 +9,7 @@ use synapsedb_pg::sql::statement::{self, Access};
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use crate::config::Endpoint;
-use crate::session::router_settings::SettingError;
+use crate::session::routing::router_settings::SettingError;
 
 /// Where a client wants its statements to go (`synapsedb.route`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,8 +4,8 @@
 //!
 //! On a reader, one request is in progress at a time: pipelined requests wait until their own route is known.
 
-mod catalog;
-mod classify;
+pub(super) mod catalog;
+pub(super) mod classify;
 
 use std::rc::Rc;
 
@@ -14,33 +14,40 @@ use synapsedb_pg::sql::reads::touches_read_only;
 use synapsedb_pg::sql::traits::Flags;
 use tokio::sync::oneshot;
 
-use super::pacing::Pacing;
-use super::router_settings::{SettingError, raise};
-use super::{Checkout, Session, statements};
+use super::client::ClientStream;
+use super::client::pacing::Pacing;
+use super::commit::CommitState;
+use super::context::SessionContext;
+use super::routing::Routing;
+use super::routing::router_settings::{SettingError, raise};
+use super::settings::ClientSettings;
+use super::statements::{self, SessionStatements};
+use super::worker::Worker;
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::servers::session_entry::Route;
 use crate::wire::messages::{self, Failure, second_text, split_text};
 use crate::wire::request::{Extent, extent, messages_of};
-pub(crate) use catalog::Catalogs;
 use catalog::{Catalog, CatalogLoader, CatalogSnapshot, Freshness};
-pub(crate) use classify::{Classification, Hint};
-use classify::{Decision, RouteReason, SessionSettings, decide};
+use classify::{Classification, Decision, Hint, RouteReason, SessionSettings, decide};
 
 /// "cannot execute … in a read-only transaction"
 const READ_ONLY: &str = "25006";
 
 /// The routing state of a session that uses the split endpoint or `synapsedb.route`.
-pub(super) struct SplitState {
+pub(crate) struct SplitRouting(Option<Box<SplitState>>);
+
+#[derive(Default)]
+struct SplitState {
     /// Its database, if it is of the split endpoint.
     catalog: Option<Rc<Catalog>>,
     /// `synapsedb.route`, as it was set.
     hint: Option<Hint>,
-    /// The length of the request at hand, in bytes.
+    /// The length of the current request, in bytes.
     length: usize,
-    /// The request at hand is the one that was taken for a read and wanted to write.
+    /// The current request was classified as a read and attempted a write.
     misjudged: bool,
-    /// So many of its statements had been answered then.
+    /// The number of its statements that had completed by then.
     completed: u32,
     /// Where the last request went that was not about the router's own settings.
     writes: bool,
@@ -48,164 +55,133 @@ pub(super) struct SplitState {
     node: Option<NodeId>,
 }
 
-impl SplitState {
-    fn new(catalog: Option<Rc<Catalog>>) -> Self {
-        Self {
-            catalog,
-            hint: None,
-            length: 0,
-            misjudged: false,
-            completed: 0,
-            writes: false,
-            why: None,
-            node: None,
+impl SplitRouting {
+    pub(super) fn new(context: &SessionContext) -> Self {
+        Self((context.entry.client.endpoint == Endpoint::Split).then(|| {
+            let catalog = Some(context.worker.catalogs.of(&context.account.database));
+            Box::new(SplitState { catalog, ..SplitState::default() })
+        }))
+    }
+
+    /// Whether requests may be routed differently than the endpoint's default.
+    pub(super) fn is_active(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Routes the request that runs again to the primary.
+    pub(super) fn note_rerun(&mut self) {
+        if let Some(split) = &mut self.0 {
+            split.misjudged = true;
         }
     }
 
-    /// Of a session that comes in at this endpoint.
-    pub(super) fn at(endpoint: Endpoint, catalogs: &Catalogs, database: &str) -> Option<Box<Self>> {
-        match endpoint {
-            Endpoint::Split => Some(Box::new(Self::new(Some(catalogs.of(database))))),
-            Endpoint::Read | Endpoint::Write => None,
-        }
-    }
-}
-
-impl Session {
-    /// Whether reads may go to another node than where the session writes.
-    pub(super) fn may_read_elsewhere(&self) -> bool {
-        self.entry.client.endpoint != Endpoint::Write && !self.entry.route.get().guarded
+    /// Whether the transaction counts as a write. On the primary of the split endpoint, a function call does too,
+    /// because the next read goes to another node.
+    pub(super) fn may_have_written(&self, context: &SessionContext, traits: Flags) -> bool {
+        let hides = || traits.has(Flags::CALLS) || self.hides_write();
+        traits.has(Flags::WRITES) || context.roams() && !traits.has(Flags::UTILITY) && hides()
     }
 
-    /// Whether the transaction at hand makes no home of its node: it went there to write.
-    pub(super) fn roams(&self) -> bool {
-        let writes = self.entry.route.get().to == Endpoint::Write;
-        writes && self.entry.client.endpoint == Endpoint::Split
-    }
-
-    /// Whether the request at hand went to the primary for what it does there, whatever its words are.
+    /// Whether the current request was classified as a write, even if it has no writing keyword.
     pub(super) fn hides_write(&self) -> bool {
-        let why = self.split.as_ref().and_then(|split| split.why.as_ref());
+        let why = self.0.as_ref().and_then(|split| split.why.as_ref());
         why.is_some_and(RouteReason::is_classified)
     }
 
     /// Whether requests must be there as a whole before they are sent anywhere.
     pub(super) fn is_classified(&self) -> bool {
-        self.split.as_ref().is_some_and(|split| split.catalog.is_some())
+        self.0.as_ref().is_some_and(|split| split.catalog.is_some())
     }
 
     /// The value that `synapsedb.route` was set to.
     pub(super) fn hint(&self) -> Option<Hint> {
-        self.split.as_ref().and_then(|split| split.hint)
+        self.0.as_ref().and_then(|split| split.hint)
     }
 
-    /// Sets `synapsedb.route`, or takes back what was set.
+    /// Sets or resets `synapsedb.route`.
     ///
     /// # Errors
-    /// It cannot be followed at this endpoint: why.
-    pub(super) fn set_hint(&mut self, hint: Option<Hint>) -> Result<(), SettingError> {
-        hint.map_or(Ok(()), |hint| hint.check_at(self.entry.client.endpoint))?;
-        match &mut self.split {
-            Some(split) => split.hint = hint,
-            None if hint.is_none() => {}
-            None => {
-                let mut split = SplitState::new(None);
-                split.hint = hint;
-                self.split = Some(Box::new(split));
-            }
+    /// The endpoint does not support this value.
+    pub(super) fn set_hint(
+        &mut self,
+        context: &SessionContext,
+        hint: Option<Hint>,
+    ) -> Result<(), SettingError> {
+        hint.map_or(Ok(()), |hint| hint.check_at(context.entry.client.endpoint))?;
+        if hint.is_some() || self.is_active() {
+            self.0.get_or_insert_default().hint = hint;
         }
         Ok(())
     }
 
-    /// Finds out where the request at hand goes.
+    /// Routes the current request by its statements or by `synapsedb.route`.
     ///
     /// # Errors
-    /// What the client has said of it is wrong: what it is told.
-    pub(super) async fn find_route(&mut self) -> Result<(), Failure> {
-        match self.route_now()? {
-            true => Ok(()),
-            false => Box::pin(self.route_later()).await,
-        }
-    }
-
-    /// Finds out where the request in the inbox goes. Whether that is known: if not, the functions of the database must
-    /// be asked for first.
-    ///
-    /// # Errors
-    /// What the client has said of it is wrong: what it is told.
-    fn route_now(&mut self) -> Result<bool, Failure> {
-        let Some(catalog) = self.split.as_ref().and_then(|split| split.catalog.clone()) else {
-            self.follow_hint();
-            return Ok(true);
+    /// The request has an invalid routing hint.
+    pub(super) async fn find_route(
+        &mut self,
+        context: &SessionContext,
+        client: &mut ClientStream,
+        settings: &ClientSettings,
+        statements: &SessionStatements,
+        routing: &mut Routing,
+    ) -> Result<(), Failure> {
+        let Some(catalog) = self.0.as_ref().and_then(|split| split.catalog.clone()) else {
+            self.follow_hint(context, routing);
+            return Ok(());
         };
-        let known = match catalog.fresh(&self.worker) {
-            Freshness::Yes(known) => known,
+        let loader = || CatalogLoader {
+            account: Rc::clone(&context.account),
+            baseline: Rc::clone(&context.baseline),
+            wanted: Rc::clone(settings.wanted()),
+        };
+        let known = match catalog.fresh(&context.worker) {
+            Freshness::Yes(known) => Some(known),
             Freshness::Aging(known) => {
-                catalog.load_in_background(&self.worker, self.loader());
-                known
+                catalog.load_in_background(&context.worker, loader());
+                Some(known)
             }
-            Freshness::No => return Ok(false),
+            Freshness::No => Box::pin(load(&catalog, &context.worker, loader())).await,
         };
-        self.route_by(&catalog, &known).map(|()| true)
-    }
-
-    /// Asks for the functions of the database, and finds out where the request goes.
-    ///
-    /// # Errors
-    /// As [`route_now`](Self::route_now).
-    async fn route_later(&mut self) -> Result<(), Failure> {
-        let Some(catalog) = self.split.as_ref().and_then(|split| split.catalog.clone()) else {
-            return Ok(());
+        let decision = match known {
+            Some(known) => self.decide(context, client, settings, statements, &catalog, &known)?,
+            None => Decision::write(RouteReason::Fixed("the function catalog is unavailable")),
         };
-        let learns = Rc::clone(&catalog).load(Rc::clone(&self.worker), self.loader());
-        let (done, learned) = oneshot::channel();
-        // In a task of its own: a connection that is lent for it comes back whatever becomes of us.
-        self.worker.servers.events.spawn(async move {
-            learns.await;
-            let _ = done.send(());
-        });
-        let _ = learned.await;
-        match catalog.known() {
-            Some(known) => self.route_by(&catalog, &known),
-            None => {
-                self.go(Decision::write(RouteReason::Fixed("the function catalog is unavailable")));
-                Ok(())
-            }
-        }
+        self.apply(context, client, routing, decision);
+        Ok(())
     }
 
-    fn loader(&self) -> CatalogLoader {
-        CatalogLoader {
-            account: Rc::clone(&self.account),
-            baseline: Rc::clone(&self.baseline),
-            wanted: Rc::clone(&self.wanted),
-        }
-    }
-
-    /// A session of the other endpoints goes where it was told to, whatever it says.
-    fn follow_hint(&mut self) {
-        let own = (Route::at(self.entry.client.endpoint).to, None);
+    /// On the other endpoints, only `synapsedb.route` determines the route.
+    fn follow_hint(&mut self, context: &SessionContext, routing: &mut Routing) {
+        let own = (Route::at(context.entry.client.endpoint).to, None);
         let (to, only) = self.hint().map_or(own, Hint::place);
-        self.reading.only = only;
-        self.entry.route.set(Route { to, guarded: false });
+        routing.reading.only = only;
+        context.entry.route.set(Route { to, guarded: false });
     }
 
-    fn route_by(&mut self, catalog: &Catalog, known: &CatalogSnapshot) -> Result<(), Failure> {
-        let misjudged =
-            self.split.as_mut().is_some_and(|split| std::mem::take(&mut split.misjudged));
+    pub(super) fn decide(
+        &mut self,
+        context: &SessionContext,
+        client: &ClientStream,
+        settings: &ClientSettings,
+        statements: &SessionStatements,
+        catalog: &Catalog,
+        known: &CatalogSnapshot,
+    ) -> Result<Decision, Failure> {
+        let misjudged = self.0.as_mut().is_some_and(|split| std::mem::take(&mut split.misjudged));
         if misjudged {
-            self.go(Decision::write(RouteReason::Misclassified));
-            return Ok(());
+            return Ok(Decision::write(RouteReason::Misclassified));
         }
-        let max = self.worker.query_bytes_max();
-        let Extent::Whole(length) = extent(&self.inbox, max) else {
-            self.go(Decision::write(RouteReason::Fixed("the request is too large or incomplete")));
-            return Ok(());
+        let max = context.worker.query_bytes_max();
+        let Extent::Whole(length) = extent(&client.inbox, max) else {
+            return Ok(Decision::write(RouteReason::Fixed(
+                "the request is too large or incomplete",
+            )));
         };
         let mut classification = Vec::new();
         let mut other = None;
         let mut parsed: Vec<&[u8]> = Vec::new();
-        for (tag, body) in messages_of(&self.inbox[..length]) {
+        for (tag, body) in messages_of(&client.inbox[..length]) {
             match tag {
                 b'Q' => classification
                     .push(catalog.classify(known, body.strip_suffix(b"\0").unwrap_or(body))),
@@ -217,95 +193,65 @@ impl Session {
                 b'B' => {
                     let name = second_text(body).unwrap_or_default();
                     if !parsed.contains(&name) {
-                        classification.extend(self.classify_prepared(catalog, known, name));
+                        classification.extend(classify_prepared(statements, catalog, known, name));
                     }
                 }
                 b'D' | b'C' | b'E' | b'S' => {}
                 _ => other = Some(RouteReason::Fixed("fast-path function call or COPY")),
             }
         }
-        let session = SessionSettings { hint: self.hint(), reads_only: self.reads_only() };
+        let session = SessionSettings { hint: self.hint(), reads_only: settings.reads_only() };
         let decided = decide(&classification, session);
-        let mut decision = decided.map_err(|error| {
+        let decision = decided.map_err(|error| {
             let hint = "Nothing was sent to a server.".to_owned();
             Failure { sqlstate: "22023", message: error.to_string(), hint }
         })?;
-        if let Some(why) = other {
-            decision = Decision::write(why);
-        }
-        self.go(decision);
-        if let Some(split) = &mut self.split {
+        if let Some(split) = &mut self.0 {
             split.length = length;
         }
-        Ok(())
+        Ok(other.map_or(decision, Decision::write))
     }
 
-    /// How a statement that was prepared before was judged.
-    fn classify_prepared(
-        &self,
-        catalog: &Catalog,
-        known: &CatalogSnapshot,
-        name: &[u8],
-    ) -> Option<Rc<Classification>> {
-        if name.is_empty() {
-            let text = self.unnamed_text().filter(|_| self.unnamed.own().is_none());
-            return text.map(|text| catalog.classify(known, text));
-        }
-        let statement = self.prepared.get(name)?;
-        if let Some((stamp, classification)) = &*statement.classification.borrow()
-            && *stamp == known.stamp
-        {
-            return Some(Rc::clone(classification));
-        }
-        if statement.own.is_some() {
-            return None;
-        }
-        let classification = catalog.classify(known, statements::text(&statement.body));
-        *statement.classification.borrow_mut() = Some((known.stamp, Rc::clone(&classification)));
-        Some(classification)
-    }
-
-    fn unnamed_text(&self) -> Option<&[u8]> {
-        let text = self.unnamed.text();
-        (!text.is_empty()).then_some(text)
-    }
-
-    /// Whether the session's transactions only read, unless they say otherwise.
-    fn reads_only(&self) -> bool {
-        self.reported
-            .values()
-            .get("default_transaction_read_only")
-            .is_some_and(|value| value == "on")
-    }
-
-    fn go(&mut self, decision: Decision) {
+    fn apply(
+        &mut self,
+        context: &SessionContext,
+        client: &mut ClientStream,
+        routing: &mut Routing,
+        decision: Decision,
+    ) {
         let Decision { writes, is_guess, only, why } = decision;
         let to = if writes { Endpoint::Write } else { Endpoint::Read };
-        self.entry.route.set(Route { to, guarded: !writes });
-        self.reading.only = only;
-        self.pacing = if writes { Pacing::default() } else { Pacing::on_reader(is_guess) };
-        if let (Some(split), Some(why)) = (&mut self.split, why) {
+        context.entry.route.set(Route { to, guarded: !writes });
+        routing.reading.only = only;
+        client.pacing = if writes { Pacing::default() } else { Pacing::on_reader(is_guess) };
+        if let (Some(split), Some(why)) = (&mut self.0, why) {
             (split.writes, split.why, split.node) = (writes, Some(why), None);
         }
     }
 
     /// Routes the current request to the primary because of an advisory lock.
-    pub(super) fn route_to_primary(&mut self) {
-        self.go(Decision::write(RouteReason::Fixed("advisory locks are taken on the primary")));
+    pub(super) fn route_to_primary(
+        &mut self,
+        context: &SessionContext,
+        client: &mut ClientStream,
+        routing: &mut Routing,
+    ) {
+        let reason = RouteReason::Fixed("advisory locks are taken on the primary");
+        self.apply(context, client, routing, Decision::write(reason));
     }
 
-    /// The session has got a connection for the request at hand.
-    pub(super) fn went_to(&mut self, node: NodeId) {
-        if let Some(split) = &mut self.split {
+    /// Records the node of the current request.
+    pub(super) fn note_node(&mut self, node: NodeId) {
+        if let Some(split) = &mut self.0 {
             split.node = split.node.or(Some(node));
         }
     }
 
-    /// Where the last request of a session went whose requests are judged, and why.
-    pub(super) fn last_split(&self) -> Option<String> {
-        let split = self.split.as_ref().filter(|split| split.catalog.is_some())?;
-        if let Some(pin) = self.entry.pin.get() {
-            let node = self.entry.current.borrow().as_ref().map(|key| key.address.node);
+    /// On the split endpoint, the node of the last request and the reason for it.
+    pub(super) fn last_route(&self, context: &SessionContext) -> Option<String> {
+        let split = self.0.as_ref().filter(|split| split.catalog.is_some())?;
+        if let Some(pin) = context.entry.pin.get() {
+            let node = context.entry.current.borrow().as_ref().map(|key| key.address.node);
             let node = node.map_or(String::new(), |node| format!("node {node}: "));
             return Some(format!("{node}the session keeps its connection: {pin}"));
         }
@@ -317,35 +263,44 @@ impl Session {
         Some(format!("{node}{kind}: {why}"))
     }
 
-    /// The bytes of the request at hand, at the front of `data`.
-    pub(super) fn request<'a>(&self, data: &'a [u8]) -> &'a [u8] {
+    /// The current request, with which `data` begins.
+    pub(super) fn request<'a>(&self, client: &ClientStream, data: &'a [u8]) -> &'a [u8] {
         let length =
-            self.split.as_ref().filter(|_| self.pacing.is_on_reader()).map(|split| split.length);
+            self.0.as_ref().filter(|_| client.pacing.is_on_reader()).map(|split| split.length);
         length.and_then(|length| data.get(..length)).unwrap_or(data)
     }
 
-    /// An error came. Whether it is the client's no more: what it answers is run again on the primary.
-    pub(super) fn takes_back(&mut self, server: &Connection, body: &[u8]) -> bool {
-        if !self.pacing.is_guess() || messages::error_field(body, b'C') != Some(READ_ONLY) {
+    /// Takes an ErrorResponse. Returns whether it is hidden because the request runs again on the primary.
+    pub(super) fn reruns_on_primary(
+        &mut self,
+        context: &SessionContext,
+        client: &mut ClientStream,
+        statements: &SessionStatements,
+        commit: &CommitState,
+        server: &Connection,
+        body: &[u8],
+    ) -> bool {
+        if !client.pacing.is_guess() || messages::error_field(body, b'C') != Some(READ_ONLY) {
             return false;
         }
-        self.worker.servers.metrics.misjudged();
-        let possible = self.retry.is_possible() && server.status == b'I' && !self.keeps_server();
-        if let Some(split) = &mut self.split {
-            split.completed = self.requests.completed();
+        context.worker.servers.metrics.misjudged();
+        let possible =
+            client.retry.is_possible() && server.status == b'I' && !context.keeps_server();
+        if let Some(split) = &mut self.0 {
+            split.completed = commit.requests.completed();
         }
-        self.remember_write();
-        self.pacing.set_must_rerun(possible);
+        self.remember_write(client, statements);
+        client.pacing.set_must_rerun(possible);
         possible
     }
 
     /// The text that has just turned out to write is not taken for a read again.
-    fn remember_write(&self) {
-        let Some(split) = &self.split else { return };
+    fn remember_write(&self, client: &ClientStream, statements: &SessionStatements) {
+        let Some(split) = &self.0 else { return };
         let Some(catalog) = &split.catalog else { return };
         let mut texts: Vec<Vec<u8>> = Vec::new();
         let mut parsed: Vec<(&[u8], &[u8])> = Vec::new();
-        for (tag, body) in messages_of(self.retry.bytes()) {
+        for (tag, body) in messages_of(client.retry.bytes()) {
             match tag {
                 b'Q' => texts.push(body.strip_suffix(b"\0").unwrap_or(body).to_vec()),
                 b'P' => {
@@ -355,10 +310,10 @@ impl Session {
                 b'B' => {
                     let name = second_text(body).unwrap_or_default();
                     let here = parsed.iter().rfind(|(parsed, _)| *parsed == name);
-                    let before = || Some(statements::text(&self.prepared.get(name)?.body));
+                    let before = || Some(statements::text(&statements.named.get(name)?.body));
                     let text = here.map(|(_, text)| *text);
                     let text = match name.is_empty() {
-                        true => text.or_else(|| self.unnamed_text()),
+                        true => text.or_else(|| statements.unnamed_text()),
                         false => text.or_else(before),
                     };
                     texts.push(text.unwrap_or_default().to_vec());
@@ -366,55 +321,12 @@ impl Session {
                 _ => {}
             }
         }
-        // Those before it were answered.
+        // The preceding statements have completed.
         let place = (split.completed as usize).min(texts.len().saturating_sub(1));
         if let Some(text) = texts.get(place) {
             catalog.wrote(text);
         }
-        // What was prepared is judged again.
-        self.prepared.invalidate_used_classifications();
-    }
-
-    /// The answer that nobody gets has ended.
-    pub(super) fn forget_parsed(&mut self) {
-        self.prepared.take_back();
-        self.prepared.forget_gone();
-    }
-
-    /// Puts the request back that has turned out to write, for the primary.
-    pub(super) fn run_again(&mut self, checkout: Checkout) {
-        let mut inbox = self.retry.take();
-        inbox.append(&mut self.inbox.take());
-        self.sequences.cancel();
-        self.give_back(checkout);
-        self.inbox.put_back(inbox);
-        self.pacing = Pacing::default();
-        if let Some(split) = &mut self.split {
-            split.misjudged = true;
-        }
-    }
-
-    /// What a text that goes to a reader is answered with in its place, if it may not run there: it would leave there
-    /// what must be on the primary, or would be let write.
-    pub(super) fn refusal<'a>(
-        &self,
-        text: impl FnOnce() -> &'a [u8],
-        traits: Flags,
-    ) -> Option<String> {
-        if !self.pacing.is_on_reader() {
-            return None;
-        }
-        let text = text();
-        let leaves = traits.has(Flags::MAY_HOLD.with(Flags::SETS_UNNAMED));
-        (leaves || may_set(text) && touches_read_only(text)).then(|| {
-            raise(
-                "0A000",
-                "cannot execute this statement in a read-only transaction on the split endpoint",
-                "The transaction runs on a reader, but statements that create session state or may write must run on \
-                 the primary.",
-                "Start the transaction with /* synapsedb.route=write */ BEGIN, or set synapsedb.route = write.",
-            )
-        })
+        statements.named.invalidate_used_classifications();
     }
 }
 
@@ -423,4 +335,67 @@ fn may_set(text: &[u8]) -> bool {
     let has =
         |word: &[u8]| text.windows(word.len()).any(|window| window.eq_ignore_ascii_case(word));
     has(b"set") || has(b"begin") || has(b"start")
+}
+
+/// Loads the catalog in a separate task, so that its connection returns to the pool even if the session ends.
+async fn load(
+    catalog: &Rc<Catalog>,
+    worker: &Rc<Worker>,
+    loader: CatalogLoader,
+) -> Option<Rc<CatalogSnapshot>> {
+    let loading = Rc::clone(catalog).load(Rc::clone(worker), loader);
+    let (done, loaded) = oneshot::channel();
+    worker.servers.events.spawn(async move {
+        loading.await;
+        let _ = done.send(());
+    });
+    let _ = loaded.await;
+    catalog.known()
+}
+
+/// The statement that raises an error in place of one that would create session state or enable writes on a reader.
+pub(super) fn refusal<'a>(
+    client: &ClientStream,
+    text: impl FnOnce() -> &'a [u8],
+    traits: Flags,
+) -> Option<String> {
+    if !client.pacing.is_on_reader() {
+        return None;
+    }
+    let text = text();
+    let leaves = traits.has(Flags::MAY_HOLD.with(Flags::SETS_UNNAMED));
+    (leaves || may_set(text) && touches_read_only(text)).then(|| {
+        raise(
+            "0A000",
+            "cannot execute this statement in a read-only transaction on the split endpoint",
+            "The transaction runs on a reader, but statements that create session state or may write must run on \
+             the primary.",
+            "Start the transaction with /* synapsedb.route=write */ BEGIN, or set synapsedb.route = write.",
+        )
+    })
+}
+
+/// Classifies a statement that an earlier request has prepared.
+fn classify_prepared(
+    statements: &SessionStatements,
+    catalog: &Catalog,
+    known: &CatalogSnapshot,
+    name: &[u8],
+) -> Option<Rc<Classification>> {
+    if name.is_empty() {
+        let text = statements.unnamed_text().filter(|_| statements.unnamed.own().is_none());
+        return text.map(|text| catalog.classify(known, text));
+    }
+    let statement = statements.named.get(name)?;
+    if let Some((stamp, classification)) = &*statement.classification.borrow()
+        && *stamp == known.stamp
+    {
+        return Some(Rc::clone(classification));
+    }
+    if statement.own.is_some() {
+        return None;
+    }
+    let classification = catalog.classify(known, statements::text(&statement.body));
+    *statement.classification.borrow_mut() = Some((known.stamp, Rc::clone(&classification)));
+    Some(classification)
 }

@@ -13,14 +13,14 @@ const ALL: &[u8] =
 impl Forwarder<'_, '_> {
     /// Rewrites a query of `pg_dump` that reads sequences.
     pub(super) fn with_cluster_positions(&self, text: &[u8]) -> Option<Vec<u8>> {
-        if self.session.entry.client.application != "pg_dump" {
+        if self.context.entry.client.application != "pg_dump" {
             return None;
         }
-        let (cluster, node) = (&self.session.worker.routes.cluster, self.server.node());
+        let (cluster, node) = (self.context.cluster(), self.server.node());
         // An earlier release has not installed the function.
         let is_older =
             cluster.peers.as_ref()?.level_of(node).is_some_and(|level| level < Level::TERMS);
-        rewrite(text).filter(|_| !is_older && self.session.database_id().is_some())
+        rewrite(text).filter(|_| !is_older && self.context.database_id().is_some())
     }
 }
 

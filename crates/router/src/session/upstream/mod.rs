@@ -2,44 +2,44 @@
 //! connection lacks, and records the responses and session state that each message will cause.
 
 mod dumps;
-mod endpoint_marker;
-mod inspection;
-mod interception;
-mod lock_requests;
-mod outcome_marker;
-mod placement;
-mod preamble;
-mod prepare;
-mod remote_shards;
-mod slot_requests;
-mod snapshot_imports;
-mod statement_names;
+mod hidden;
 
 use std::rc::Rc;
 
 use bytes::BufMut as _;
 use synapsedb_pg::sql::traits::Flags;
 
-pub(super) use self::endpoint_marker::MarkerState;
-use self::endpoint_marker::{Plan, prepared_shape, unknown_shape};
-pub(super) use self::preamble::PreambleState;
-use super::statements::{self, NAME_PREFIX, Statement};
-use super::{Session, router_settings};
+use super::client::ClientStream;
+use super::commit::CommitState;
+use super::commit::endpoint_marker::{Plan, prepared_shape, unknown_shape};
+use super::completion::Completion;
+use super::context::SessionContext;
+use super::listen;
+use super::moves::MoveState;
+use super::routing::{Routing, router_settings};
+use super::sequence_values::SequenceValues;
+use super::settings::ClientSettings;
+use super::shards::ShardState;
+use super::split::{self, SplitRouting};
+use super::statements::shared::{NAME_PREFIX, Statement};
+use super::statements::{self, SessionStatements};
+use super::stop_reason::StopReason;
 use crate::config::Endpoint;
+use crate::metrics::EndedBy;
 use crate::servers::account::add;
 use crate::servers::connection::Connection;
 use crate::wire::messages::{Failure, HEADER_BYTES, header, put_message, split_text, violation};
 use crate::wire::splice::Splice;
 
 /// The names in front of a Bind's values must end within this.
-const NAMES_BYTES_MAX: usize = 8 * 1024;
+pub(super) const NAMES_BYTES_MAX: usize = 8 * 1024;
 /// The longest COPY FORMAT, Describe or Close message.
 const SHORT_BYTES_MAX: usize = 16 * 1024;
-/// A statement that is never there: to close it is answered as any Close is.
-const NOBODY: &[u8] = b"__synapsedb_nobody";
+/// A statement that never exists. Closing it only produces a CloseComplete.
+pub(super) const NOBODY: &[u8] = b"__synapsedb_nobody";
 
-/// What a text may do that nobody looks at.
-pub(super) const ANYTHING: Flags = Flags::MAY_SET
+/// The traits of a query string that is not examined.
+const ANYTHING: Flags = Flags::MAY_SET
     .with(Flags::MAY_HOLD)
     .with(Flags::MAY_RELEASE)
     .with(Flags::WRITES)
@@ -47,59 +47,15 @@ pub(super) const ANYTHING: Flags = Flags::MAY_SET
     .with(Flags::CHANNELS);
 
 /// The result of processing client input.
-pub(super) struct Output<'a> {
+pub(crate) struct Output<'a> {
     /// What goes to the server.
     pub(super) onward: &'a [u8],
     /// How many bytes were used up; the rest is the beginning of a message.
     pub(super) used: usize,
-    /// The client has said goodbye.
-    pub(super) terminated: bool,
+    pub(super) stop: Option<StopReason>,
 }
 
-/// Looks at `data`, the client's bytes from a place where a message begins or goes on.
-///
-/// # Errors
-/// The client breaks the protocol: what it is told before its session ends.
-pub(super) fn take<'a>(
-    session: &mut Session,
-    server: &mut Connection,
-    data: &'a [u8],
-    out: &'a mut Vec<u8>,
-) -> Result<Output<'a>, Failure> {
-    let mut up = Forwarder { session, server, data, splice: Splice::new(data, out), at: 0 };
-    let mut terminated = false;
-    while up.at < data.len() {
-        let passed = up.session.inbox.pass(data.len() - up.at);
-        if passed > 0 {
-            if up.session.scope.drops_input {
-                up.splice.drop(up.at, up.at + passed);
-                up.session.scope.drops_input = up.session.inbox.is_passing();
-            }
-            up.at += passed;
-            continue;
-        }
-        if up.session.holds_back(up.server) {
-            break;
-        }
-        let Some((tag, length)) = header(&data[up.at..])? else { break };
-        match up.message(tag, length)? {
-            Step::Next => {
-                up.session.scope.message_done();
-                up.session.databases.has_waited = false;
-                up.session.shards.message = Default::default();
-            }
-            Step::More => break,
-            Step::Terminate => {
-                terminated = true;
-                break;
-            }
-        }
-    }
-    let used = up.at;
-    Ok(Output { onward: up.splice.finish(used), used, terminated })
-}
-
-enum Step {
+pub(crate) enum Step {
     Next,
     /// The message is not there as far as it must be.
     More,
@@ -107,68 +63,127 @@ enum Step {
 }
 
 /// Processes one chunk of client input.
-pub(super) struct Forwarder<'a, 'b> {
-    pub(super) session: &'b mut Session,
+pub(crate) struct Forwarder<'a, 'b> {
+    pub(super) context: &'b SessionContext,
+    pub(super) client: &'b mut ClientStream,
+    pub(super) settings: &'b mut ClientSettings,
+    pub(super) statements: &'b mut SessionStatements,
+    pub(super) sequences: &'b mut SequenceValues,
+    pub(super) routing: &'b mut Routing,
+    pub(super) split: &'b mut SplitRouting,
+    pub(super) moves: &'b mut MoveState,
+    pub(super) shards: &'b mut ShardState,
+    pub(super) commit: &'b mut CommitState,
+    pub(super) completion: &'b mut Completion,
     pub(super) server: &'b mut Connection,
     pub(super) data: &'a [u8],
     pub(super) splice: Splice<'a>,
     pub(super) at: usize,
+    /// What the current message waits for, apart from input and earlier responses.
+    pub(super) stop: Option<StopReason>,
 }
 
 impl<'a> Forwarder<'a, '_> {
-    fn message(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
-        if self.session.scope.is_skipping {
-            if !matches!(tag, b'S' | b'X') {
-                return Ok(self.drop_message(length));
+    /// Processes the chunk, which may begin or end in the middle of a message.
+    ///
+    /// # Errors
+    /// The client has violated the protocol, which ends its session.
+    pub(super) fn take(mut self) -> Result<Output<'a>, Failure> {
+        let data = self.data;
+        while self.at < data.len() {
+            let passed = self.client.inbox.pass(data.len() - self.at);
+            if passed > 0 {
+                if self.commit.scope.drops_chunk(self.client.inbox.is_passing()) {
+                    self.splice.drop(self.at, self.at + passed);
+                }
+                self.at += passed;
+                continue;
             }
-            self.session.scope.is_skipping = false;
+            if self.client.holds_back(self.commit, self.server) {
+                break;
+            }
+            let Some((tag, length)) = header(&data[self.at..])? else { break };
+            match self.message(tag, length)? {
+                Step::Next => {
+                    self.commit.scope.message_done();
+                    self.completion.databases.message_done();
+                    self.shards.reset_message();
+                }
+                Step::More => break,
+                Step::Terminate => {
+                    self.stop = Some(StopReason::ClientLost(EndedBy::Client));
+                    break;
+                }
+            }
+        }
+        let used = self.at;
+        Ok(Output { onward: self.splice.finish(used), used, stop: self.stop })
+    }
+
+    fn message(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
+        if self.commit.scope.skips(tag) {
+            return Ok(self.drop_message(length));
         }
         // Only the data of its COPY may come between a wrapped request and the end of the wrapper.
         let is_data = matches!(tag, b'd' | b'c' | b'f');
-        if self.session.wrapper.is_active() && !is_data && self.is_busy() {
+        if self.commit.wrapper.is_active() && !is_data && self.is_busy() {
             return Ok(self.wait());
         }
-        if let Some(subscriber) = self.session.entry.subscriber.get()
-            && self.session.must_wait(subscriber, self.server, (tag, length), self.body(length))
+        if let Some(subscriber) = self.context.entry.subscriber.get()
+            && listen::must_wait(
+                self.context,
+                self.client,
+                self.statements,
+                subscriber,
+                self.server,
+                (tag, length),
+                self.body(length),
+            )
         {
             return Ok(Step::More);
         }
         let of = self.data.get(self.at + HEADER_BYTES).copied();
-        let in_batch = self.session.inbox.is_batch_open();
+        let in_batch = self.client.inbox.is_batch_open();
         let step = self.pass_on(tag, length)?;
         if matches!((tag, &step), (b'P' | b'B' | b'D' | b'C' | b'E' | b'H', Step::Next)) {
-            self.session.requests.message(tag, of);
+            self.commit.requests.message(tag, of);
         }
         // A Query without a Sync in front of it is passed over when something there has failed: the Sync must follow.
         let ends = tag == b'S' || matches!(tag, b'Q' | b'F') && !in_batch;
         if ends && matches!(step, Step::Next) {
             self.follow_request();
-            self.session.sent_one();
+            self.client.request_sent(self.context);
         } else if matches!((tag, &step), (b'Q' | b'F', Step::Next)) {
             // An earlier wait for a probe must not hold back that Sync.
-            self.session.pacing.resume();
+            self.client.pacing.resume();
         }
         Ok(step)
     }
 
     /// Appends the router's messages that need not wait for the response to the request that has just been passed on.
     fn follow_request(&mut self) {
-        let Self { session, server, splice, at, data } = self;
-        if session.inbox.is_passing() {
+        let Self { server, splice, at, data, .. } = self;
+        if self.client.inbox.is_passing() {
             return;
         }
-        let is_wrapped = session.wrapper.has_unsent_end();
+        let is_wrapped = self.commit.wrapper.has_unsent_end();
         if is_wrapped {
-            session.wrapper.put_end(server, splice.output_at(*at));
+            self.commit.wrapper.put_end(server, splice.output_at(*at));
         }
-        if session.sequences.is_pending()
-            && (is_wrapped || session.requests.ends_transaction())
-            && !session.preamble.precedes_query()
+        if self.sequences.is_pending()
+            && (is_wrapped || self.commit.requests.ends_transaction())
+            && !self.statements.preamble.precedes_query()
             && server.expected.cycles() == 1
             && *at == data.len()
         {
             let readies = server.expected.readies() + usize::from(is_wrapped);
-            session.pipeline_sequence_read(server, readies, splice.output_at(*at));
+            self.sequences.pipeline_read(
+                self.context,
+                self.settings,
+                server,
+                readies,
+                splice.output_at(*at),
+            );
         }
     }
 
@@ -191,14 +206,14 @@ impl<'a> Forwarder<'a, '_> {
             b'D' | b'C' => self.describe_or_close(tag, length),
             b'E' => Ok(self.execute(length)),
             b'H' => {
-                self.session.inbox.set_batch_open(true);
+                self.client.inbox.set_batch_open(true);
                 Ok(self.pass(length))
             }
             b'S' => {
                 if !self.mark_sync() {
                     return Ok(self.wait());
                 }
-                self.session.inbox.set_batch_open(false);
+                self.client.inbox.set_batch_open(false);
                 self.server.expected.sync();
                 Ok(self.pass(length))
             }
@@ -215,9 +230,9 @@ impl<'a> Forwarder<'a, '_> {
                 Ok(self.pass_function_call(length))
             }
             b'c' | b'f' => {
-                self.session.marking.copy_ended();
+                self.commit.marking.copy_ended();
                 if self.server.expected.copy_end() {
-                    self.session.inbox.set_batch_open(true);
+                    self.client.inbox.set_batch_open(true);
                 }
                 Ok(self.pass(length))
             }
@@ -227,10 +242,10 @@ impl<'a> Forwarder<'a, '_> {
         }
     }
 
-    fn pass_function_call(&mut self, length: usize) -> Step {
+    pub(super) fn pass_function_call(&mut self, length: usize) -> Step {
         self.fence();
         self.server.expected.query();
-        self.session.traits = self.session.traits.with(ANYTHING);
+        self.settings.add_traits(ANYTHING);
         self.pass(length)
     }
 
@@ -239,38 +254,38 @@ impl<'a> Forwarder<'a, '_> {
         if !self.mark_execute(split_text(head).map_or(head, |(portal, _)| portal)) {
             return self.wait();
         }
-        self.session.inbox.set_batch_open(true);
+        self.client.inbox.set_batch_open(true);
         self.pass(length)
     }
 
-    /// Lets a message go on, as much of it as is there.
-    fn pass(&mut self, length: usize) -> Step {
+    /// Forwards the received part of the current message.
+    pub(super) fn pass(&mut self, length: usize) -> Step {
         let whole = HEADER_BYTES + length;
         let here = whole.min(self.data.len() - self.at);
         self.at += here;
-        self.session.inbox.set_passing(whole - here);
+        self.client.inbox.set_passing(whole - here);
         Step::Next
     }
 
-    /// The body of a message, when it is there as a whole.
-    fn body(&self, length: usize) -> Option<&'a [u8]> {
+    /// The body of the current message, if it is complete.
+    pub(super) fn body(&self, length: usize) -> Option<&'a [u8]> {
         let begin = self.at + HEADER_BYTES;
         self.data.get(begin..begin + length)
     }
 
-    /// A statement's text that is longer than what is looked at may do anything.
+    /// A statement that is too long to be examined may do anything.
     fn too_long(&mut self) {
-        self.session.sequences.note_unknown();
-        self.session.traits = self.session.traits.with(ANYTHING);
+        self.sequences.note_unknown();
+        self.settings.add_traits(ANYTHING);
     }
 
     fn query(&mut self, length: usize) -> Step {
-        if length > self.session.worker.query_bytes_max() && !self.examines_long_query(length) {
+        if length > self.context.worker.query_bytes_max() && !self.examines_long_query(length) {
             return self.long_query(length);
         }
         let Some(body) = self.body(length) else { return Step::More };
         let text = body.strip_suffix(b"\0").unwrap_or(body);
-        let (seen, before) = (self.session.worker.traits(text), self.session.traits);
+        let (seen, before) = (self.context.worker.traits(text), self.settings.traits());
         if let Some(step) = self
             .follow_query_snapshot(text, seen, length)
             .or_else(|| self.follow_query_slots(text, length))
@@ -279,16 +294,16 @@ impl<'a> Forwarder<'a, '_> {
             return step;
         }
         // A hidden COMMIT must not make the transaction look as if it had run a utility statement.
-        let is_hidden = self.session.wrapper.is_ending();
-        self.session.note_text(text, if is_hidden { Flags::END } else { seen });
-        if let Some(sql) = self.session.refusal(|| text, seen) {
+        let is_hidden = self.commit.wrapper.is_ending();
+        self.note_text(text, if is_hidden { Flags::END } else { seen });
+        if let Some(sql) = split::refusal(self.client, || text, seen) {
             self.replace_query(&sql, length);
             return Step::Next;
         }
         if seen.has(Flags::OWN) && self.own(text, length) {
             return Step::Next;
         }
-        self.session.pacing.note_deallocation(statements::may_drop(seen, || text));
+        self.client.pacing.note_deallocation(statements::may_drop(seen, || text));
         let rewritten =
             self.note_statement(text, seen).or_else(|| self.with_cluster_positions(text));
         let text = rewritten.as_deref().unwrap_or(text);
@@ -298,7 +313,7 @@ impl<'a> Forwarder<'a, '_> {
         {
             return self.wait();
         }
-        let is_opaque = self.session.reads_differently(seen);
+        let is_opaque = self.settings.reads_differently(seen);
         if let Some(step) = self.intercept_query((!is_opaque).then_some(text), seen, length) {
             return step;
         }
@@ -310,8 +325,8 @@ impl<'a> Forwarder<'a, '_> {
         if !references.is_empty() || rewritten.is_some() {
             let text = self.with_server_names(text, &references);
             self.mark_query(seen, plan);
-            self.session.requests.query();
-            add(&self.session.account.counters.queries, 1);
+            self.commit.requests.query();
+            add(&self.context.account.counters.queries, 1);
             self.replace_query(text, length);
             return Step::Next;
         }
@@ -339,24 +354,28 @@ impl<'a> Forwarder<'a, '_> {
 
     fn pass_query(&mut self, length: usize) -> Step {
         self.fence();
-        self.session.requests.query();
-        self.session.query_sent(self.server);
-        add(&self.session.account.counters.queries, 1);
+        self.commit.requests.query();
+        self.statements.query_sent(self.client, self.commit, self.server);
+        add(&self.context.account.counters.queries, 1);
         self.pass(length)
     }
 
     /// Records the execution of a query string. Returns the string to execute instead, if any.
     fn note_statement(&mut self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
         // In the other cases, `lock_requests` and `placement` keep the history.
-        if self.session.entry.route.get().to == Endpoint::Write
-            && self.session.shards.catalog.is_none()
-        {
-            self.session.locks.history.note(text, traits);
+        if self.context.route().to == Endpoint::Write && !self.shards.is_distributed() {
+            self.moves.history.note(text, traits);
         }
-        let remote = self.session.shards.message.remote.rewritten.clone();
+        let remote = self.shards.rewritten();
         let rewritten = self
-            .session
-            .note_sequences(remote.as_deref().unwrap_or(text), traits, self.server)
+            .sequences
+            .note_statement(
+                self.context,
+                self.settings,
+                remote.as_deref().unwrap_or(text),
+                traits,
+                self.server,
+            )
             .or(remote);
         self.with_own_view(rewritten.as_deref().unwrap_or(text), traits).or(rewritten)
     }
@@ -364,7 +383,7 @@ impl<'a> Forwarder<'a, '_> {
     /// Like [`note_statement`](Self::note_statement) for the current Bind, whose statement has this Parse body.
     fn note_prepared(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Vec<u8>> {
         let bind = self.received(self.at, length);
-        self.session.custom.guess_names(bind, traits);
+        self.settings.custom.guess_names(bind, traits);
         let text = statements::text(parse);
         let mut rewritten = self.note_statement(text, traits);
         let current = rewritten.as_deref().unwrap_or(text);
@@ -376,26 +395,26 @@ impl<'a> Forwarder<'a, '_> {
     }
 
     fn parse(&mut self, length: usize) -> Result<Step, Failure> {
-        self.session.inbox.set_batch_open(true);
-        if length > self.session.worker.query_bytes_max() {
+        self.client.inbox.set_batch_open(true);
+        if length > self.context.worker.query_bytes_max() {
             return self.parse_long(length);
         }
         let Some(body) = self.body(length) else { return Ok(Step::More) };
         let Some((name, rest)) = split_text(body) else {
-            // The server says what is wrong with it.
+            // The server reports the malformed message.
             self.server.expected.parse_unnamed();
             return Ok(self.pass(length));
         };
         let text = split_text(rest).map_or(rest, |(text, _)| text);
-        add(&self.session.account.counters.parses, 1);
+        add(&self.context.account.counters.parses, 1);
         if name.is_empty() {
-            let worker = &self.session.worker;
-            let seen = self.session.unnamed.parse(rest, || worker.traits(text));
-            self.session.note_text(text, seen);
+            let worker = &self.context.worker;
+            let seen = self.statements.unnamed.parse(rest, || worker.traits(text));
+            self.note_text(text, seen);
             if seen.has(Flags::OWN) && self.parse_own_unnamed(text, length) {
                 return Ok(Step::Next);
             }
-            self.server.takes_unnamed(self.session.unnamed.number());
+            self.server.takes_unnamed(self.statements.unnamed.number());
             self.server.expected.parse_unnamed();
             return Ok(self.pass(length));
         }
@@ -403,10 +422,10 @@ impl<'a> Forwarder<'a, '_> {
             return Ok(self.wait());
         }
         let statement =
-            self.session
+            self.settings
                 .parse_state
-                .statement(&self.session.worker.statements, rest, || router_settings::facts(text));
-        self.session.note_text(text, statement.traits);
+                .statement(&self.context.worker.statements, rest, || router_settings::facts(text));
+        self.note_text(text, statement.traits);
         let whole = HEADER_BYTES + length;
         self.splice.drop(self.at, self.at + whole);
         self.at += whole;
@@ -417,24 +436,24 @@ impl<'a> Forwarder<'a, '_> {
     /// A statement whose text is too long to be kept: it exists on this server connection only, which the client
     /// keeps from now on.
     fn parse_long(&mut self, length: usize) -> Result<Step, Failure> {
-        if self.session.pacing.is_on_reader() {
+        if self.client.pacing.is_on_reader() {
             // It would keep the session on a reader.
-            let max = self.session.worker.query_bytes_max();
+            let max = self.context.worker.query_bytes_max();
             let text = format!(
                 "Parse message of {length} bytes exceeds router.query_bytes_max ({max}) on a reader"
             );
             return Err(violation(text));
         }
         self.too_long();
-        self.session.unnamed.clear();
+        self.statements.unnamed.clear();
         self.server.unnamed = None;
-        self.session.hold("a prepared statement longer than router.query_bytes_max");
+        self.context.pin("a prepared statement longer than router.query_bytes_max");
         self.server.expected.plain();
         Ok(self.pass(length))
     }
 
     fn bind(&mut self, length: usize) -> Result<Step, Failure> {
-        self.session.inbox.set_batch_open(true);
+        self.client.inbox.set_batch_open(true);
         let begin = self.at + HEADER_BYTES;
         let there = &self.data[begin..self.data.len().min(begin + length.min(NAMES_BYTES_MAX))];
         let names = split_text(there)
@@ -447,7 +466,7 @@ impl<'a> Forwarder<'a, '_> {
                 let text = format!("names in Bind message exceed {NAMES_BYTES_MAX} bytes");
                 return Err(violation(text));
             }
-            // The server says what is wrong with it.
+            // The server reports the malformed message.
             return Ok(self.pass(length));
         };
         if name.is_empty() {
@@ -467,7 +486,7 @@ impl<'a> Forwarder<'a, '_> {
         if self.must_wait_for(name) {
             return Ok(self.wait());
         }
-        let Some(statement) = self.session.prepared.get(name).cloned() else {
+        let Some(statement) = self.statements.named.get(name).cloned() else {
             if !self.mark_bind(portal, Flags::CALLS, unknown_shape()) {
                 return Ok(self.wait());
             }
@@ -479,11 +498,14 @@ impl<'a> Forwarder<'a, '_> {
             return Ok(self.wait());
         }
         let drops = statements::may_drop(statement.traits, || statements::text(&statement.body));
-        self.session.pacing.note_deallocation(drops);
+        self.client.pacing.note_deallocation(drops);
         let seen = self.note_use(statements::text(&statement.body), statement.traits);
-        let own = statement.own.as_ref().and_then(|own| self.session.own_sql(own, self.server));
+        let own = statement
+            .own
+            .as_ref()
+            .and_then(|own| self.routing.own_sql(self.context, self.split, own, self.server));
         let text = || statements::text(&statement.body);
-        let refusal = || self.session.refusal(text, statement.traits);
+        let refusal = || split::refusal(self.client, text, statement.traits);
         if let Some(sql) = own.or_else(refusal) {
             self.bind_own(portal, &sql, length, values);
             return Ok(Step::Next);
@@ -494,8 +516,8 @@ impl<'a> Forwarder<'a, '_> {
         }
         let statement = self.resolve(name, statement);
         self.ensure(&statement);
-        self.session.parse_state.note_change(
-            &self.session.worker.statements,
+        self.settings.parse_state.note_change(
+            &self.context.worker.statements,
             statements::text(&statement.body),
             seen,
         );
@@ -510,65 +532,69 @@ impl<'a> Forwarder<'a, '_> {
         out.put_slice(&statement.name);
         out.put_u8(0);
         self.at = begin + values;
-        self.session.inbox.set_passing(length - values);
-        self.session.prepared.note_used(statement);
+        self.client.inbox.set_passing(length - values);
+        self.statements.named.note_used(statement);
         Ok(Step::Next)
     }
 
     /// Resolves a statement name in the current parse context.
-    fn resolve(&mut self, name: &[u8], statement: Rc<Statement>) -> Rc<Statement> {
-        let Session { parse_state, worker, prepared, .. } = self.session;
-        parse_state.resolve(&worker.statements, prepared, name, statement, self.server)
+    pub(super) fn resolve(&mut self, name: &[u8], statement: Rc<Statement>) -> Rc<Statement> {
+        let shared = &self.context.worker.statements;
+        self.settings.parse_state.resolve(
+            shared,
+            &mut self.statements.named,
+            name,
+            statement,
+            self.server,
+        )
     }
 
     /// Records the execution of a prepared statement. Returns its traits, including those of the functions it calls.
-    fn note_use(&mut self, text: &[u8], traits: Flags) -> Flags {
-        let session = &mut *self.session;
-        session.scope.note_text(text, traits);
-        session.may_hide_scope |= super::scope_setters::hides_setter(text, traits);
-        let seen = traits.with(session.custom.note_calls(&session.worker, text, traits));
-        session.traits = session.traits.with(seen);
-        session.flow.note_statement(seen);
+    pub(super) fn note_use(&mut self, text: &[u8], traits: Flags) -> Flags {
+        self.commit.note_statement(text, traits);
+        let seen = traits.with(self.settings.custom.note_calls(&self.context.worker, text, traits));
+        self.settings.add_traits(seen);
+        self.completion.flow.note_statement(seen);
         seen
     }
 
     /// Records the execution of the unnamed statement.
     fn note_use_of_unnamed(&mut self, traits: Flags) {
-        self.session.traits = self.session.traits.with(traits);
-        self.session.flow.note_statement(traits);
+        self.settings.add_traits(traits);
+        self.completion.flow.note_statement(traits);
         // In most databases no function changes settings.
         let sets = traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
-        if sets || self.session.custom.may_have_setters(&self.session.worker) {
-            let text = self.session.unnamed.text().to_vec();
+        if sets || self.settings.custom.may_have_setters(&self.context.worker) {
+            let text = self.statements.unnamed.text().to_vec();
             let seen = self.note_use(&text, traits);
-            self.session.parse_state.note_change(&self.session.worker.statements, &text, seen);
+            self.settings.parse_state.note_change(&self.context.worker.statements, &text, seen);
         }
     }
 
-    /// Binds the unnamed statement; the names are so many bytes of the message's body.
+    /// Binds the unnamed statement; the names take the first `names` bytes of the body.
     fn bind_unnamed(&mut self, portal: &[u8], length: usize, names: usize) -> Step {
-        let traits = self.session.unnamed.traits();
-        let (known, shape) = match self.session.unnamed.body().is_empty() {
+        let traits = self.statements.unnamed.traits();
+        let (known, shape) = match self.statements.unnamed.body().is_empty() {
             // The text of a very long statement is not kept.
             true => (Flags::CALLS, unknown_shape()),
-            false => (traits, prepared_shape(traits, || self.session.unnamed.text())),
+            false => (traits, prepared_shape(traits, || self.statements.unnamed.text())),
         };
         if !self.mark_bind(portal, known, shape) {
             return self.wait();
         }
-        let drops = statements::may_drop(traits, || self.session.unnamed.text());
-        self.session.pacing.note_deallocation(drops);
+        let drops = statements::may_drop(traits, || self.statements.unnamed.text());
+        self.client.pacing.note_deallocation(drops);
         // It may have been parsed in an earlier transaction.
         self.note_use_of_unnamed(traits);
-        let own = self.session.unnamed.own().cloned();
-        let own = own.and_then(|own| self.session.own_sql(&own, self.server));
-        let session = &*self.session;
-        let refusal = || session.refusal(|| session.unnamed.text(), traits);
+        let own = self.statements.unnamed.own().cloned();
+        let own =
+            own.and_then(|own| self.routing.own_sql(self.context, self.split, &own, self.server));
+        let refusal = || split::refusal(self.client, || self.statements.unnamed.text(), traits);
         if let Some(sql) = own.or_else(refusal) {
             self.bind_own(portal, &sql, length, names);
             return Step::Next;
         }
-        let parse = self.session.unnamed.shared_body();
+        let parse = self.statements.unnamed.shared_body();
         if let Some(parse) = self.note_prepared(&parse, traits, length) {
             self.bind_other(portal, &parse, length, names);
             return Step::Next;
@@ -578,7 +604,7 @@ impl<'a> Forwarder<'a, '_> {
     }
 
     fn describe_or_close(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
-        self.session.inbox.set_batch_open(true);
+        self.client.inbox.set_batch_open(true);
         if length > SHORT_BYTES_MAX {
             return Err(violation(format!("invalid message length {length}")));
         }
@@ -589,7 +615,7 @@ impl<'a> Forwarder<'a, '_> {
             if closes {
                 self.server.expected.plain();
                 if body.first() == Some(&b'S') {
-                    self.session.unnamed.clear();
+                    self.statements.unnamed.clear();
                     self.server.unnamed = None;
                 }
             } else if body.first() == Some(&b'S') {
@@ -600,7 +626,7 @@ impl<'a> Forwarder<'a, '_> {
         if self.must_wait_for(name) {
             return Ok(self.wait());
         }
-        let Some(statement) = self.session.prepared.get(name).cloned() else {
+        let Some(statement) = self.statements.named.get(name).cloned() else {
             self.refuse_our_names(name)?;
             if closes {
                 self.server.expected.plain();
@@ -611,7 +637,7 @@ impl<'a> Forwarder<'a, '_> {
             // Others may use it: it stays on the server. If none does, whoever prepares the text again gets a new plan.
             let held_by_name_and_here = Rc::strong_count(&statement) == 2;
             statement.stale.set(statement.stale.get() || held_by_name_and_here);
-            self.session.prepared.change(name, None, self.server.expected.request());
+            self.statements.named.change(name, None, self.server.expected.request());
             self.server.expected.closed();
             self.replace(tag, length, NOBODY);
             return Ok(Step::Next);
@@ -619,7 +645,7 @@ impl<'a> Forwarder<'a, '_> {
         let statement = self.resolve(name, statement);
         self.ensure(&statement);
         self.replace(tag, length, &statement.name);
-        self.session.prepared.note_used(statement);
+        self.statements.named.note_used(statement);
         Ok(Step::Next)
     }
 
@@ -631,12 +657,57 @@ impl<'a> Forwarder<'a, '_> {
         put_message(self.splice.output(), tag, &[b"S", name, b"\0"]);
     }
 
-    /// A statement of another client's is nobody's business.
+    /// Keeps a client from accessing the statements of other clients.
     fn refuse_our_names(&self, name: &[u8]) -> Result<(), Failure> {
         if name.starts_with(NAME_PREFIX.as_bytes()) {
             let text = format!("statement names that begin with {NAME_PREFIX} are reserved");
             return Err(violation(text));
         }
         Ok(())
+    }
+
+    /// Stops relaying before the current message.
+    pub(super) fn stop_for(&mut self, reason: StopReason) -> Step {
+        self.stop = Some(reason);
+        Step::More
+    }
+
+    /// Whether earlier requests are in progress.
+    pub(super) fn is_busy(&self) -> bool {
+        self.server.expected.cycles() > 0 && !self.server.expected.is_copying()
+    }
+
+    /// Makes the current message wait for the responses to all earlier requests.
+    pub(super) fn wait(&mut self) -> Step {
+        self.client.pacing.pause();
+        Step::More
+    }
+
+    /// The part of the body of the message at `at` that has arrived.
+    pub(super) fn received(&self, at: usize, length: usize) -> &'a [u8] {
+        let body = &self.data[at + HEADER_BYTES..];
+        &body[..body.len().min(length)]
+    }
+
+    /// A statement's text passes.
+    pub(super) fn note_text(&mut self, text: &[u8], seen: Flags) {
+        self.commit.note_constants(text, seen);
+        let seen = self.note_use(text, seen);
+        self.settings.parse_state.note_change(&self.context.worker.statements, text, seen);
+        let may_repeat = self.context.route().to == Endpoint::Read;
+        // What the router has taken for a read calls nothing that would not be undone.
+        if may_repeat && !self.client.pacing.is_guess() && seen.has(Flags::CALLS) {
+            self.client.retry.forbid();
+        }
+        if self.settings.reads_differently(seen) {
+            self.settings.add_traits(ANYTHING);
+            self.client.retry.forbid();
+        }
+        if seen.has(Flags::CHANNELS) {
+            self.shards.note_channels(self.context, text);
+        }
+        if seen.has(Flags::MAY_SET) {
+            self.settings.custom.note_names(text);
+        }
     }
 }

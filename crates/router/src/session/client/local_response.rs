@@ -1,0 +1,192 @@
+//! Responds to requests in the router itself: those that need no server, and those for which no server is available.
+
+use synapsedb_pg::sql::traits::{Flags, Traits};
+
+use super::input_buffer::InputBuffer;
+use crate::metrics::EndedBy;
+use crate::servers::session_entry::Termination;
+use crate::session::statements::named::ClientStatements;
+use crate::wire::messages::{self, Failure, HEADER_BYTES, header};
+
+/// The error state of a session that has no server connection.
+#[derive(Debug, Default)]
+pub(crate) struct LocalResponder {
+    /// The error for the next request: the idle transaction was lost, or no server is available.
+    failure: Option<Failure>,
+    aborted: AbortState,
+    /// The client has received an error, so its messages up to the next Sync are skipped.
+    skipping: bool,
+}
+
+impl LocalResponder {
+    /// Makes the client's next request fail.
+    pub(super) fn fail_next(&mut self, failure: Failure) {
+        self.failure = Some(failure);
+    }
+
+    /// Skips the messages up to the next Sync, after an error.
+    pub(super) fn skip(&mut self) {
+        self.skipping = true;
+    }
+
+    /// The client's transaction was lost.
+    pub(crate) fn abort(&mut self) {
+        self.aborted = AbortState::Yes;
+    }
+
+    /// Whether no error is pending or in effect.
+    pub(crate) fn is_clear(&self) -> bool {
+        self.failure.is_none() && !self.is_in_error()
+    }
+
+    /// Whether the client is between an error and what ends it.
+    pub(crate) fn is_in_error(&self) -> bool {
+        self.aborted != AbortState::No || self.skipping
+    }
+
+    /// Whether a request is waiting that needs a server. Responds to those that need none. `has_arrived` takes the
+    /// input and the size of its first message, and returns whether enough of the request has been received.
+    ///
+    /// # Errors
+    /// The session has ended.
+    pub(crate) fn needs_server(
+        &mut self,
+        inbox: &mut InputBuffer,
+        prepared: &mut ClientStatements,
+        out: &mut Vec<u8>,
+        has_arrived: impl Fn(&[u8], usize) -> bool,
+    ) -> Result<bool, Termination> {
+        loop {
+            inbox.discard();
+            let (tag, length) = match header(inbox) {
+                Ok(Some(header)) => header,
+                Ok(None) => return Ok(false),
+                Err(failure) => return Err(Termination::telling(EndedBy::Client, &failure)),
+            };
+            let whole = HEADER_BYTES + length;
+            let is_there = has_arrived(inbox, whole);
+            match tag {
+                b'X' => return Err(Termination::quietly(EndedBy::Client)),
+                b'S' => {
+                    if let Some(failure) = self.failure.take() {
+                        out.extend_from_slice(&failure.error());
+                    }
+                    self.skipping = false;
+                    self.ready(out);
+                }
+                // Flush, and the remaining messages of a failed COPY.
+                b'H' | b'd' | b'c' | b'f' => {}
+                _ if self.skipping => {}
+                _ if !is_there => return Ok(false),
+                _ if self.aborted != AbortState::No => {
+                    let body = inbox.get(HEADER_BYTES..whole).unwrap_or_default();
+                    self.in_aborted_transaction(tag, body, prepared, out);
+                }
+                _ => match self.failure.take() {
+                    Some(failure) => self.answer_with(&failure, tag, out),
+                    None => return Ok(true),
+                },
+            }
+            inbox.set_discarding(whole);
+        }
+    }
+
+    /// ReadyForQuery, in the state that the client is in.
+    pub(crate) fn ready(&self, out: &mut Vec<u8>) {
+        let status = if self.aborted == AbortState::No { b'I' } else { b'E' };
+        out.extend_from_slice(&[b'Z', 0, 0, 0, 5, status]);
+    }
+
+    /// Answers a request of this kind with an error.
+    fn answer_with(&mut self, failure: &Failure, tag: u8, out: &mut Vec<u8>) {
+        out.extend_from_slice(&failure.error());
+        if matches!(tag, b'Q' | b'F') {
+            self.ready(out);
+        } else {
+            self.skipping = true;
+        }
+    }
+
+    /// Answers a request in a transaction that was lost with its server connection: as PostgreSQL does in one that
+    /// has failed, so that nothing meant for the transaction is done outside it.
+    fn in_aborted_transaction(
+        &mut self,
+        tag: u8,
+        body: &[u8],
+        prepared: &mut ClientStatements,
+        out: &mut Vec<u8>,
+    ) {
+        let split = |bytes| messages::split_text(bytes).unwrap_or((bytes, &[]));
+        let (first, rest) = split(body);
+        let ends = |text: &[u8]| ending(Traits::of(text).flags);
+        let answer: &[u8] = match tag {
+            b'Q' if ends(first).is_some() => match self.ended(ends(first)) {
+                Some(failure) => return self.answer_with(&failure, tag, out),
+                None => b"C\0\0\0\x0dROLLBACK\0",
+            },
+            b'P' if ends(split(rest).0).is_some() => {
+                self.aborted = ends(split(rest).0).unwrap_or(AbortState::Ending);
+                b"1\0\0\0\x04"
+            }
+            b'B' => {
+                let known = prepared.get(split(rest).0);
+                if let Some(ending) = known.and_then(|statement| ending(statement.traits)) {
+                    self.aborted = ending;
+                }
+                if self.aborted == AbortState::Yes { b"" } else { b"2\0\0\0\x04" }
+            }
+            b'D' if self.aborted != AbortState::Yes && first.first() == Some(&b'S') => {
+                b"t\0\0\0\x06\0\0n\0\0\0\x04"
+            }
+            b'D' if self.aborted != AbortState::Yes => b"n\0\0\0\x04",
+            b'E' if self.aborted != AbortState::Yes => match self.ended(Some(self.aborted)) {
+                Some(failure) => return self.answer_with(&failure, tag, out),
+                None => b"C\0\0\0\x0dROLLBACK\0",
+            },
+            b'C' => {
+                if let Some(name) = first.strip_prefix(b"S") {
+                    prepared.remove(name);
+                }
+                b"3\0\0\0\x04"
+            }
+            _ => b"",
+        };
+        out.extend_from_slice(answer);
+        if answer.is_empty() {
+            let failure = self.failure.take().unwrap_or_else(|| Failure {
+                sqlstate: "25P02",
+                message: "current transaction is aborted, commands ignored until end of transaction block"
+                    .to_owned(),
+                hint: String::new(),
+            });
+            self.answer_with(&failure, tag, out);
+        } else if tag == b'Q' {
+            self.ready(out);
+        }
+    }
+
+    /// Ends the lost transaction. Returns the pending error for a COMMIT, because many drivers treat any other response
+    /// as success.
+    fn ended(&mut self, ending: Option<AbortState>) -> Option<Failure> {
+        self.aborted = AbortState::No;
+        self.failure.take().filter(|_| ending == Some(AbortState::Committing))
+    }
+}
+
+/// Whether the client is in a transaction that was lost with its server connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum AbortState {
+    #[default]
+    No,
+    Yes,
+    /// The Parse or Bind of a ROLLBACK has arrived.
+    Ending,
+    /// Its COMMIT has.
+    Committing,
+}
+
+/// How a statement ends its transaction, if it does.
+fn ending(flags: Flags) -> Option<AbortState> {
+    let how = if flags.has(Flags::COMMITS) { AbortState::Committing } else { AbortState::Ending };
+    flags.has(Flags::END).then_some(how)
+}

@@ -1,0 +1,204 @@
+//! Retries a request on another node if its server is lost before responding. Only reads on the read endpoint that
+//! cannot have had side effects are retried. Performs no I/O.
+
+use synapsedb_pg::sql::traits::Flags;
+
+use super::ClientStream;
+use super::pacing::Pacing;
+use crate::config::Endpoint;
+use crate::servers::connection::Connection;
+use crate::session::commit::CommitState;
+use crate::session::context::SessionContext;
+use crate::session::split::SplitRouting;
+use crate::wire::request::messages_of;
+
+/// The longest request of the read endpoint that is kept for this, in bytes.
+const REQUEST_BYTES_MAX: usize = 16 * 1024;
+/// How often one request is repeated.
+const REPEATS_MAX: u32 = 3;
+
+/// A copy of the current request, kept while it can be retried.
+#[derive(Debug, Default)]
+pub(crate) struct RetryBuffer {
+    bytes: Vec<u8>,
+    bytes_max: usize,
+    /// Whether `bytes` is the client's entire input, and no response has been forwarded.
+    possible: bool,
+    repeats: u32,
+}
+
+impl RetryBuffer {
+    /// Starts a request outside a transaction, and keeps up to `bytes_max` of it.
+    pub(crate) fn begin(&mut self, bytes: &[u8], bytes_max: usize) {
+        self.bytes.clear();
+        self.bytes_max = bytes_max;
+        self.possible = true;
+        self.add(bytes);
+    }
+
+    pub(crate) fn add(&mut self, bytes: &[u8]) {
+        if self.bytes.len() + bytes.len() > self.bytes_max {
+            self.forbid();
+        }
+        if self.possible {
+            self.bytes.extend_from_slice(bytes);
+        }
+    }
+
+    pub(crate) fn is_possible(&self) -> bool {
+        self.possible
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Gives the request away.
+    pub(crate) fn take(&mut self) -> Vec<u8> {
+        self.possible = false;
+        std::mem::take(&mut self.bytes)
+    }
+
+    /// The request may have had an effect, or the client has received part of its response.
+    pub(crate) fn forbid(&mut self) {
+        self.possible = false;
+    }
+
+    /// The response is complete.
+    pub(crate) fn done(&mut self) {
+        self.possible = false;
+        self.repeats = 0;
+        if self.bytes.capacity() > 1024 {
+            self.bytes = Vec::new();
+        }
+    }
+}
+
+impl ClientStream {
+    /// Keeps a request that may have to run again: its `first` bytes, or else `more` of them.
+    pub(crate) fn keep_for_retry(
+        &mut self,
+        context: &SessionContext,
+        split: &SplitRouting,
+        commit: &CommitState,
+        server: &Connection,
+        first: Option<&[u8]>,
+        more: &[u8],
+    ) {
+        match (first, context.route().to) {
+            _ if commit.scope.has_split_request() => self.retry.forbid(),
+            (Some(data), Endpoint::Read) if server.status == b'I' => {
+                let bytes_max = match self.pacing.is_guess() {
+                    // On the primary all of it must run.
+                    true => context.worker.query_bytes_max(),
+                    false => REQUEST_BYTES_MAX,
+                };
+                self.retry.begin(split.request(self, data), bytes_max);
+            }
+            // A statement may have to be prepared again.
+            (Some(data), Endpoint::Write)
+                if server.status == b'I' && data.first() == Some(&b'P') =>
+            {
+                self.retry.begin(data, REQUEST_BYTES_MAX);
+            }
+            (Some(_), Endpoint::Write) => self.retry.forbid(),
+            (None, Endpoint::Read | Endpoint::Write) => self.retry.add(more),
+            (Some(_), Endpoint::Read) | (_, Endpoint::Split) => {}
+        }
+    }
+
+    /// The server has rejected a cached plan after a schema change. If the request itself prepared the statement and
+    /// received an outdated shared one, the error is hidden and the request runs again. Returns whether it does.
+    pub(crate) fn prepares_again(
+        &mut self,
+        context: &SessionContext,
+        commit: &CommitState,
+        server: &Connection,
+    ) -> bool {
+        let possible = self.retry.possible
+            && is_one_that_prepares(&self.retry.bytes)
+            && server.status == b'I'
+            && server.expected.cycles() == 1
+            && self.inbox.is_between_requests()
+            && commit.requests.completed() == 0
+            && !context.keeps_server();
+        if possible {
+            self.pacing.set_must_rerun(true);
+            // Later requests must follow the repeated one.
+            self.pacing.pause();
+        }
+        possible
+    }
+
+    /// Puts a request whose server was lost back, to be run elsewhere. Whether that was possible.
+    pub(crate) fn requeue_read(&mut self, context: &SessionContext, traits: Flags) -> bool {
+        let harms = Flags::WRITES.with(Flags::MAY_SET).with(Flags::MAY_HOLD).with(Flags::BEGIN);
+        let again = self.retry.possible
+            && context.route().to == Endpoint::Read
+            && self.retry.repeats < REPEATS_MAX
+            && !traits.has(harms)
+            && !context.keeps_server();
+        if !again {
+            return false;
+        }
+        self.retry.possible = false;
+        self.retry.repeats += 1;
+        let behind = match self.pacing.is_on_reader() {
+            true => self.inbox.take(),
+            // The retry buffer already contains this input.
+            false => Vec::new(),
+        };
+        self.inbox.restart([self.retry.bytes(), &behind].concat());
+        self.pacing = Pacing::default();
+        true
+    }
+}
+
+/// Whether the bytes are exactly one request that contains a Parse.
+fn is_one_that_prepares(bytes: &[u8]) -> bool {
+    let tags = || messages_of(bytes).map(|(tag, _)| tag);
+    tags().filter(|tag| matches!(tag, b'S' | b'Q')).count() == 1
+        && tags().last() == Some(b'S')
+        && tags().any(|tag| tag == b'P')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synapsedb_pg::sql::traits::Traits;
+
+    #[test]
+    fn only_known_functions_are_harmless() {
+        for harmless in [
+            "select 1",
+            "select (1 + 2) * (3)",
+            "SELECT count(*), max (a) from t where id in (1, 2) and (b or c)",
+            "select * from (select 1) x join (select 2) y on (true)",
+        ] {
+            assert!(!Traits::of(harmless.as_bytes()).flags.has(Flags::CALLS), "{harmless}");
+        }
+        for harmful in [
+            "select f(1)",
+            "select nextval('s')",
+            "select count(*), s.f()",
+            "select \"f\"(1)",
+            "select \"count\"(1)",
+            "select my.count(1)",
+        ] {
+            assert!(Traits::of(harmful.as_bytes()).flags.has(Flags::CALLS), "{harmful}");
+        }
+    }
+
+    #[test]
+    fn long_requests_are_not_kept() {
+        let mut retry = RetryBuffer::default();
+        retry.begin(&[0; 10], REQUEST_BYTES_MAX);
+        assert!(retry.possible);
+        retry.add(&[0; REQUEST_BYTES_MAX]);
+        assert!(!retry.possible);
+        retry.begin(b"x", REQUEST_BYTES_MAX);
+        assert!(retry.possible);
+        retry.done();
+        assert!(!retry.possible);
+    }
+}

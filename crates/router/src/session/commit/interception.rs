@@ -1,0 +1,355 @@
+//! Intercepts every commit of a session whose commit scope may be global.
+//!
+//! Every write transaction is made to end with a COMMIT of its own: the wrapper resubmits one after an autocommit
+//! request, or the one that was cut off the end of a query string. That COMMIT waits for a probe. It then continues as
+//! usual if the scope is `local` or nothing was written, and is passed to `global` otherwise. A request that
+//! commits at any other point is refused unless the scope is `local`.
+
+use synapsedb_pg::sql::commits::{CommitPoint, Shape};
+use synapsedb_pg::sql::traits::{Flags, mentions_commit_scope};
+
+use super::endpoint_marker::{Plan, ends_with_changes};
+use super::scope::{Commit, Probe, USE_LOCAL_SESSION};
+use super::wrapper::Resubmission;
+use crate::servers::account::add;
+use crate::session::routing::router_settings::raise;
+use crate::session::sql_text::without_comments;
+use crate::session::statements;
+use crate::session::stop_reason::StopReason;
+use crate::session::upstream::{Forwarder, NAMES_BYTES_MAX, Step};
+use crate::wire::messages::{put_message, second_text};
+
+const PROBE: &str = without_comments!(include_str!("scope_probe.sql"));
+/// A Query up to this size is buffered and examined even if it exceeds `router.query_bytes_max`.
+pub(crate) const QUERY_BYTES_MAX: usize = 16 << 20;
+
+impl Forwarder<'_, '_> {
+    /// Whether a Query that exceeds `router.query_bytes_max` is examined nevertheless.
+    pub(crate) fn examines_long_query(&mut self, length: usize) -> bool {
+        if !self.commit.may_be_global(self.context, self.settings)
+            && mentions_commit_scope(self.received(self.at, length))
+        {
+            self.settings.add_traits(Flags::SETS_SCOPE);
+        }
+        self.intercepts() && length <= QUERY_BYTES_MAX
+    }
+
+    /// Handles a Query, or a FunctionCall as the equivalent query. Returns `None` if the message continues as usual.
+    /// `text` is `None` if it is too long, or if the server reads it differently.
+    pub(crate) fn intercept_query(
+        &mut self,
+        text: Option<&[u8]>,
+        seen: Flags,
+        length: usize,
+    ) -> Option<Step> {
+        if let Some(step) = self.inspect_query(text, seen, length) {
+            return Some(step);
+        }
+        if !self.intercepts() {
+            return None;
+        }
+        let Some(in_block) = self.is_in_block() else { return Some(self.wait()) };
+        let in_batch = self.client.inbox.is_batch_open();
+        let is_implicit = in_batch && self.commit.marking.batch.executed && !in_block;
+        let is_hidden = self.commit.marking.is_hidden_block();
+        self.commit.marking.wrote |= text.is_none() || self.may_write(seen);
+        let point = match text {
+            Some(text) if !is_implicit && !is_hidden => CommitPoint::of(text, in_block),
+            Some(_) | None => CommitPoint::Elsewhere,
+        };
+        let is_explicit = matches!(point, CommitPoint::Only | CommitPoint::Last { .. });
+        if point == CommitPoint::None || !is_explicit && !self.commit.marking.wrote {
+            return None;
+        }
+        if self.is_busy() {
+            return Some(self.wait());
+        }
+        let sets_scope = text.is_some_and(|text| self.sets_scope(text, seen));
+        let text = text.unwrap_or_default();
+        match point {
+            CommitPoint::None => None,
+            // If its writes need votes, the server rejects the commit.
+            CommitPoint::Elsewhere
+                if !self.commit.may_be_global(self.context, self.settings) && !is_hidden =>
+            {
+                self.refuse_row_locks(length)
+            }
+            CommitPoint::Elsewhere => {
+                let is_open = in_block || is_implicit;
+                // The probe shows the scope of the current transaction only.
+                let may_change =
+                    sets_scope || is_open && self.commit.may_stay_global(self.settings);
+                self.refuse_unless_local(may_change || is_hidden, length)
+            }
+            _ if in_batch => self.close_batch(point, length),
+            CommitPoint::Only => (!self.intercept_commit(seen)).then(|| self.wait()),
+            CommitPoint::Last { start, in_block } => {
+                let statement = Some(text[start..].to_vec());
+                let resubmission = Resubmission { statement, is_hidden_block: !in_block };
+                Some(self.wrap_query(&text[..start], seen, resubmission, length))
+            }
+            CommitPoint::AtEnd | CommitPoint::Routine => {
+                if point == CommitPoint::Routine && !sets_scope && !self.shards.wraps_routine() {
+                    match self.probe() {
+                        None => return Some(self.wait()),
+                        Some(Probe::Local) => return None,
+                        Some(Probe::Failed) => return self.refuse_unless_local(true, length),
+                        Some(Probe::Global { .. }) => {}
+                    }
+                }
+                let resubmission = Resubmission { statement: None, is_hidden_block: true };
+                Some(self.wrap_query(text, seen, resubmission, length))
+            }
+        }
+    }
+
+    /// Handles a Bind before it is sent. Returns false if it must wait.
+    pub(super) fn intercept_bind(&mut self, traits: Flags, shape: &mut Shape) -> bool {
+        // The name of the setting can be a parameter of `set_config`.
+        let mut sets_scope =
+            traits.has(Flags::SETS_UNNAMED) && mentions_commit_scope(self.bind_head());
+        if shape.runs_routine {
+            let name = second_text(self.bind_head()).unwrap_or_default();
+            let named = self.statements.named.get(name);
+            let text =
+                named.map_or(self.statements.unnamed.text(), |one| statements::text(&one.body));
+            let text = text.to_vec();
+            if !self.inspect_routine(&text) {
+                return false;
+            }
+            sets_scope |= self.sets_scope(&text, traits);
+        }
+        if sets_scope {
+            self.settings.add_traits(Flags::SETS_SCOPE);
+        }
+        if !shape.runs_routine || !self.intercepts() {
+            return true;
+        }
+        let Some(in_block) = self.is_in_block() else { return false };
+        if in_block {
+            return true;
+        }
+        let Some(probe) = self.probe() else { return false };
+        if probe != Probe::Failed
+            && (sets_scope || probe != Probe::Local || self.shards.wraps_routine())
+        {
+            // Inside a block, the routine cannot commit.
+            self.run_once("begin");
+            let batch = &mut self.commit.marking.batch;
+            (batch.in_block, batch.is_hidden_block) = (Some(true), true);
+            *shape = Shape::default();
+        }
+        true
+    }
+
+    /// Handles a statement that may end the transaction, by Query or Execute. Returns false if it must wait.
+    pub(super) fn intercept_commit(&mut self, traits: Flags) -> bool {
+        if !ends_with_changes(traits) || !self.must_probe() {
+            return true;
+        }
+        if self.shards.has_checks() && !self.has_failed() && !self.server.expected.is_skipping() {
+            if !self.is_busy() {
+                let checks = self.shards.take_checks();
+                self.send_probe_between(
+                    &checks.iter().map(String::as_str).collect::<Vec<_>>(),
+                    &[],
+                );
+            }
+            return false;
+        }
+        match self.probe() {
+            None => false,
+            Some(Probe::Global { has_written, holds_cursor, .. })
+                if has_written || holds_cursor =>
+            {
+                let in_block = self.is_in_block() == Some(true);
+                self.stop = Some(StopReason::GlobalCommit(Commit { traits, in_block }));
+                false
+            }
+            Some(Probe::Global { .. } | Probe::Local | Probe::Failed) => true,
+        }
+    }
+
+    /// Whether a commit may need votes. In an open batch, the server may not have reported that yet.
+    pub(super) fn must_probe(&self) -> bool {
+        let (shards, batch) = (&*self.shards, &self.commit.marking.batch);
+        self.commit.may_be_global(self.context, self.settings)
+            || shards.is_distributed() && (batch.executed || shards.has_checks())
+    }
+
+    /// Keeps a Sync from committing. Returns whether it did; `None` if the Sync must wait for earlier responses.
+    pub(super) fn intercept_sync(&mut self) -> Option<bool> {
+        let marking = &self.commit.marking;
+        let is_hidden_block = marking.is_hidden_block();
+        if !self.intercepts() || marking.batch.copies_in || self.server.expected.is_copying() {
+            return Some(false);
+        }
+        let commits = marking.wrote && marking.batch.executed && !self.is_in_block()?;
+        if !commits && !is_hidden_block {
+            return Some(false);
+        }
+        if self.is_busy() {
+            return None;
+        }
+        if !is_hidden_block {
+            // BEGIN adopts the implicit transaction. After an error the server skips it.
+            self.run_once("begin");
+        }
+        self.commit.marking.end_hidden_block();
+        let resubmission = Resubmission { statement: None, is_hidden_block };
+        self.commit.wrapper.start_resubmitting(resubmission, false);
+        Some(true)
+    }
+
+    /// Drops the current message, including the part that has not arrived yet.
+    pub(crate) fn drop_message(&mut self, length: usize) -> Step {
+        let start = self.at;
+        let step = self.pass(length);
+        self.splice.drop(start, self.at);
+        self.commit.scope.drops_input = self.client.inbox.is_passing();
+        step
+    }
+
+    /// The scope at the current message; `None` if the message must wait for the probe or for earlier responses.
+    fn probe(&mut self) -> Option<Probe> {
+        if self.commit.scope.probe.is_some() || self.is_busy() {
+            return self.commit.scope.probe.clone();
+        }
+        let expected = &self.server.expected;
+        if self.has_failed() || expected.is_skipping() || expected.is_copying() {
+            return Some(Probe::Failed);
+        }
+        self.send_probe();
+        None
+    }
+
+    /// Whether the current message is in a failed transaction block.
+    pub(crate) fn has_failed(&self) -> bool {
+        let batch = &self.commit.marking.batch;
+        self.server.status == b'E' && !batch.executed && batch.in_block.is_none()
+    }
+
+    fn send_probe(&mut self) {
+        self.send_probe_between(&[], &[]);
+    }
+
+    /// Sends a probe together with other hidden statements.
+    pub(super) fn send_probe_between(&mut self, before: &[&str], after: &[&str]) {
+        before.iter().chain(&[PROBE]).chain(after).for_each(|sql| self.run_once(sql));
+        if self.client.inbox.is_batch_open() {
+            put_message(self.splice.output(), b'H', &[]);
+        } else {
+            put_message(self.splice.output(), b'S', &[]);
+            self.server.expected.hidden_sync();
+        }
+        self.client.retry.forbid();
+        self.commit.scope.start_probe();
+    }
+
+    /// Sends the Sync that the client has omitted before a Query, unless the server is going to skip the Query.
+    fn close_batch(&mut self, point: CommitPoint, length: usize) -> Option<Step> {
+        match self.probe() {
+            None => {}
+            Some(Probe::Failed) if point == CommitPoint::Only => return None,
+            Some(Probe::Failed) => return self.refuse_unless_local(true, length),
+            Some(Probe::Local | Probe::Global { .. }) => {
+                self.client.inbox.set_batch_open(false);
+                self.end_batch();
+                self.send_probe();
+            }
+        }
+        Some(self.wait())
+    }
+
+    /// Sends a Query or FunctionCall whose commit is resubmitted.
+    fn wrap_query(
+        &mut self,
+        text: &[u8],
+        seen: Flags,
+        resubmission: Resubmission,
+        length: usize,
+    ) -> Step {
+        let references = self.references(text, seen);
+        let text = self.with_server_names(text, &references);
+        if resubmission.is_hidden_block {
+            self.prelude("begin");
+        }
+        self.commit.wrapper.start_resubmitting(resubmission, true);
+        self.precede_query(Plan::Nothing, true);
+        if self.data[self.at] == b'F' {
+            return self.pass_function_call(length);
+        }
+        self.commit.requests.query();
+        add(&self.context.account.counters.queries, 1);
+        self.replace_query(text, length);
+        Step::Next
+    }
+
+    /// Replaces a request that cannot be intercepted with an error, unless its scope is certainly `local`.
+    pub(super) fn refuse_unless_local(&mut self, may_change: bool, length: usize) -> Option<Step> {
+        // In an open batch, the probe also shows whether the server is going to skip the request.
+        if !may_change || self.client.inbox.is_batch_open() {
+            match self.probe() {
+                None => return Some(self.wait()),
+                Some(Probe::Local) if !may_change => return None,
+                Some(Probe::Failed) if self.server.expected.is_skipping() => return None,
+                Some(Probe::Local | Probe::Global { .. } | Probe::Failed) => {}
+            }
+        }
+        if self.commit.marking.is_hidden_block() {
+            let resubmission = Resubmission { statement: None, is_hidden_block: true };
+            self.commit.wrapper.start_resubmitting(resubmission, true);
+        }
+        let sql = raise(
+            "0A000",
+            "cannot run this query string unless synapsedb.commit_scope is \"local\"",
+            "The string may commit before its end, or the router cannot analyze it. It was not executed.",
+            &format!("Send each transaction as a separate query string. {USE_LOCAL_SESSION}"),
+        );
+        self.commit.hides_next_tag = false;
+        Some(self.replace_with_error(&sql, length))
+    }
+
+    /// Refuses a query string that commits before its end if its row locks would have to be claimed first.
+    fn refuse_row_locks(&mut self, length: usize) -> Option<Step> {
+        if !self.shards.has_row_locks() {
+            return None;
+        }
+        let sql = raise(
+            "0A000",
+            "cannot lock rows in a query string that commits before its end",
+            "The database has distributed tables. The string was not executed.",
+            "Send each transaction as a separate query string.",
+        );
+        Some(self.replace_with_error(&sql, length))
+    }
+
+    /// Replaces a Query or FunctionCall with a statement that raises an error.
+    pub(crate) fn replace_with_error(&mut self, sql: &str, length: usize) -> Step {
+        self.precede_query(Plan::Nothing, false);
+        self.fence();
+        put_message(self.splice.output_at(self.at), b'Q', &[sql.as_bytes(), b"\0"]);
+        self.commit.requests.query();
+        self.statements.query_sent(self.client, self.commit, self.server);
+        self.drop_message(length)
+    }
+
+    /// Whether a text may itself select a global scope.
+    fn sets_scope(&self, text: &[u8], seen: Flags) -> bool {
+        let resets = || text.windows(5).any(|word| word.eq_ignore_ascii_case(b"reset"));
+        seen.with(self.settings.custom.scope_calls(text)).has(Flags::SETS_SCOPE)
+            || self.commit.scope.inspection.finds_setter_in(text)
+            || self.commit.scope.resets_to_global && seen.has(Flags::MAY_SET) && resets()
+    }
+
+    /// The beginning of the current Bind message's body.
+    fn bind_head(&self) -> &[u8] {
+        let length = self.data[self.at + 1..].first_chunk().copied().map_or(0, u32::from_be_bytes);
+        self.received(self.at, (length as usize).saturating_sub(4).min(NAMES_BYTES_MAX))
+    }
+
+    /// Whether every write must end with a COMMIT of its own, which can be intercepted.
+    pub(crate) fn intercepts(&self) -> bool {
+        self.shards.is_distributed() || self.commit.may_be_global(self.context, self.settings)
+    }
+}

@@ -1,0 +1,14 @@
+//! The statements that the router inserts before a commit. Each of them contains the *scope guard*, which fails if the
+//! transaction would commit changes without the vote that its commit scope requires.
+
+use crate::session::sql_text::without_comments;
+
+pub(super) const OUTCOME_MARKER: &str =
+    without_comments!(concat!(include_str!("outcome_marker.sql"), include_str!("scope_guard.sql")));
+pub(super) const ENDPOINT_MARKER: &str = without_comments!(concat!(
+    include_str!("endpoint_marker.sql"),
+    include_str!("scope_guard.sql")
+));
+/// For a transaction that needs no marker.
+pub(super) const GUARD: &str =
+    without_comments!(concat!("select\n", include_str!("scope_guard.sql")));

@@ -1,0 +1,80 @@
+//! Controls how a session's transactions commit: the markers that precede a commit, the commit scope, two-phase commit,
+//! and the outcome of a commit whose connection was lost.
+
+pub(super) mod endpoint_marker;
+mod global;
+mod inspection;
+pub(super) mod interception;
+mod marker_sql;
+pub(super) mod outcome;
+pub(super) mod outcome_marker;
+pub(super) mod scope;
+pub(super) mod unknown_gid;
+pub(super) mod warnings;
+mod wrapper;
+
+use synapsedb_pg::sql::traits::Flags;
+
+use super::context::SessionContext;
+use super::scope_setters;
+use crate::config::PoolMode;
+use crate::servers::connection::Connection;
+use endpoint_marker::MarkerState;
+use outcome::RequestTracker;
+use scope::ScopeState;
+use warnings::CommitWarnings;
+use wrapper::Wrapper;
+
+/// A session's commit state.
+#[derive(Default)]
+pub(crate) struct CommitState {
+    pub(super) requests: RequestTracker,
+    pub(super) marking: MarkerState,
+    pub(super) wrapper: Wrapper,
+    pub(super) warnings: CommitWarnings,
+    pub(super) scope: ScopeState,
+    /// The scope guard has rejected a commit, so all further commits are intercepted.
+    has_hidden_scope: bool,
+    /// A statement of the session may have set the scope without naming it.
+    may_hide_scope: bool,
+    /// A statement of the session has passed a part of the name of the scope's parameter to a function.
+    has_spelled_scope: bool,
+    /// The next CommandComplete belongs to an inserted statement, so the client must not see it.
+    hides_next_tag: bool,
+}
+
+impl CommitState {
+    /// Records a statement that the client sends or executes.
+    pub(super) fn note_statement(&mut self, text: &[u8], seen: Flags) {
+        self.scope.note_text(text, seen);
+        self.may_hide_scope |= scope_setters::hides_setter(text, seen);
+    }
+
+    /// Records the string constants of a new query string.
+    pub(super) fn note_constants(&mut self, text: &[u8], seen: Flags) {
+        self.has_spelled_scope |=
+            seen.has(Flags::CALLS.with(Flags::SETS_UNNAMED)) && scope_setters::spells_scope(text);
+    }
+
+    /// Records an error. If a marker fails, the client's COMMIT returns that error and no ROLLBACK tag.
+    pub(super) fn note_error(&mut self, is_hidden: bool) {
+        self.hides_next_tag = is_hidden && !self.wrapper.is_ending();
+    }
+
+    /// Takes a CommandComplete. Returns whether the client must not see it.
+    pub(super) fn hides_tag(&mut self) -> bool {
+        std::mem::take(&mut self.hides_next_tag)
+    }
+
+    pub(super) fn connection_closed(&mut self) {
+        (self.marking, self.wrapper, self.warnings, self.scope) = Default::default();
+    }
+
+    /// Whether a request has left a transaction open that this session may not have. What the client has sent meanwhile
+    /// waits for the answer, so that nothing of it runs in that transaction.
+    pub(super) fn leaves_open(&self, context: &SessionContext, server: &Connection) -> bool {
+        server.status != b'I'
+            && !self.wrapper.is_active()
+            && context.account.pooling.get().mode == PoolMode::Statement
+    }
+}

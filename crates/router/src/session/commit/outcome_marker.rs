@@ -1,0 +1,146 @@
+//! Inserts outcome markers before commits, so that the outcome can be determined if the server connection is lost.
+//!
+//! A marker is a statement of the router, prepared once per server connection, whose response is hidden from the
+//! client. It precedes a COMMIT sent by Query (as a separate cycle), a COMMIT sent by Bind, and the Sync that commits
+//! writes outside a transaction block. It also identifies an endpoint transaction; the remaining transactions get only
+//! the endpoint marker (see `endpoint_marker`).
+
+use bytes::BufMut as _;
+use synapsedb_pg::sql::commits::Shape;
+use synapsedb_pg::sql::traits::Flags;
+
+use super::endpoint_marker::Plan;
+use super::outcome::{CommitKind, PendingCommit};
+use crate::servers::account::add;
+use crate::session::upstream::{Forwarder, NOBODY};
+use crate::wire::messages::put_message;
+
+/// What makes a write outside a transaction block more than one transaction, or takes the marker's statement away.
+const NOT_PLAIN: Flags = Flags::UTILITY
+    .with(Flags::BEGIN)
+    .with(Flags::END)
+    .with(Flags::MAY_RELEASE)
+    .with(Flags::SEVERAL);
+
+pub(crate) const WROTE: Flags = Flags::WRITES.with(Flags::CALLS);
+
+impl Forwarder<'_, '_> {
+    /// Whether a Query with these traits, after what had those of `before`, is a COMMIT that gets an outcome marker.
+    pub(crate) fn resolves_query(&self, seen: Flags, before: Flags) -> bool {
+        let commits = seen.has(Flags::COMMITS) && !seen.has(Flags::SEVERAL);
+        let in_block = self.server.status == b'T' && !self.client.inbox.is_batch_open();
+        // What has not been answered may have failed: then the marker fails too, and nobody sees it. But it must not
+        // have ended the transaction: what it was is not told by the marker of another.
+        let expected = &self.server.expected;
+        let one = expected.is_settled()
+            || !expected.is_copying() && !before.has(Flags::END.with(Flags::MAY_RELEASE));
+        commits && in_block && one && self.may_mark()
+    }
+
+    /// Sends the markers of a Query: the outcome marker, unless there is a plan for the endpoint marker.
+    pub(crate) fn mark_query(&mut self, seen: Flags, plan: Option<Plan>) {
+        let controls = seen.has(Flags::BEGIN.with(Flags::END));
+        self.precede_query(plan.unwrap_or(Plan::Nothing), controls);
+        if plan.is_none() {
+            self.mark(CommitKind::CommitByQuery { chains: seen.has(Flags::BEGIN) });
+            // What fails here must not keep the server from the Query.
+            self.hidden_sync();
+        }
+    }
+
+    /// A Bind of a statement with these traits comes.
+    /// Returns false if it must wait for earlier responses.
+    pub(crate) fn mark_bind(&mut self, portal: &[u8], mut traits: Flags, mut shape: Shape) -> bool {
+        if traits.has(Flags::SEVERAL) {
+            // A prepared statement is one statement: this END closes BEGIN ATOMIC.
+            traits.remove(Flags::END.with(Flags::COMMITS));
+        }
+        if !self.intercept_bind(traits, &mut shape) || !self.precede_bind(traits, shape) {
+            return false;
+        }
+        let is_first = self.commit.requests.bind(traits);
+        // A portal with a name would outlive the marker's, which has none.
+        // If the commit scope may be global, no marker may precede the probe, which waits for the Execute.
+        let commits = traits.has(Flags::COMMITS) && portal.is_empty() && !self.must_probe();
+        let failed = self.server.status == b'E';
+        let releases = self.settings.traits().has(Flags::MAY_RELEASE);
+        let settled = self.server.expected.is_settled();
+        if is_first && commits && settled && !failed && !releases && self.may_mark() {
+            self.mark(CommitKind::Commit { chains: traits.has(Flags::BEGIN) });
+            traits.remove(Flags::COMMITS);
+        }
+        self.note_portal(portal, traits, shape);
+        add(&self.context.account.counters.binds, 1);
+        true
+    }
+
+    /// An Execute comes: one of another portal than the COMMIT's runs behind the marker.
+    /// Returns false if it must wait for earlier responses.
+    pub(crate) fn mark_execute(&mut self, portal: &[u8]) -> bool {
+        if !portal.is_empty() {
+            self.commit.requests.execute_named();
+        }
+        self.precede_execute(portal)
+    }
+
+    /// A Sync comes. Returns false if it must wait for earlier responses.
+    pub(crate) fn mark_sync(&mut self) -> bool {
+        let Some(is_intercepted) = self.intercept_sync() else { return false };
+        if is_intercepted {
+            self.end_batch();
+            self.commit.requests.sync(false);
+            return true;
+        }
+        let Some(commits) = self.sync_commits() else { return false };
+        let settled = self.server.expected.is_settled();
+        let plain = self.commit.requests.has_executed()
+            && self.settings.traits().has(Flags::WRITES)
+            && !self.settings.traits().has(NOT_PLAIN);
+        if plain && settled && self.server.status == b'I' && self.may_mark() {
+            self.mark(CommitKind::Write);
+        } else if commits {
+            self.endpoint_marker();
+        }
+        self.end_batch();
+        let alone = settled && !self.settings.traits().has(Flags::END);
+        self.commit.requests.sync(alone);
+        true
+    }
+
+    /// Whether the transaction under way may have written, and markers be put here.
+    fn may_mark(&self) -> bool {
+        self.settings.traits().has(WROTE)
+            && !self.commit.requests.is_marked()
+            && !self.client.pacing.is_on_reader()
+            && !self.commit.wrapper.is_ending()
+            && !self.context.keeps_server()
+            && self.context.worker.markers.resolves
+            && self.context.worker.markers.may_mark(&self.context.account.database)
+    }
+
+    /// Puts the marker in front of the message at hand.
+    fn mark(&mut self, kind: CommitKind) {
+        let statement = self.context.worker.markers.statement(&self.context.worker.statements);
+        self.ensure(&statement);
+        let id = self.context.worker.markers.next();
+        let out = self.splice.output_at(self.at);
+        if kind == CommitKind::Write {
+            // The server says how many rows it were before it commits, and not only with the commit.
+            out.put_slice(b"H\0\0\0\x04");
+        }
+        // Its answer says that what follows it answers the marker.
+        put_message(out, b'C', &[b"S", NOBODY, b"\0"]);
+        // Two parameters in text format, of 33 bytes and of one.
+        let is_endpoint = self.context.marks_endpoint();
+        let rest = if is_endpoint { b" \0\0\0\x01t\0\0" } else { b" \0\0\0\x01f\0\0" };
+        let parameter = b"\0\0\0\x02\0\0\0\x21";
+        let (name, digits) = (&statement.name[..], id.digits());
+        put_message(out, b'B', &[b"\0", name, b"\0", parameter, &digits, rest]);
+        out.put_slice(b"E\0\0\0\x09\0\0\0\0\0");
+        self.server.expected.marker();
+        let is_proof = self.settings.traits().has(Flags::WRITES);
+        let ahead = self.server.expected.cycles();
+        let pending = PendingCommit::new(id, kind, is_proof, ahead);
+        self.commit.requests.mark(self.context.worker.markers.keep(pending));
+    }
+}

@@ -1,0 +1,127 @@
+//! Reports a commit whose wait for other members was cancelled as an error. PostgreSQL reports a warning and success,
+//! but the transaction may still be discarded in a failover. If the agent itself canceled the wait, it is asked to
+//! confirm the commit, and the client sees an ordinary success.
+
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use synapsedb_pg::wire::backend;
+
+use super::CommitState;
+use crate::servers::connection::Connection;
+use crate::session::context::SessionContext;
+use crate::wire::messages::{Failure, error_field};
+
+/// The function that raises the warning. Unlike the message, its name does not depend on `lc_messages`.
+const ROUTINE: &str = "SyncRepWaitForLSN";
+
+/// The state of the request in progress with respect to that warning.
+#[derive(Default)]
+pub(crate) struct CommitWarnings {
+    /// A marker has lowered `client_min_messages` for the commit: the client did not ask for warnings.
+    are_unwanted: bool,
+    /// The client has received the error, so the rest of the response is dropped.
+    has_failed: bool,
+    /// The request to the agent. The server's response waits for it, beginning with the warning.
+    confirmation: Option<LocalBoxFuture<'static, bool>>,
+    /// The result of that request, until the warning is processed.
+    is_confirmed: Option<bool>,
+}
+
+impl CommitState {
+    /// Whether this NoticeResponse must be processed again after [`CommitWarnings::poll_confirmation`].
+    pub(crate) fn awaits_confirmation(
+        &mut self,
+        context: &SessionContext,
+        server: &Connection,
+        notice: &[u8],
+    ) -> bool {
+        if self.warnings.is_confirmed.is_some() || !is_canceled_wait(notice) {
+            return false;
+        }
+        let cluster = context.cluster();
+        let Some(replication) = cluster.replication_of(&context.account.database) else {
+            return false;
+        };
+        let (node, pid) = (server.node(), server.cancel.pid());
+        self.warnings.confirmation =
+            Some(Box::pin(async move { replication.confirm_commit(node, pid).await }));
+        true
+    }
+}
+
+impl CommitWarnings {
+    /// Takes the DataRow of a marker, whose last column shows whether it has lowered `client_min_messages`.
+    pub(crate) fn note_marker(&mut self, row: &[u8]) {
+        self.are_unwanted |= row.ends_with(b"warning");
+    }
+
+    /// The commit that followed the marker is over.
+    pub(crate) fn statement_ended(&mut self) {
+        self.are_unwanted = false;
+    }
+
+    /// Waits for the agent, if it was asked. Returns whether it was.
+    pub(crate) fn poll_confirmation(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        let Some(confirmation) = &mut self.confirmation else { return Poll::Ready(false) };
+        self.is_confirmed = Some(ready!(confirmation.as_mut().poll(cx)));
+        self.confirmation = None;
+        Poll::Ready(true)
+    }
+
+    /// Treats the commit as unconfirmed, for a caller that cannot wait. Returns whether the agent was asked.
+    pub(crate) fn abandon_confirmation(&mut self) -> bool {
+        self.is_confirmed = self.confirmation.take().map(|_| false);
+        self.is_confirmed.is_some()
+    }
+
+    /// Whether the current NoticeResponse is obsolete because its commit has been confirmed.
+    pub(crate) fn take_confirmed(&mut self) -> bool {
+        self.is_confirmed.take().unwrap_or(false)
+    }
+
+    /// The error that replaces this NoticeResponse, if it reports a cancelled wait.
+    pub(crate) fn error_for(&mut self, notice: &[u8]) -> Option<Bytes> {
+        if !is_canceled_wait(notice) {
+            return None;
+        }
+        self.has_failed = true;
+        let failure = Failure {
+            sqlstate: "08007",
+            message: "the wait for other members to confirm the commit was cancelled; the transaction is committed \
+                      on the primary, but may be discarded in a failover"
+                .to_owned(),
+            hint: "Check whether the transaction took effect before retrying it.".to_owned(),
+        };
+        Some(failure.error())
+    }
+
+    /// Whether the server sent this NoticeResponse only because of the marker.
+    pub(crate) fn is_unwanted(&self, notice: &[u8]) -> bool {
+        self.are_unwanted && is_warning(notice)
+    }
+
+    /// Whether a message of this type is dropped because it follows the error.
+    pub(crate) fn drops(&self, tag: u8) -> bool {
+        self.has_failed
+            && !matches!(
+                tag,
+                backend::READY_FOR_QUERY
+                    | backend::PARAMETER_STATUS
+                    | backend::NOTIFICATION_RESPONSE
+                    | backend::COPY_IN_RESPONSE
+            )
+    }
+}
+
+fn is_canceled_wait(notice: &[u8]) -> bool {
+    // If the session was terminated instead, the connection is lost next, and that is reported.
+    is_warning(notice)
+        && error_field(notice, b'C') != Some("57P01")
+        && error_field(notice, b'R') == Some(ROUTINE)
+}
+
+fn is_warning(notice: &[u8]) -> bool {
+    error_field(notice, b'V') == Some("WARNING")
+}

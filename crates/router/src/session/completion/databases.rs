@@ -1,0 +1,118 @@
+//! Resumes the replication of a suspended database before a client writes, and accompanies the statements that create,
+//! rename, copy or drop a database.
+
+use synapsedb_core::ids::NodeId;
+use synapsedb_pg::sql::statement::{self, DatabaseCommand};
+use synapsedb_pg::wire::startup;
+
+use super::drop_database;
+use crate::config::Endpoint;
+use crate::session::context::SessionContext;
+
+/// What a message waits for.
+pub(crate) enum DatabaseWait {
+    Resume,
+    Command(Box<DatabaseCommand>),
+}
+
+#[derive(Default)]
+pub(crate) struct DatabaseState {
+    /// The current message has waited already.
+    has_waited: bool,
+    /// The commands of the current transaction.
+    commands: Vec<DatabaseCommand>,
+    /// Idle connections to a database are closed while this exists.
+    closing: Option<std::rc::Rc<()>>,
+}
+
+impl DatabaseState {
+    pub(super) fn has_commands(&self) -> bool {
+        !self.commands.is_empty()
+    }
+
+    /// The server has reported an error, so the last command has changed no name.
+    pub(crate) fn failed(&mut self) {
+        if let Some(command) = self.commands.last_mut() {
+            command.names.clear();
+        }
+    }
+
+    pub(crate) fn has_waited(&self) -> bool {
+        self.has_waited
+    }
+
+    pub(crate) fn message_done(&mut self) {
+        self.has_waited = false;
+    }
+
+    pub(crate) async fn wait(
+        &mut self,
+        context: &SessionContext,
+        wait: DatabaseWait,
+        node: NodeId,
+    ) {
+        let cluster = context.cluster();
+        match wait {
+            DatabaseWait::Resume => {
+                if let Some(database) = cluster.additional(&context.account.database) {
+                    database.resume().await;
+                }
+            }
+            DatabaseWait::Command(command) => {
+                // The server then reports that the database is in use.
+                if let Some(databases) = &cluster.databases
+                    && let Err(error) =
+                        databases.prepare(node, &context.account.user, &command).await
+                {
+                    tracing::info!("could not close the agent's sessions in a database: {error:#}");
+                }
+                if let Some(name) = &command.exclusive {
+                    self.closing = Some(drop_database::begin(&context.worker, name.clone()));
+                }
+                self.commands.push(*command);
+            }
+        }
+        self.has_waited = true;
+    }
+
+    /// Waits until the commands of the transaction that has ended on `node` have reached the running nodes.
+    pub(crate) async fn complete(
+        &mut self,
+        context: &SessionContext,
+        out: &mut Vec<u8>,
+        node: NodeId,
+    ) {
+        self.closing = None;
+        for command in std::mem::take(&mut self.commands) {
+            if let Some(databases) = &context.cluster().databases
+                && let Err(error) = databases.complete(node, command).await
+            {
+                let (mut warning, detail) = (bytes::BytesMut::new(), format!("{error:#}."));
+                let message = format!(
+                    "the statement has succeeded on node {node}, but has not reached all running nodes"
+                );
+                startup::notice(
+                    &mut warning,
+                    "WARNING",
+                    "01000",
+                    &message,
+                    Some(&detail),
+                    Some("Run `synapsedb database ls` to see the state of each node."),
+                );
+                out.extend_from_slice(&warning);
+            }
+        }
+    }
+}
+
+/// What a statement must wait for.
+pub(crate) fn database_wait(context: &SessionContext, text: &[u8]) -> Option<DatabaseWait> {
+    // SELECT, INSERT, UPDATE and BEGIN need no closer examination.
+    let may_be_command =
+        !text.first().is_some_and(|first| b"siub".contains(&first.to_ascii_lowercase()));
+    if may_be_command && let Some(command) = statement::database_command(text) {
+        return Some(DatabaseWait::Command(Box::new(command)));
+    }
+    let database = context.cluster().additional(&context.account.database)?;
+    (context.route().to == Endpoint::Write && database.note_use()).then_some(DatabaseWait::Resume)
+}

@@ -1,0 +1,98 @@
+//! The work that follows a transaction, most of which must be done before the client receives ReadyForQuery.
+
+pub(super) mod databases;
+mod ddl_announcement;
+pub(crate) mod drop_database;
+mod flow_control;
+mod maintenance;
+pub(super) mod ready;
+
+use synapsedb_pg::sql::traits::Flags;
+
+use super::client::input_buffer::InputBuffer;
+use super::context::SessionContext;
+use super::settings::ClientSettings;
+use crate::servers::connection::Connection;
+use databases::DatabaseState;
+use ddl_announcement::DdlAnnouncement;
+use flow_control::FlowState;
+use maintenance::MaintenanceTracker;
+use ready::{Hold, ReadyGate};
+
+/// A session's outstanding work after its current transaction.
+#[derive(Default)]
+pub(crate) struct Completion {
+    pub(super) ready: ReadyGate,
+    ddl: DdlAnnouncement,
+    pub(super) flow: FlowState,
+    pub(super) maintenance: MaintenanceTracker,
+    pub(super) databases: DatabaseState,
+}
+
+/// The circumstances of a ReadyForQuery.
+pub(crate) struct CycleEnd<'a> {
+    pub(super) server: &'a Connection,
+    pub(super) inbox: &'a InputBuffer,
+    /// The session is about to end or to lose its connection, so nothing is withheld.
+    pub(super) is_ending: bool,
+    pub(super) needs_token: bool,
+    pub(super) is_global_commit: bool,
+}
+
+impl Completion {
+    /// Takes the body of a CommandComplete.
+    pub(super) fn note_tag(
+        &mut self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+        body: &[u8],
+    ) {
+        self.maintenance.note_completion(context, settings, body);
+        self.ddl.note_completion(body, settings.traits());
+        self.flow.note_completion(body);
+    }
+
+    /// Takes a ReadyForQuery for the client. Returns whether it is withheld.
+    pub(super) fn withholds_ready(
+        &mut self,
+        context: &SessionContext,
+        settings: &mut ClientSettings,
+        end: &CycleEnd<'_>,
+    ) -> bool {
+        let CycleEnd { server, inbox, .. } = end;
+        let is_idle = server.status == b'I' && server.expected.is_settled();
+        let may_hold = is_idle && !inbox.is_batch_open() && !end.is_ending;
+        let mut is_withheld = may_hold && (end.needs_token || self.databases.has_commands());
+        self.ready.set(Hold::Token, is_withheld);
+        if server.status != b'I' {
+            return false;
+        }
+        let is_last = may_hold && !inbox.is_passing() && inbox.is_empty() && !inbox.is_fresh();
+        if self.ddl.transaction_ended(context, settings.traits(), is_last) {
+            self.ready.set(Hold::Ddl, true);
+            is_withheld = true;
+        }
+        if is_idle && inbox.is_between_requests() {
+            settings.remove_traits(Flags::DEFINES);
+        }
+        // A global commit has already waited until its voters caught up.
+        let is_delayed =
+            is_idle && self.flow.transaction_ended(context, is_last && !end.is_global_commit);
+        // The other holds are released first, and the session writes no output during the delay.
+        if is_delayed && !is_withheld {
+            self.ready.set(Hold::Flow, true);
+        }
+        is_withheld || is_delayed
+    }
+
+    /// Announces the DDL for which the ReadyForQuery is withheld.
+    pub(super) async fn announce_ddl(&mut self, context: &SessionContext, out: &mut Vec<u8>) {
+        self.ddl.announce(context).await;
+        self.ready.release(Hold::Ddl, out);
+    }
+
+    pub(super) fn connection_closed(&mut self, out: &mut Vec<u8>) {
+        self.ready.release(Hold::Ddl, out);
+        (self.maintenance, self.databases) = Default::default();
+    }
+}

@@ -1,0 +1,80 @@
+//! The handles that all parts of a session share.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use synapsedb_core::database::DatabaseId;
+
+use super::worker::Worker;
+use crate::config::Endpoint;
+use crate::route::cluster::Cluster;
+use crate::servers::account::Account;
+use crate::servers::baseline::Baseline;
+use crate::servers::session_entry::{Route, SessionEntry};
+
+/// A session's worker, role and database, startup parameters, and entry in the worker's session list.
+pub(crate) struct SessionContext {
+    pub(super) worker: Rc<Worker>,
+    pub(super) account: Rc<Account>,
+    pub(super) baseline: Rc<Baseline>,
+    pub(super) entry: Rc<SessionEntry>,
+}
+
+impl SessionContext {
+    pub(super) fn cluster(&self) -> &Arc<Cluster> {
+        &self.worker.routes.cluster
+    }
+
+    /// The route of the current transaction.
+    pub(super) fn route(&self) -> Route {
+        self.entry.route.get()
+    }
+
+    pub(super) fn is_replication(&self) -> bool {
+        self.baseline.dedicated == Some("replication")
+    }
+
+    /// Whether the transactions on the current server connection are endpoint transactions.
+    pub(super) fn marks_endpoint(&self) -> bool {
+        self.route().to == Endpoint::Write
+            && !self.is_replication()
+            && self.worker.markers.may_mark(&self.account.database)
+    }
+
+    /// Whether a move of shards is in progress that does not wait for the transaction.
+    pub(super) fn is_held_by_move(&self) -> bool {
+        !self.entry.uses_shard_map.get() && self.cluster().shard_pause.is_on()
+    }
+
+    /// Makes moves of shards wait for the transaction. Returns false if the transaction must wait for a move instead.
+    pub(super) fn try_use_shard_map(&self) -> bool {
+        self.entry.uses_shard_map.set(!self.is_held_by_move());
+        self.entry.uses_shard_map.get()
+    }
+
+    /// The identifier of its database, if that is replicated.
+    pub(super) fn database_id(&self) -> Option<DatabaseId> {
+        self.cluster().database_id(&self.account.database)
+    }
+
+    /// Whether reads may go to another node than where the session writes.
+    pub(super) fn may_read_elsewhere(&self) -> bool {
+        self.entry.client.endpoint != Endpoint::Write && !self.route().guarded
+    }
+
+    /// Whether the transaction is on its node only to write, so that the node does not become the session's home.
+    pub(super) fn roams(&self) -> bool {
+        let writes = self.route().to == Endpoint::Write;
+        writes && self.entry.client.endpoint == Endpoint::Split
+    }
+
+    /// The connection stays with the client from now on.
+    pub(super) fn pin(&self, why: &'static str) {
+        self.entry.pin.set(Some(why));
+    }
+
+    /// Whether the session keeps its server connection between transactions.
+    pub(super) fn keeps_server(&self) -> bool {
+        self.entry.pin.get().is_some()
+    }
+}

@@ -1,0 +1,159 @@
+//! Hands a session over to the node's next agent process between two transactions.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+use synapsedb_core::ids::NodeId;
+use synapsedb_pg::scram::Keys;
+use synapsedb_pg::sql::statement::OwnSetting;
+
+use super::{Greeting, Phase, Session};
+use crate::route::token;
+use crate::servers::baseline::{Baseline, Parameters};
+use crate::servers::sequence_state::Values;
+use crate::servers::session_entry::{Client, SessionEntry};
+use crate::servers::settings::Settings;
+use crate::session::routing::router_settings::facts;
+use crate::session::routing::startup_settings;
+use crate::session::settings::parameters::ReportedParameters;
+use crate::session::statements::shared::StatementInfo;
+use crate::session::worker::Worker;
+use crate::session::{pid, statements};
+use crate::wire::handover::Ticket;
+use crate::wire::socket::Socket;
+
+/// The state of a session that has no server connection. Part of a [`Ticket`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HandoverState {
+    pub(crate) client: Client,
+    secret: [u8; 4],
+    keys: [[u8; 32]; 2],
+    parameters: Parameters,
+    /// The settings that resulted from its startup packet.
+    first_settings: Settings,
+    first_reported: Settings,
+    /// The router's own settings in its startup packet.
+    first_own: Parameters,
+    settings: Settings,
+    reported: Settings,
+    own: Parameters,
+    custom: BTreeSet<String>,
+    home: Option<NodeId>,
+    roams: bool,
+    /// The name and the rest of the Parse body of each statement.
+    prepared: Vec<(Vec<u8>, Vec<u8>)>,
+    unnamed: Vec<u8>,
+    unread: Vec<u8>,
+    #[serde(default)]
+    sequence_values: Values,
+    #[serde(default)]
+    role_oid: Option<u32>,
+}
+
+impl Session {
+    /// Whether it is to go now; it has no server connection.
+    pub(super) fn must_hand_over(&self) -> bool {
+        self.context.entry.is_moving.get()
+            && self.context.entry.can_move()
+            && self.client.unsent.is_empty()
+            && self.client.responder.is_clear()
+            && !self.client.inbox.is_discarding()
+    }
+
+    /// Leaves it for the next agent.
+    pub(super) fn hand_over(self: Box<Self>) -> Result<()> {
+        let client = Arc::clone(&self.context.entry.client);
+        let named = |(setting, value): (OwnSetting, String)| (setting.name().to_owned(), value);
+        let own = [
+            (OwnSetting::Consistency, self.routing.reading.consistency.name().to_owned()),
+            (OwnSetting::Token, token::to_text(&self.routing.reading.token)),
+            (OwnSetting::ReportToken, self.routing.reports_token().to_string()),
+        ];
+        let route = self.split.hint().map(|hint| (OwnSetting::Route, hint.to_string()));
+        let packed = HandoverState {
+            client: Client::clone(&client),
+            secret: self.context.entry.secret,
+            keys: self.context.account.keys().context("the role has not authenticated")?.to_bytes(),
+            parameters: self.context.baseline.parameters.clone(),
+            first_settings: Settings::clone(&self.context.baseline.settings),
+            first_reported: Settings::clone(&self.context.baseline.reported),
+            first_own: self.routing.startup_settings.iter().cloned().map(named).collect(),
+            settings: Settings::clone(self.settings.wanted()),
+            reported: self.settings.reported.values().clone(),
+            own: own.into_iter().chain(route).map(named).collect(),
+            custom: self.settings.custom.into_names(),
+            home: self.routing.reading.home,
+            roams: self.routing.reading.roams,
+            prepared: self
+                .statements
+                .named
+                .iter()
+                .map(|(name, known)| (name.to_vec(), known.said.to_vec()))
+                .collect(),
+            unnamed: self.statements.unnamed.body().to_vec(),
+            unread: self.client.inbox.to_vec(),
+            sequence_values: self.sequences.saved,
+            role_oid: self.context.account.role_oid.get(),
+        };
+        let worker = pid::owner(client.pid).map_or(0, |owner| owner.worker);
+        let ticket = Ticket {
+            endpoint: client.endpoint,
+            worker,
+            session: Some(serde_json::to_value(packed)?),
+        };
+        Ok(self.context.cluster().handover.leave_session(ticket, self.client.into_socket())?)
+    }
+
+    /// Goes on with what the former agent has left.
+    pub(crate) fn move_in(worker: Rc<Worker>, io: Socket, mut packed: HandoverState) -> Box<Self> {
+        let servers = Rc::clone(&worker.servers);
+        let account = servers.account(&packed.client.user, &packed.client.database);
+        if account.keys().is_none() {
+            account.proved(Keys::from_bytes(packed.keys));
+            account.role_oid.set(packed.role_oid);
+        }
+        let baseline = Rc::new(Baseline {
+            parameters: packed.parameters,
+            settings: servers.settings.intern(packed.first_settings),
+            reported: servers.settings.intern(packed.first_reported),
+            notices: Vec::new(),
+            dedicated: None,
+        });
+        if worker.sessions.borrow().contains_key(&packed.client.pid) {
+            // A client of this agent was quicker. This one cannot cancel its statements any more.
+            packed.client.pid = worker.next_pid();
+        }
+        let entry = Rc::new(SessionEntry::new(packed.client, packed.secret));
+        worker.sessions.borrow_mut().insert(entry.client.pid, Rc::clone(&entry));
+        servers.metrics.opened(entry.client.endpoint);
+        let mut session =
+            Box::new(Self::new(worker, io, account, baseline, entry, Greeting::default()));
+        session.phase = Phase::Serving;
+        session.begin_with(startup_settings::take(&mut packed.own));
+        session.routing.startup_settings = startup_settings::take(&mut packed.first_own);
+        session.settings.set_wanted(&session.context.worker, packed.settings);
+        session.settings.reported =
+            ReportedParameters::new(servers.settings.intern(packed.reported));
+        session.sequences.saved = packed.sequence_values;
+        session.settings.custom.set_names(packed.custom);
+        (session.routing.reading.home, session.routing.reading.roams) = (packed.home, packed.roams);
+        for (name, body) in &packed.prepared {
+            let statement = session.settings.parse_state.statement(
+                &session.context.worker.statements,
+                body,
+                || facts(statements::text(body)),
+            );
+            session.statements.named.change(name, Some(statement), 0);
+            session.statements.named.done();
+        }
+        session.statements.named.settle();
+        let StatementInfo { traits, own, .. } = facts(statements::text(&packed.unnamed));
+        session.statements.unnamed.parse(&packed.unnamed, || traits);
+        session.statements.unnamed.is_own(own, None);
+        session.client.inbox.push(&packed.unread);
+        session
+    }
+}

@@ -1,0 +1,345 @@
+//! Drives a session: waits for a request, routes it, checks out a server connection, relays, and releases the
+//! connection, until the session terminates or is handed over.
+
+mod checkout;
+pub(crate) mod handover;
+mod relay;
+mod release;
+mod termination;
+mod transaction_move;
+
+use std::io;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use super::client::{ClientStream, connection_loss};
+use super::commit::CommitState;
+use super::commit::scope::ScopeState;
+use super::completion::Completion;
+use super::completion::ready::Hold;
+use super::context::SessionContext;
+use super::listen::{self, ChannelTransfer};
+use super::moves::MoveState;
+use super::routing::Routing;
+use super::routing::startup_settings::StartupSettings;
+use super::sequence_values::SequenceValues;
+use super::settings::ClientSettings;
+use super::shards::ShardState;
+use super::split::SplitRouting;
+use super::statements::SessionStatements;
+use super::stop_reason::StopReason;
+use super::worker::Worker;
+use crate::config::Endpoint;
+use crate::metrics::EndedBy;
+use crate::servers::account::Account;
+use crate::servers::baseline::Baseline;
+use crate::servers::connection::Connection;
+use crate::servers::pool::Pool;
+use crate::servers::session_entry::{
+    Activity, EndRequest, Route, SessionEntry, Termination, draining, killed,
+};
+use crate::servers::traffic::Flow;
+use crate::wire::request::{Extent, extent};
+use crate::wire::socket::Socket;
+
+/// A client's session.
+pub(crate) struct Session {
+    phase: Phase,
+    context: SessionContext,
+    client: ClientStream,
+    settings: ClientSettings,
+    statements: SessionStatements,
+    sequences: SequenceValues,
+    routing: Routing,
+    split: SplitRouting,
+    moves: MoveState,
+    shards: ShardState,
+    commit: CommitState,
+    completion: Completion,
+}
+
+enum Phase {
+    /// The last messages of the login have not been sent.
+    Starting(Greeting),
+    Serving,
+    /// The checkout ends as soon as no request or transaction is in progress.
+    Ending,
+}
+
+/// The result of a login that the session completes.
+#[derive(Default)]
+pub(crate) struct Greeting {
+    /// The connection that the client keeps for all its life, and where that leads.
+    pub(crate) server: Option<(Box<Connection>, Endpoint)>,
+}
+
+/// A server connection that is assigned to a session, and the pool that it came from.
+struct Checkout {
+    server: Box<Connection>,
+    /// `None` for one that was opened for this session alone.
+    pool: Option<Rc<Pool>>,
+    flow: Rc<Flow>,
+    since: Instant,
+    /// The generation of the write permit under which the current transaction runs.
+    generation: Option<u64>,
+}
+
+/// The connection that a session still has after a step, if any, or the end of the session.
+type Continuation = Result<Option<Checkout>, Termination>;
+
+impl Session {
+    pub(crate) fn new(
+        worker: Rc<Worker>,
+        io: Socket,
+        account: Rc<Account>,
+        baseline: Rc<Baseline>,
+        entry: Rc<SessionEntry>,
+        greeting: Greeting,
+    ) -> Self {
+        account.clients.set(account.clients.get() + 1);
+        if let Some((server, to)) = &greeting.server {
+            // From now on, the session is notified if its node stops being the primary.
+            entry.route.set(Route { to: *to, guarded: false });
+            *entry.current.borrow_mut() = Some(server.cancel.clone());
+        }
+        let context = SessionContext { worker, account, baseline, entry };
+        let (worker, database) = (&context.worker, &context.account.database);
+        Self {
+            phase: Phase::Starting(greeting),
+            client: ClientStream::new(io),
+            settings: ClientSettings::new(&context),
+            statements: SessionStatements::new(context.entry.client.pid),
+            sequences: SequenceValues::new(worker.reach.of(database)),
+            routing: Routing::new(&context),
+            split: SplitRouting::new(&context),
+            moves: MoveState::new(worker.lock_functions.of(database)),
+            shards: ShardState::default(),
+            commit: CommitState::default(),
+            completion: Completion::default(),
+            context,
+        }
+    }
+
+    /// Applies the router's own settings from the startup packet, which have been validated.
+    pub(crate) fn begin_with(&mut self, settings: StartupSettings) {
+        self.routing.begin_with(&self.context, &mut self.split, settings);
+    }
+
+    /// Serves the client until one of the two ends it.
+    pub(crate) async fn run(mut self: Box<Self>) {
+        tracing::debug!(
+            endpoint = self.context.entry.client.endpoint.name(),
+            user = self.context.account.user,
+            database = self.context.account.database,
+            pid = self.context.entry.client.pid,
+            "session opened"
+        );
+        let ended = self.serve().await;
+        tracing::debug!(pid = self.context.entry.client.pid, by = ended.by.name(), "session ended");
+        self.context.worker.servers.metrics.ended(ended.by);
+        self.context.account.clients.set(self.context.account.clients.get().saturating_sub(1));
+        self.context.worker.sessions.borrow_mut().remove(&self.context.entry.client.pid);
+        self.routing.release_home();
+        if let Some(subscriber) = self.context.entry.subscriber.get() {
+            subscriber.leave();
+        }
+        if ended.moves {
+            return self.hand_over().unwrap_or_else(|error| {
+                tracing::warn!("could not hand over a session: {error:#}")
+            });
+        }
+        let mut last = std::mem::take(&mut self.client.unsent);
+        last.extend_from_slice(&ended.last);
+        self.client.into_socket().part(&last, self.context.worker.farewell()).await;
+    }
+
+    async fn serve(&mut self) -> Termination {
+        let mut kept = match Box::pin(self.greet()).await {
+            Ok(checkout) => checkout,
+            Err(_) => return Termination::quietly(EndedBy::ClientLost),
+        };
+        loop {
+            let mut checkout = match kept.take() {
+                Some(checkout) => checkout,
+                None => {
+                    if let Some(ended) = std::future::poll_fn(|cx| self.poll_request(cx)).await {
+                        return ended;
+                    }
+                    match self.route_and_check_out().await {
+                        Ok(checkout) => checkout,
+                        Err(failure) => {
+                            self.client.refuse(failure);
+                            continue;
+                        }
+                    }
+                }
+            };
+            self.context.entry.activity.set(Activity::Active);
+            if listen::must_take_channels(&self.context, &self.statements, &self.client.inbox)
+                || self.settings.custom.is_verification_deferred()
+            {
+                checkout = match Box::pin(self.resume_state(checkout)).await {
+                    Ok(checkout) => checkout,
+                    Err(ended) => return ended,
+                };
+            }
+            let reason = std::future::poll_fn(|cx| self.poll_relay(cx, &mut checkout)).await;
+            let is_open = checkout.server.is_bracketed || checkout.server.trailing_call.is_some();
+            if is_open && matches!(reason, StopReason::Quiet | StopReason::Rerun) {
+                Box::pin(self.finish_own_requests(&mut checkout.server)).await;
+            }
+            if self.completion.ready.waits_for(Hold::Ddl) {
+                Box::pin(self.completion.announce_ddl(&self.context, &mut self.client.unsent))
+                    .await;
+            }
+            let delay = self.completion.flow.take_delay();
+            kept = match reason {
+                StopReason::Quiet if !self.may_release() && !self.is_ending() => {
+                    let out = &mut self.client.unsent;
+                    listen::forward_notifications(&self.context, out, &mut checkout.server);
+                    Some(checkout)
+                }
+                StopReason::Quiet if self.needs_no_inspection(checkout.since) => {
+                    self.release(checkout);
+                    None
+                }
+                StopReason::Quiet if !self.is_ending() => {
+                    Box::pin(self.save_and_release(checkout)).await
+                }
+                other => match Box::pin(self.stopped(other, checkout)).await {
+                    Ok(checkout) => checkout,
+                    Err(ended) => return ended,
+                },
+            };
+            if let Some(delay) = delay {
+                Box::pin(tokio::time::sleep(delay)).await;
+                self.completion.ready.release(Hold::Flow, &mut self.client.unsent);
+            }
+        }
+    }
+
+    /// Checks that the session has lost no settings, and transfers its channels to the connection.
+    async fn resume_state(&mut self, mut checkout: Checkout) -> Result<Checkout, Termination> {
+        let Self { context, settings, .. } = self;
+        if settings.custom.is_verification_deferred()
+            && self.client.is_between_requests(&checkout.server)
+            && checkout.server.is_quiet()
+            && settings.custom.has_lost_settings(&context.worker, &mut checkout.server).await
+        {
+            self.close_checkout(checkout);
+            return Err(Termination::telling(
+                EndedBy::ServerLost,
+                &connection_loss::settings_lost(),
+            ));
+        }
+        if listen::must_take_channels(&self.context, &self.statements, &self.client.inbox)
+            && let Err(ended) = self.channels().take_channels(&mut checkout.server).await
+        {
+            self.close_checkout(checkout);
+            return Err(ended);
+        }
+        Ok(checkout)
+    }
+
+    /// The last messages of the login.
+    async fn greet(&mut self) -> io::Result<Option<Checkout>> {
+        let Phase::Starting(greeting) = std::mem::replace(&mut self.phase, Phase::Serving) else {
+            return Ok(None);
+        };
+        let (pid, secret) =
+            (self.context.entry.client.pid.to_be_bytes(), self.context.entry.secret);
+        let own = [pid, secret].concat();
+        // A client with a dedicated connection receives that backend's process ID, as without the router.
+        let key = greeting.server.as_ref().map_or(&own[..], |(server, _)| &server.cancel.data);
+        let (pid, secret) = key.split_first_chunk().unwrap_or((&pid, &[]));
+        let hello = self.context.baseline.hello(u32::from_be_bytes(*pid), secret);
+        self.client.greet(&hello).await?;
+        self.context.entry.pin.set(self.context.baseline.dedicated);
+        Ok(greeting.server.map(|(server, _)| {
+            self.commit.scope = ScopeState::of(&server);
+            self.settings.custom.assign(server.node());
+            let (flow, since) = self.begin_flow(&server);
+            Checkout { server, pool: None, flow, since, generation: None }
+        }))
+    }
+
+    /// Waits for a request that needs a server, and responds to those that need none.
+    fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<Termination>> {
+        self.context.entry.activity.set(Activity::Idle);
+        // Its server was lost before the token was known.
+        self.completion.ready.release(Hold::Token, &mut self.client.unsent);
+        match self.context.entry.told(cx) {
+            Some(EndRequest::Draining) => {
+                return Poll::Ready(Some(Termination::telling(EndedBy::Draining, &draining())));
+            }
+            Some(EndRequest::Killed) => {
+                return Poll::Ready(Some(Termination::telling(EndedBy::Killed, &killed())));
+            }
+            Some(EndRequest::Deaf | EndRequest::Missed) => {
+                return Poll::Ready(Some(listen::termination(&self.context)));
+            }
+            Some(EndRequest::PrimaryChanged(_) | EndRequest::Incomplete) => {
+                self.context.entry.settled()
+            }
+            None => {}
+        }
+        loop {
+            if self.must_hand_over() {
+                return Poll::Ready(Some(Termination {
+                    moves: true,
+                    ..Termination::quietly(EndedBy::Draining)
+                }));
+            }
+            match self.needs_server() {
+                Ok(true) => {
+                    self.client.inbox.set_fresh(true);
+                    return Poll::Ready(None);
+                }
+                Ok(false) => {}
+                Err(ended) => return Poll::Ready(Some(ended)),
+            }
+            listen::deliver_notifications(&self.context, &mut self.client);
+            match std::task::ready!(self.client.poll_flush(cx)) {
+                Ok(true) if listen::has_notifications(&self.context) => continue,
+                Ok(_) => {}
+                Err(_) => return Poll::Ready(Some(Termination::quietly(EndedBy::ClientLost))),
+            }
+            match self.client.buffer_input(&self.context, cx) {
+                Ok(true) => {}
+                Ok(false) => return Poll::Pending,
+                Err(by) => return Poll::Ready(Some(Termination::quietly(by))),
+            }
+        }
+    }
+
+    /// Whether a request is waiting that needs a server. Responds to those that need none.
+    fn needs_server(&mut self) -> Result<bool, Termination> {
+        let (worker, is_classified) = (&self.context.worker, self.split.is_classified());
+        // Half a request must not occupy a server connection.
+        let has_arrived = |input: &[u8], message_bytes: usize| {
+            let max = worker.query_bytes_max();
+            input.len() >= message_bytes.min(max)
+                && (!is_classified || extent(input, max) != Extent::Partial)
+        };
+        self.client.responder.needs_server(
+            &mut self.client.inbox,
+            &mut self.statements.named,
+            &mut self.client.unsent,
+            has_arrived,
+        )
+    }
+
+    fn is_ending(&self) -> bool {
+        matches!(self.phase, Phase::Ending)
+    }
+
+    fn channels(&mut self) -> ChannelTransfer<'_> {
+        ChannelTransfer {
+            context: &self.context,
+            encoding: self.settings.reported.values().get("client_encoding"),
+            listens: &mut self.routing.reading.listens,
+            out: &mut self.client.unsent,
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Releases a server connection after a transaction, once the session state that the transaction has left is saved.
+
+use std::rc::Rc;
+use std::time::Instant;
+
+use synapsedb_pg::sql::traits::Flags;
+
+use super::{Checkout, Session};
+use crate::servers::connection::{Connection, QueryError};
+use crate::servers::session_state;
+use crate::session::client::pacing::Pacing;
+use crate::session::commit::endpoint_marker;
+use crate::session::commit::scope::ScopeState;
+use crate::session::completion::ready::Hold;
+use crate::session::listen;
+
+impl Session {
+    /// Whether the connection can be released without any query of the router.
+    pub(super) fn needs_no_inspection(&self, now: Instant) -> bool {
+        self.leaves_nothing()
+            && !self.needs_position()
+            && !self.settings.custom.must_load_setters(&self.context.worker, now)
+    }
+
+    /// Releases a connection on which the session has left no state.
+    pub(super) fn release(&mut self, checkout: Checkout) {
+        self.statements.named.forget_gone();
+        self.client.retry.done();
+        let now = self.record_checkout(checkout.pool.as_ref(), &checkout.flow, checkout.since);
+        self.routing.forget_write();
+        self.settings.clear_use();
+        self.settings.parse_state.end_transaction();
+        self.context.entry.settled();
+        self.context.entry.current.borrow_mut().take();
+        match checkout.pool {
+            Some(pool) => pool.give_back_at(checkout.server, now),
+            None => drop(checkout.server),
+        }
+    }
+
+    /// Saves the settings and sequence values that the transaction has left. Other session state pins the connection.
+    pub(super) async fn save_and_release(&mut self, mut checkout: Checkout) -> Option<Checkout> {
+        let server = &mut *checkout.server;
+        if self.needs_position() {
+            Box::pin(self.complete_write(server)).await;
+        }
+        let routines = self.sequences.resolve_names(&self.context, server).await;
+        let traits = self.settings.custom.verify(&self.context.worker, server, &routines).await;
+        self.settings.add_traits(traits);
+        if !self.settings.saves_custom_settings(&self.context, server).await {
+            checkout = Box::pin(self.inspect_session(checkout)).await?;
+        }
+        if self.context.keeps_server() {
+            return Some(checkout);
+        }
+        self.sequences.read_values(&self.context, &self.settings, &mut checkout.server).await;
+        // If the connection was lost meanwhile, the pool discards it, and the session continues.
+        self.release(checkout);
+        None
+    }
+
+    /// Queries the entire session state, and pins the session if necessary. Returns `None` if the connection is closed.
+    async fn inspect_session(&mut self, mut checkout: Checkout) -> Option<Checkout> {
+        let found = self.settings.read_state(&self.context, &mut checkout.server).await;
+        let may_have_state = self.context.keeps_server()
+            || self.settings.custom.has_setter()
+            || self.settings.traits().has(Flags::MAY_HOLD);
+        self.settings.clear_use();
+        self.settings.parse_state.end_transaction();
+        let scope_of = if found.is_ok() { ScopeState::of } else { ScopeState::unknown };
+        match found {
+            Ok(found) => {
+                self.settings.reported.report_set(
+                    &self.context.worker,
+                    &checkout.server,
+                    &found.session,
+                    &mut self.client.unsent,
+                );
+                if self.settings.custom.take_has_unknown() && checkout.pool.is_some() {
+                    // Settings with unknown names cannot be saved, and must not leak to other clients.
+                    let interner = &self.context.worker.servers.settings;
+                    let _ = session_state::reset(&mut checkout.server, interner).await;
+                }
+                let wanted = found.wanted(&self.context.baseline.settings);
+                self.settings.set_wanted(&self.context.worker, wanted);
+                let pin = self.context.baseline.dedicated.or(found.pin);
+                let (mut channels, is_pooled) = (self.channels(), checkout.pool.is_some());
+                let placed =
+                    channels.place_channels(&mut checkout.server, is_pooled, found.channels, pin);
+                match Box::pin(placed).await {
+                    Ok(pin) => self.context.entry.pin.set(pin),
+                    Err(_) => {
+                        // The session has been notified, and terminates next.
+                        self.close_checkout(checkout);
+                        return None;
+                    }
+                }
+            }
+            Err(QueryError::Broken(_)) if !may_have_state => {
+                self.settings.custom.defer_verification();
+                self.close_checkout(checkout);
+                return None;
+            }
+            // The unknown state must stay with this client.
+            Err(error) => {
+                tracing::debug!(
+                    pid = self.context.entry.client.pid,
+                    "could not determine the session state: {error}"
+                );
+                self.context.entry.pin.set(Some("unknown session state on the server"));
+                listen::note_unknown_channels(
+                    &self.context,
+                    checkout.server.node(),
+                    &error.to_string(),
+                );
+            }
+        }
+        if self.context.keeps_server() {
+            self.resume_pinned(&mut checkout.server).await;
+            self.commit.scope = scope_of(&checkout.server);
+            if let Some(pool) = &checkout.pool {
+                pool.exempt(&mut checkout.server);
+            }
+        }
+        Some(checkout)
+    }
+
+    /// Prepares a connection that stays with the client for its next transaction.
+    async fn resume_pinned(&mut self, server: &mut Connection) {
+        if !Rc::ptr_eq(&server.applied, self.settings.wanted()) {
+            // RESET goes back to what this client began with, not to what the connection's first one did.
+            let (guarded, interner) = (server.guarded, &self.context.worker.servers.settings);
+            let _ = session_state::restore(server, self.settings.wanted(), guarded, interner).await;
+        }
+        self.settings.reported.synchronize(server, &mut self.client.unsent);
+        listen::forward_notifications(&self.context, &mut self.client.unsent, server);
+        // The waiting requests continue on the same connection.
+        self.client.pacing.reset_keeping_backlog();
+    }
+
+    /// Completes what the router has added to the client's requests, all of which have their responses.
+    pub(super) async fn finish_own_requests(&mut self, server: &mut Connection) {
+        let Self { context, client, .. } = self;
+        if server.trailing_call.is_some() {
+            let result = server.finish_trailing_call().await;
+            self.sequences.trailing_call_ended(context, client, server, result.as_deref());
+        }
+        if server.is_bracketed {
+            endpoint_marker::close_bracket(server).await;
+        }
+    }
+
+    /// Whether the LSN of the session's write is needed, for its token or for a read on another node.
+    pub(super) fn needs_position(&self) -> bool {
+        self.completion.ready.waits_for(Hold::Token)
+            || self.split.may_have_written(&self.context, self.settings.traits())
+                && self.context.may_read_elsewhere()
+                && self.routing.reading.consistency.keeps_home()
+    }
+
+    /// Does the work for which [`Hold::Token`] withholds the ReadyForQuery.
+    async fn complete_write(&mut self, server: &mut Connection) {
+        self.routing.read_position(server).await;
+        self.settings.remove_traits(Flags::WRITES);
+        let (context, out, node) = (&self.context, &mut self.client.unsent, server.node());
+        Box::pin(self.commit.await_default_scope(context, out, node)).await;
+        Box::pin(self.completion.databases.complete(context, out, node)).await;
+        self.routing.send_token(&mut self.completion.ready, &mut self.client.unsent);
+    }
+
+    /// Puts the request back that has turned out to write, for the primary.
+    pub(super) fn run_again(&mut self, checkout: Checkout) {
+        let mut inbox = self.client.retry.take();
+        inbox.append(&mut self.client.inbox.take());
+        self.sequences.cancel();
+        self.release(checkout);
+        self.client.inbox.put_back(inbox);
+        self.client.pacing = Pacing::default();
+        self.split.note_rerun();
+    }
+
+    /// Whether the connection is not pinned, or must be inspected to decide whether it stays pinned.
+    pub(super) fn may_release(&self) -> bool {
+        !self.context.keeps_server()
+            || self.completion.ready.waits_for(Hold::Token)
+            || self.context.entry.pin.get() == Some(listen::BORROWED)
+            || (self.context.baseline.dedicated.is_none() && self.settings.may_have_changed())
+    }
+
+    /// Whether the transaction that ended can have left nothing on the connection.
+    pub(super) fn leaves_nothing(&self) -> bool {
+        !self.context.keeps_server()
+            && !self.settings.traits().has(Flags::MAY_SET.with(Flags::MAY_HOLD))
+            && !self.sequences.is_pending()
+            && !self.is_ending()
+    }
+}

@@ -1,0 +1,296 @@
+//! Handles every end of a session or of a checkout other than the normal end of a transaction.
+
+use std::fmt::Display;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use synapsedb_core::gap::READER_GRACE_MS;
+use synapsedb_core::outcome::CommitStatus;
+use tokio::time::sleep;
+
+use super::{Checkout, Continuation, Phase, Session};
+use crate::metrics::EndedBy;
+use crate::servers::Servers;
+use crate::servers::connection::Connection;
+use crate::servers::pool::Pool;
+use crate::servers::session_entry::{EndRequest, Termination, draining, killed, primary_changed};
+use crate::servers::traffic::Flow;
+use crate::session::client::connection_loss::{self, LostConnection};
+use crate::session::commit::endpoint_marker;
+use crate::session::listen;
+use crate::session::stop_reason::StopReason;
+use crate::wire::messages::Failure;
+
+impl Session {
+    /// Handles every stop other than the normal end of a transaction.
+    pub(super) async fn stopped(
+        &mut self,
+        reason: StopReason,
+        mut checkout: Checkout,
+    ) -> Continuation {
+        match reason {
+            StopReason::Quiet => {
+                self.close_checkout(checkout);
+                Ok(None)
+            }
+            StopReason::LeftOpen => self.refuse_transaction(checkout).await,
+            StopReason::ServerLost(why) => Box::pin(self.lose(checkout, &why)).await,
+            StopReason::ClientLost(by) => {
+                self.client_lost(checkout, by).await;
+                Err(Termination::quietly(by))
+            }
+            StopReason::Violation(failure) => {
+                self.client_lost(checkout, EndedBy::Client).await;
+                Err(Termination::telling(EndedBy::Client, &failure))
+            }
+            StopReason::Rerun => {
+                self.run_again(checkout);
+                Ok(None)
+            }
+            StopReason::Interrupted(end) => self.end_within_grace(end, checkout).await,
+            StopReason::Move(action) => Box::pin(self.move_for_request(action, checkout)).await,
+            StopReason::Database(wait) => {
+                let node = checkout.server.node();
+                Box::pin(self.completion.databases.wait(&self.context, wait, node)).await;
+                self.client.resume();
+                Ok(Some(checkout))
+            }
+            StopReason::Placement(wait) => Box::pin(self.place(wait, checkout)).await,
+            StopReason::NeedsBracket => {
+                let opened = endpoint_marker::open_bracket_for(&self.context, &mut checkout.server);
+                if let Err(failure) = opened.await {
+                    return Box::pin(self.stopped(StopReason::Violation(failure), checkout)).await;
+                }
+                self.client.resume();
+                Ok(Some(checkout))
+            }
+            StopReason::GlobalCommit(commit) => {
+                Box::pin(self.commit_globally(commit, checkout)).await
+            }
+            StopReason::MustCatchUp => match self.catch_up(&checkout).await {
+                Ok(()) => Ok(Some(checkout)),
+                Err(ended) => {
+                    self.client_lost(checkout, ended.by).await;
+                    Err(ended)
+                }
+            },
+        }
+    }
+
+    /// Lets the work in progress finish within the grace period, if there is one, and then aborts it.
+    async fn end_within_grace(&mut self, end: EndRequest, mut checkout: Checkout) -> Continuation {
+        let config = &self.context.worker.config();
+        let (routes, node) = (Rc::clone(&self.context.worker.routes), checkout.server.node());
+        let grace = match end {
+            EndRequest::PrimaryChanged(_) | EndRequest::Deaf => {
+                Some(config.primary_change_grace_ms)
+            }
+            EndRequest::Draining => Some(config.drain_ms),
+            EndRequest::Incomplete => Some(READER_GRACE_MS),
+            EndRequest::Killed => Some(0),
+            EndRequest::Missed => None,
+        };
+        self.phase = Phase::Ending;
+        let ends = std::future::poll_fn(|cx| match self.context.entry.told(cx) {
+            Some(sooner) if end == EndRequest::Missed && sooner != end => {
+                Poll::Ready(StopReason::Interrupted(sooner))
+            }
+            _ => self.poll_relay(cx, &mut checkout),
+        });
+        let reason = tokio::select! {
+            biased;
+            stop = ends => Some(stop),
+            () = sleep(Duration::from_millis(grace.unwrap_or(0))), if grace.is_some() => None,
+            // A failed node will not respond. Its failure may be detected after the change of primary.
+            () = routes.failed(node), if matches!(end, EndRequest::PrimaryChanged(_)) => None,
+        };
+        self.phase = Phase::Serving;
+        if reason.is_none() {
+            checkout.server.io.discard_unsent();
+        }
+        match (reason, end) {
+            (Some(StopReason::Quiet), EndRequest::PrimaryChanged(_) | EndRequest::Incomplete)
+                if !self.context.keeps_server() =>
+            {
+                self.context.entry.settled();
+                self.close_checkout(checkout);
+                Ok(None)
+            }
+            (Some(StopReason::Quiet), _) => {
+                self.close_checkout(checkout);
+                Err(self.termination_for(end))
+            }
+            (Some(other), _) => Box::pin(self.stopped(other, checkout)).await,
+            (None, EndRequest::PrimaryChanged(primary)) if !self.context.keeps_server() => {
+                self.context.entry.settled();
+                self.cancel_at(&checkout.server).await;
+                // A server that had ended would have closed the connection.
+                let hangs = routes.cluster.server_has_failed(node);
+                let (lost, known) = Box::pin(self.resolve_loss(checkout, hangs)).await;
+                let why = connection_loss::moved(node, primary);
+                let Self { context, client, statements, commit, .. } = self;
+                let ended =
+                    client.transaction_lost(context, statements, commit, &lost, &why, known);
+                ended.map_or(Ok(None), Err)
+            }
+            (None, _) => {
+                self.cancel_at(&checkout.server).await;
+                let cut = checkout.server.passing > 0;
+                self.close_checkout(checkout);
+                let ended = self.termination_for(end);
+                // No error can be sent in the middle of a message.
+                Err(if cut { Termination::quietly(ended.by) } else { ended })
+            }
+        }
+    }
+
+    /// Cancels the running statement. The client does not wait for a failed node.
+    async fn cancel_at(&self, server: &Connection) {
+        if !self.context.worker.routes.has_failed(server.node()) {
+            cancel_if_busy(server, &self.context.worker.servers).await;
+        } else if server.expected.cycles() > 0 {
+            let (cancel, servers) =
+                (Rc::clone(&server.cancel), Rc::clone(&self.context.worker.servers));
+            self.context
+                .worker
+                .servers
+                .events
+                .spawn(async move { _ = cancel.send(&servers).await });
+        }
+    }
+
+    fn termination_for(&self, end: EndRequest) -> Termination {
+        match end {
+            EndRequest::PrimaryChanged(primary) => {
+                Termination::telling(EndedBy::PrimaryChanged, &primary_changed(primary))
+            }
+            EndRequest::Draining => Termination::telling(EndedBy::Draining, &draining()),
+            EndRequest::Incomplete => Termination::telling(
+                EndedBy::Killed,
+                &Failure {
+                    sqlstate: "57P01",
+                    message: "terminating connection because its node has become incomplete"
+                        .to_owned(),
+                    hint:
+                        "Reconnect to read from another node. `synapsedb status` shows the cause."
+                            .to_owned(),
+                },
+            ),
+            EndRequest::Killed => Termination::telling(EndedBy::Killed, &killed()),
+            EndRequest::Deaf | EndRequest::Missed => listen::termination(&self.context),
+        }
+    }
+
+    /// Closes the connection.
+    pub(super) fn close_checkout(&mut self, mut checkout: Checkout) {
+        checkout.server.exemption = None;
+        self.routing.connection_closed(&self.context, checkout.server.node());
+        self.checkout_closed(checkout.pool.as_ref(), &checkout.flow, checkout.since);
+    }
+
+    fn checkout_closed(&mut self, pool: Option<&Rc<Pool>>, flow: &Flow, since: Instant) {
+        self.record_checkout(pool, flow, since);
+        self.settings.clear_use();
+        self.statements.named.clear_used();
+        self.sequences.lose();
+        self.completion.connection_closed(&mut self.client.unsent);
+        self.commit.connection_closed();
+        self.context.entry.stalled.set(None);
+        self.statements.preamble = Default::default();
+        self.moves.responded(true);
+        self.shards.end_transaction(&self.context);
+        self.context.entry.current.borrow_mut().take();
+        if self.context.baseline.dedicated.is_none() {
+            self.context.entry.pin.set(None);
+        }
+        if let Some(pool) = pool {
+            pool.end();
+        }
+    }
+
+    /// The client has gone: what the server still does for it is ended, and a clean connection goes back.
+    async fn client_lost(&mut self, checkout: Checkout, by: EndedBy) {
+        if by == EndedBy::Client && self.is_quiet(&checkout.server) && self.leaves_nothing() {
+            self.release(checkout);
+            return;
+        }
+        cancel_if_busy(&checkout.server, &self.context.worker.servers).await;
+        // What the session held is free when the client sees its end, as on a connection to the server itself.
+        let Checkout { mut server, pool, flow, since, .. } = checkout;
+        server.exemption = None;
+        server.io.part(&[b'X', 0, 0, 0, 4], self.context.worker.farewell()).await;
+        self.checkout_closed(pool.as_ref(), &flow, since);
+    }
+
+    /// Closes a connection that was lost or `hangs`, and determines the outcome of its commit, if any.
+    async fn resolve_loss(
+        &mut self,
+        checkout: Checkout,
+        hangs: bool,
+    ) -> (LostConnection, CommitStatus) {
+        let (inbox, traits) = (&self.client.inbox, self.settings.traits());
+        let mut lost =
+            LostConnection::new(&self.context, inbox, &self.commit, traits, &checkout.server);
+        lost.hangs = hangs;
+        self.close_checkout(checkout);
+        let reading = &mut self.routing.reading;
+        let known = self.commit.requests.resolve(&self.context.worker, &lost, reading).await;
+        (lost, known)
+    }
+
+    /// Handles a lost server connection: retries a read, or reports the transaction's outcome.
+    pub(super) async fn lose(&mut self, checkout: Checkout, why: &dyn Display) -> Continuation {
+        if self.client.requeue_read(&self.context, self.settings.traits()) {
+            self.statements.named.take_back();
+            self.routing.reading.leaves = true;
+            tracing::debug!(node = %checkout.server.node(), "retrying a read: {why}");
+            self.context.worker.servers.metrics.repeated();
+            self.close_checkout(checkout);
+            return Ok(None);
+        }
+        let (lost, known) = Box::pin(self.resolve_loss(checkout, false)).await;
+        let Self { context, client, statements, commit, .. } = self;
+        let ended = client.server_lost(context, statements, commit, &lost, &why.to_string(), known);
+        ended.map_or(Ok(None), Err)
+    }
+
+    /// Rolls back a transaction that statement pooling forbids, and sends an error and the withheld ReadyForQuery.
+    ///
+    /// # Errors
+    /// The rollback failed, which ends the session.
+    async fn refuse_transaction(&mut self, mut checkout: Checkout) -> Continuation {
+        let failure = transaction_not_allowed();
+        if checkout.server.ask("rollback").await.is_err() {
+            cancel_if_busy(&checkout.server, &self.context.worker.servers).await;
+            let cut = checkout.server.passing > 0;
+            self.close_checkout(checkout);
+            let by = EndedBy::Client;
+            return Err(if cut {
+                Termination::quietly(by)
+            } else {
+                Termination::telling(by, &failure)
+            });
+        }
+        self.client.unsent.extend_from_slice(&failure.error());
+        self.client.unsent.extend_from_slice(b"Z\0\0\0\x05I");
+        Ok(Some(checkout))
+    }
+}
+
+/// Cancels the running statement, if any.
+async fn cancel_if_busy(server: &Connection, servers: &Servers) {
+    if server.expected.cycles() > 0 {
+        let _ = server.cancel.send(servers).await;
+    }
+}
+
+fn transaction_not_allowed() -> Failure {
+    Failure {
+        sqlstate: "0A000",
+        message: "transaction blocks are not allowed in statement pooling mode".to_owned(),
+        hint: "The transaction was rolled back. Send the whole transaction in one request, from BEGIN to COMMIT, or \
+               set router.pool_mode, or the mode of this client's [[router.pools]] entry, to \"transaction\"."
+            .to_owned(),
+    }
+}

@@ -1,0 +1,260 @@
+//! Moves a session to the primary, to the owner of a shard, or to a specific node.
+//!
+//! An open transaction moves too if it can be started again without a visible difference: it is rolled back, and its
+//! BEGIN, SET and SAVEPOINT statements are repeated on the other node.
+
+use synapsedb_core::ids::NodeId;
+use synapsedb_pg::sql::commits;
+use synapsedb_pg::sql::traits::{Flags, Traits};
+
+use super::{Checkout, Continuation, Session};
+use crate::config::Endpoint;
+use crate::route;
+use crate::servers::connection::QueryError;
+use crate::servers::session_entry::Route;
+use crate::session::commit::scope::ScopeState;
+use crate::session::listen;
+use crate::session::moves::MoveAction;
+use crate::session::moves::history::{Obstacle, READ_ONLY};
+use crate::session::shards::ShardWait;
+use crate::session::shards::remote::Wait;
+
+impl Session {
+    /// Moves the transaction to the owner of a shard, unless it cannot be started again there.
+    async fn move_to_owner(
+        &mut self,
+        shard: synapsedb_core::shard::Shard,
+        mut checkout: Checkout,
+    ) -> Continuation {
+        if checkout.server.status != b'T' || !self.moves.history.is_only_setup() {
+            match self
+                .moves
+                .find_obstacle(&self.context, &self.settings, &self.split, &mut checkout.server)
+                .await
+            {
+                Ok(None) => {}
+                Ok(Some(_)) => return Ok(Some(checkout)),
+                Err(error) => return self.lose(checkout, &error).await,
+            }
+        }
+        self.routing.reading.shard = self.context.database_id().zip(Some(shard));
+        self.routing.leave_home(&self.context, &self.shards);
+        let moved = self.move_pooled(checkout, None).await;
+        self.routing.reading.shard = None;
+        moved
+    }
+
+    /// Moves the transaction to `node` if possible, and lets the waiting request continue. A transaction that was
+    /// routed to the primary becomes read-only.
+    async fn move_to_node(&mut self, node: NodeId, mut checkout: Checkout) -> Continuation {
+        let must_write = checkout.pool.is_none() && self.context.route().to == Endpoint::Write;
+        if node == checkout.server.node() || must_write {
+            return self.resume_on(checkout, None).await;
+        }
+        match self
+            .moves
+            .find_obstacle(&self.context, &self.settings, &self.split, &mut checkout.server)
+            .await
+        {
+            Ok(None) if checkout.pool.is_some() => self.move_pooled(checkout, Some(node)).await,
+            Ok(None) => self.move_dedicated(checkout, Some(node)).await,
+            Ok(Some(_)) => self.resume_on(checkout, None).await,
+            Err(error) => self.lose(checkout, &error).await,
+        }
+    }
+
+    async fn move_pooled(&mut self, mut checkout: Checkout, node: Option<NodeId>) -> Continuation {
+        let mut setup = match self.moves.suspend(&mut checkout.server).await {
+            Ok(setup) => setup,
+            Err(error) => return self.lose(checkout, &error).await,
+        };
+        if self.leaves_nothing() && !self.needs_position() {
+            self.release(checkout);
+        } else if let Some(pinned) = self.save_and_release(checkout).await {
+            self.moves.set_obstacle(self.context.entry.pin.get().map(Obstacle::State));
+            return self.resume_on(pinned, setup).await;
+        }
+        if node.is_some() && self.context.route().to == Endpoint::Write {
+            self.context.entry.route.set(Route { to: Endpoint::Read, guarded: true });
+            self.shards.end_transaction(&self.context);
+            setup = setup.map(|setup| setup + READ_ONLY);
+        } else if node.is_none() && self.routing.reading.shard.is_none() {
+            self.split.route_to_primary(&self.context, &mut self.client, &mut self.routing);
+            self.shards.reset_message();
+        }
+        let only = std::mem::replace(&mut self.routing.reading.only, node);
+        let checkout = self.check_out(None).await;
+        self.routing.reading.only = only;
+        match checkout {
+            Ok(checkout) => self.resume_on(checkout, setup).await,
+            Err(failure) => {
+                if setup.is_some() {
+                    self.client.responder.abort();
+                }
+                self.moves.responded(true);
+                self.client.refuse(failure);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Replaces the connection that the session has for its whole life.
+    async fn move_dedicated(
+        &mut self,
+        mut checkout: Checkout,
+        node: Option<NodeId>,
+    ) -> Continuation {
+        let mut server =
+            match self.routing.connect_dedicated(&self.context, checkout.server.node(), node).await
+            {
+                Ok(server) => server,
+                Err(failure) => {
+                    self.moves.set_obstacle(Some(Obstacle::Unreachable(failure)));
+                    return self.resume_on(checkout, None).await;
+                }
+            };
+        let transferred = async {
+            let setup = self.moves.suspend(&mut checkout.server).await?;
+            self.settings
+                .transfer(&self.context, &mut checkout.server, &mut server)
+                .await
+                .map(|()| setup)
+        };
+        let setup = match transferred.await {
+            Ok(setup) => setup,
+            Err(error) => return self.lose(checkout, &error).await,
+        };
+        self.record_checkout(None, &checkout.flow, checkout.since);
+        // The client continues to cancel with the key that it received at login.
+        let _ = self.context.entry.former_key.set(checkout.server.cancel.data.clone());
+        checkout.server.io.part(&[b'X', 0, 0, 0, 4], self.context.worker.farewell()).await;
+        if node.is_none() {
+            self.split.route_to_primary(&self.context, &mut self.client, &mut self.routing);
+        }
+        self.routing.stay_at(&self.context, server.node());
+        self.commit.scope = ScopeState::of(&server);
+        *self.context.entry.current.borrow_mut() = Some(server.cancel.clone());
+        self.context
+            .worker
+            .routes
+            .interrupt_if_misrouted(&self.context.entry, &self.context.cluster().state.borrow());
+        let (flow, since) = self.begin_flow(&server);
+        self.resume_on(Checkout { server, pool: None, flow, since, generation: None }, setup).await
+    }
+
+    /// Starts the suspended transaction again, if there is one, and lets the waiting request continue.
+    async fn resume_on(&mut self, mut checkout: Checkout, setup: Option<String>) -> Continuation {
+        let has_moved = self.context.route().to == Endpoint::Write;
+        if let Some(setup) = &setup {
+            if let Err(error) = checkout.server.ask(setup).await {
+                // The client is in a transaction, whatever the server has reported.
+                checkout.server.status = b'E';
+                return self.lose(checkout, &error).await;
+            }
+            for statement in commits::texts(setup.as_bytes()) {
+                let traits = Traits::of(statement).flags;
+                self.upstream(&mut checkout.server, &[], &mut Vec::new())
+                    .note_text(statement, traits);
+            }
+        }
+        if has_moved && self.routing.reading.shard.is_none() {
+            // A function may take a session-level lock.
+            self.settings.add_traits(Flags::MAY_HOLD);
+        }
+        if has_moved || setup.is_some() {
+            self.settings.reported.synchronize(&checkout.server, &mut self.client.unsent);
+        }
+        if self.context.keeps_server() {
+            listen::forward_notifications(
+                &self.context,
+                &mut self.client.unsent,
+                &mut checkout.server,
+            );
+        }
+        self.client.inbox.set_fresh(true);
+        Ok(Some(checkout))
+    }
+
+    /// Moves the transaction to the slot node. If none can be recorded now, the primary records itself later.
+    async fn move_to_slots(&mut self, checkout: Checkout) -> Continuation {
+        let Ok(Some(node)) = route::slots::claim(&self.context.worker.routes).await else {
+            return self.resume_on(checkout, None).await;
+        };
+        let moved = self.move_to_node(node, checkout).await?;
+        if moved.is_some() {
+            self.client.pacing.pause_after_request();
+        }
+        Ok(moved)
+    }
+
+    /// Waits until the next message can access its shards, and moves the transaction if necessary.
+    ///
+    /// # Errors
+    /// The server connection of a pinned session was lost.
+    pub(super) async fn place(&mut self, wait: ShardWait, mut checkout: Checkout) -> Continuation {
+        self.client.retry.forbid();
+        match wait {
+            ShardWait::Remote(Wait::Move(node)) => {
+                let moved = self.move_to_node(node, checkout).await;
+                self.shards.note_move_attempt();
+                return moved;
+            }
+            ShardWait::Remote(wait) => {
+                let has_written = self.commit.marking.may_have_written();
+                self.shards.await_remote(&self.context, wait, &checkout.server, has_written).await;
+            }
+            ShardWait::ShardMove => self.shards.await_shard_move(&self.context).await,
+            ShardWait::Owners(shard) => {
+                if let Some(shard) = shard {
+                    let Some(moved) = self.move_to_owner(shard, checkout).await? else {
+                        self.shards.end_transaction(&self.context);
+                        return Ok(None);
+                    };
+                    checkout = moved;
+                }
+                self.shards.place_on(&self.context, &self.routing, checkout.server.node()).await;
+            }
+        }
+        self.client.inbox.set_fresh(true);
+        Ok(Some(checkout))
+    }
+
+    /// Performs the action that the client's next request waits for.
+    ///
+    /// # Errors
+    /// The server connection of a pinned session was lost.
+    pub(super) async fn move_for_request(
+        &mut self,
+        action: MoveAction,
+        mut checkout: Checkout,
+    ) -> Continuation {
+        // The request has not been sent.
+        self.client.retry.forbid();
+        match action {
+            MoveAction::MoveToSnapshot => {
+                return match self.moves.locate_snapshot(&self.context).await {
+                    Some(node) => self.move_to_node(node, checkout).await,
+                    None => self.resume_on(checkout, None).await,
+                };
+            }
+            MoveAction::MoveToSlots => return Box::pin(self.move_to_slots(checkout)).await,
+            MoveAction::LoadFunctions | MoveAction::MoveToPrimary => {}
+        }
+        let (moves, server) = (matches!(action, MoveAction::MoveToPrimary), &mut checkout.server);
+        let found = if moves {
+            self.moves.find_obstacle(&self.context, &self.settings, &self.split, server).await
+        } else {
+            let loaded = self.moves.load_functions(&self.context.worker, server).await;
+            loaded.map(|()| None).map_err(QueryError::Broken)
+        };
+        match found {
+            Ok(None) if moves && checkout.pool.is_some() => self.move_pooled(checkout, None).await,
+            Ok(None) if moves => self.move_dedicated(checkout, None).await,
+            Ok(obstacle) => {
+                self.moves.set_obstacle(obstacle);
+                self.resume_on(checkout, None).await
+            }
+            Err(error) => self.lose(checkout, &error).await,
+        }
+    }
+}

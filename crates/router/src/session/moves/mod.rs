@@ -1,0 +1,82 @@
+//! Detects the requests that must run on a particular node: advisory locks on the primary, so that they exclude each
+//! other, replication slots on the slot node, and snapshot imports on the exporting node.
+
+pub(super) mod history;
+mod lock_requests;
+mod slot_requests;
+mod snapshot_imports;
+
+use std::io;
+use std::rc::Rc;
+
+use super::lock_functions::LockFunctions;
+use super::worker::Worker;
+use crate::servers::connection::Connection;
+use history::{History, Obstacle};
+
+/// Whether a session can move to another node, and what has been tried for the current request.
+pub(crate) struct MoveState {
+    functions: Rc<LockFunctions>,
+    pub(super) history: History,
+    /// Why the current request could not be moved.
+    obstacle: Option<Obstacle>,
+    /// The functions were loaded for the current request.
+    has_loaded: bool,
+    /// A lock was refused, so the next transaction starts on the primary.
+    retries_on_primary: bool,
+    /// The session has tried to move to the slot node for the current request.
+    has_sought_slots: bool,
+    snapshot: Option<Box<SnapshotImport>>,
+}
+
+/// The snapshot that the current request imports.
+struct SnapshotImport {
+    id: String,
+    /// Several nodes have a snapshot with this identifier.
+    is_ambiguous: bool,
+}
+
+/// Work that needs a server connection without a request in progress.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MoveAction {
+    LoadFunctions,
+    MoveToPrimary,
+    MoveToSlots,
+    MoveToSnapshot,
+}
+
+impl MoveState {
+    pub(super) fn new(functions: Rc<LockFunctions>) -> Self {
+        Self {
+            functions,
+            history: History::default(),
+            obstacle: None,
+            has_loaded: false,
+            retries_on_primary: false,
+            has_sought_slots: false,
+            snapshot: None,
+        }
+    }
+
+    /// A request has ended. If the session `is_idle`, no transaction is open and no other request is in progress.
+    pub(super) fn responded(&mut self, is_idle: bool) {
+        (self.obstacle, self.has_loaded, self.snapshot) = (None, false, None);
+        self.has_sought_slots = false;
+        if is_idle {
+            self.history = History::default();
+        }
+    }
+
+    pub(super) fn set_obstacle(&mut self, obstacle: Option<Obstacle>) {
+        self.obstacle = obstacle;
+    }
+
+    pub(super) async fn load_functions(
+        &mut self,
+        worker: &Worker,
+        server: &mut Connection,
+    ) -> io::Result<()> {
+        self.has_loaded = true;
+        self.functions.load(worker, server).await
+    }
+}

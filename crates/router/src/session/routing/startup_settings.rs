@@ -1,0 +1,219 @@
+//! Extracts the router's own settings from a startup packet. Servers need only the commit scope, so packets that differ
+//! only in the other settings become equal.
+
+use synapsedb_core::ids::NodeId;
+use synapsedb_pg::sql::statement::OwnSetting;
+
+use super::router_settings::{SettingValue, parse_value};
+use crate::config::Endpoint;
+use crate::servers::baseline::Parameters;
+use crate::servers::session_entry::Route;
+use crate::servers::settings::{COMMIT_SCOPE, INITIAL_COMMIT_SCOPE};
+use crate::session::split::classify::Hint;
+use crate::wire::messages::Failure;
+
+/// Settings with their values, as they stood in the packet.
+pub(crate) type StartupSettings = Vec<(OwnSetting, String)>;
+
+/// Takes our settings out of a startup packet.
+pub(crate) fn take(parameters: &mut Parameters) -> StartupSettings {
+    let mut startup_settings = StartupSettings::new();
+    parameters.retain_mut(|(name, value)| match (own(name), name.as_str()) {
+        (Some(setting), _) => {
+            startup_settings.push((setting, std::mem::take(value)));
+            false
+        }
+        (None, "options") => {
+            let before = startup_settings.len();
+            let rest = take_from_options(value, &mut startup_settings);
+            if startup_settings.len() > before {
+                *value = rest;
+            }
+            !value.is_empty()
+        }
+        (None, _) => true,
+    });
+    let scope = startup_settings.iter().rfind(|(setting, _)| *setting == OwnSetting::CommitScope);
+    if let Some((_, scope)) = scope {
+        default_commit_scope(parameters, scope);
+    }
+    startup_settings
+}
+
+/// Adds the commit scope to the startup parameters, unless they already have one.
+pub(crate) fn default_commit_scope(parameters: &mut Vec<(String, String)>, scope: &str) {
+    if parameters.iter().all(|(name, _)| name != COMMIT_SCOPE) {
+        let scope = if scope.is_empty() { "local".to_owned() } else { scope.to_ascii_lowercase() };
+        let names = [COMMIT_SCOPE, INITIAL_COMMIT_SCOPE];
+        parameters.extend(names.map(|name| (name.to_owned(), scope.clone())));
+    }
+}
+
+fn own(name: &str) -> Option<OwnSetting> {
+    let mut all = OwnSetting::ALL.into_iter().map(|(_, setting)| setting);
+    all.find(|setting| setting.name().eq_ignore_ascii_case(name))
+}
+
+/// What is left of `options` without our settings: `-c name=value`, `-cname=value` and `--name=value`.
+fn take_from_options(options: &str, startup_settings: &mut StartupSettings) -> String {
+    let mut kept: Vec<&str> = Vec::new();
+    let mut words = words(options).into_iter().peekable();
+    while let Some(word) = words.next() {
+        let assigned = match (word, words.peek()) {
+            ("-c", Some(next)) => *next,
+            ("-c", None) => "",
+            _ => word.strip_prefix("--").or_else(|| word.strip_prefix("-c")).unwrap_or_default(),
+        };
+        let ours = assigned.split_once('=').and_then(|(name, value)| Some((own(name)?, value)));
+        match ours {
+            Some((setting, value)) => startup_settings.push((setting, unescaped(value))),
+            None => kept.push(word),
+        }
+        if word == "-c"
+            && let Some(next) = words.next()
+            && ours.is_none()
+        {
+            kept.push(next);
+        }
+    }
+    kept.join(" ")
+}
+
+/// The words, as PostgreSQL splits them: a backslash takes its meaning from what follows it.
+pub(crate) fn words(options: &str) -> Vec<&str> {
+    let (mut words, mut start, mut escaped) = (Vec::new(), None, false);
+    for (at, character) in options.char_indices() {
+        let ends = character.is_ascii_whitespace() && !escaped;
+        escaped = character == '\\' && !escaped;
+        match (ends, start) {
+            (true, Some(begin)) => {
+                words.push(&options[begin..at]);
+                start = None;
+            }
+            (false, None) => start = Some(at),
+            (true, None) | (false, Some(_)) => {}
+        }
+    }
+    words.extend(start.map(|begin| &options[begin..]));
+    words
+}
+
+/// Without the backslashes that have kept it together.
+pub(crate) fn unescaped(value: &str) -> String {
+    let (mut out, mut escaped) = (String::with_capacity(value.len()), false);
+    for character in value.chars() {
+        escaped = character == '\\' && !escaped;
+        if !escaped {
+            out.push(character);
+        }
+    }
+    out
+}
+
+/// Looks whether all of it can be set so.
+///
+/// # Errors
+/// What the client is told.
+pub(crate) fn check(startup_settings: &StartupSettings, endpoint: Endpoint) -> Result<(), Failure> {
+    let wrong =
+        startup_settings.iter().find_map(|(setting, value)| match parse_value(*setting, value) {
+            Ok(SettingValue::Route(hint)) => hint.check_at(endpoint).err(),
+            Ok(
+                SettingValue::Consistency(_)
+                | SettingValue::Token(_)
+                | SettingValue::ReportToken(_)
+                | SettingValue::CommitScope,
+            ) => None,
+            Err(why) => Some(why),
+        });
+    wrong.map_or(Ok(()), |error| {
+        Err(Failure { sqlstate: "22023", message: error.to_string(), hint: String::new() })
+    })
+}
+
+/// Where a session goes that keeps its first connection for all its life: to the primary or to a reader, and if
+/// `synapsedb.route` names a node, there.
+///
+/// At the split endpoint it belongs to the primary whatever was said, since it may write; a replication session does
+/// not, and goes where it was told to.
+pub(crate) fn place(
+    startup_settings: &StartupSettings,
+    endpoint: Endpoint,
+    replicates: bool,
+) -> (Endpoint, Option<NodeId>) {
+    let follows = endpoint == Endpoint::Read || endpoint == Endpoint::Split && replicates;
+    // Of two values the last one counts.
+    let hint = startup_settings.iter().rev().find_map(|(setting, value)| {
+        match parse_value(*setting, value) {
+            Ok(SettingValue::Route(hint)) => Some(hint),
+            Ok(
+                SettingValue::Consistency(_)
+                | SettingValue::Token(_)
+                | SettingValue::ReportToken(_)
+                | SettingValue::CommitScope,
+            )
+            | Err(_) => None,
+        }
+    });
+    hint.filter(|_| follows).map_or((Route::at(endpoint).to, None), Hint::place)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn taken(options: &str) -> (Vec<(&'static str, String)>, Option<String>) {
+        let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        let mut parameters = vec![pair("user", "ada"), pair("options", options)];
+        let startup_settings = take(&mut parameters);
+        let startup_settings =
+            startup_settings.into_iter().map(|(setting, value)| (setting.name(), value)).collect();
+        (startup_settings, parameters.get(1).map(|(_, rest)| rest.clone()))
+    }
+
+    #[test]
+    fn our_settings_are_taken_out_of_a_packet() {
+        let token = "synapsedb.token";
+        for (options, found, rest) in [
+            ("", &[] as &[(&str, &str)], None),
+            ("-c work_mem=4MB  -c  a.b=c\\ d", &[], Some("-c work_mem=4MB  -c  a.b=c\\ d")),
+            ("-c synapsedb.token=1=0/5", &[(token, "1=0/5")], None),
+            ("-c a=b --SynapseDB.token=1=0/5 -B 5", &[(token, "1=0/5")], Some("-c a=b -B 5")),
+            ("-csynapsedb.token=1=0/5 -c a=b", &[(token, "1=0/5")], Some("-c a=b")),
+            ("-c synapsedb.token=a\\ \\\\b x", &[(token, "a \\b")], Some("x")),
+            ("-c", &[], Some("-c")),
+            // Others of the class are the server's.
+            ("-c synapsedb.durability=quorum", &[], Some("-c synapsedb.durability=quorum")),
+        ] {
+            let (startup_settings, left) = taken(options);
+            let expected: Vec<_> =
+                found.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
+            assert_eq!((startup_settings, left.as_deref()), (expected, rest), "{options}");
+        }
+        let mut parameters = vec![("synapsedb.report_token".to_owned(), "on".to_owned())];
+        let startup_settings = take(&mut parameters);
+        assert_eq!(startup_settings, [(OwnSetting::ReportToken, "on".to_owned())]);
+        assert!(parameters.is_empty() && check(&startup_settings, Endpoint::Read).is_ok());
+        for (setting, value, endpoint, is_good) in [
+            (OwnSetting::LastRoute, "x", Endpoint::Read, false),
+            (OwnSetting::Token, "x", Endpoint::Read, false),
+            (OwnSetting::Route, "node 2", Endpoint::Split, true),
+            (OwnSetting::Route, "node 2", Endpoint::Write, false),
+            (OwnSetting::Route, "fast", Endpoint::Split, false),
+        ] {
+            let startup_settings = vec![(setting, value.to_owned())];
+            assert_eq!(check(&startup_settings, endpoint).is_ok(), is_good, "{value} {endpoint:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_options_are_split(options in "[-c=a\\\\ .\u{e4}]{0,40}") {
+            let (startup_settings, left) = taken(&options);
+            prop_assert!(startup_settings.is_empty());
+            prop_assert_eq!(left.unwrap_or_default(), options);
+        }
+    }
+}

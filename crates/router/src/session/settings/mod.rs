@@ -1,0 +1,158 @@
+//! The settings that follow a client between server connections, and the record of what may have changed them.
+
+pub(super) mod parameters;
+mod parse_context;
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use synapsedb_pg::sql::traits::Flags;
+
+use super::context::SessionContext;
+use super::custom_settings::CustomSettings;
+use super::worker::Worker;
+use crate::servers::connection::{Connection, QueryError};
+use crate::servers::session_state::{self, SessionState};
+use crate::servers::settings::{COMMIT_SCOPE, Settings};
+use parameters::ReportedParameters;
+use parse_context::ParseState;
+
+/// A session's PostgreSQL settings.
+pub(crate) struct ClientSettings {
+    wanted: Rc<Settings>,
+    pub(super) parse_state: ParseState,
+    pub(super) reported: ReportedParameters,
+    pub(super) custom: CustomSettings,
+    traits: Flags,
+    is_used: bool,
+}
+
+impl ClientSettings {
+    pub(super) fn new(context: &SessionContext) -> Self {
+        let SessionContext { worker, account, baseline, .. } = context;
+        Self {
+            wanted: Rc::clone(&baseline.settings),
+            parse_state: ParseState::new(&worker.statements, &baseline.settings),
+            reported: ReportedParameters::new(Rc::clone(&baseline.reported)),
+            custom: CustomSettings::new(worker.setters.of(&account.database)),
+            traits: Flags::default(),
+            is_used: false,
+        }
+    }
+
+    /// The settings that the session's server connections must have.
+    pub(super) fn wanted(&self) -> &Rc<Settings> {
+        &self.wanted
+    }
+
+    pub(super) fn set_wanted(&mut self, worker: &Worker, wanted: Settings) {
+        self.wanted = worker.servers.settings.intern(wanted);
+        self.parse_state.set_settings(&worker.statements, &self.wanted);
+    }
+
+    /// What the statements may have done since the server connection was checked out or last inspected.
+    pub(super) fn traits(&self) -> Flags {
+        self.traits
+    }
+
+    pub(super) fn add_traits(&mut self, traits: Flags) {
+        self.traits |= traits;
+    }
+
+    pub(super) fn remove_traits(&mut self, traits: Flags) {
+        self.traits.remove(traits);
+    }
+
+    /// Whether the client has used the server connection since it was checked out or last inspected.
+    pub(super) fn is_used(&self) -> bool {
+        self.is_used
+    }
+
+    pub(super) fn note_use(&mut self) {
+        self.is_used = true;
+    }
+
+    /// The server connection has been inspected, released or closed.
+    pub(super) fn clear_use(&mut self) {
+        (self.traits, self.is_used) = Default::default();
+    }
+
+    pub(super) async fn read_state(
+        &self,
+        context: &SessionContext,
+        server: &mut Connection,
+    ) -> Result<SessionState, QueryError> {
+        let (names, interner) = (self.custom_names(server), &context.worker.servers.settings);
+        session_state::look(server, &context.account.user, &names, interner).await
+    }
+
+    /// Gives a new connection the settings of the old one.
+    pub(super) async fn transfer(
+        &mut self,
+        context: &SessionContext,
+        old: &mut Connection,
+        new: &mut Connection,
+    ) -> Result<(), QueryError> {
+        let wanted = self.read_state(context, old).await?.wanted(&context.baseline.settings);
+        let interner = &context.worker.servers.settings;
+        self.wanted = interner.intern(wanted);
+        session_state::restore(new, self.wanted(), false, interner).await
+    }
+
+    /// Whether the session's transactions only read, unless they say otherwise.
+    pub(super) fn reads_only(&self) -> bool {
+        self.reported
+            .values()
+            .get("default_transaction_read_only")
+            .is_some_and(|value| value == "on")
+    }
+
+    /// Saves the custom settings if the transaction can have left no other state. Returns whether that is the case.
+    pub(super) async fn saves_custom_settings(
+        &mut self,
+        context: &SessionContext,
+        server: &mut Connection,
+    ) -> bool {
+        if context.keeps_server() || self.traits().has(Flags::MAY_HOLD) {
+            return false;
+        }
+        if !self.traits().has(Flags::MAY_SET) {
+            return true;
+        }
+        let is_saved = !self.custom.has_general()
+            && !self.traits().has(Flags::SETS_SCOPE)
+            && session_state::read_custom(
+                server,
+                self.custom.names(),
+                &context.worker.servers.settings,
+            )
+            .await;
+        if is_saved {
+            self.wanted = Rc::clone(&server.applied);
+        }
+        is_saved
+    }
+
+    /// The custom settings that the session may have on its server connection.
+    pub(super) fn custom_names(&self, server: &Connection) -> BTreeSet<String> {
+        let of_two = |name: &&String| name.contains('.');
+        let known = self.wanted().keys().chain(server.applied.keys()).filter(of_two);
+        let may_set_scope = self.traits().has(Flags::SETS_SCOPE.with(Flags::SETS_UNNAMED));
+        let scope = may_set_scope.then(|| COMMIT_SCOPE.to_owned());
+        self.custom.names().union(&self.custom.guessed).chain(known).cloned().chain(scope).collect()
+    }
+
+    /// Whether the server may read a text with these traits differently, because backslashes escape in plain strings.
+    pub(super) fn reads_differently(&self, seen: Flags) -> bool {
+        seen.has(Flags::BACKSLASH)
+            && self
+                .reported
+                .values()
+                .get("standard_conforming_strings")
+                .is_some_and(|value| value == "off")
+    }
+
+    pub(super) fn may_have_changed(&self) -> bool {
+        self.traits().has(Flags::MAY_SET.with(Flags::MAY_HOLD).with(Flags::MAY_RELEASE))
+    }
+}

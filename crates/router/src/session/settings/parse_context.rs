@@ -1,0 +1,143 @@
+//! Tracks the settings that affect how a session's statements are parsed, including those changed by the current
+//! transaction.
+
+use std::rc::Rc;
+
+use synapsedb_pg::sql::parse_settings::{self, Change};
+use synapsedb_pg::sql::traits::Flags;
+
+use crate::servers::connection::Connection;
+use crate::servers::settings::Settings;
+use crate::session::statements::named::ClientStatements;
+use crate::session::statements::shared::{ParseContext, Statement, StatementInfo, Statements};
+
+/// Longer texts that set something are not kept.
+const TEXT_BYTES_MAX: usize = 256;
+/// What was set by text for a transaction has this name, which no setting has.
+const BY_TEXT: &str = "";
+
+/// The parse context of a session.
+pub(crate) struct ParseState {
+    /// The context that results from the session's settings.
+    session: Rc<ParseContext>,
+    /// The changes of the current transaction.
+    local: Option<LocalChange>,
+}
+
+/// A transaction's change to the parse context.
+#[derive(Debug)]
+enum LocalChange {
+    /// The settings and statements describe the change fully, so sessions that sent the same share the context.
+    Known(Rc<ParseContext>),
+    /// The effect of the change is unknown.
+    Unknown,
+}
+
+/// Those of the settings that decide what a text means.
+fn decisive(settings: &Settings) -> Settings {
+    let decisive = settings.iter().filter(|(name, _)| parse_settings::is_decisive(name));
+    decisive.map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+impl ParseState {
+    pub(crate) fn new(statements: &Statements, settings: &Settings) -> Self {
+        Self { session: statements.meaning(decisive(settings)), local: None }
+    }
+
+    /// Adopts the session's new settings.
+    pub(super) fn set_settings(&mut self, statements: &Statements, settings: &Settings) {
+        self.session = statements.meaning(decisive(settings));
+    }
+
+    /// Discards the changes of the transaction that has ended.
+    pub(crate) fn end_transaction(&mut self) {
+        self.local = None;
+    }
+
+    /// A text passes that may change how those behind it are understood.
+    pub(crate) fn note_change(&mut self, statements: &Statements, text: &[u8], seen: Flags) {
+        let sets = seen.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
+        // To a savepoint: what was set since is not any more.
+        let returns = self.local.is_some()
+            && !seen.has(Flags::END)
+            && text
+                .trim_ascii_start()
+                .get(..8)
+                .is_some_and(|verb| verb.eq_ignore_ascii_case(b"rollback"));
+        if !sets && !returns {
+            return;
+        }
+        let change = match seen.has(Flags::SETS_UNNAMED) || returns {
+            true => Change::Literals,
+            false => parse_settings::change(text),
+        };
+        let is_known = !returns
+            && !seen.has(Flags::SETS_UNNAMED.with(Flags::CALLS))
+            && text.len() <= TEXT_BYTES_MAX;
+        self.local = match (change, self.local.take()) {
+            (Change::Nothing, before) => before,
+            (_, Some(LocalChange::Unknown)) => Some(LocalChange::Unknown),
+            (_, before) if is_known => {
+                let before = match &before {
+                    Some(LocalChange::Known(known)) => known,
+                    _ => &self.session,
+                };
+                let mut settings = before.settings.clone();
+                let texts = settings.entry(BY_TEXT.to_owned()).or_default();
+                texts.push_str(&String::from_utf8_lossy(text));
+                texts.push(';');
+                Some(LocalChange::Known(statements.meaning(settings)))
+            }
+            // PostgreSQL looks again what a name means.
+            (Change::Names, before) => before,
+            (Change::Literals, _) => Some(LocalChange::Unknown),
+        };
+    }
+
+    /// The context in which statements are parsed now; `None` if it is unknown.
+    fn current(&self) -> Option<&Rc<ParseContext>> {
+        match &self.local {
+            None => Some(&self.session),
+            Some(LocalChange::Known(known)) => Some(known),
+            Some(LocalChange::Unknown) => None,
+        }
+    }
+
+    /// The statement of a named Parse.
+    pub(crate) fn statement(
+        &self,
+        statements: &Statements,
+        body: &[u8],
+        facts: impl FnOnce() -> StatementInfo,
+    ) -> Rc<Statement> {
+        match self.current() {
+            Some(meaning) => statements.intern(meaning, body, facts),
+            None => statements.of_one(body, facts()),
+        }
+    }
+
+    /// Resolves `name` in the current context. A statement that was prepared with other settings is a different
+    /// statement on the server.
+    pub(crate) fn resolve(
+        &self,
+        statements: &Statements,
+        prepared: &mut ClientStatements,
+        name: &[u8],
+        statement: Rc<Statement>,
+        server: &Connection,
+    ) -> Rc<Statement> {
+        let now = self.current();
+        let is_same = match (now, &statement.meaning) {
+            (Some(now), Some(then)) => Rc::ptr_eq(now, then),
+            // On the server where it is there it means what it did.
+            (None, _) => server.prepared.is_known(statement.id),
+            (Some(_), None) => false,
+        };
+        if is_same || statement.own.is_some() {
+            return statement;
+        }
+        let meant = statements.again(&statement, now);
+        prepared.stands_for(name, Rc::clone(&meant));
+        meant
+    }
+}

@@ -1,0 +1,245 @@
+//! Examines the requests in a database with distributed tables. A request waits until its transaction is on the right
+//! node and that node has caught up. A statement that cannot be correct there is replaced with an error.
+
+use std::sync::Arc;
+
+use synapsedb_cluster::shard_service::Catalog;
+use synapsedb_core::shard::Shard;
+use synapsedb_pg::sql::prepared_names;
+use synapsedb_pg::sql::traits::Flags;
+
+use super::bind::Parameters;
+use super::demand::Demand;
+use super::{ShardWait, Stage};
+use crate::config::Endpoint;
+use crate::session::commit::interception::QUERY_BYTES_MAX;
+use crate::session::routing::router_settings::raise;
+use crate::session::statements;
+use crate::session::stop_reason::StopReason;
+use crate::session::upstream::{Forwarder, Step};
+use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
+
+/// How many first statements of transactions that needed the primary a worker remembers.
+const REMEMBERED_MAX: usize = 10_000;
+
+impl Forwarder<'_, '_> {
+    /// Handles a message. Returns `None` if it continues as usual.
+    pub(crate) fn place_message(&mut self, tag: u8, length: usize) -> Option<Step> {
+        if !matches!(tag, b'Q' | b'F' | b'P' | b'B' | b'D' | b'C')
+            || self.commit.wrapper.is_active()
+        {
+            return None;
+        }
+        let is_first =
+            !self.client.inbox.is_batch_open() && self.shards.message.stage == Stage::Unplaced;
+        if is_first && !self.shards.transaction.has_caught_up {
+            self.shards.catalog = self.current_catalog();
+        }
+        let catalog = self.shards.catalog.clone()?;
+        let examined =
+            if tag == b'Q' { QUERY_BYTES_MAX } else { self.context.worker.query_bytes_max() };
+        if self.received(self.at, length).len() < length.min(examined) {
+            return Some(Step::More);
+        }
+        if is_first && self.is_busy() {
+            return Some(self.wait());
+        }
+        if is_first && let Some(wait) = self.placement_wait(&catalog) {
+            return Some(self.stop_for(StopReason::Placement(wait)));
+        }
+        if std::mem::replace(&mut self.shards.message.stage, Stage::Recorded) == Stage::Recorded {
+            return None;
+        }
+        let refusal = self.shards.message.refusal.take();
+        let refusal = refusal.or_else(|| self.note_execution(&catalog, tag, length))?;
+        if matches!(tag, b'Q' | b'F') {
+            return Some(self.replace_with_error(&refusal, length));
+        }
+        // After this error, the server skips the message.
+        self.run_once(&refusal);
+        None
+    }
+
+    /// What the request that starts here must wait for.
+    fn placement_wait(&mut self, catalog: &Catalog) -> Option<ShardWait> {
+        if self.context.route().to != Endpoint::Write || self.server.expected.is_copying() {
+            return None;
+        }
+        let transaction = &self.shards.transaction;
+        if transaction.is_bound
+            && transaction.has_caught_up
+            && self.context.entry.uses_shard_map.get()
+        {
+            return None;
+        }
+        let mut demand = self.scan_request(catalog);
+        if let Some(schema) = catalog.partial.as_ref().filter(|_| demand.shard.is_none()) {
+            let shards = self.shards_to_read(schema).filter(|shards| shards.len() == 1);
+            demand.shard = shards.and_then(|shards| shards.iter().next()).zip(demand.digest);
+        }
+        let awaits_move = match demand.shard.is_some() || !demand.row_locks.is_empty() {
+            true => !self.context.try_use_shard_map(),
+            false => self.server.status == b'I' && self.context.is_held_by_move(),
+        };
+        if awaits_move {
+            return Some(ShardWait::ShardMove);
+        }
+        let shard = self.destination(&demand);
+        let waits = demand.reads
+            && !self.shards.transaction.has_caught_up
+            && !self.routing.has_own_consistency();
+        (waits || shard.is_some()).then_some(ShardWait::Owners(shard))
+    }
+
+    /// The demand of the request that starts here, as far as it has arrived.
+    fn scan_request(&mut self, catalog: &Catalog) -> Demand {
+        let of_session = || {
+            self.settings.wanted().get("synapsedb.shard_key").map(|key| key.clone().into_bytes())
+        };
+        let (mut demand, mut at, mut parsed) = (Demand::default(), self.at, Vec::new());
+        demand.key = self.shards.transaction.key.clone().or_else(of_session);
+        while let Some(Ok(Some((tag, length)))) = self.data.get(at..).map(header) {
+            let body = self.received(at, length);
+            match tag {
+                b'Q' => {
+                    self.shards.note_channels(self.context, statements::text(body));
+                    demand.add(catalog, statements::text(body), &Parameters::default());
+                    return demand;
+                }
+                b'P' => {
+                    self.shards.note_channels(self.context, second_text(body).unwrap_or_default());
+                    parsed.extend(split_text(body));
+                }
+                b'B' => {
+                    let here = parsed.iter().rfind(|(name, _)| Some(*name) == second_text(body));
+                    let parse = here
+                        .map_or_else(|| self.statements.bound_statement(body), |(_, parse)| parse);
+                    demand.add(catalog, statements::text(parse), &Parameters::of(parse, body));
+                    demand.reads |= parse.is_empty();
+                }
+                // Parsing takes the snapshot of a transaction block.
+                b'S' if parsed.is_empty() || self.server.status == b'I' => return demand,
+                b'S' | b'F' => break,
+                _ => {}
+            }
+            at += HEADER_BYTES + length;
+        }
+        demand.reads = true;
+        demand
+    }
+
+    /// The shard to whose owner the transaction moves.
+    fn destination(&mut self, demand: &Demand) -> Option<Shard> {
+        let (shard, digest) =
+            demand.shard.filter(|_| !demand.needs_primary && !self.context.keeps_server())?;
+        let isolation = self.settings.wanted().get("default_transaction_isolation");
+        let is_serializable = isolation.map_or(self.server.starts_serializable, |level| {
+            level.eq_ignore_ascii_case("serializable")
+        });
+        if std::mem::replace(&mut self.shards.transaction.is_bound, true)
+            || is_serializable
+            || self.context.worker.on_primary.borrow().contains(&digest)
+        {
+            return None;
+        }
+        self.shards.transaction.routed_by = Some(digest);
+        let database = self.context.database_id()?;
+        (self.context.cluster().state.borrow().owner_of(database, shard)
+            != Some(self.server.node()))
+        .then_some(shard)
+    }
+
+    /// Records what a message executes. Returns the statement that refuses it, if any.
+    fn note_execution(&mut self, catalog: &Catalog, tag: u8, length: usize) -> Option<String> {
+        let (body, mut demand) = (self.received(self.at, length), Demand::without_routing());
+        let (text, parameters) = match tag {
+            b'Q' => (statements::text(body), Parameters::default()),
+            b'B' => (
+                statements::text(self.statements.bound_statement(body)),
+                Parameters::of(self.statements.bound_statement(body), body),
+            ),
+            // Fast-path calls serve large objects, and the text of a long statement is not kept.
+            b'F' => (&b"select lo_open()"[..], Parameters::default()),
+            b'P' if length > self.context.worker.query_bytes_max() => {
+                (&b"prepare"[..], Parameters::default())
+            }
+            _ => return None,
+        };
+        let (text, traits) = (text.to_vec(), self.context.worker.traits(text));
+        demand.add(catalog, &text, &parameters);
+        if traits.has(Flags::UTILITY)
+            && traits.has(Flags::MAY_HOLD)
+            && demand.needs_primary
+            && text.windows(7).any(|word| word.eq_ignore_ascii_case(b"prepare"))
+        {
+            self.shards.prepared_locks.extend(demand.row_locks.iter().cloned());
+        }
+        for name in if demand.needs_primary { prepared_names::executed(&text) } else { Vec::new() }
+        {
+            match self.statements.prepared_text(name.as_bytes()) {
+                Some((text, _)) => demand.add(catalog, text, &Parameters::default()),
+                None => demand.row_locks.extend(self.shards.prepared_locks.iter().cloned()),
+            }
+        }
+        if self.context.route().to == Endpoint::Write {
+            self.moves.history.note(&text, traits);
+        }
+        let (takes_lock, may_write) = (!demand.row_locks.is_empty(), self.may_write(traits));
+        self.shards.message.wraps_routine = takes_lock || !demand.commits;
+        if takes_lock {
+            self.commit.marking.note_write();
+            self.context.try_use_shard_map();
+        }
+        let transaction = &mut self.shards.transaction;
+        transaction.has_caught_up &=
+            !takes_lock && !demand.may_take_advisory_lock && !traits.has(Flags::END);
+        transaction.is_bound |= demand.needs_primary
+            || demand.uses_start_time
+            || takes_lock
+            || traits.has(Flags::WRITES);
+        transaction.has_deferred_triggers |= catalog.has_deferred_triggers && may_write;
+        transaction.key = demand.key.take().or(transaction.key.take());
+        transaction.row_locks.extend(std::mem::take(&mut demand.row_locks));
+        self.placement_refusal(&demand)
+    }
+
+    fn placement_refusal(&self, demand: &Demand) -> Option<String> {
+        if let Some(table) = &demand.table_lock {
+            let message = format!("cannot lock distributed table \"{table}\" against writes");
+            return Some(raise(
+                "0A000",
+                &message,
+                "The lock would not stop the writers on other nodes.",
+                "Use row locks or an advisory lock.",
+            ));
+        }
+        let node = self.server.node();
+        let cluster = self.context.cluster();
+        if !demand.needs_primary
+            || self.context.route().to != Endpoint::Write
+            || !cluster.is_owner(&cluster.state.borrow(), &self.context.account.database, node)
+        {
+            return None;
+        }
+        let mut remembered = self.context.worker.on_primary.borrow_mut();
+        if remembered.len() >= REMEMBERED_MAX {
+            remembered.clear();
+        }
+        remembered.extend(self.shards.transaction.routed_by);
+        Some(raise(
+            "40001",
+            "this statement must run on the primary",
+            &format!(
+                "The transaction runs on node {node}, which owns its first key. The statement was not executed."
+            ),
+            "Retry the transaction, which will then run on the primary, or begin it with this statement.",
+        ))
+    }
+
+    fn current_catalog(&self) -> Option<Arc<Catalog>> {
+        let catalog =
+            self.context.cluster().shards.as_ref()?.catalog(self.context.database_id()?)?;
+        let may_write = !self.context.route().guarded && !self.context.is_replication();
+        may_write.then_some(catalog)
+    }
+}

@@ -1,0 +1,195 @@
+//! Inserts hidden statements before a client's statement: the DDL lock before DDL that reads the database first, a
+//! query for the context of a maintenance command, and the borrowing of rows from other nodes.
+//!
+//! They are sent by the extended protocol without a Sync. If one fails, the client receives its error, and the server
+//! skips the client's statement. Outside a transaction block they run in a transaction of their own where they would
+//! otherwise change the statement's behavior; the DDL lock then stays with the node until another node requests it.
+
+use synapsedb_cluster::maintenance_service::MaintenanceContext;
+use synapsedb_pg::quote;
+use synapsedb_pg::sql::commits::Shape;
+use synapsedb_pg::sql::maintenance::{self, Maintenance};
+use synapsedb_pg::sql::schema_lock;
+use synapsedb_pg::sql::traits::Flags;
+
+use crate::config::Endpoint;
+use crate::servers::connection::Connection;
+use crate::session::commit::endpoint_marker::Plan;
+use crate::session::completion::databases;
+use crate::session::stop_reason::StopReason;
+use crate::session::upstream::{Forwarder, NOBODY, Step};
+use crate::wire::messages::{put_message, second_text};
+
+const LOCK_SCHEMA: &str = include_str!("lock_schema.sql");
+/// Commits the preceding statements without the warning of a lone COMMIT.
+const END_TRANSACTION: [&str; 2] = ["begin", "commit"];
+
+/// The preamble of the current Query.
+#[derive(Default)]
+pub(crate) struct PreambleState {
+    /// It is sent immediately before the Query.
+    due: Option<Preamble>,
+    /// It was sent, and no Sync follows it.
+    lacks_sync: bool,
+}
+
+#[derive(Default)]
+struct Preamble {
+    statements: Vec<String>,
+    maintenance: Vec<Maintenance>,
+    /// The query string must be the first to take a snapshot in its transaction.
+    sets_characteristics: bool,
+    /// The statements must run in the transaction of the query string.
+    shares_transaction: bool,
+}
+
+impl PreambleState {
+    /// Whether the current Query has a preamble, after whose failure the server would skip what follows the Query.
+    pub(crate) fn precedes_query(&self) -> bool {
+        self.due.is_some() || self.lacks_sync
+    }
+
+    /// Takes an error. If the server skips the Query because of it, sends the Sync whose response ends the Query.
+    pub(crate) fn failed(&mut self, server: &mut Connection) {
+        let expected = &server.expected;
+        let is_ours = expected.is_skipping() && !expected.is_hidden() && !expected.is_prelude();
+        if is_ours && std::mem::take(&mut self.lacks_sync) {
+            put_message(&mut server.unsent, b'S', &[]);
+        }
+    }
+
+    /// The Query has ended.
+    pub(crate) fn responded(&mut self) {
+        self.lacks_sync = false;
+    }
+}
+
+impl Forwarder<'_, '_> {
+    /// Determines the preamble of a Query. Returns false if the Query must wait for earlier responses.
+    pub(crate) fn plan_preamble(&mut self, text: &[u8], seen: Flags) -> bool {
+        let mut preamble = self.preamble_of(text, seen);
+        for sql in self.shards.preamble() {
+            let preamble = preamble.get_or_insert_default();
+            preamble.statements.push(sql);
+            preamble.shares_transaction = true;
+        }
+        let preamble = self.with_definition_check(preamble);
+        let waits = preamble.is_some() && self.is_busy();
+        self.statements.preamble.due = preamble.filter(|_| !waits);
+        !waits
+    }
+
+    /// Sends the preamble of a Query, after whatever `plan` has sent.
+    pub(crate) fn send_preamble(&mut self, plan: Plan) {
+        let Some(preamble) = self.statements.preamble.due.take() else { return };
+        self.completion.maintenance.sent(preamble.maintenance);
+        let in_block = self.server.status == b'T'
+            || matches!(plan, Plan::Wrapper { .. })
+            || self.commit.wrapper.is_hidden_for_scope();
+        if preamble.statements.is_empty()
+            || self.server.status == b'E'
+            || self.client.inbox.is_batch_open()
+            || self.server.expected.is_copying()
+            || in_block && preamble.sets_characteristics
+        {
+            return;
+        }
+        self.run_all(&preamble.statements, !in_block && !preamble.shares_transaction);
+        put_message(self.splice.output(), b'C', &[b"S", NOBODY, b"\0"]);
+        self.server.expected.fence();
+        self.statements.preamble.lacks_sync = true;
+        // After an error, the server would skip the following requests too.
+        self.client.pacing.pause_after_request();
+    }
+
+    /// Sends the preamble of a Parse or Bind. Returns `None` if the message continues as usual.
+    pub(crate) fn precede_message(&mut self, tag: u8, length: usize) -> Option<Step> {
+        let (text, traits) = match tag {
+            // The server analyzes the query of CREATE TABLE AS when it parses the statement.
+            b'P' => {
+                let text = second_text(self.body(length)?)?;
+                let mut traits = self.statements.parsed_traits(self.context, text);
+                traits.remove(Flags::MAINTAINS);
+                (text, traits)
+            }
+            b'B' => self.statements.prepared_text(second_text(self.received(self.at, length))?)?,
+            _ => return None,
+        };
+        let preamble = self.with_definition_check(self.preamble_of(text, traits))?;
+        let must_be_first = !preamble.maintenance.is_empty() || Shape::of(text).runs_routine;
+        if self.is_busy() {
+            return Some(self.wait());
+        }
+        self.completion.maintenance.sent(preamble.maintenance);
+        let (in_block, is_first) =
+            (self.is_in_block() == Some(true), !self.commit.marking.has_bound());
+        if in_block || is_first || !must_be_first {
+            let is_separate = !in_block && is_first && (must_be_first || tag == b'P');
+            self.run_all(&preamble.statements, is_separate);
+        }
+        None
+    }
+
+    /// Makes a message wait for the replication of a database. Returns `None` if it continues as usual.
+    pub(crate) fn wait_for_database(&mut self, tag: u8, length: usize) -> Option<Step> {
+        let text = match tag {
+            _ if self.completion.databases.has_waited() => return None,
+            b'Q' => self.body(length)?.strip_suffix(b"\0")?,
+            b'B' if self.settings.traits().has(Flags::WRITES) || self.server.status == b'I' => {
+                self.statements.prepared_text(second_text(self.received(self.at, length))?)?.0
+            }
+            b'F' => &[],
+            _ => return None,
+        };
+        let wait = databases::database_wait(self.context, text)?;
+        self.stop = (!self.is_busy()).then_some(StopReason::Database(wait));
+        Some(self.wait())
+    }
+
+    fn run_all(&mut self, statements: &[String], is_separate: bool) {
+        statements.iter().for_each(|sql| self.run_once(sql));
+        if is_separate && !statements.is_empty() {
+            END_TRANSACTION.iter().for_each(|sql| self.run_once(sql));
+        }
+    }
+
+    fn with_definition_check(&self, mut preamble: Option<Preamble>) -> Option<Preamble> {
+        if let Some(check) = self.shards.definition_check() {
+            preamble.get_or_insert_default().statements.push(check.clone());
+        }
+        preamble
+    }
+
+    /// What must precede a query string with these traits.
+    fn preamble_of(&self, text: &[u8], traits: Flags) -> Option<Preamble> {
+        if !traits.has(Flags::CREATES.with(Flags::MAINTAINS)) {
+            return None;
+        }
+        let (cluster, route) = (self.context.cluster(), self.context.route());
+        cluster.database_id(&self.context.account.database)?;
+        if route.guarded || self.context.is_replication() {
+            return None;
+        }
+        let mut statements = Vec::new();
+        if let Some(lock) =
+            traits.has(Flags::CREATES).then(|| schema_lock::early_lock(text)).flatten()
+        {
+            statements.extend(lock.lock_timeout.map(|value| {
+                let value = quote::literal(&value);
+                format!("select from pg_catalog.set_config('lock_timeout', {value}, true)")
+            }));
+            statements.push(LOCK_SCHEMA.to_owned());
+        }
+        let is_repeated = traits.has(Flags::MAINTAINS)
+            && route.to == Endpoint::Write
+            && cluster.maintenance.is_some();
+        let maintenance = if is_repeated { maintenance::statements(text) } else { Vec::new() };
+        statements.extend(MaintenanceContext::query(&maintenance));
+        (!statements.is_empty() || !maintenance.is_empty()).then(|| Preamble {
+            statements,
+            maintenance,
+            sets_characteristics: schema_lock::sets_characteristics(text),
+            shares_transaction: false,
+        })
+    }
+}

@@ -1,0 +1,121 @@
+//! Prepares a client's statements on server connections that lack them, and preserves the order of messages that may
+//! fail.
+
+use std::rc::Rc;
+
+use synapsedb_pg::sql::traits::Flags;
+
+use super::shared::Statement;
+use crate::servers::account::add;
+use crate::servers::pending_responses::PendingResponses;
+use crate::servers::prepared::PrepareAction;
+use crate::session::statements;
+use crate::session::upstream::Forwarder;
+use crate::wire::messages::put_message;
+
+/// A statement that is prepared for its answer only.
+const TRIED_OUT: &[u8] = b"__synapsedb_tried_out";
+const ROLLBACK: &[u8] = b"ROLLBACK";
+
+impl Forwarder<'_, '_> {
+    /// Whether it is not known before that what a name stands for.
+    pub(crate) fn must_wait_for(&self, name: &[u8]) -> bool {
+        self.is_busy() && self.statements.named.is_open(name, self.server.expected.request())
+    }
+
+    /// The client gives a name to a statement. What goes on stands for its Parse, of which `rest` is behind the name.
+    pub(crate) fn give_name(&mut self, name: &[u8], rest: &[u8], statement: Rc<Statement>) {
+        if let Some(known) = self.statements.named.get(name).cloned() {
+            // The server refuses a name that is taken, if there is nothing else to say of the text.
+            self.try_out(TRIED_OUT, &[b"\0", rest], PendingResponses::answer);
+            self.statements.named.refuse(name, Rc::clone(&known));
+            self.ensure(&known);
+            put_message(self.splice.output(), b'P', &[&known.name, b"\0", rest]);
+            self.server.expected.taken();
+            return;
+        }
+        let may_be_taken =
+            self.context.keeps_server() || self.settings.traits().has(Flags::MAY_HOLD);
+        if may_be_taken && !name.starts_with(statements::NAME_PREFIX.as_bytes()) {
+            // The server reports an error if PREPARE has used the name.
+            self.try_out(name, &[b"\0\0\0\0"], PendingResponses::answer);
+        }
+        if self.prepare(&statement) {
+            self.server.expected.parse(statement.id);
+        } else {
+            // The server has it. In a transaction that has failed it refuses all but those that end that state.
+            let text = statements::text(rest).trim_ascii_start();
+            let first = text.get(..ROLLBACK.len()).unwrap_or_default();
+            let ends = statement.traits.has(Flags::END) || first.eq_ignore_ascii_case(ROLLBACK);
+            let text = if ends { ROLLBACK } else { b"SELECT" };
+            self.try_out(TRIED_OUT, &[b"\0", text, b"\0\0\0"], PendingResponses::faked);
+        }
+        let request = self.server.expected.request();
+        self.statements.named.change(name, Some(statement), request);
+    }
+
+    /// Has a statement prepared for the answer only.
+    fn try_out(
+        &mut self,
+        name: &[u8],
+        rest: &[&[u8]],
+        answered: impl FnOnce(&mut PendingResponses),
+    ) {
+        let out = self.splice.output();
+        put_message(out, b'P', &[&[name], rest].concat());
+        put_message(out, b'C', &[b"S", name, b"\0"]);
+        answered(&mut self.server.expected);
+        self.server.expected.answer();
+    }
+
+    /// Has the server prepare a statement that it lacks, in front of the message at hand.
+    pub(crate) fn ensure(&mut self, statement: &Rc<Statement>) {
+        if self.prepare(statement) {
+            self.server.expected.injected(Some(statement.id));
+        }
+    }
+
+    /// Like [`ensure`](Self::ensure) before a Query, which must run even if the Parse fails.
+    pub(crate) fn ensure_for_query(&mut self, statement: &Rc<Statement>) {
+        if self.prepare(statement) {
+            self.server.expected.injected(Some(statement.id));
+            self.hidden_sync();
+        }
+    }
+
+    /// Has the server prepare the client's unnamed statement if it is not there.
+    pub(crate) fn ensure_unnamed(&mut self) {
+        let own = self.statements.unnamed.number();
+        if self.statements.unnamed.body().is_empty() || self.server.has_unnamed(own) {
+            return;
+        }
+        self.server.takes_unnamed(own);
+        let out = self.splice.output_at(self.at);
+        put_message(out, b'P', &[b"\0", self.statements.unnamed.body()]);
+        self.server.expected.injected(None);
+    }
+
+    /// Puts a Parse out in front of the message at hand, unless the server has the statement, and a Close of what has
+    /// to make room for it. Whether it did.
+    fn prepare(&mut self, statement: &Rc<Statement>) -> bool {
+        let request = self.server.expected.request();
+        let need = self.server.prepared.need(statement.id, request);
+        if need == PrepareAction::Nothing {
+            return false;
+        }
+        self.server.prepared.send(statement.id, request, need);
+        let out = self.splice.output_at(self.at);
+        if need == PrepareAction::CloseAndParse {
+            put_message(out, b'C', &[b"S", &statement.name, b"\0"]);
+            self.server.expected.evicted(statement.id);
+        }
+        let max = self.context.worker.config().prepared_statements_max;
+        while let Some(evicted) = self.server.prepared.evict(max, request) {
+            put_message(out, b'C', &[b"S", &statements::name(evicted), b"\0"]);
+            self.server.expected.evicted(evicted);
+        }
+        add(&self.context.account.counters.server_parses, 1);
+        put_message(out, b'P', &[&statement.name, b"\0", &statement.body]);
+        true
+    }
+}

@@ -1,0 +1,225 @@
+//! The prepared statements of all clients of a worker. Statements with the same text and parameter types are shared
+//! under one name on the servers.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use synapsedb_pg::sql::statement::OwnStatement;
+use synapsedb_pg::sql::traits::Flags;
+
+use crate::route::schema_version::SchemaVersion;
+use crate::servers::pending_responses::StatementId;
+use crate::servers::settings::Settings;
+use crate::session::split::classify::Classification;
+
+/// The names of the router's prepared statements begin with this.
+pub(crate) const NAME_PREFIX: &str = "__synapsedb_";
+
+/// A statement that clients have prepared.
+#[derive(Debug)]
+pub(crate) struct Statement {
+    pub(crate) id: StatementId,
+    /// Its name on the servers.
+    pub(crate) name: Box<[u8]>,
+    /// The Parse message's body behind the name, as the client has sent it: the text, its end, the parameter types.
+    pub(crate) said: Rc<[u8]>,
+    /// The same as servers get it.
+    pub(crate) body: Rc<[u8]>,
+    /// By which settings it is understood; `None` if nobody else may use it.
+    pub(crate) meaning: Option<Rc<ParseContext>>,
+    /// It is about a setting of the router's own.
+    pub(crate) own: Option<OwnStatement>,
+    /// What the text may do ([`synapsedb_pg::sql::Traits`]).
+    pub(crate) traits: Flags,
+    /// How the split endpoint has judged it, and the stamp of what it was judged by.
+    pub(crate) classification: RefCell<Option<(u64, Rc<Classification>)>>,
+    /// Its plan no longer fits the schema: whoever prepares the text again gets another statement.
+    pub(crate) stale: Cell<bool>,
+    /// Only clients that prepare the text in this version of the schema share it, because its result type is fixed.
+    schema_version: u64,
+}
+
+/// The properties of a new statement.
+#[derive(Default)]
+pub(crate) struct StatementInfo {
+    pub(crate) traits: Flags,
+    pub(crate) own: Option<OwnStatement>,
+    /// What servers get in place of the client's body.
+    pub(crate) sent: Option<Vec<u8>>,
+}
+
+/// The settings that affect parsing, and the statements that were prepared with them.
+#[derive(Debug, Default)]
+pub(crate) struct ParseContext {
+    pub(crate) settings: Settings,
+    /// By the bodies of the clients' Parse messages.
+    known: RefCell<HashMap<Rc<[u8]>, Weak<Statement>>>,
+    sweep_at: Cell<usize>,
+}
+
+/// The statements that are known.
+#[derive(Debug, Default)]
+pub(crate) struct Statements {
+    meanings: RefCell<HashMap<Settings, Weak<ParseContext>>>,
+    next: Cell<StatementId>,
+    schema: Arc<SchemaVersion>,
+    sweep_at: Cell<usize>,
+}
+
+/// With fewer statements or meanings known, those that nobody holds are left.
+const SWEEP_MIN: usize = 256;
+
+impl Statements {
+    pub(crate) fn new(schema: Arc<SchemaVersion>) -> Self {
+        Self { schema, ..Self::default() }
+    }
+
+    /// The meaning that texts have by these settings, of which all count.
+    pub(crate) fn meaning(&self, settings: Settings) -> Rc<ParseContext> {
+        let mut meanings = self.meanings.borrow_mut();
+        if let Some(same) = meanings.get(&settings).and_then(Weak::upgrade) {
+            return same;
+        }
+        sweep(&mut meanings, &self.sweep_at);
+        let meaning =
+            Rc::new(ParseContext { settings: settings.clone(), ..ParseContext::default() });
+        meanings.insert(settings, Rc::downgrade(&meaning));
+        meaning
+    }
+
+    /// The statement of a Parse body (without the name); `facts` are those of its text, if it is new.
+    pub(crate) fn intern(
+        &self,
+        meaning: &Rc<ParseContext>,
+        body: &[u8],
+        facts: impl FnOnce() -> StatementInfo,
+    ) -> Rc<Statement> {
+        let mut known = meaning.known.borrow_mut();
+        let same = known.get(body).and_then(Weak::upgrade);
+        if let Some(same) =
+            same.filter(|same| !same.stale.get() && same.schema_version == self.schema.relations())
+        {
+            return same;
+        }
+        sweep(&mut known, &meaning.sweep_at);
+        let statement = self.new_statement(Some(meaning), body, facts());
+        known.insert(Rc::clone(&statement.said), Rc::downgrade(&statement));
+        statement
+    }
+
+    /// A statement that no other client gets.
+    pub(crate) fn of_one(&self, body: &[u8], facts: StatementInfo) -> Rc<Statement> {
+        self.new_statement(None, body, facts)
+    }
+
+    /// The same text by another meaning; `None` for one that nobody else may use.
+    pub(crate) fn again(
+        &self,
+        statement: &Statement,
+        meaning: Option<&Rc<ParseContext>>,
+    ) -> Rc<Statement> {
+        let facts = || StatementInfo { traits: statement.traits, ..StatementInfo::default() };
+        match meaning {
+            Some(meaning) => self.intern(meaning, &statement.said, facts),
+            None => self.of_one(&statement.said, facts()),
+        }
+    }
+
+    fn new_statement(
+        &self,
+        meaning: Option<&Rc<ParseContext>>,
+        body: &[u8],
+        facts: StatementInfo,
+    ) -> Rc<Statement> {
+        let id = self.next.get() + 1;
+        self.next.set(id);
+        let said: Rc<[u8]> = body.into();
+        let StatementInfo { traits, own, sent } = facts;
+        Rc::new(Statement {
+            id,
+            name: super::name(id),
+            body: sent.map_or_else(|| Rc::clone(&said), Into::into),
+            said,
+            meaning: meaning.cloned(),
+            own,
+            traits,
+            classification: RefCell::default(),
+            stale: Cell::new(false),
+            schema_version: self.schema.relations(),
+        })
+    }
+
+    /// How many are known.
+    pub(crate) fn len(&self) -> usize {
+        let meanings = self.meanings.borrow();
+        let known = meanings.values().filter_map(Weak::upgrade);
+        known.map(|meaning| meaning.known.borrow().len()).sum()
+    }
+}
+
+/// Forgets what nobody holds, now and then.
+fn sweep<K: Eq + Hash, V>(known: &mut HashMap<K, Weak<V>>, at: &Cell<usize>) {
+    if known.len() >= at.get().max(SWEEP_MIN) {
+        known.retain(|_, held| held.strong_count() > 0);
+        at.set(known.len() * 2);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_same_text_is_the_same_statement_until_it_is_stale() {
+        let statements = Statements::default();
+        let meaning = statements.meaning(Settings::new());
+        let writes = || StatementInfo { traits: Flags::WRITES, ..StatementInfo::default() };
+        let first = statements.intern(&meaning, b"select 1\0\0\0", writes);
+        let again = statements.intern(&meaning, b"select 1\0\0\0", StatementInfo::default);
+        assert!(Rc::ptr_eq(&first, &again));
+        assert_eq!((again.traits, &*again.name), (Flags::WRITES, b"__synapsedb_1".as_slice()));
+        first.stale.set(true);
+        let newer = statements.intern(&meaning, b"select 1\0\0\0", StatementInfo::default);
+        assert_eq!((newer.id, newer.traits), (2, Flags::default()));
+    }
+
+    #[test]
+    fn servers_may_get_another_text_than_the_clients() {
+        let statements = Statements::default();
+        let meaning = statements.meaning(Settings::new());
+        let sent = || StatementInfo { sent: Some(b"other".to_vec()), ..StatementInfo::default() };
+        let first = statements.intern(&meaning, b"text", sent);
+        assert_eq!(&*first.body, b"other");
+        assert!(Rc::ptr_eq(&first, &statements.intern(&meaning, b"text", StatementInfo::default)));
+        assert_eq!(&*statements.intern(&meaning, b"other", StatementInfo::default).body, b"other");
+    }
+
+    #[test]
+    fn what_nobody_holds_is_forgotten() {
+        let statements = Statements::default();
+        let meaning = statements.meaning(Settings::new());
+        let held = statements.intern(&meaning, b"held", StatementInfo::default);
+        for n in 0..10_000 {
+            statements.intern(&meaning, format!("{n}").as_bytes(), StatementInfo::default);
+        }
+        assert!(statements.len() <= SWEEP_MIN + 1);
+        assert!(Rc::ptr_eq(&held, &statements.intern(&meaning, b"held", StatementInfo::default)));
+    }
+
+    #[test]
+    fn one_text_is_a_statement_for_each_meaning() {
+        let statements = Statements::default();
+        let zone = |zone: &str| Settings::from([("TimeZone".to_owned(), zone.to_owned())]);
+        let (rome, tokyo) = (statements.meaning(zone("Rome")), statements.meaning(zone("Tokyo")));
+        assert!(Rc::ptr_eq(&rome, &statements.meaning(zone("Rome"))));
+        let first = statements.intern(&rome, b"now", StatementInfo::default);
+        assert_ne!(statements.intern(&tokyo, b"now", StatementInfo::default).id, first.id);
+        assert_eq!(statements.again(&first, Some(&rome)).id, first.id);
+        let own = statements.again(&first, None);
+        assert!(own.id != first.id && own.meaning.is_none());
+        assert_eq!(statements.intern(&rome, b"now", StatementInfo::default).id, first.id);
+    }
+}
