@@ -17,8 +17,8 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_replication::databases::ArchiveHold;
-use synapsedb_replication::spool::{Frame, Piece, Reader, Spool, SpoolError};
 use synapsedb_replication::{self as replication, Verdict};
+use synapsedb_spool::{Frame, Piece, Reader, Spool, SpoolError};
 
 use super::store::Store;
 use super::wal;

@@ -1,10 +1,12 @@
 //! High availability: which node is the primary, until when it accepts writes, and how another node takes over.
 //!
-//! **Layers:** `failover` ← `dependencies` ← `abandoned` · `lease` · `schedulers` · `slot_node` · `switchover`
+//! **Layers:** `installed` ·
+//! `failover` ← `dependencies` ← `abandoned` · `lease` · `schedulers` · `slot_node` · `switchover`
 
 pub mod abandoned;
 mod dependencies;
 pub mod failover;
+pub mod installed;
 pub mod lease;
 pub mod schedulers;
 pub mod slot_node;

@@ -17,7 +17,7 @@ use synapsedb_deadlock as deadlock;
 use synapsedb_ha::{Dependencies, abandoned, failover, lease, schedulers, slot_node, switchover};
 use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::membership::{Participation, join_cluster};
-use synapsedb_ops::{activity, cluster_config, doctor, large_objects, operations, remote_seed};
+use synapsedb_ops::{activity, cluster_config, doctor, installed, operations, remote_seed};
 use synapsedb_replication as replication;
 use synapsedb_router as router;
 use synapsedb_schema::{drift, lock as ddl_lock, maintenance, migration};
@@ -80,7 +80,7 @@ async fn start(
     // A joining node starts as a copy of another node.
     data.within(|| remote_seed::offer(cluster, postgres.local(), &config));
     let admin = postgres.with_admin(dir, &config.tls.gossip_key);
-    let create = || replication::new(config.replication, cluster, admin);
+    let create = || replication::new(config.replication, &installed::SCHEMA, cluster, admin);
     let replication = &data.within(|| create().map(|replication| agent.add(replication)))?;
     let databases = &data.within(|| agent.add(replication::databases::new(cluster, replication)));
     let jobs = data.within(|| agent.add(synapsedb_jobs::new(cluster)));
@@ -115,7 +115,7 @@ async fn start(
         let sources = (settings.for_backups(), Arc::new(sharding.exporter()) as _);
         agent.add(backup::new(config.backup, cluster, postgres, replication, databases, sources));
         agent.add(activity::new(cluster, postgres, replication, router));
-        agent.add(large_objects::new(postgres));
+        agent.add(synapsedb_large_objects::new(postgres));
         agent.add(external_component(dependencies, postgres, &jobs, dir, &config.tls.gossip_key));
         agent.add(operations::new(dir, cluster, postgres, &jobs));
         migration::Dispatcher::register(dir, maintenance, databases, &jobs)

@@ -1,7 +1,8 @@
 //! Operations on whole nodes and clusters: configuration, cluster directories, supervision of agents, seeding, restore
 //! and major version upgrade.
 //!
-//! **Layers:** `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `workspace` ←
+//! **Layers:** `installed` ·
+//! `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `workspace` ←
 //! `omitted_shards` · `supervisor` ← `cluster_config` ← `doctor` · `remote_seed` · `restore` · `upgrade` · `voter` ←
 //! `seed` ← `seed_source` ← `operations` · `activity` · `large_objects` ← `join` · `part`
 
@@ -10,6 +11,7 @@ pub mod client;
 pub mod cluster_config;
 pub mod config;
 pub mod doctor;
+pub mod installed;
 pub mod join;
 pub mod large_objects;
 pub mod layout;

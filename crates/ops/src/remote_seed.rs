@@ -26,7 +26,7 @@ use synapsedb_core::state::{ClusterState, Level, MemberStatus};
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::Host;
 use synapsedb_replication::seed;
-use synapsedb_replication::spool::SpoolId;
+use synapsedb_spool::SpoolId;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::runtime::Runtime;

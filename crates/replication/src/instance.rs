@@ -7,30 +7,32 @@ use prometheus_client::registry::Registry;
 use synapsedb_cluster::component::{Component, LAG_WARNING, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
+use synapsedb_publisher::durability::Durability;
+use synapsedb_replica::config::Config;
+use synapsedb_replica::installation::InternalSchema;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::this_node::ThisNode;
+use synapsedb_replica::this_node::activity::ActivityTracker;
+use synapsedb_replica::this_node::background_ddl::BackgroundDdl;
+use synapsedb_replica::this_node::clock::OwnClock;
+use synapsedb_replica::this_node::disk_space::DiskSpace;
+use synapsedb_replica::this_node::metrics::Metrics;
+use synapsedb_replica::this_node::progress::AppliedPositions;
+use synapsedb_replica::this_node::scope::Scope;
+use synapsedb_replica::this_node::user_writes::UserWrites;
+use synapsedb_spool::Spools;
+use synapsedb_transactions::two_phase::TwoPhase;
+use synapsedb_verification::verify::Comparisons;
 
-use crate::config::Config;
-use crate::durability::Durability;
 use crate::monitoring::flow_control::FlowControl;
 use crate::monitoring::{Handle, Subsystems, api, lag, position};
-use crate::recent::RecentWrites;
-use crate::repair::verify::Comparisons;
-use crate::spool::Spools;
+use crate::orphans;
 use crate::task::Task;
-use crate::this_node::ThisNode;
-use crate::this_node::activity::ActivityTracker;
-use crate::this_node::background_ddl::BackgroundDdl;
-use crate::this_node::clock::OwnClock;
-use crate::this_node::disk_space::DiskSpace;
-use crate::this_node::metrics::Metrics;
-use crate::this_node::progress::AppliedPositions;
-use crate::this_node::scope::Scope;
-use crate::this_node::user_writes::UserWrites;
-use crate::two_phase::TwoPhase;
-use crate::{orphans, repair};
 
 /// Creates the replication of one database.
 pub(crate) fn create(
     config: Config,
+    schema: &'static InternalSchema,
     cluster: &ClusterHandles,
     postgres: postgres::Handle,
     scope: Scope,
@@ -44,11 +46,11 @@ pub(crate) fn create(
         );
     }
     let mut registry = Registry::default();
-    let recent = open(config, cluster, postgres, scope, writes, &mut registry)?;
+    let recent = open(config, schema, cluster, postgres, scope, writes, &mut registry)?;
     let node = recent.node.clone();
     let parts = Arc::new(Subsystems {
         two_phase: Arc::new(TwoPhase::new(recent.clone(), &mut registry)),
-        sequences: repair::sequences::Sequences::new(recent.clone()),
+        sequences: synapsedb_sequences::Sequences::new(recent.clone()),
         durability: Arc::new(Durability::new(node, &mut registry)),
         comparisons: Arc::new(Comparisons::new(recent.clone(), &mut registry)),
         flow: FlowControl::new(&mut registry),
@@ -75,6 +77,7 @@ pub(crate) fn create(
 /// Opens the spools, and creates the state that all tasks share.
 pub(crate) fn open(
     config: Config,
+    schema: &'static InternalSchema,
     cluster: &ClusterHandles,
     postgres: postgres::Handle,
     scope: Scope,
@@ -88,6 +91,7 @@ pub(crate) fn open(
         stragglers: tokio::sync::watch::Sender::default(),
         late_rows: tokio::sync::watch::Sender::default(),
         config,
+        schema,
         identity,
         peers,
         gossip,

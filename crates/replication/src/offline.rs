@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use prometheus_client::registry::Registry;
+use synapsedb_apply::{pending_ddl, restored};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client;
+use synapsedb_replica::bootstrap;
+use synapsedb_replica::config::Config;
+use synapsedb_replica::installation::InternalSchema;
+use synapsedb_replica::this_node::scope::{RESTORED, Scope};
+use synapsedb_replica::this_node::user_writes::UserWrites;
 
-use crate::apply::{pending_ddl, restored};
-use crate::config::Config;
 use crate::instance;
-use crate::lifecycle::bootstrap;
 use crate::lifecycle::catalog::ServerDatabase;
-use crate::this_node::scope::{RESTORED, Scope};
-use crate::this_node::user_writes::UserWrites;
 
 /// An agent retries indefinitely, but no operator can remove the cause of a failure on a private copy.
 const FAILURES_MAX: u64 = 5;
@@ -28,6 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A transaction cannot be applied completely.
 pub async fn apply_restored(
     mut config: Config,
+    schema: &'static InternalSchema,
     cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     database: &ServerDatabase,
@@ -46,6 +48,7 @@ pub async fn apply_restored(
     );
     let recent = instance::open(
         config,
+        schema,
         cluster,
         postgres,
         scope,

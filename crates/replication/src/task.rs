@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
+use synapsedb_apply::{self as apply, Source};
 use synapsedb_cluster::gossip::Facts;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
@@ -14,20 +15,21 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client;
+use synapsedb_publisher::globals;
+use synapsedb_publisher::stream::{self, fetch};
+use synapsedb_publisher::{durability, publish};
+use synapsedb_replica::recent::{self, RecentWrites, outcome, rebuild, rewrites};
+use synapsedb_replica::this_node::activity::{ActivityTracker, UnreplicatedObjects};
+use synapsedb_replica::this_node::progress::progress_of;
+use synapsedb_replica::this_node::{ThisNode, timing};
+use synapsedb_replica::{bootstrap, guard};
+use synapsedb_spool::SpoolError;
+use synapsedb_verification::{foreign_keys, gaps, quarantine, recheck, verify};
 use tokio::task::JoinSet;
 
-use super::apply::{self, Source};
-use super::lifecycle::{bootstrap, guard, removal};
+use super::lifecycle::removal;
 use super::monitoring::{Handle, Subsystems, lag, position, probe, write_detector};
 use super::orphans::{api::count_unresolved, resolve, revert, snapshot};
-use super::recent::{self, RecentWrites, outcome, rebuild, rewrites};
-use super::repair::{foreign_keys, gaps, globals, quarantine, recheck, verify};
-use super::spool::SpoolError;
-use super::stream::{self, fetch};
-use super::this_node::activity::{ActivityTracker, UnreplicatedObjects};
-use super::this_node::progress::progress_of;
-use super::this_node::{ThisNode, timing};
-use super::{durability, publish};
 
 /// How often progress is read, told to the peers, and the spools are trimmed by it.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -105,8 +107,8 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     position::serve(parts);
     super::monitoring::late_transactions::serve(parts);
     verify::serve(comparisons);
-    super::this_node::gaps::serve(&recent.node);
-    super::repair::obsolete::serve(&recent.node);
+    synapsedb_replica::this_node::gaps::serve(&recent.node);
+    synapsedb_verification::obsolete::serve(&recent.node);
     apply::row_transfer::serve(&recent.node);
     guard::serve(recent);
     outcome::serve(recent);
@@ -448,7 +450,7 @@ async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> 
 async fn progress(recent: &RecentWrites) -> Result<()> {
     let client = recent.node.sql("progress").await?;
     // The node must know its gaps before it reports that it is ready.
-    super::this_node::gaps::load(&recent.node).await?;
+    synapsedb_replica::this_node::gaps::load(&recent.node).await?;
     let mut trimmed = Instant::now();
     let mut looked: Option<Instant> = None;
     let [mut writes, mut catalog_writes, mut conflict_writes] =

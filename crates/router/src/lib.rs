@@ -8,7 +8,8 @@
 //! session ([`session`]) is assigned a connection ([`servers`]) to a node ([`route`]). Messages are forwarded based on
 //! their headers, and the server is queried for any session state that the client might have left.
 //!
-//! **Layers:** `config` ← `api` ← `metrics` ← `wire` ← `servers` ← `route` ← `session` ← `login` ←
+//! **Layers:** `installed` ·
+//! `config` ← `api` ← `metrics` ← `wire` ← `servers` ← `route` ← `session` ← `login` ←
 //! `monitoring` ← `task`
 //!
 //! | layer | contents |
@@ -58,6 +59,7 @@ use wire::listen;
 
 pub mod api;
 mod config;
+pub mod installed;
 mod login;
 mod metrics;
 mod monitoring;

@@ -5,7 +5,8 @@
 //! **Runs on:** every node; only the primary starts moves. **Invariant:** a node commits to a shard without a vote only
 //! after it has applied every earlier write to that shard.
 //!
-//! **Layers:** `routing` ← `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ·
+//! **Layers:** `installed` ·
+//! `routing` ← `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ·
 //! `move_job` · `redundancy` ← `gate` · `remote` · `replica` ← `service` · `balancer` · `placer` ← `api`
 
 mod agent;
@@ -14,6 +15,7 @@ mod balancer;
 mod catalog;
 mod catch_up;
 mod gate;
+pub mod installed;
 mod move_job;
 mod notifications;
 mod placer;

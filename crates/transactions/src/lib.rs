@@ -1,16 +1,21 @@
-//! Prunes the decisions on global transactions, and lists, monitors and resolves prepared transactions.
+//! Two-phase commit. [`two_phase`] is the protocol, which runs as part of each database's replication, and [`replay`]
+//! validates a transaction for a vote. The component prunes decisions, and lists and resolves prepared transactions.
 //!
 //! **Runs on:** every node; only the Raft leader prunes. **Invariant:** a global transaction is resolved only by a
 //! decision in Raft, and the record of a commit is deleted only after its decision has been pruned.
 //!
-//! **Layers:** `server` ← `member` ← `api` · `commit_records` · `monitor` · `sweep`
+//! **Layers:** `installed` · `replay` ← `two_phase` ·
+//! `server` ← `member` ← `api` · `commit_records` · `monitor` · `sweep`
 
 pub mod api;
 mod commit_records;
+pub mod installed;
 mod member;
 mod monitor;
+pub mod replay;
 mod server;
 mod sweep;
+pub mod two_phase;
 
 use std::sync::Arc;
 

@@ -52,6 +52,9 @@ use crate::component::Component;
 use crate::runtime::tasks::Shutdown;
 use crate::tls;
 
+/// SQL that is installed in a database: its description for errors, and its text.
+pub type Script = (&'static str, &'static str);
+
 /// A query that makes the server flush its WAL.
 pub const FLUSH_WAL: &str = include_str!("flush_wal.sql");
 

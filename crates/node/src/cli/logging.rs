@@ -38,6 +38,20 @@ const COMPONENT_PATHS: [(&str, &str); 30] = [
     ("watchdog", "synapsedb_cluster::runtime::watchdog"),
 ];
 
+/// The modules that a filter for replication also selects, each with its name below `synapsedb::replication`.
+const REPLICATION_PARTS: [(&str, &str); 10] = [
+    ("apply", "synapsedb_apply"),
+    ("durability", "synapsedb_publisher::durability"),
+    ("publish", "synapsedb_publisher"),
+    ("repair", "synapsedb_verification"),
+    ("replay", "synapsedb_transactions::replay"),
+    ("replica", "synapsedb_replica"),
+    ("sequences", "synapsedb_sequences"),
+    ("spool", "synapsedb_spool"),
+    ("stream", "synapsedb_publisher::stream"),
+    ("two_phase", "synapsedb_transactions::two_phase"),
+];
+
 /// Logs the events that `SYNAPSEDB_LOG` selects, such as `debug` or `synapsedb::raft=trace,info`, or else `default`.
 pub(super) fn log_to_stderr(default: &str) {
     let filter = std::env::var("SYNAPSEDB_LOG").unwrap_or_else(|_| default.to_owned());
@@ -52,15 +66,27 @@ pub(super) fn log_to_stderr(default: &str) {
 
 /// Replaces the component names in a filter with module paths.
 fn resolve(filter: &str) -> String {
-    let directive = |directive: &str| {
-        let target = directive.trim().strip_prefix("synapsedb::")?;
-        let (name, rest) = target.split_at(target.find([':', '=', '[']).unwrap_or(target.len()));
-        let (_, path) = COMPONENT_PATHS.iter().find(|(component, _)| *component == name)?;
-        Some(format!("{path}{rest}"))
+    let directive = |text: &str| {
+        let text = text.trim();
+        let text =
+            replace_name(text, "synapsedb::", &COMPONENT_PATHS).unwrap_or_else(|| text.to_owned());
+        match text.strip_prefix("synapsedb_replication") {
+            Some(rest) if !rest.starts_with(':') => {
+                let parts = REPLICATION_PARTS.map(|(_, path)| format!("{path}{rest}"));
+                format!("{text},{}", parts.join(","))
+            }
+            _ => replace_name(&text, "synapsedb_replication::", &REPLICATION_PARTS).unwrap_or(text),
+        }
     };
-    let directives =
-        filter.split(',').map(|text| directive(text).unwrap_or_else(|| text.to_owned()));
-    directives.collect::<Vec<_>>().join(",")
+    filter.split(',').map(directive).collect::<Vec<_>>().join(",")
+}
+
+/// Replaces `prefix` and the name that follows it with that name's path.
+fn replace_name(directive: &str, prefix: &str, paths: &[(&str, &str)]) -> Option<String> {
+    let target = directive.strip_prefix(prefix)?;
+    let (name, rest) = target.split_at(target.find([':', '=', '[']).unwrap_or(target.len()));
+    let (_, path) = paths.iter().find(|(known, _)| *known == name)?;
+    Some(format!("{path}{rest}"))
 }
 
 #[cfg(test)]
@@ -72,7 +98,11 @@ mod tests {
         assert_eq!(resolve("synapsedb::raft=trace,info"), "synapsedb_cluster::raft=trace,info");
         assert_eq!(
             resolve("warn,synapsedb::replication::apply=debug,synapsedb::router"),
-            "warn,synapsedb_replication::apply=debug,synapsedb_router"
+            "warn,synapsedb_apply=debug,synapsedb_router"
+        );
+        assert!(
+            resolve("synapsedb::replication=debug")
+                .starts_with("synapsedb_replication=debug,synapsedb_apply=debug,")
         );
         assert_eq!(
             resolve("synapsedb=debug,synapsedb::cli=off"),

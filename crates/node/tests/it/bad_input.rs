@@ -10,7 +10,7 @@ use serde_json::Value;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_dev::disk::SmallDisk;
 use synapsedb_dev::{Cluster, HttpPort, Node, Shared, eventually};
-use synapsedb_replication::spool::{self, SpoolId};
+use synapsedb_spool::{self as spool, SpoolId};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::{NOTICED, binary, skip};

@@ -182,7 +182,7 @@ async fn writer(node: &Node, id: u32) -> String {
     let without_origin = "(select coalesce((select i.node from synapsedb.inherited i
         where age(t.xmin) > age((i.before_xid::text::numeric % 4294967296)::text::xid)
         order by before_xid limit 1), 3))";
-    let place = include_str!("../../../replication/src/repair/sql/competing_rows.sql")
+    let place = include_str!("../../../verification/src/sql/competing_rows.sql")
         .replace("{table}", "versioned")
         .replace("{found}", &format!("t.id = {id}"))
         .replace("{without_origin}", without_origin)

@@ -118,7 +118,7 @@ static CLUSTER: Shared = Shared::new();
 /// The binary of this build.
 fn binary() -> Binary {
     synapsedb_dev::binary(env!("CARGO_BIN_EXE_synapsedb"))
-        .with_schema(synapsedb_replication::installation::script)
+        .with_schema(|| synapsedb_ops::installed::SCHEMA.script())
 }
 
 /// The cluster that all tests share which break nothing.

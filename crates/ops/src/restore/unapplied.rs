@@ -21,11 +21,12 @@ use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
 use synapsedb_replication::offline;
 use synapsedb_replication::seed::{self, RESTORED, ServerDatabase};
-use synapsedb_replication::spool::{self, Frame, Header, Reader, Spool, SpoolId, Writer};
+use synapsedb_spool::{self as spool, Frame, Header, Reader, Spool, SpoolId, Writer};
 
 use super::plan::{Plan, Target};
 use crate::client::progress::Progress;
 use crate::config::AgentConfig;
+use crate::installed::SCHEMA;
 use crate::membership;
 use crate::workspace::Workspace;
 
@@ -78,7 +79,9 @@ pub(super) async fn apply(
     let cluster = membership::isolated(&identity, &workspace.path("cluster")).await?;
     // The main database comes first, so the others find their roles.
     for (database, _) in &applied {
-        let conflicts = offline::apply_restored(config.clone(), &cluster, &postgres, database).await.with_context(|| {
+        let applying =
+            offline::apply_restored(config.clone(), &SCHEMA, &cluster, &postgres, database);
+        let conflicts = applying.await.with_context(|| {
             format!(
                 "could not apply the archived transactions of database \"{}\" up to the recovery target (a restore \
                  point from `synapsedb backup points` needs none)",

@@ -11,11 +11,11 @@ use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
+use synapsedb_replica::this_node::ThisNode;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::monitoring;
-use crate::this_node::ThisNode;
 
 /// The running components of a database.
 pub(super) struct Instance {

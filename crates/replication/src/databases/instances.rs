@@ -16,15 +16,16 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
+use synapsedb_replica::this_node::origin::origin_name;
+use synapsedb_replica::this_node::{ThisNode, scope};
+use synapsedb_spool as spool;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::entry::{Entry, InUse, Instance};
 use super::survey::{Limit, Observed, Survey};
 use crate::lifecycle::catalog::ServerDatabase;
-use crate::this_node::origin::origin_name;
-use crate::this_node::{ThisNode, scope};
-use crate::{monitoring, spool};
+use crate::monitoring;
 
 /// The pause between two checks of a condition that a client waits for.
 pub(super) const POLL: Duration = Duration::from_millis(20);

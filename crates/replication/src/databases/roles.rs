@@ -10,9 +10,9 @@ use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
+use synapsedb_replica::this_node::scope::RoleBarrier;
 
 use super::instances::{Manager, WAIT_MAX};
-use crate::this_node::scope::RoleBarrier;
 
 const SERVICE: &str = "databases.roles";
 /// How long a transaction may take to become visible on its origin, with the roles that it has created.

@@ -11,13 +11,14 @@ use synapsedb_core::database::{Change, DatabaseId};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::{client, quote};
+use synapsedb_replica::bootstrap;
 use tokio::time::{sleep, timeout};
 
 use super::instances::{Manager, POLL, WAIT_MAX};
 use super::survey::{Limit, Observed, Survey};
 use super::{contents, wal_watch};
 use crate::lifecycle::catalog::ServerDatabase;
-use crate::lifecycle::{bootstrap, removal, seed};
+use crate::lifecycle::{removal, seed};
 
 /// Starts the name of a database that is being created or renamed.
 pub(super) const TEMPORARY_PREFIX: &str = "synapsedb_pending_";

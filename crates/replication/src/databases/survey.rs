@@ -9,9 +9,9 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
-
-use crate::this_node::ThisNode;
-use crate::this_node::origin::{origin_name, parse_origin_name};
+use synapsedb_replica::queries;
+use synapsedb_replica::this_node::ThisNode;
+use synapsedb_replica::this_node::origin::{origin_name, parse_origin_name};
 
 /// A database of the local server.
 #[derive(Clone, Debug)]
@@ -92,9 +92,7 @@ impl Survey {
             (found.has_next_slot, found.is_written, found.new_version) =
                 (row.get("has_next_slot"), row.get("is_written"), row.get("version"));
         }
-        for row in
-            client.query_again(include_str!("../this_node/sql/durable_progress.sql"), &[]).await?
-        {
+        for row in client.query_again(queries::DURABLE_PROGRESS, &[]).await? {
             self.wal = row.get::<_, &str>(3).parse()?;
             let name = row.get::<_, Option<&str>>(0).unwrap_or_default();
             let id = Some(DatabaseId::split(name).1);

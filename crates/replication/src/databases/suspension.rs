@@ -12,6 +12,9 @@ use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client;
+use synapsedb_replica::config::Config;
+use synapsedb_replica::queries;
+use synapsedb_replica::this_node::scope::Scope;
 use tokio::time::sleep;
 
 use super::entry::{Entry, Instance};
@@ -19,8 +22,6 @@ use super::instances::{Manager, POLL, WAIT_MAX};
 use super::roles;
 use super::steps::DROP_SLOT;
 use super::survey::Observed;
-use crate::config::Config;
-use crate::this_node::scope::Scope;
 
 pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observed) -> Result<()> {
     let (main, id) = (manager.node(), entry.id);
@@ -42,6 +43,7 @@ pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observe
     let config = Config { spool_dir: manager.spool_dir(id), ..main.config.clone() };
     let component = crate::instance::create(
         config,
+        main.schema,
         &cluster,
         postgres.clone(),
         scope,
@@ -110,7 +112,7 @@ pub(super) async fn stop(manager: &Manager, entry: &Entry) -> Result<()> {
 
 /// Advances the slot past the agent's own last commits, unless a change follows the end of the spool.
 pub(super) async fn park(manager: &Manager, entry: &Entry, found: &Observed) -> Result<()> {
-    const ADVANCE: &str = include_str!("../lifecycle/sql/advance_slot.sql");
+    const ADVANCE: &str = queries::ADVANCE_SLOT;
     let client = client::connect(&manager.database(entry.id, found.name()).config).await?;
     let (slot, mut spool) = (manager.slot(entry.id), manager.own_spool(entry.id)?);
     let (tail, end) = (spool.tail(), manager.scan_wal().await?);

@@ -7,11 +7,11 @@ use anyhow::Result;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::base_backup::Wal;
 use synapsedb_pg::replication;
+use synapsedb_replica::this_node::ThisNode;
 use tokio::time::sleep;
 
 use super::instances::Manager;
 use super::survey::Survey;
-use crate::this_node::ThisNode;
 use crate::wal_scanner::{PAGE, WalScanner};
 
 /// How long a commit for which no session waits can delay the commits of other databases.

@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use synapsedb_core::database::DatabaseId;
 use synapsedb_pg::{Config, client};
-
-use crate::this_node::scope;
+use synapsedb_replica::this_node::scope;
 
 /// A replicated database of a server.
 #[derive(Clone, Debug)]

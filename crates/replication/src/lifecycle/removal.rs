@@ -7,11 +7,11 @@ use synapsedb_cluster::postgres::prepared;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::{ClusterState, MemberStatus};
 use synapsedb_pg::client::Client;
+use synapsedb_publisher::durability::settings;
+use synapsedb_replica::this_node::ThisNode;
+use synapsedb_replica::this_node::origin::origin_name;
 
 use super::catalog::ServerDatabase;
-use crate::durability::settings;
-use crate::this_node::ThisNode;
-use crate::this_node::origin::origin_name;
 
 /// How long the server may take with it.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -72,7 +72,7 @@ async fn remove_cluster_settings(this: &ThisNode) -> Result<()> {
 pub(crate) async fn uninstall(this: &ThisNode, database: &ServerDatabase) -> Result<()> {
     let client = synapsedb_pg::client::connect(&database.config.named("synapsedb part")).await?;
     client
-        .batch_execute(include_str!("schema/reveal.sql"))
+        .batch_execute(synapsedb_replica::installed::REVEAL.1)
         .await
         .context("could not include schema synapsedb in dumps")?;
     client

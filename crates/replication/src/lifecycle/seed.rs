@@ -15,14 +15,14 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::{Config as PgConfig, client, replication};
+use synapsedb_replica::guard;
+use synapsedb_replica::queries;
+use synapsedb_replica::this_node::origin::{GLOBAL_ORIGIN, origin_name, parse_origin_in};
+use synapsedb_spool::{self as spool, SpoolError, SpoolId};
 use tokio_postgres::Row;
 
-use super::guard;
-use crate::spool::{self, SpoolError, SpoolId};
-use crate::this_node::origin::{GLOBAL_ORIGIN, origin_name, parse_origin_in};
-
 pub use super::catalog::ServerDatabase;
-pub use crate::this_node::scope::{RESTORED, Recovering};
+pub use synapsedb_replica::this_node::scope::{RESTORED, Recovering};
 
 /// How often a spool is copied that is written at the same time.
 const COPIES_MAX: u32 = 5;
@@ -53,7 +53,7 @@ pub async fn adopt(
         .batch_execute("set session_replication_role = replica; set client_min_messages = warning")
         .await?;
     prepared::roll_back_all(server).await?;
-    for sql in [include_str!("schema/schema.sql"), include_str!("schema/upkeep.sql")] {
+    for (_, sql) in [synapsedb_replica::installed::SCHEMA, synapsedb_ddl::installed::UPKEEP] {
         client.batch_execute(sql).await.context("could not install schema synapsedb")?;
     }
     client.batch_execute(include_str!("sql/seed_databases.sql")).await?;
@@ -221,7 +221,7 @@ pub async fn replayed(server: &PgConfig) -> Result<Lsn> {
 /// The server does not say.
 pub async fn wal_end(server: &PgConfig) -> Result<Lsn> {
     let client = client::connect(&server.named("synapsedb seed")).await?;
-    let row = client.query_one(include_str!("sql/wal_end.sql"), &[]).await?;
+    let row = client.query_one(queries::WAL_END, &[]).await?;
     Ok(row.get::<_, String>(0).parse()?)
 }
 
@@ -303,7 +303,7 @@ pub async fn begin_origin(
     let server = &database.config;
     let client = client::connect(&server.named("synapsedb seed")).await?;
     let name = origin_name(database.id, copied.node, copied.incarnation);
-    client.query(include_str!("sql/put_origin.sql"), &[&name]).await?;
+    client.query(queries::PUT_ORIGIN, &[&name]).await?;
     if through == Lsn::ZERO {
         // It has committed nothing in this life.
         return Ok(());

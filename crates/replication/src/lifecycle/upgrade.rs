@@ -10,11 +10,12 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::Config as PgConfig;
 use synapsedb_pg::client::{self, Client};
+use synapsedb_replica::config::Config;
+use synapsedb_replica::queries;
+use synapsedb_replica::this_node::origin::origin_name;
 
 use super::catalog::ServerDatabase;
 use super::seed;
-use crate::config::Config;
-use crate::this_node::origin::origin_name;
 
 /// The state of the old server that `pg_upgrade` does not transfer.
 pub struct UpgradeState {
@@ -93,7 +94,7 @@ pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Resu
         let slot = origin_name(database.id, identity.node, identity.incarnation);
         let client = client::connect(&database.config.named("synapsedb upgrade")).await?;
         // From PostgreSQL 17 on, pg_upgrade requires that a slot has consumed all WAL.
-        client.query(include_str!("sql/advance_slot.sql"), &[&slot, &end]).await?;
+        client.query(queries::ADVANCE_SLOT, &[&slot, &end]).await?;
     }
     Ok(UpgradeState { commit_times: kept.get(0), used, origins: kept.get(1), applied })
 }
@@ -109,7 +110,7 @@ async fn leave_database(
     let spool = seed::own_spool(identity, &database.spool_dir(&config.spool_dir), config.spool)?;
     let tail = spool.tail();
     // A restart can return the slot to a position before the publication existed, from which it cannot be read.
-    client.query(include_str!("sql/advance_slot.sql"), &[&slot, &tail.end_lsn.to_string()]).await?;
+    client.query(queries::ADVANCE_SLOT, &[&slot, &tail.end_lsn.to_string()]).await?;
     let found = client
         .query_one(
             include_str!("sql/upgrade_preconditions.sql"),
@@ -122,7 +123,7 @@ async fn leave_database(
         "the server has subscriptions or pglogical links, which would lose their position. Remove them first"
     );
     ensure!(unpublished == 0, UnpublishedCommits { database: database.config.database.clone() });
-    client.batch_execute(include_str!("schema/reveal.sql")).await?;
+    client.batch_execute(synapsedb_replica::installed::REVEAL.1).await?;
     let mut applied = seed::positions(database).await?;
     applied.remove(identity.node);
     applied.merge(&tail.vector);

@@ -6,13 +6,13 @@ use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
+use synapsedb_publisher::durability::api::DurabilityBody;
+use synapsedb_replica::this_node::activity::UnreplicatedObjects;
+use synapsedb_replica::this_node::background_ddl::PendingStatement;
+use synapsedb_verification::{quarantine, verify};
 use utoipa::{OpenApi, ToSchema};
 
 use super::{Handle, conflicts, lag};
-use crate::durability::api::DurabilityBody;
-use crate::repair::{quarantine, verify};
-use crate::this_node::activity::UnreplicatedObjects;
-use crate::this_node::background_ddl::PendingStatement;
 
 /// What replication is doing on the node that answers.
 #[derive(Clone, Debug, Serialize, ToSchema)]

@@ -15,9 +15,8 @@ use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::flow::{Backlog, INTERVAL_MS, Meter, Sample, Throttle};
 use synapsedb_core::ids::NodeId;
-
-use crate::recent::RecentWrites;
-use crate::this_node::ThisNode;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::this_node::ThisNode;
 
 /// The call that delivers a node's [`Backlog`].
 const REPORT: &str = "replication.backlog";

@@ -16,11 +16,11 @@ use synapsedb_cluster::gossip::{Facts, MemberState, MemberView};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
+use synapsedb_replica::recent::RecentWrites;
 
 use super::Subsystems;
 use super::api::{LaneBody, MatrixLaneBody, MatrixRowBody};
 use super::status;
-use crate::recent::RecentWrites;
 
 /// The call that asks a node for its lanes.
 const SERVICE: &str = "replication.lanes";

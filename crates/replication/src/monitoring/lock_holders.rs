@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::client::Client;
+use synapsedb_replica::this_node::ThisNode;
+use synapsedb_replica::this_node::activity::LockWait;
 
 use super::status::fresh_ms;
-use crate::this_node::ThisNode;
-use crate::this_node::activity::LockWait;
 
 /// Asks the server, if a lane is so far behind that the node is not ready.
 ///

@@ -32,17 +32,17 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::outcome::CommitStatus;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
+use synapsedb_publisher::durability::Durability;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::recent::outcome;
+use synapsedb_replica::terms::{TermTracker, Verdict};
+use synapsedb_replica::this_node::progress::AppliedPositions;
+use synapsedb_spool::{Frame, Spool};
+use synapsedb_transactions::two_phase::{self, TwoPhase};
+use synapsedb_verification::obsolete::{self, SchemaComparison};
+use synapsedb_verification::verify::Comparisons;
 use tokio::sync::watch;
 
-use super::durability::Durability;
-use super::recent::RecentWrites;
-use super::recent::outcome;
-use super::repair::obsolete::{self, SchemaComparison};
-use super::repair::verify::Comparisons;
-use super::spool::{Frame, Spool};
-use super::terms::{TermTracker, Verdict};
-use super::this_node::progress::AppliedPositions;
-use super::two_phase::{self, TwoPhase};
 use api::StatusBody;
 use orphan_periods::OrphanPeriod;
 
@@ -50,7 +50,7 @@ use orphan_periods::OrphanPeriod;
 pub(crate) struct Subsystems {
     pub(crate) recent: Arc<RecentWrites>,
     pub(crate) durability: Arc<Durability>,
-    pub(crate) sequences: Arc<crate::repair::sequences::Sequences>,
+    pub(crate) sequences: Arc<synapsedb_sequences::Sequences>,
     pub(crate) comparisons: Arc<Comparisons>,
     pub(crate) two_phase: Arc<TwoPhase>,
     pub(crate) positions: position::PositionSession,
@@ -89,7 +89,7 @@ impl Handle {
     ///
     /// # Errors
     /// Transactions from the archive are still being applied.
-    pub fn check_recovered(&self) -> Result<(), crate::this_node::scope::Recovering> {
+    pub fn check_recovered(&self) -> Result<(), synapsedb_replica::this_node::scope::Recovering> {
         self.parts.recent.node.scope.server.check_recovered()
     }
 
@@ -157,7 +157,7 @@ impl Handle {
     }
 
     /// Tells a polling loop when users have written, on this node or another.
-    pub fn watch_writes(&self) -> crate::this_node::user_writes::WriteWatch {
+    pub fn watch_writes(&self) -> synapsedb_replica::this_node::user_writes::WriteWatch {
         self.parts.recent.node.writes.watch()
     }
 
@@ -259,13 +259,17 @@ impl ReplicationService for Handle {
     }
 
     fn confirm_commit(&self, node: NodeId, pid: u32) -> BoxFuture<'_, bool> {
-        Box::pin(super::durability::interrupted::confirm(&self.parts.durability, node, pid))
+        Box::pin(synapsedb_publisher::durability::interrupted::confirm(
+            &self.parts.durability,
+            node,
+            pid,
+        ))
     }
 
     fn endpoint_synchronous_commit(&self) -> Option<&'static str> {
         let class = self.parts.durability.endpoint_class();
         (class > self.parts.recent.node.config.durability.class)
-            .then(|| super::durability::settings::level(class))
+            .then(|| synapsedb_publisher::durability::settings::level(class))
     }
 
     fn commit_delay(&self) -> Duration {

@@ -3,10 +3,9 @@
 use anyhow::{Context as _, Result};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
-
-use crate::recent::RecentWrites;
-use crate::spool::Spool;
-use crate::terms::changes::ChangeReader;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::terms::changes::ChangeReader;
+use synapsedb_spool::Spool;
 
 /// A position in this node's WAL, and its timestamp.
 pub type WalPoint = (Lsn, Timestamp);

@@ -16,12 +16,12 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
+use synapsedb_replica::this_node::origin::parse_origin_in;
 use tokio::runtime;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::Subsystems;
-use crate::this_node::origin::parse_origin_in;
 
 /// Tells a peer how far this node is.
 const POSITION: &str = "replication.position";

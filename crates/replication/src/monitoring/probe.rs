@@ -6,10 +6,11 @@ use anyhow::Result;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::time::Timestamp;
+use synapsedb_replica::queries;
+use synapsedb_replica::this_node::ThisNode;
+use synapsedb_replica::this_node::activity::Probe;
 
 use super::lock_holders;
-use crate::this_node::ThisNode;
-use crate::this_node::activity::Probe;
 
 /// All nodes write at multiples of this time, so that each node applies and flushes their probes together.
 const ALIGNMENT: Duration = Duration::from_secs(2);
@@ -20,8 +21,8 @@ const ALIGNMENT: Duration = Duration::from_secs(2);
 /// The server cannot be reached or refuses.
 pub(crate) async fn run(this: &ThisNode) -> Result<()> {
     let client = this.sql("probe").await?;
-    client.batch_execute(include_str!("../repair/sql/probe_session.sql")).await?;
-    let write = client.prepare(include_str!("../repair/verify/sql/write_probe.sql")).await?;
+    client.batch_execute(queries::PROBE_SESSION).await?;
+    let write = client.prepare(queries::WRITE_PROBE).await?;
     let read = client.prepare(include_str!("sql/read_probes.sql")).await?;
     let node = i32::from(this.identity.node.get());
     let boot = this.boot.to_string();

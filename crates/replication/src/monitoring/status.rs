@@ -6,11 +6,11 @@ use synapsedb_cluster::gossip::{MemberState, MemberView};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::readiness::{self, Peer};
 use synapsedb_core::state::MemberStatus;
+use synapsedb_replica::this_node::activity::{LaneActivity, LaneState, QUARANTINED_COUNTED_MAX};
+use synapsedb_replica::this_node::{ThisNode, clock};
 
 use super::api::{LaneBody, PublisherBody, StatusBody};
 use super::{Subsystems, lag};
-use crate::this_node::activity::{LaneActivity, LaneState, QUARANTINED_COUNTED_MAX};
-use crate::this_node::{ThisNode, clock};
 
 /// How long after its start a node waits for the probes of all members, also of those that gossip does not know yet.
 const GATHERING: Duration = Duration::from_secs(10);
@@ -111,7 +111,7 @@ fn describe(state: &LaneState) -> (&'static str, Option<String>) {
 
 /// What is wrong though this node does its work.
 pub(crate) fn warnings(parts: &Subsystems) -> Vec<String> {
-    let mut warnings = Vec::from_iter(crate::repair::gaps::warning(&parts.recent.node));
+    let mut warnings = Vec::from_iter(synapsedb_verification::gaps::warning(&parts.recent.node));
     let (quarantined, unsettled) = {
         let noted = parts.recent.node.activity.lock();
         (noted.quarantined, noted.unsettled.clone())

@@ -8,10 +8,10 @@ use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_core::ids::Epoch;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::term::Term;
+use synapsedb_replica::global::server;
+use synapsedb_replica::terms::stranded;
 
 use super::Handle;
-use crate::global::server;
-use crate::terms::stranded;
 
 impl Handle {
     /// This member may pass writes of `epoch` until `until_ms` on the lease clock; 0 revokes the permit.
@@ -58,7 +58,7 @@ impl Handle {
     /// # Errors
     /// Raft has no majority.
     pub async fn report_gaps(&self) -> Result<()> {
-        crate::this_node::gaps::report(&self.parts.recent.node).await
+        synapsedb_replica::this_node::gaps::report(&self.parts.recent.node).await
     }
 
     /// Makes the sequences continue after the values of the earlier primaries.

@@ -3,9 +3,9 @@
 use synapsedb_core::deadlock::{CommitQuorum, StreamWait};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_replica::this_node::activity::LaneState;
 
 use super::Handle;
-use crate::this_node::activity::LaneState;
 
 impl Handle {
     /// The origin and applied position of each apply worker that has received transactions to apply, and does not

@@ -10,8 +10,7 @@ use anyhow::{Context as _, Result};
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client::Client;
-
-use crate::this_node::ThisNode;
+use synapsedb_replica::this_node::ThisNode;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// More WAL than the probes of all nodes write within one interval.

@@ -11,15 +11,16 @@ use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
+use synapsedb_replica::queries;
+use synapsedb_replica::terms::changes::ChangeReader;
+use synapsedb_replica::terms::rows::{Key, RowSet};
+use synapsedb_replica::terms::scan::relations_of;
+use synapsedb_spool::{Header, Spool};
+use synapsedb_transactions::replay::staging::{self, StagedChunks};
 
 use super::partial_rows::PartialRows;
 use super::snapshot::{ReadRequest, Rows, Snapshot, TableName};
 use super::table::{self, Table};
-use crate::replay::staging::{self, StagedChunks};
-use crate::spool::{Header, Spool};
-use crate::terms::changes::ChangeReader;
-use crate::terms::rows::{Key, RowSet};
-use crate::terms::scan::relations_of;
 
 /// How many key values one statement contains at most.
 const VALUES_PER_STATEMENT: usize = 20_000;
@@ -293,9 +294,7 @@ async fn clear_quarantine(client: &Client, name: &TableName, rows: &RowSet) -> R
             && rows.is_touched_by(&relation, &change)
         {
             let id: i64 = row.get(0);
-            client
-                .execute(include_str!("../apply/row_by_row/sql/unquarantine.sql"), &[&id])
-                .await?;
+            client.execute(queries::UNQUARANTINE, &[&id]).await?;
         }
     }
     Ok(())

@@ -12,10 +12,9 @@ use serde::{Deserialize, Serialize};
 use synapsedb_cluster::http::api::ErrorBody;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client::Client;
+use synapsedb_replica::this_node::ThisNode;
+use synapsedb_verification::api::failed;
 use utoipa::{IntoParams, OpenApi, ToSchema};
-
-use crate::repair::api::failed;
-use crate::this_node::ThisNode;
 
 /// How many orphans one response lists.
 const PAGE: usize = 1000;

@@ -3,14 +3,13 @@
 use anyhow::Result;
 use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::change::{Change, Relation, ReplicaIdentity, Value};
+use synapsedb_ddl::{self as ddl, Ddl};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::quote;
-
-use crate::ddl::{self, Ddl};
-use crate::recent::old_values;
-use crate::replay::staging::{self, LargeValues};
-use crate::terms::changes::ChangeReader;
+use synapsedb_replica::recent::old_values;
+use synapsedb_replica::terms::changes::ChangeReader;
+use synapsedb_transactions::replay::staging::{self, LargeValues};
 
 /// The size at which a part of the SQL text is complete.
 const PART_BYTES: usize = 256 << 10;

@@ -5,9 +5,8 @@ use std::convert::Infallible;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
+use synapsedb_transactions::replay::staging::CHUNK_BYTES;
 use tokio_postgres::Row;
-
-use crate::replay::staging::CHUNK_BYTES;
 
 /// The JSON object `{"statements": …}` for a row whose only column is UTF-8 text as `bytea`, or NULL.
 pub(super) fn response(row: Row) -> Response {

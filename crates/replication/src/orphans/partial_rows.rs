@@ -9,12 +9,12 @@ use synapsedb_core::change::{Change, Relation};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client::Client;
-
-use super::table::Table;
-use crate::placement::filter::{
+use synapsedb_replica::placement::filter::{
     self, Disposition, LocalShards, REPLACE, Replacements, Row, RowFilter,
 };
-use crate::spool::Header;
+use synapsedb_spool::Header;
+
+use super::table::Table;
 
 /// The affected rows of one table, by primary key.
 pub(super) struct PartialRows {

@@ -9,16 +9,16 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::term::Term;
 use synapsedb_core::time::Timestamp;
+use synapsedb_ddl as ddl;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::pgoutput::{self, Message};
-
-use crate::ddl;
-use crate::recent::RecentWrites;
-use crate::replay::{Replay, StoredVersion, WrittenRows};
-use crate::spool::{Header, Spool};
-use crate::terms::changes::ChangeReader;
-use crate::terms::marker::REVERT_ORIGIN;
-use crate::this_node::origin::{is_variant, parse_origin_name};
+use synapsedb_replica::queries;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::terms::changes::ChangeReader;
+use synapsedb_replica::terms::marker::REVERT_ORIGIN;
+use synapsedb_replica::this_node::origin::{is_variant, parse_origin_name};
+use synapsedb_spool::{Header, Spool};
+use synapsedb_transactions::replay::{Replay, StoredVersion, WrittenRows};
 
 /// Commit times are not strictly in commit order; the earliest of this many transactions counts.
 const REORDERED_MAX: usize = 256;
@@ -67,7 +67,7 @@ impl<'a> Replayer<'a> {
     /// # Errors
     /// A spool or the server cannot be read, which says nothing about the orphan.
     pub(super) async fn prepare(&mut self, header: &Header) -> Result<()> {
-        let origins = self.client.query(include_str!("../apply/sql/origins.sql"), &[]).await?;
+        let origins = self.client.query(queries::ORIGINS, &[]).await?;
         let origin = |row: &tokio_postgres::Row| Ok((row.get::<_, &str>(0).parse()?, row.get(1)));
         self.origins = origins.iter().map(origin).collect::<Result<_>>()?;
         self.replay.reset(self.recent);

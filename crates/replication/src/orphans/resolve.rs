@@ -15,19 +15,19 @@ use synapsedb_core::term::{self, OrphanAction, Term};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::server_errors;
+use synapsedb_replica::terms::changes::ChangeReader;
+use synapsedb_replica::terms::marker::Acknowledgment;
+use synapsedb_replica::terms::scan::Orphan;
+use synapsedb_replica::this_node::clock::sql_time;
+use synapsedb_spool::{Header, Spool, SpoolError};
+use synapsedb_transactions::replay;
+use synapsedb_verification::api::sql_words;
 
 use super::replay::Replayer;
 use super::{export, table};
-use crate::apply::is_passing;
 use crate::monitoring::Handle;
-use crate::recent::RecentWrites;
-use crate::repair::api::sql_words;
-use crate::replay;
-use crate::spool::{Header, Spool, SpoolError};
-use crate::terms::changes::ChangeReader;
-use crate::terms::marker::Acknowledgment;
-use crate::terms::scan::Orphan;
-use crate::this_node::clock::sql_time;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 const POSITION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -299,6 +299,8 @@ fn is_transient(error: &anyhow::Error) -> bool {
     let is_canceled = |code: &str| code == "57014";
     error.is::<SpoolError>()
         || server.is_some_and(|error| {
-            error.code().is_none_or(|code| is_passing(code.code()) || is_canceled(code.code()))
+            error.code().is_none_or(|code| {
+                server_errors::is_transient(code.code()) || is_canceled(code.code())
+            })
         })
 }

@@ -13,6 +13,14 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::terms::OwnState;
+use synapsedb_replica::terms::marker::{self, Marker, REVERT_ORIGIN};
+use synapsedb_replica::terms::stranded;
+use synapsedb_replica::this_node::clock::sql_time;
+use synapsedb_replica::this_node::origin;
+use synapsedb_spool::Spool;
+use synapsedb_verification::api::sql_words;
 use tokio::time::{sleep, timeout};
 
 use super::affected_rows::AffectedRows;
@@ -20,14 +28,6 @@ use super::snapshot::{Snapshot, TableName};
 use super::stranded::StrandedTransactions;
 use super::table;
 use crate::monitoring::{Handle, orphan_periods};
-use crate::recent::RecentWrites;
-use crate::repair::api::sql_words;
-use crate::spool::Spool;
-use crate::terms::OwnState;
-use crate::terms::marker::{self, Marker, REVERT_ORIGIN};
-use crate::terms::stranded;
-use crate::this_node::clock::sql_time;
-use crate::this_node::origin;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a failed attempt; each attempt may briefly block writers on the primary.

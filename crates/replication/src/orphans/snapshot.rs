@@ -16,16 +16,16 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::terms::changes::ChangeReader;
+use synapsedb_replica::terms::rows::Key;
+use synapsedb_transactions::replay::staging::{self, CHUNK_BYTES};
+use synapsedb_verification::api::sql_words;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 
 use super::table::{self, Table};
 use crate::monitoring::Handle;
-use crate::recent::RecentWrites;
-use crate::repair::api::sql_words;
-use crate::replay::staging::{self, CHUNK_BYTES};
-use crate::terms::changes::ChangeReader;
-use crate::terms::rows::Key;
 
 const SERVICE: &str = "replication.snapshot";
 /// How long the primary may take to apply and resolve what the former primary has.

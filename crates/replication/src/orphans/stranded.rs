@@ -12,11 +12,10 @@ use anyhow::Result;
 use synapsedb_core::ids::Epoch;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
+use synapsedb_replica::global::server;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::this_node::ThisNode;
 use tokio_postgres::error::SqlState;
-
-use crate::global::server;
-use crate::recent::RecentWrites;
-use crate::this_node::ThisNode;
 
 /// Within this time after it responds, a server has started the requests that were waiting in its sockets.
 const STARTED_WITHIN: Duration = Duration::from_secs(1);

@@ -8,11 +8,10 @@ use synapsedb_cluster::postgres::as_owner::{self, OwnerStatement};
 use synapsedb_core::change::{Relation, ReplicaIdentity};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
+use synapsedb_replica::terms::rows::{Key, RowSet};
+use synapsedb_replica::this_node::ThisNode;
+use synapsedb_transactions::replay::staging::{self, literal};
 use tokio_postgres::types::ToSql;
-
-use crate::replay::staging::{self, literal};
-use crate::terms::rows::{Key, RowSet};
-use crate::this_node::ThisNode;
 
 /// What reverting needs to know of a table.
 #[derive(Debug, Deserialize)]

@@ -15,7 +15,7 @@ use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
 use synapsedb_dev::{Cluster, Node, eventually};
 use synapsedb_ops::layout;
-use synapsedb_replication::spool::{self, Header, SpoolId};
+use synapsedb_spool::{self as spool, Header, SpoolId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinHandle;
 

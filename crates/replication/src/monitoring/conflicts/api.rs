@@ -10,11 +10,11 @@ use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use synapsedb_cluster::http::api::ErrorBody;
+use synapsedb_replica::this_node::ThisNode;
+use synapsedb_verification::api::failed;
 use utoipa::{IntoParams, OpenApi, ToSchema};
 
 use super::{limit, list};
-use crate::repair::api::failed;
-use crate::this_node::ThisNode;
 
 /// Which conflicts are wanted.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]

@@ -3,8 +3,8 @@
 pub mod api;
 
 use anyhow::{Context as _, Result};
+use synapsedb_replica::this_node::ThisNode;
 
-use crate::this_node::ThisNode;
 use api::{ConflictBody, FilterQuery};
 
 /// How many are shown when nobody says how many.

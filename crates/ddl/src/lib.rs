@@ -1,0 +1,387 @@
+//! The DDL messages of the stream, which specify the statement that a peer must run and the role to run it as.
+
+pub mod installed;
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, anyhow};
+use serde::{Deserialize, Serialize};
+use synapsedb_pg::quote;
+use synapsedb_pg::sql::{self, SqlError, Statement, StatementPosition};
+
+/// The prefix of the messages that carry DDL in the spool.
+pub const PREFIX: &str = "synapsedb.ddl";
+
+/// A longer text is parsed beside the runtime: heartbeats that waited for it would cost the primary its place.
+const LONG_BYTES: usize = 10_000;
+
+/// A DDL payload as a message of the spool: a transactional logical message of pgoutput, as if it had been emitted.
+pub fn message(payload: &[u8]) -> Vec<u8> {
+    synapsedb_pg::pgoutput::logical_message(PREFIX, payload)
+}
+
+/// Which statement a peer must repeat, and as whom.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ddl {
+    /// The command tag, such as `CREATE TABLE`.
+    pub tag: String,
+    /// The statement, or the statements that do the same. Without `settings`, as 111f9a1 wrote it: what the client
+    /// sent.
+    pub query: String,
+    /// Which of the statements with this tag in `query` it is, from 1; only without `settings`.
+    pub ordinal: usize,
+    /// Whether `query` is exactly the statement.
+    pub whole: bool,
+    /// Schema and name of the table that the statement creates after its rows are already in the stream.
+    pub creates: Option<(String, String)>,
+    /// Tables that the statement makes and fills, and whose rows are in the stream before it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fills: Vec<(String, String)>,
+    /// The role that ran it.
+    pub role: String,
+    /// Its `search_path`.
+    pub search_path: String,
+    /// The settings that decide what it means.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<BTreeMap<String, String>>,
+    /// Further settings of the user's session. Earlier releases ignore them, and must: they would set them as a
+    /// superuser.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub session: BTreeMap<String, String>,
+    /// The index of a statement that ran with `CONCURRENTLY`, for `synapsedb.run_concurrent_ddl()`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub concurrent: Option<serde_json::Value>,
+}
+
+impl Ddl {
+    /// Reads the content of a `synapsedb.ddl` message.
+    ///
+    /// # Errors
+    /// It is not the JSON that this version writes.
+    pub fn parse(content: &[u8]) -> Result<Self> {
+        serde_json::from_slice(content)
+            .context("could not parse a DDL message in the replication stream")
+    }
+
+    /// What a peer runs; `None` if it concerns temporary objects only.
+    ///
+    /// # Errors
+    /// The statement cannot be found in what the client sent.
+    pub fn statement(&self) -> Result<Option<String>> {
+        if self.settings.is_some() {
+            return Ok(Some(self.query.clone()));
+        }
+        let place = if self.whole {
+            StatementPosition::Statement(1)
+        } else {
+            StatementPosition::Fired(self.ordinal)
+        };
+        ParsedQuery::of(&self.query, None).find(&self.tag, place)
+    }
+
+    /// Whether the rows of a table are in the stream before this statement, which makes it.
+    pub fn makes(&self, table: &(String, String)) -> bool {
+        self.creates.as_ref() == Some(table) || self.fills.contains(table)
+    }
+}
+
+/// A row of `synapsedb.ddl`, as `synapsedb.record_ddl()` writes it.
+#[derive(Debug, Deserialize)]
+struct CapturedDdl {
+    /// What the client sent, or the statement itself when `whole`; absent where an earlier row of the transaction has
+    /// it.
+    query: Option<String>,
+    /// The number of that row.
+    query_of: Option<i64>,
+    /// Which of all statements of the text it is, from 1, if that is known.
+    number: Option<usize>,
+    /// The names that only the session knows, where the statement may name some.
+    #[serde(default)]
+    temporary: Vec<String>,
+    /// The bound of a new partition, where the statement computes it.
+    bound: Option<String>,
+    /// What the rows have got in new columns whose default is computed.
+    #[serde(default)]
+    computed: BTreeMap<String, Option<String>>,
+    /// The session user, if the statement may name it.
+    login: Option<String>,
+    /// What has to follow.
+    then: Option<String>,
+    /// Whether the statement alters an invalid index, which the other nodes may not have.
+    #[serde(default)]
+    optional: bool,
+    #[serde(flatten)]
+    rest: serde_json::Map<String, serde_json::Value>,
+}
+
+/// The texts in which the open transaction's statements stand.
+#[derive(Debug, Default)]
+pub struct SentTexts {
+    by_row: BTreeMap<i64, String>,
+    /// A migration sends hundreds of statements in one text, and each is looked for in it.
+    last: Option<ParsedQuery>,
+}
+
+impl SentTexts {
+    /// Another transaction begins.
+    pub fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// What peers are told of a row of `synapsedb.ddl`; `None` if it concerns nobody else.
+    ///
+    /// # Errors
+    /// It is not the JSON that this version writes.
+    pub fn tell(&mut self, row: i64, payload: &[u8]) -> Result<Option<Vec<u8>>> {
+        let captured: CapturedDdl =
+            serde_json::from_slice(payload).context("could not parse a row of synapsedb.ddl")?;
+        if !captured.rest.contains_key("settings") {
+            // Written before the server was updated.
+            return Ok(Some(payload.to_vec()));
+        }
+        let CapturedDdl { query, query_of, number, temporary, bound, then, mut rest, .. } =
+            captured;
+        let text = match (query, query_of) {
+            (Some(text), _) => text,
+            (None, Some(earlier)) => {
+                self.by_row.get(&earlier).context("the text of a DDL statement is missing")?.clone()
+            }
+            (None, None) => return Err(anyhow!("a DDL statement has no query text")),
+        };
+        rest.insert("query".to_owned(), text.clone().into());
+        let mut ddl: Ddl =
+            serde_json::from_value(rest.into()).context("could not parse a DDL statement")?;
+        if !ddl.whole {
+            let place =
+                number.map_or(StatementPosition::Fired(ddl.ordinal), StatementPosition::Statement);
+            self.last.take_if(|last| last.text != text);
+            let parse = || ParsedQuery::of(&text, ddl.settings.as_ref());
+            match self.last.get_or_insert_with(parse).find(&ddl.tag, place) {
+                Ok(Some(found)) => ddl.query = found,
+                Ok(None) => return Ok(None),
+                // The peers keep it in quarantine, with the reason.
+                Err(_) => ddl.settings = None,
+            }
+            if query_of.is_none() {
+                self.by_row.insert(row, text);
+            }
+        }
+        if !temporary.is_empty() {
+            match sql::without_granted(&ddl.query, &temporary) {
+                Ok(None) => return Ok(None),
+                Ok(Some(granted)) => ddl.query = granted,
+                Err(_) => {}
+            }
+        }
+        if ddl.settings.is_some() {
+            ddl.query = with_computed_values(&ddl.query, bound.as_deref(), &captured.computed);
+            if let Some(login) = captured.login {
+                ddl.query = sql::with_session_user(&ddl.query, &ddl.tag, &login);
+            }
+        }
+        if captured.optional && ddl.settings.is_some() {
+            ddl.query = sql::ignoring_missing_relation(&ddl.query);
+        } else if ddl.tag == "ALTER TABLE" && ddl.settings.is_some() {
+            ddl.query = sql::detaching_in_any_state(&ddl.query);
+        }
+        if ddl.tag == "CREATE TABLE" {
+            // It has created the table here, so a peer that has one already must compare the two.
+            ddl.query = sql::without_if_not_exists(&ddl.query);
+        }
+        if ddl.tag.starts_with("DROP ") {
+            // Not all that a DROP names need be there: something may have been made on one node only.
+            ddl.query = sql::dropping_what_exists(&ddl.query);
+        }
+        if let Some(then) = then {
+            // The statement can end with a comment.
+            ddl.query = format!("{}\n; {then}", ddl.query);
+        }
+        if ddl.settings.is_some() {
+            (ddl.whole, ddl.ordinal) = (true, 1);
+        }
+        Ok(Some(serde_json::to_vec(&ddl)?))
+    }
+}
+
+/// The statement with the values that it has computed on this node. If they cannot be inserted, the result is a
+/// statement that fails, so that the peers quarantine it instead of computing their own values.
+fn with_computed_values(
+    query: &str,
+    bound: Option<&str>,
+    defaults: &BTreeMap<String, Option<String>>,
+) -> String {
+    let rewritten = match bound {
+        Some(bound) => sql::with_bound(query, bound),
+        None if defaults.is_empty() => Ok(query.to_owned()),
+        None => sql::with_defaults(query, defaults),
+    };
+    rewritten.unwrap_or_else(|error| {
+        let message =
+            format!("could not replicate the values that a statement has computed: {error}");
+        let (message, query) = (quote::literal(&message), quote::literal(query));
+        let block = format!(
+            "begin raise feature_not_supported using message = {message}, detail = {query}; end"
+        );
+        format!("do {}", quote::literal(&block))
+    })
+}
+
+/// A query string, split into statements.
+#[derive(Debug)]
+struct ParsedQuery {
+    text: String,
+    statements: Result<Vec<Statement>, SqlError>,
+}
+
+impl ParsedQuery {
+    /// Reads the text as the server did, whose version and `settings` were captured with it.
+    fn of(text: &str, settings: Option<&BTreeMap<String, String>>) -> Self {
+        let setting = |name: &str| Some(settings?.get(name)?.as_str());
+        let version = setting("synapsedb.server_version").and_then(|number| number.parse().ok());
+        let major = version.unwrap_or(u32::MAX) / 10_000;
+        // A query string is parsed before a SET in it takes effect.
+        let has_escapes = setting("standard_conforming_strings") == Some("off")
+            && !sql::mentions(text, "standard_conforming_strings");
+        let split = || {
+            let escaped = has_escapes.then(|| sql::with_escape_strings(text));
+            sql::split_accepted(&sql::quoting_later_keywords(
+                escaped.as_deref().unwrap_or(text),
+                major,
+            ))
+        };
+        let statements =
+            if text.len() > LONG_BYTES { tokio::task::block_in_place(split) } else { split() };
+        Self { text: text.to_owned(), statements }
+    }
+
+    /// Finds a statement; `None` if it concerns temporary objects only.
+    fn find(&self, tag: &str, place: StatementPosition) -> Result<Option<String>> {
+        let text = &self.text;
+        let found = match &self.statements {
+            Ok(statements) => sql::fired(statements, tag, place),
+            // A grammar newer than the parser's: a single statement needs no splitting.
+            Err(_) if !text.trim_end_matches([';', ' ', '\n']).contains(';') => {
+                return Ok(Some(text.to_owned()));
+            }
+            Err(error) => {
+                return Err(anyhow!("could not split the client's query into statements: {error}"));
+            }
+        };
+        let statement = found.ok_or_else(|| match place {
+            StatementPosition::Fired(number) => {
+                anyhow!("could not find {tag} number {number} in the client's query")
+            }
+            StatementPosition::Statement(number) => {
+                anyhow!("could not find statement number {number} in the executed query")
+            }
+        })?;
+        if statement.temporary {
+            return Ok(None);
+        }
+        // Outside of a transaction it could not be applied exactly once.
+        Ok(Some(sql::without_concurrently(&statement.text)))
+    }
+}
+
+/// Whether an error of a repeated statement means that the statement may have been run on this node too.
+pub fn already_there(tag: &str, sqlstate: &str) -> bool {
+    let dropped = tag.starts_with("DROP ");
+    match sqlstate {
+        // duplicate table, object, schema, function, column
+        "42P07" | "42710" | "42P06" | "42723" | "42701" => !dropped,
+        // undefined table, object, function, column, schema
+        "42P01" | "42704" | "42883" | "42703" | "3F000" => dropped,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn ddl(tag: &str, query: &str, ordinal: usize) -> Ddl {
+        Ddl {
+            tag: tag.into(),
+            query: query.into(),
+            ordinal,
+            whole: false,
+            creates: None,
+            fills: Vec::new(),
+            role: "r".into(),
+            search_path: "public".into(),
+            settings: None,
+            session: BTreeMap::new(),
+            concurrent: None,
+        }
+    }
+
+    fn row(more: &str) -> Vec<u8> {
+        let rest =
+            r#""whole":false,"role":"r","search_path":"public","settings":{"TimeZone":"UTC"}"#;
+        format!("{{{more},{rest}}}").into_bytes()
+    }
+
+    fn told(texts: &mut SentTexts, number: i64, more: &str) -> Option<String> {
+        let told = texts.tell(number, &row(more)).unwrap()?;
+        Ddl::parse(&told).unwrap().statement().unwrap()
+    }
+
+    #[test]
+    fn peers_are_told_the_statement_alone() {
+        let mut texts = SentTexts::default();
+        let first =
+            r#""tag":"CREATE TABLE","ordinal":1,"query":"create table a (); create table b ()""#;
+        assert_eq!(told(&mut texts, 7, first).as_deref(), Some("create table a ()"));
+        let second = r#""tag":"CREATE TABLE","ordinal":2,"query_of":7"#;
+        assert_eq!(told(&mut texts, 8, second).as_deref(), Some("create table b ()"));
+        texts.clear();
+        assert!(texts.tell(9, &row(second)).is_err());
+    }
+
+    #[test]
+    fn grants_on_what_only_the_session_sees_are_left_out() {
+        let mut texts = SentTexts::default();
+        let grant =
+            r#""tag":"GRANT","ordinal":1,"query":"grant select on a, b to r","temporary":["a"]"#;
+        assert_eq!(told(&mut texts, 1, grant).unwrap().to_lowercase(), "grant select on b to r");
+        let grant =
+            r#""tag":"GRANT","ordinal":1,"query":"grant select on a to r","temporary":["a"]"#;
+        assert_eq!(told(&mut texts, 1, grant), None);
+    }
+
+    #[test]
+    fn the_nth_statement_of_its_kind_is_found() {
+        let query =
+            "create table a (i int); insert into a values (1); create table b (x text default ';')";
+        let second = ddl("CREATE TABLE", query, 2).statement().unwrap().unwrap();
+        assert_eq!(second.trim(), "create table b (x text default ';')");
+        assert!(ddl("CREATE VIEW", query, 1).statement().is_err());
+    }
+
+    #[test]
+    fn a_message_is_read_as_it_was_written() {
+        let raw = message(b"{}");
+        let decoded = synapsedb_pg::pgoutput::decode(&raw).unwrap();
+        let synapsedb_pg::pgoutput::Message::LogicalMessage {
+            transactional, prefix, content, ..
+        } = decoded
+        else {
+            panic!("{decoded:?}");
+        };
+        assert_eq!((transactional, prefix, content), (true, PREFIX, &b"{}"[..]));
+    }
+
+    #[test]
+    fn temporary_tables_stay() {
+        let temporary = "create temp table a (i int)";
+        assert_eq!(ddl("CREATE TABLE", temporary, 1).statement().unwrap(), None);
+    }
+
+    #[test]
+    fn concurrently_is_dropped() {
+        let index = ddl("CREATE INDEX", "create index concurrently on a (i)", 1);
+        let statement = index.statement().unwrap().unwrap();
+        assert!(!statement.to_lowercase().contains("concurrently"), "{statement}");
+    }
+}

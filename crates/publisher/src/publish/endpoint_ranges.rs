@@ -1,0 +1,167 @@
+//! Tracks the WAL ranges in which an endpoint session may have committed transactions without a marker.
+//!
+//! A router opens and closes such a range (a *bracket* in the message prefix and the file name) with non-transactional
+//! messages. After a restart the stream may resume inside a range, so ranges are kept in a file until the spool is
+//! durable beyond their end.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_replica::this_node::ThisNode;
+
+/// The prefix of the messages. Their content is `open <pid> <Unix time in microseconds>` or `close <pid>`.
+pub(super) const PREFIX: &str = "synapsedb.bracket";
+
+/// How often the sessions of open ranges are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The WAL ranges that may still contain a transaction of the stream.
+#[derive(Debug)]
+pub(super) struct EndpointRanges {
+    list: Vec<EndpointRange>,
+    file: File,
+    is_synced: bool,
+    checked: Option<Instant>,
+}
+
+/// The WAL range between one session's `open` and `close` messages.
+#[derive(Debug, Serialize, Deserialize)]
+struct EndpointRange {
+    pid: i32,
+    /// Distinguishes the session from a later one with the same process id.
+    opened_unix_us: u64,
+    start: Lsn,
+    end: Option<Lsn>,
+}
+
+impl EndpointRanges {
+    /// Reads the ranges that an earlier publisher of this slot has left.
+    ///
+    /// # Errors
+    /// The file cannot be opened or read.
+    pub(super) fn load(path: &Path) -> Result<Self> {
+        let context = || format!("could not read {}", path.display());
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(false);
+        let (mut file, mut bytes) = (options.open(path).with_context(context)?, Vec::new());
+        file.read_to_end(&mut bytes).with_context(context)?;
+        // Only the first line is current: the file never shrinks, because a joining node may be copying it.
+        let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        let list = serde_json::from_slice(line).unwrap_or_default();
+        Ok(Self { list, file, is_synced: true, checked: None })
+    }
+
+    /// Takes a message of the stream, which may be repeated after a restart. Malformed messages are ignored.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub(super) fn message(&mut self, lsn: Lsn, content: &[u8]) -> Result<()> {
+        let mut words = std::str::from_utf8(content).unwrap_or_default().split(' ');
+        let (verb, pid) = (words.next(), words.next().and_then(|pid| pid.parse().ok()));
+        let Some(pid) = pid else { return Ok(()) };
+        self.close(pid, lsn);
+        let time = words.next().and_then(|time| time.parse::<u64>().ok());
+        if let (Some("open"), Some(time)) = (verb, time)
+            && !self.list.iter().any(|range| range.start == lsn)
+        {
+            self.list.push(EndpointRange { pid, opened_unix_us: time, start: lsn, end: None });
+        }
+        self.save()
+    }
+
+    /// Whether a commit record at this position is inside a range.
+    pub(super) fn contains(&self, commit_lsn: Lsn) -> bool {
+        // The position of a message is the end of its record.
+        self.list
+            .iter()
+            .any(|range| range.start <= commit_lsn && range.end.is_none_or(|end| commit_lsn < end))
+    }
+
+    /// Closes the ranges of sessions that have ended, and prunes those that end before `durable`.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub(super) async fn maintain(&mut self, node: &ThisNode, durable: Lsn) -> Result<()> {
+        if self.list.is_empty() {
+            return Ok(());
+        }
+        self.list.retain(|range| range.end.is_none_or(|end| end > durable));
+        if self.list.iter().all(|range| range.end.is_some())
+            || self.checked.is_some_and(|at| at.elapsed() < CHECK_INTERVAL)
+        {
+            return Ok(());
+        }
+        self.checked = Some(Instant::now());
+        match tokio::time::timeout(CHECK_INTERVAL, self.ended(node)).await {
+            Ok(Ok((pids, _))) if pids.is_empty() => {}
+            Ok(Ok((pids, wal_end))) => {
+                pids.into_iter().for_each(|pid| self.close(pid, wal_end));
+                self.save()?;
+            }
+            Ok(Err(error)) => tracing::debug!("could not check endpoint ranges: {error:#}"),
+            Err(_) => tracing::debug!("could not check endpoint ranges: timeout"),
+        }
+        if !std::mem::replace(&mut self.is_synced, true) {
+            let file = self.file.try_clone()?;
+            let synced = tokio::task::spawn_blocking(move || file.sync_data()).await?;
+            synced.context("could not sync the file of endpoint ranges")?;
+        }
+        Ok(())
+    }
+
+    /// The sessions of open ranges that have ended, and a WAL position after their last commit.
+    async fn ended(&self, node: &ThisNode) -> Result<(Vec<i32>, Lsn)> {
+        let open = self.list.iter().filter(|range| range.end.is_none());
+        let (pids, times): (Vec<i32>, Vec<f64>) =
+            open.map(|range| (range.pid, range.opened_unix_us as f64 / 1e6)).unzip();
+        let client = node.shared_sql().await?;
+        let rows = client.query(include_str!("sql/ended_sessions.sql"), &[&pids, &times]).await?;
+        let end =
+            client.query_one("select pg_catalog.pg_current_wal_insert_lsn()::text", &[]).await?;
+        Ok((rows.iter().map(|row| row.get(0)).collect(), end.get::<_, &str>(0).parse()?))
+    }
+
+    /// Ends the session's range at this position, unless it ends earlier.
+    fn close(&mut self, pid: i32, lsn: Lsn) {
+        for range in self.list.iter_mut().filter(|one| one.pid == pid && one.start < lsn) {
+            range.end = Some(range.end.map_or(lsn, |end| end.min(lsn)));
+        }
+    }
+
+    fn save(&mut self) -> Result<()> {
+        let mut line = serde_json::to_vec(&self.list)?;
+        line.push(b'\n');
+        self.is_synced = false;
+        let written = self.file.write_all_at(&line, 0);
+        written.context("could not write the file of endpoint ranges")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn ranges_survive_a_restart_and_repeated_messages() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("brackets");
+        let mut ranges = EndpointRanges::load(&path).unwrap();
+        ranges.message(Lsn(10), b"open 7 1").unwrap();
+        ranges.message(Lsn(20), b"close 7").unwrap();
+        ranges.message(Lsn(30), b"open 7 2").unwrap();
+        let mut ranges = EndpointRanges::load(&path).unwrap();
+        for (lsn, content) in [(20, "close 7"), (22, "open 8"), (30, "open 7 2"), (35, "close 8")] {
+            ranges.message(Lsn(lsn), content.as_bytes()).unwrap();
+        }
+        let enclosed = [9, 10, 19, 20, 25, 40].map(|lsn| ranges.contains(Lsn(lsn)));
+        assert_eq!(enclosed, [false, true, true, false, false, true]);
+        assert_eq!(ranges.list.len(), 2);
+    }
+}

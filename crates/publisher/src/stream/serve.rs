@@ -1,0 +1,265 @@
+//! Serves spools to peers: any origin that this node has, from any position.
+//!
+//! A stream starts with a [`SpoolRequest`] and a [`SpoolResponse`]. The sender then sends length-prefixed frames,
+//! interspersed with control codes in place of a length: [`ALIVE`], [`HURRY_DURABLE`], [`HURRY_VISIBLE`] or
+//! [`CONFIRMED`]. The receiver sends acknowledgments of two LSNs each: the last commit on its disk, and the last commit
+//! that is visible to its readers.
+//!
+//! A large transaction is forwarded while it is still being written. If it is rolled back, the stream ends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use serde::{Deserialize, Serialize};
+use synapsedb_cluster::peers::{PeerStream, messages};
+use synapsedb_core::durability::Class;
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::terms::TermTracker;
+use synapsedb_spool::{Piece, Reader, Spool, SpoolError};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
+use tokio::time::Instant;
+
+use crate::durability::{Ack, AckStream, Durability};
+
+/// The service under which the streams are opened.
+pub(crate) const SERVICE: &str = "spool";
+
+/// The version of request, answer and frames; another one is refused.
+pub(crate) const FORMAT: u16 = 2;
+
+/// In place of a frame's length: nothing is new.
+pub(crate) const ALIVE: u32 = 0;
+
+/// In place of a frame's length: somebody waits until the frames before it are on the receiver's disk.
+pub(crate) const HURRY_DURABLE: u32 = u32::MAX;
+
+/// In place of a frame's length: somebody waits until the receiver's readers see what the frames before it hold.
+pub(crate) const HURRY_VISIBLE: u32 = u32::MAX - 1;
+
+/// In place of a frame's length, followed by a term and an LSN: the term's transactions up to there cannot become
+/// orphans.
+pub(crate) const CONFIRMED: u32 = u32::MAX - 2;
+
+/// The longest request or answer; both are a few hundred bytes.
+pub(crate) const GREETING_BYTES_MAX: u32 = 64 << 10;
+
+/// What a peer asks for: an origin's transactions after a position.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SpoolRequest {
+    pub(crate) format: u16,
+    pub(crate) origin: NodeId,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) after: Lsn,
+    /// Whether the peer understands [`CONFIRMED`].
+    #[serde(default)]
+    pub(crate) confirmations: bool,
+}
+
+/// The response to a [`SpoolRequest`], sent before any frames.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", tag = "answer")]
+pub(crate) enum SpoolResponse {
+    /// The frames follow; an empty one now and then says that the stream is alive.
+    Frames,
+    /// The position is no longer here: the asking node must be re-seeded.
+    Gone { first_available: Lsn },
+    /// This node does not have it (yet), or cannot serve it.
+    Unavailable { reason: String },
+}
+
+/// Answers the peers from now on.
+pub fn offer(recent: &Arc<RecentWrites>, durability: &Arc<Durability>) {
+    let (serving, acknowledged) = (recent.clone(), durability.clone());
+    recent.node.peers.serve_stream(SERVICE, move |stream| {
+        let (recent, durability) = (serving.clone(), acknowledged.clone());
+        Box::pin(async move { run(&recent, &durability, stream).await })
+    });
+}
+
+/// Serves one stream until the peer leaves.
+async fn run(recent: &RecentWrites, durability: &Durability, stream: PeerStream) {
+    let peer = stream.peer;
+    match serve(recent, durability, stream).await {
+        Ok(()) => {}
+        Err(error) => tracing::info!(%peer, "spool stream ended: {error:#}"),
+    }
+}
+
+async fn serve(recent: &RecentWrites, durability: &Durability, stream: PeerStream) -> Result<()> {
+    let (peer, incarnation) = (stream.peer, stream.peer_incarnation);
+    let (mut from, to) = tokio::io::split(stream.io);
+    let mut io = BufWriter::with_capacity(256 << 10, to);
+    let request: SpoolRequest = messages::read_json(&mut from, GREETING_BYTES_MAX)
+        .await
+        .context("could not read the spool request")?;
+    let reader = match find(recent, &request) {
+        Ok(reader) => {
+            messages::write_json(&mut io, &SpoolResponse::Frames).await?;
+            reader
+        }
+        Err(answer) => return messages::write_json(&mut io, &answer).await,
+    };
+    // Only what this node committed waits for acknowledgements.
+    let own = request.origin == recent.node.identity.node;
+    let acknowledged = own.then(|| durability.connect(peer, incarnation));
+    let spool = own.then(|| recent.spools.get(request.origin)).flatten().map(|(_, spool)| spool);
+    // Both at once: who stops reading the acknowledgements while it writes may wait for a peer that waits for it.
+    let replicated = || recent.terms.own_stream_replicated(durability.majority_position());
+    tokio::select! {
+        ended = send(recent, &mut io, reader, (peer, &request), own.then_some(durability)) => ended,
+        ended = receive_acks(&mut from, acknowledged, spool.as_ref(), replicated) => ended,
+    }
+}
+
+/// Sends what a peer asked for; `durability` is given if commits may wait for its acknowledgments.
+async fn send<W>(
+    recent: &RecentWrites,
+    io: &mut BufWriter<W>,
+    mut reader: Reader,
+    (peer, request): (NodeId, &SpoolRequest),
+    durability: Option<&Durability>,
+) -> Result<()>
+where
+    W: tokio::io::AsyncWrite + Unpin,
+{
+    // A peer undoes what it has not got to the end of when the stream ends.
+    reader.read_open(Duration::MAX);
+    let alive = Duration::from_millis(recent.node.config.stream_timeout_ms / 5 + 1);
+    let (mut sent, mut confirmed) = (false, recent.terms.watch_confirmed());
+    let mut sent_confirmed = Default::default();
+    let (gather, mut next_batch) =
+        (Duration::from_millis(recent.node.config.gather_max_ms), Instant::now());
+    loop {
+        if Instant::now() < next_batch
+            && !recent.node.has_shard_owners()
+            && durability.is_some_and(|it| it.is_outside_quorum(peer))
+        {
+            tokio::time::sleep_until(next_batch).await;
+        }
+        next_batch = Instant::now() + gather;
+        while let Some(piece) = reader.try_next_piece()? {
+            write_piece(recent, io, piece).await?;
+            sent = true;
+        }
+        if std::mem::take(&mut sent)
+            && let Some(durability) = durability
+        {
+            match durability.hurry() {
+                Class::Local => {}
+                Class::Quorum => io.write_u32_le(HURRY_DURABLE).await?,
+                Class::Applied => io.write_u32_le(HURRY_VISIBLE).await?,
+            }
+        }
+        let state = recent.node.raft.state();
+        let term = state.terms.open_of(request.origin).map(|term| term.id).unwrap_or_default();
+        let lsn = confirmed.borrow_and_update().get(&term).copied().unwrap_or_default();
+        let of_writer =
+            request.confirmations && state.is_writer(recent.node.database(), request.origin);
+        if of_writer && std::mem::replace(&mut sent_confirmed, (term, lsn)) != (term, lsn) {
+            io.write_u32_le(CONFIRMED).await?;
+            io.write_u64_le(term.0).await?;
+            io.write_u64_le(lsn.0).await?;
+        }
+        recent.node.metrics.stream_messages.inc_by(u64::from(!io.buffer().is_empty()));
+        io.flush().await?;
+        // A peer that confirms the primary's stream by itself gets the position with the next frame.
+        let is_awaited =
+            of_writer && (durability.is_none() || !TermTracker::confirms_alone(&state, peer));
+        tokio::select! {
+            piece = tokio::time::timeout(alive, reader.next_piece()) => match piece {
+                Ok(piece) => {
+                    write_piece(recent, io, piece?).await?;
+                    sent = true;
+                }
+                Err(_) => io.write_u32_le(ALIVE).await?,
+            },
+            Ok(()) = confirmed.changed(), if is_awaited => {}
+        }
+    }
+}
+
+async fn write_piece<W>(recent: &RecentWrites, io: &mut W, piece: Piece) -> Result<()>
+where
+    W: tokio::io::AsyncWrite + Unpin,
+{
+    let served = &recent.node.metrics.served_bytes;
+    match piece {
+        Piece::Frame(frame) => {
+            io.write_all(&frame.raw).await?;
+            served.inc_by(frame.raw.len() as u64);
+        }
+        Piece::Large(mut frame) => {
+            while let Some(part) = frame.next_part().context("could not read the spool")? {
+                io.write_all(&part).await?;
+                served.inc_by(part.len() as u64);
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn receive_acks<R>(
+    from: &mut R,
+    to: Option<AckStream<'_>>,
+    spool: Option<&Spool>,
+    on_acknowledged: impl Fn(),
+) -> Result<()>
+where
+    R: tokio::io::AsyncRead + Unpin,
+{
+    loop {
+        let durable = match from.read_u64_le().await {
+            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(()),
+            read => Lsn(read.context("could not read an acknowledgment")?),
+        };
+        let visible = Lsn(from.read_u64_le().await.context("could not read an acknowledgment")?);
+        // Commits wait for these: nobody can have more than there is.
+        if let Some(last) = spool.map(|spool| *spool.tail_watch().borrow())
+            && durable.max(visible) > last
+        {
+            bail!("the peer acknowledged {}, but the spool ends at {last}", durable.max(visible));
+        }
+        if let Some(stream) = &to {
+            stream.acknowledged(Ack { durable, visible });
+            on_acknowledged();
+        }
+    }
+}
+
+/// Writes what [`receive_acks`] reads, and flushes.
+pub(crate) async fn write_ack<W>(io: &mut W, ack: Ack) -> Result<()>
+where
+    W: tokio::io::AsyncWrite + Unpin,
+{
+    let mut bytes = [0; 16];
+    bytes[..8].copy_from_slice(&ack.durable.0.to_le_bytes());
+    bytes[8..].copy_from_slice(&ack.visible.0.to_le_bytes());
+    io.write_all(&bytes).await?;
+    Ok(io.flush().await?)
+}
+
+fn find(recent: &RecentWrites, request: &SpoolRequest) -> Result<Reader, SpoolResponse> {
+    let unavailable = |reason: String| SpoolResponse::Unavailable { reason };
+    if request.format != FORMAT {
+        return Err(unavailable(format!(
+            "spool format {} was requested, but this node supports format {FORMAT}: update the older agent",
+            request.format
+        )));
+    }
+    let (incarnation, spool) = recent.spools.get(request.origin).ok_or_else(|| {
+        unavailable(format!("the spool of node {} does not exist yet", request.origin))
+    })?;
+    if incarnation != request.incarnation {
+        return Err(unavailable(format!(
+            "the spool of node {} has incarnation {incarnation}, but incarnation {} was requested",
+            request.origin, request.incarnation
+        )));
+    }
+    spool.reader_after(request.after).map_err(|error| match error {
+        SpoolError::Gone { first_available } => SpoolResponse::Gone { first_available },
+        other => unavailable(other.to_string()),
+    })
+}

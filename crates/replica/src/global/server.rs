@@ -1,0 +1,61 @@
+//! The state of a global transaction in the local server.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use synapsedb_core::two_phase::Gid;
+use synapsedb_pg::client::Client;
+use synapsedb_pg::quote;
+use tokio_postgres::error::SqlState;
+
+use crate::this_node::ThisNode;
+
+/// Whether the transaction is prepared here.
+///
+/// # Errors
+/// The server reports an error.
+pub async fn is_prepared(node: &ThisNode, gid: &Gid) -> Result<bool> {
+    let (client, name) = (node.shared_sql().await?, gid.to_string());
+    let rows = client.query_again(include_str!("sql/is_prepared.sql"), &[&name]).await?;
+    Ok(rows.iter().any(|row| Gid::of_prepared(&name, node.identity.node, row.get(0)).is_some()))
+}
+
+/// Those of these transactions that have no record of a commit here. A record is kept until its decision is pruned.
+///
+/// # Errors
+/// The server reports an error.
+pub async fn uncommitted(node: &ThisNode, gids: &[Gid]) -> Result<Vec<Gid>> {
+    let (client, gids) = (node.shared_sql().await?, gids.iter().map(Gid::to_string));
+    let rows = client
+        .query_again(include_str!("sql/uncommitted.sql"), &[&gids.collect::<Vec<_>>()])
+        .await?;
+    rows.iter().map(|row| Ok(row.get::<_, &str>(0).parse()?)).collect()
+}
+
+/// Of the prepared transactions that `sql` lists by xid, GID and whether the agent owns them, those that are not
+/// global transactions.
+///
+/// # Errors
+/// The server reports an error.
+pub async fn prepared_by_users(node: &ThisNode, sql: &str) -> Result<BTreeMap<String, String>> {
+    let mut rows = node.shared_sql().await?.query(sql, &[]).await?;
+    rows.retain(|row| Gid::of_prepared(row.get(1), node.identity.node, row.get(2)).is_none());
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+}
+
+/// The statement that commits a prepared transaction.
+pub fn commit_statement(gid: &Gid) -> String {
+    format!("commit prepared {}", quote::literal(&gid.to_string()))
+}
+
+/// Rolls back a prepared transaction, if it exists.
+///
+/// # Errors
+/// The server reports another error.
+pub async fn roll_back(client: &Client, gid: &Gid) -> Result<()> {
+    let sql = format!("rollback prepared {}", quote::literal(&gid.to_string()));
+    match client.batch_execute(&sql).await {
+        Err(error) if error.code() != Some(&SqlState::UNDEFINED_OBJECT) => Err(error.into()),
+        _ => Ok(()),
+    }
+}

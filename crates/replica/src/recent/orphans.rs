@@ -1,0 +1,61 @@
+//! The queue of child rows that may have lost their parent and have not been checked yet.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use synapsedb_core::version::{RowVersion, VersionVector};
+use tokio::sync::Notify;
+
+use super::foreign_keys::{ForeignKey, OrphanCandidates};
+
+/// The orphans that are to be looked up.
+#[derive(Default)]
+pub struct OrphanChecks {
+    pending: Mutex<BTreeMap<Arc<ForeignKey>, PendingOrphanCheck>>,
+    pub asked: Notify,
+}
+
+/// The pending checks of one foreign key.
+#[derive(Debug, Default)]
+pub struct PendingOrphanCheck {
+    /// The values by which children refer to the parent that went, with who deleted it.
+    pub values: BTreeMap<Vec<String>, Option<RowVersion>>,
+    /// All children: too many parents went, or it is not known which.
+    pub all: bool,
+    pub awaits: VersionVector,
+}
+
+impl OrphanChecks {
+    /// These are to be looked up: at most `values_max` parents of a foreign key one by one.
+    pub(crate) fn look_for(&self, orphans: Vec<OrphanCandidates>, values_max: usize) {
+        if orphans.is_empty() {
+            return;
+        }
+        let mut pending = self.pending.lock();
+        for OrphanCandidates { key, values, gone, awaits } in orphans {
+            let known = pending.entry(key).or_default();
+            known.awaits.merge(&awaits);
+            match values {
+                Some(values) if !known.all && known.values.len() < values_max => {
+                    known.values.insert(values, gone);
+                }
+                Some(values) if known.values.contains_key(&values) => {}
+                Some(_) | None => {
+                    known.all = true;
+                    known.values.clear();
+                }
+            }
+        }
+        drop(pending);
+        self.asked.notify_one();
+    }
+
+    /// Takes what is pending, but leaves what waits already: it grows here meanwhile.
+    pub fn take_into(&self, waiting: &mut BTreeMap<Arc<ForeignKey>, PendingOrphanCheck>) {
+        let mut pending = self.pending.lock();
+        let keys: Vec<_> =
+            pending.keys().filter(|key| !waiting.contains_key(*key)).cloned().collect();
+        waiting.extend(keys.into_iter().filter_map(|key| pending.remove_entry(&key)));
+    }
+}

@@ -1,0 +1,106 @@
+//! Tracks which local commits are visible to local readers.
+//!
+//! PostgreSQL writes a commit record before it makes the rows visible. The gap is usually short, but is long when the
+//! commit waits for a synchronous standby. A WAL reader, and therefore a peer, may learn of a commit before local
+//! readers see it. A write of that peer that depends on the commit must not become visible on this node before the
+//! commit does.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::client::Client;
+
+use crate::queries;
+use crate::this_node::ThisNode;
+
+/// How many commits that nobody has asked for are remembered; earlier ones count as visible.
+const RECENT_MAX: usize = 1 << 16;
+/// How many are looked at together.
+const LOOK_MAX: usize = 4096;
+/// The wait between two looks at a commit that is not visible.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// The commits of this node that were not seen to be visible yet, in the order of the WAL.
+#[derive(Default)]
+pub struct OwnCommits {
+    recent: Mutex<VecDeque<(Lsn, u32)>>,
+    /// Locked for one query at a time, never for a wait: the publisher uses it too, and a synchronous commit becomes
+    /// visible only when the publisher has confirmed it.
+    session: tokio::sync::Mutex<Option<Client>>,
+}
+
+impl OwnCommits {
+    /// The WAL tells of a commit of this node.
+    pub fn committed(&self, lsn: Lsn, xid: u32) {
+        let mut recent = self.recent.lock();
+        if recent.len() >= RECENT_MAX {
+            recent.pop_front();
+        }
+        recent.push_back((lsn, xid));
+    }
+
+    /// Whether all commits of this node through `lsn` are known to be visible.
+    pub fn are_visible(&self, lsn: Lsn) -> bool {
+        self.recent.lock().front().is_none_or(|(first, _)| *first > lsn)
+    }
+
+    /// Waits until all commits of this node through `lsn` are visible.
+    ///
+    /// # Errors
+    /// The server cannot be asked.
+    pub async fn wait_visible(&self, node: &ThisNode, lsn: Lsn) -> Result<()> {
+        while !self.are_visible(lsn) {
+            self.look(node, lsn).await?;
+            if !self.are_visible(lsn) {
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether all commits of this node that the WAL has told of are visible now.
+    ///
+    /// # Errors
+    /// The server cannot be asked.
+    pub async fn all_visible(&self, node: &ThisNode) -> Result<bool> {
+        let Some((last, _)) = self.recent.lock().back().copied() else { return Ok(true) };
+        loop {
+            let before = self.recent.lock().len();
+            self.look(node, last).await?;
+            if self.are_visible(last) {
+                return Ok(true);
+            }
+            if self.recent.lock().len() >= before {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Forgets the first commits as far as they are visible now, unless another caller has done so through `lsn`.
+    async fn look(&self, node: &ThisNode, lsn: Lsn) -> Result<()> {
+        let mut session = self.session.lock().await;
+        if self.are_visible(lsn) {
+            return Ok(());
+        }
+        let client = match &mut *session {
+            Some(client) if !client.is_closed() => client,
+            closed => closed.insert(node.sql("visible").await?),
+        };
+        let looked_at: Vec<(Lsn, u32)> =
+            self.recent.lock().iter().take(LOOK_MAX).copied().collect();
+        let ids: Vec<i64> = looked_at.iter().map(|(_, xid)| i64::from(*xid)).collect();
+        let sql = queries::VISIBLE_COMMITS;
+        let rows =
+            client.query_again(sql, &[&ids]).await.context("could not query commit visibility")?;
+        let visible = looked_at.iter().zip(&rows).take_while(|(_, row)| row.get::<_, bool>(0));
+        let Some(((last, _), _)) = visible.last() else { return Ok(()) };
+        let mut recent = self.recent.lock();
+        while recent.front().is_some_and(|(lsn, _)| lsn <= last) {
+            recent.pop_front();
+        }
+        Ok(())
+    }
+}

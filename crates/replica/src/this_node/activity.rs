@@ -1,0 +1,376 @@
+//! Records the activity of the replication tasks, for status reports and for coordination between the tasks.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Instant;
+
+use parking_lot::{Mutex, MutexGuard};
+use synapsedb_core::durability::Class;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::time::Timestamp;
+use tokio::sync::watch;
+
+use super::clock;
+
+/// Objects that exist only on this node, because logical decoding does not include them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnreplicatedObjects {
+    /// Large objects; not all are counted.
+    pub large_objects: u64,
+    /// Unlogged tables: they are on all nodes, their rows are not.
+    pub unlogged_tables: u64,
+    /// Databases of the users beside the replicated one.
+    pub databases: Vec<String>,
+}
+
+/// How many changes in quarantine are counted.
+pub const QUARANTINED_COUNTED_MAX: u64 = 1000;
+
+/// How many consecutive failures of an apply worker are reported in the log and the status.
+const REPORTED_FAILURES: u32 = 3;
+
+/// How often decoding must fail at one position before the node stops accepting writes.
+const DECODING_ATTEMPTS: u32 = 3;
+
+/// What a lane is doing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum LaneState {
+    /// It has not applied or waited yet.
+    #[default]
+    Starting,
+    /// Transactions are applied as they come.
+    Flowing,
+    /// The next transaction had seen one of another node that has not been applied here.
+    Waiting(NodeId, Lsn),
+    /// The next transaction depends on this statement, which runs in the background.
+    WaitingForDdl(String),
+    /// The next transaction's commit time is this many microseconds too far ahead of the clock here.
+    ClockSkew(i64),
+    /// The transaction cannot be applied, with the reason; it is tried again.
+    Blocked(Lsn, String),
+}
+
+/// A lane was seen to wait for a lock. That counts `until` then, while it has `applied` no more.
+pub struct LockWait {
+    /// Who has the lock, and what to do.
+    pub holder: String,
+    pub applied: Lsn,
+    pub until: Instant,
+}
+
+/// The most recently recorded activity of one origin's apply worker.
+#[derive(Default)]
+pub struct LaneActivity {
+    pub state: LaneState,
+    pub lock_wait: Option<LockWait>,
+    pub source: Option<NodeId>,
+    pub fetch_error: Option<String>,
+    /// The transactions that are being applied, with their commit times.
+    pub sent: VecDeque<(Lsn, Timestamp)>,
+    /// The commit time of the transaction applied last.
+    pub(crate) applied_time: Option<Timestamp>,
+    /// How long that took from its commit until it was applied here, by the clocks of both.
+    pub delay_ms: Option<u64>,
+    /// Whether commits at the origin wait for this node's disk, and none for its readers.
+    awaits_disk_only: bool,
+    /// How often applying has failed since the last success.
+    failures: u32,
+}
+
+/// The most recently recorded activity of this node.
+#[derive(Default)]
+pub struct NodeActivity {
+    /// The internal schema, the triggers and the publication are there.
+    pub(crate) installed: bool,
+    pub publishing: bool,
+    pub read: Lsn,
+    pub confirmed: Lsn,
+    pub publish_error: Option<String>,
+    /// The slot or its WAL is gone: what is not spooled will never be.
+    pub(crate) slot_lost: bool,
+    /// The end of the spool at the last decoding error, and the number of errors there.
+    decoding_errors: Option<(Lsn, u32)>,
+    pub not_replicated: UnreplicatedObjects,
+    /// Roles and their like that are not yet as on the other nodes, and why.
+    pub unsettled: Vec<String>,
+    /// Changes that wait in quarantine, at most [`QUARANTINED_COUNTED_MAX`].
+    pub quarantined: u64,
+    pub lanes: BTreeMap<NodeId, LaneActivity>,
+    pub(crate) probes: BTreeMap<NodeId, (Probe, Instant)>,
+}
+
+impl NodeActivity {
+    /// How old the newest probe row of a node is that arrived here.
+    pub fn probe_age_ms(&self, node: NodeId) -> Option<u64> {
+        let (probe, read_at) = self.probes.get(&node)?;
+        Some(probe.age_ms + u64::try_from(read_at.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// When the origin's transaction that was applied last committed there: what the lane says, or after a start the
+    /// probe row.
+    pub fn applied_time(&self, origin: NodeId) -> Option<Timestamp> {
+        let by_lane = self.lanes.get(&origin).and_then(|lane| lane.applied_time);
+        let by_probe = self.probes.get(&origin).and_then(|(probe, _)| probe.commit_time);
+        by_lane.max(by_probe)
+    }
+}
+
+/// The newest probe row of a node that arrived here.
+#[derive(Clone, Copy, Debug)]
+pub struct Probe {
+    /// How long ago it was written, by the clocks of writer and reader.
+    pub age_ms: u64,
+    /// When the writing transaction committed, if the server still knows.
+    pub commit_time: Option<Timestamp>,
+}
+
+/// Records the activity of the replication tasks.
+pub struct ActivityTracker {
+    inner: Mutex<NodeActivity>,
+    /// The slot is there too, and the peers know this data: from now on nothing that is written here escapes it.
+    prepared: watch::Sender<bool>,
+    pub started: Instant,
+}
+
+impl Default for ActivityTracker {
+    fn default() -> Self {
+        Self {
+            inner: Mutex::default(),
+            prepared: watch::Sender::new(false),
+            started: Instant::now(),
+        }
+    }
+}
+
+impl ActivityTracker {
+    /// Everything that was noted, for a moment: never across an await.
+    pub fn lock(&self) -> MutexGuard<'_, NodeActivity> {
+        self.inner.lock()
+    }
+
+    pub fn installed(&self) {
+        self.lock().installed = true;
+    }
+
+    pub fn is_installed(&self) -> bool {
+        self.lock().installed
+    }
+
+    pub fn slot_is_there(&self) {
+        self.prepared.send_if_modified(|prepared| !std::mem::replace(prepared, true));
+    }
+
+    pub fn is_prepared(&self) -> bool {
+        *self.prepared.borrow()
+    }
+
+    pub fn prepared(&self) -> watch::Receiver<bool> {
+        self.prepared.subscribe()
+    }
+
+    pub fn published(&self, read: Lsn, confirmed: Lsn) {
+        let mut inner = self.lock();
+        (inner.publishing, inner.read, inner.confirmed) = (true, read, confirmed);
+        inner.decoding_errors.take_if(|(position, _)| confirmed > *position);
+        if inner.decoding_errors.is_none() {
+            inner.publish_error = None;
+        }
+    }
+
+    /// The server could not decode the WAL that follows `position`.
+    pub fn decoding_failed(&self, position: Lsn) {
+        let mut inner = self.lock();
+        let earlier = inner.decoding_errors.filter(|(at, _)| *at == position);
+        let count = earlier.map_or(1, |(_, count)| count.saturating_add(1));
+        inner.decoding_errors = Some((position, count));
+        if count == DECODING_ATTEMPTS {
+            tracing::error!(%position, "logical decoding keeps failing, so this node cannot accept writes");
+        }
+    }
+
+    /// Why later commits of this node cannot reach its peers, if decoding keeps failing at one position.
+    pub fn decoding_failure(&self) -> Option<String> {
+        let inner = self.lock();
+        let (position, _) =
+            inner.decoding_errors.filter(|(_, count)| *count >= DECODING_ATTEMPTS)?;
+        Some(format!(
+            "the server cannot decode its WAL after {position}: {}. The peers have not received this node's later \
+             commits. Re-seed this node (synapsedb node reseed)",
+            inner.publish_error.as_deref().unwrap_or_default()
+        ))
+    }
+
+    pub fn not_replicated(&self) -> UnreplicatedObjects {
+        self.lock().not_replicated.clone()
+    }
+
+    pub fn set_unsettled(&self, unsettled: Vec<String>) {
+        self.lock().unsettled = unsettled;
+    }
+
+    pub fn set_not_replicated(&self, found: UnreplicatedObjects) {
+        self.lock().not_replicated = found;
+    }
+
+    pub fn set_quarantined(&self, count: u64) {
+        self.lock().quarantined = count;
+    }
+
+    pub fn slot_is_lost(&self) {
+        self.lock().slot_lost = true;
+    }
+
+    pub fn has_lost_slot(&self) -> bool {
+        self.lock().slot_lost
+    }
+
+    pub fn is_publishing(&self) -> bool {
+        self.lock().publishing
+    }
+
+    pub fn publish_failed(&self, error: &anyhow::Error) {
+        let text = format!("{error:#}");
+        let mut inner = self.lock();
+        inner.publishing = false;
+        if inner.publish_error.as_ref() != Some(&text) {
+            tracing::warn!("could not read the local WAL: {text}");
+        }
+        inner.publish_error = Some(text);
+    }
+
+    /// It is not reading, and nothing is wrong yet.
+    pub(crate) fn publisher_waits(&self, text: &str) {
+        let mut inner = self.lock();
+        inner.publishing = false;
+        if inner.publish_error.as_deref() != Some(text) {
+            tracing::info!("the local WAL is not being read yet: {text}");
+        }
+        inner.publish_error = Some(text.to_owned());
+    }
+
+    pub fn fetching(&self, origin: NodeId, source: NodeId) {
+        let mut inner = self.lock();
+        let lane = inner.lanes.entry(origin).or_default();
+        (lane.source, lane.fetch_error) = (Some(source), None);
+    }
+
+    pub fn fetch_failed(&self, origin: NodeId, source: NodeId, error: &anyhow::Error) {
+        let text = format!("from node {source}: {error:#}");
+        let mut inner = self.lock();
+        let lane = inner.lanes.entry(origin).or_default();
+        if lane.fetch_error.as_ref() != Some(&text) {
+            tracing::info!(%origin, "could not receive transactions {text}");
+        }
+        (lane.source, lane.fetch_error) = (None, Some(text));
+    }
+
+    fn set(&self, origin: NodeId, state: LaneState) -> bool {
+        let mut inner = self.lock();
+        let lane = inner.lanes.entry(origin).or_default();
+        let changed = lane.state != state;
+        if changed {
+            lane.state = state;
+        }
+        changed
+    }
+
+    pub fn waiting_for_ddl(&self, origin: NodeId, statement: &str) {
+        self.set(origin, LaneState::WaitingForDdl(statement.to_owned()));
+    }
+
+    pub fn flowing(&self, origin: NodeId) {
+        // What is blocked flows again only when it has been applied.
+        let mut inner = self.lock();
+        let lane = inner.lanes.entry(origin).or_default();
+        if !matches!(lane.state, LaneState::Blocked(..) | LaneState::Flowing) {
+            lane.state = LaneState::Flowing;
+        }
+    }
+
+    pub fn applied(&self, origin: NodeId, lsn: Lsn) {
+        let mut inner = self.lock();
+        let lane = inner.lanes.entry(origin).or_default();
+        if lane.state != LaneState::Flowing {
+            lane.state = LaneState::Flowing;
+        }
+        lane.failures = 0;
+        let mut last = None;
+        while let Some((_, time)) = lane.sent.front().filter(|(sent, _)| *sent <= lsn) {
+            last = Some(*time);
+            lane.sent.pop_front();
+        }
+        if let Some(time) = last {
+            let us = u64::try_from(clock::now().us_since(time)).unwrap_or(0);
+            (lane.applied_time, lane.delay_ms) = (last, Some(us.div_ceil(1000)));
+        }
+    }
+
+    /// A transaction, or the last one of a run, is on its way to the server.
+    pub fn sent(&self, origin: NodeId, lsn: Lsn, time: Timestamp) {
+        self.lock().lanes.entry(origin).or_default().sent.push_back((lsn, time));
+    }
+
+    /// What was on its way through an earlier session was applied or will be sent again.
+    pub fn lane_starts(&self, origin: NodeId) {
+        self.lock().lanes.entry(origin).or_default().sent.clear();
+    }
+
+    /// Commits at the origin have lately waited for this class.
+    pub fn set_awaited(&self, origin: NodeId, class: Class) {
+        self.lock().lanes.entry(origin).or_default().awaits_disk_only = class == Class::Quorum;
+    }
+
+    /// Whether commits at the origin wait for this node's disk, and none for its readers.
+    pub fn awaits_disk_only(&self, origin: NodeId) -> bool {
+        self.lock().lanes.get(&origin).is_some_and(|lane| lane.awaits_disk_only)
+    }
+
+    /// Applying has failed in a way that usually passes. It is reported once it keeps failing.
+    pub fn apply_failed(&self, origin: NodeId, lsn: Lsn, reason: &str) {
+        let failures = {
+            let mut inner = self.lock();
+            let lane = inner.lanes.entry(origin).or_default();
+            lane.failures = lane.failures.saturating_add(1);
+            lane.failures
+        };
+        if failures >= REPORTED_FAILURES
+            && self.set(origin, LaneState::Blocked(lsn, reason.to_owned()))
+        {
+            tracing::warn!(%origin, %lsn, "could not apply transactions {failures} times in a row, retrying: {reason}");
+        }
+    }
+
+    /// Up to where the own WAL has been read.
+    pub fn read(&self) -> Lsn {
+        self.lock().read
+    }
+
+    pub fn waiting_for(&self, origin: NodeId, cause: NodeId, lsn: Lsn) {
+        self.set(origin, LaneState::Waiting(cause, lsn));
+    }
+
+    pub fn clock_skew(&self, origin: NodeId, us: i64) {
+        let known = matches!(
+            self.lock().lanes.get(&origin).map(|lane| &lane.state),
+            Some(LaneState::ClockSkew(_))
+        );
+        self.set(origin, LaneState::ClockSkew(us));
+        if !known {
+            tracing::error!(%origin, "the origin's commit timestamps are {} ms ahead of the local clock: \
+                one of the two clocks is wrong. The origin's transactions are delayed; synchronize the clocks \
+                with NTP", us / 1000);
+        }
+    }
+
+    pub fn blocked(&self, origin: NodeId, lsn: Lsn, reason: &str) {
+        if self.set(origin, LaneState::Blocked(lsn, reason.to_owned())) {
+            tracing::error!(%origin, %lsn, "could not apply the transaction; replication from its origin is \
+                blocked: {reason}");
+        }
+    }
+
+    pub fn probes(&self, probes: BTreeMap<NodeId, Probe>) {
+        let now = Instant::now();
+        self.lock().probes = probes.into_iter().map(|(node, probe)| (node, (probe, now))).collect();
+    }
+}

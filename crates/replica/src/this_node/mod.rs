@@ -1,0 +1,162 @@
+//! The local node: its identity, its server, the other members, and the activity of its replication tasks.
+
+pub mod activity;
+pub mod background_ddl;
+pub mod clock;
+pub mod disk_space;
+pub mod gaps;
+mod last_ddl;
+pub mod metrics;
+pub mod origin;
+pub mod progress;
+pub mod scope;
+pub(crate) mod table_writes;
+pub mod tablespace;
+pub mod temporary_files;
+pub mod timing;
+pub mod user_writes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::Result;
+use synapsedb_cluster::identity::Identity;
+use synapsedb_cluster::{gossip, peers, postgres, raft};
+use synapsedb_core::database::DatabaseId;
+use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::client;
+use tokio::sync::watch;
+
+use super::config::Config;
+use super::installation::InternalSchema;
+use activity::ActivityTracker;
+use background_ddl::BackgroundDdl;
+use clock::OwnClock;
+use disk_space::DiskSpace;
+use metrics::Metrics;
+use origin::origin_name;
+use progress::AppliedPositions;
+
+/// What every loop of replication may ask of its node.
+pub struct ThisNode {
+    pub config: Config,
+    /// The SQL that is installed in the database.
+    pub schema: &'static InternalSchema,
+    pub identity: Identity,
+    pub scope: scope::Scope,
+    pub peers: peers::Handle,
+    pub gossip: gossip::Handle,
+    pub raft: raft::Handle,
+    pub postgres: postgres::Handle,
+    pub applied: AppliedPositions,
+    pub gaps: gaps::GapTracker,
+    pub table_writes: table_writes::TableWrites,
+    pub writes: user_writes::UserWrites,
+    pub clock: OwnClock,
+    pub space: DiskSpace,
+    pub activity: ActivityTracker,
+    pub background_ddl: BackgroundDdl,
+    pub metrics: Metrics,
+    /// Another one at every start of the agent; written into the probe row.
+    pub boot: uuid::Uuid,
+    /// Of whom stragglers may still come, and in which epoch this node has taken the writes.
+    pub stragglers: watch::Sender<BTreeMap<NodeId, Epoch>>,
+    /// The tables that have received rows written for an earlier definition, and have not been verified since.
+    pub late_rows: watch::Sender<BTreeSet<gaps::Table>>,
+    /// The latest epoch for which this member has had a valid permit.
+    pub taken_over: AtomicU64,
+    /// See [`ThisNode::shared_sql`].
+    pub shared_session: tokio::sync::Mutex<Option<Arc<client::Client>>>,
+}
+
+impl ThisNode {
+    /// The database that this instance replicates.
+    pub fn database(&self) -> DatabaseId {
+        self.scope.database
+    }
+
+    /// Whether this node is the primary, and `origin` may still send what was begun before that.
+    pub fn expects_stragglers_of(&self, origin: NodeId) -> bool {
+        self.stragglers.borrow().get(&origin) == Some(&self.raft.state().epoch)
+    }
+
+    /// Whether this node is the primary and has completed its takeover.
+    pub fn is_serving_primary(&self) -> bool {
+        let state = self.raft.state();
+        state.primary == Some(self.identity.node)
+            && self.taken_over.load(Ordering::Acquire) == state.epoch.0
+    }
+
+    /// Whether a gap keeps this node from serving the database.
+    pub fn is_blocked(&self) -> bool {
+        self.raft.state().gaps.blocking(self.identity.node, self.database()).is_some()
+    }
+
+    /// Whether several nodes own shards. Their transactions wait for replication, which must then not delay rows.
+    pub fn has_shard_owners(&self) -> bool {
+        self.raft.state().shards.has_owners()
+    }
+
+    /// Whether it knows the cluster that it is a member of: before that, whoever else is a member.
+    pub(crate) fn knows_members(&self) -> bool {
+        self.raft.state().present().any(|(node, _)| node == self.identity.node)
+    }
+
+    /// The members of the cluster but this one, also those that join or leave, with the life of their data.
+    pub fn other_members(&self) -> BTreeMap<NodeId, Incarnation> {
+        let state = self.raft.state();
+        let others = state.present().filter(|(node, _)| *node != self.identity.node);
+        others.map(|(node, member)| (node, member.incarnation)).collect()
+    }
+
+    /// Whether gossip reports that the agent and the server of another member are running.
+    pub fn is_up(&self, member: NodeId) -> bool {
+        self.gossip.view().members.get(&member).is_some_and(|member| {
+            member.state == gossip::MemberState::Alive
+                && member.facts.as_ref().is_some_and(gossip::Facts::server_is_up)
+        })
+    }
+
+    /// What is applied here, on disk, of one life of an origin.
+    ///
+    /// # Errors
+    /// The server cannot be asked.
+    pub async fn durable_of(&self, origin: NodeId, incarnation: Incarnation) -> Result<Lsn> {
+        let name = origin_name(self.database(), origin, incarnation);
+        let client = self.shared_sql().await?;
+        let mut durable = Lsn::ZERO;
+        for row in client.query(include_str!("sql/origin_durable.sql"), &[&name]).await? {
+            if row.get(1) {
+                durable = durable.max(row.get::<_, String>(0).parse()?);
+            }
+        }
+        Ok(durable)
+    }
+
+    /// A session of the agent with the local server; `purpose` is what `pg_stat_activity` shows of it.
+    pub async fn sql(&self, purpose: &str) -> synapsedb_pg::Result<client::Client> {
+        self.sql_with(purpose, &[]).await
+    }
+
+    /// Like [`ThisNode::sql`], with further settings that survive `RESET ALL`.
+    pub async fn sql_with(
+        &self,
+        purpose: &str,
+        settings: &[(&str, &str)],
+    ) -> synapsedb_pg::Result<client::Client> {
+        let config = self.postgres.local().named(format!("synapsedb {purpose}"));
+        client::connect(&postgres::settings::with(&config, settings)).await
+    }
+
+    /// The session for short statements that set nothing and wait for no user's lock. A login costs the server as much
+    /// as a hundred of them, and an agent that starts has dozens.
+    pub async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<client::Client>> {
+        let mut session = self.shared_session.lock().await;
+        match session.as_ref().filter(|client| !client.is_closed()) {
+            Some(client) => Ok(client.clone()),
+            None => Ok(session.insert(Arc::new(self.sql("shared").await?)).clone()),
+        }
+    }
+}

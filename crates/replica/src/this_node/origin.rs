@@ -1,0 +1,92 @@
+//! Replication origins: their names, and how a session acquires an origin.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use synapsedb_core::database::DatabaseId;
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_pg::client::Client;
+
+use crate::queries;
+
+const TRY_INTERVAL: Duration = Duration::from_millis(20);
+/// "Object in use": another session has the origin.
+const IN_USE: &str = "55006";
+
+/// The name of the replication origin, and of the slot, that belongs to a life of a node. Both are cluster-wide names
+/// of at most 63 bytes in PostgreSQL's alphabet for slots.
+pub fn origin_name(database: DatabaseId, node: NodeId, incarnation: Incarnation) -> String {
+    database.qualify(&format!("synapsedb_{node}_{incarnation}"))
+}
+
+/// The node and life of which `name` is the origin, `None` for an origin that is not ours. Workers of earlier releases
+/// had origins of their own, which end in `_w` and a number: they still tell whose the rows are.
+pub fn parse_origin_name(name: &str) -> Option<(NodeId, Incarnation)> {
+    let (node, life) = name.strip_prefix("synapsedb_")?.split_once('_')?;
+    let (incarnation, worker) = life.split_once("_w").unwrap_or((life, "1"));
+    worker.parse::<usize>().ok()?;
+    Some((node.parse().ok()?, Incarnation(DatabaseId::split(incarnation).0.parse().ok()?)))
+}
+
+/// Like [`parse_origin_name`], for the origins of one database.
+pub fn parse_origin_in(database: DatabaseId, name: &str) -> Option<(NodeId, Incarnation)> {
+    let without_worker = name.split_once("_w").map_or(name, |(name, _)| name);
+    parse_origin_name(name).filter(|_| DatabaseId::split(without_worker).1 == database)
+}
+
+/// Whether `name` is the variant of `base` for some database.
+pub fn is_variant(name: &str, base: &str) -> bool {
+    DatabaseId::split(name).0 == base
+}
+
+/// The origin under which a node commits the global transactions that it publishes, in order to set their commit
+/// timestamps. Their rows are the node's own, like those of an origin outside the cluster.
+pub const GLOBAL_ORIGIN: &str = "synapsedb_global";
+
+/// Whether what is written under an origin concerns this node only.
+pub fn is_internal(name: &str) -> bool {
+    name.starts_with("synapsedb_") && !is_variant(name, GLOBAL_ORIGIN)
+}
+
+/// Like [`take`], and creates the origin if it is missing.
+pub async fn create_and_take(client: &Client, name: &str, tries_max: u32) -> Result<()> {
+    client.query(queries::PUT_ORIGIN, &[&name]).await?;
+    take(client, name, tries_max).await
+}
+
+/// Takes an origin, which only one session may hold: one that was given up may take a moment to end, and so long it is
+/// tried again, `tries_max` times.
+///
+/// # Errors
+/// The session before does not let go of it; the server cannot be reached or refuses.
+pub async fn take(client: &Client, name: &str, tries_max: u32) -> Result<()> {
+    let sql = "select pg_catalog.pg_replication_origin_session_setup($1)";
+    let mut tries = 0;
+    loop {
+        match client.query(sql, &[&name]).await {
+            Ok(_) => return Ok(()),
+            Err(error) if error.code().is_some_and(|code| code.code() == IN_USE) => {
+                tries += 1;
+                if tries > tries_max {
+                    return Err(error)
+                        .with_context(|| format!("could not acquire replication origin {name}"));
+                }
+                tokio::time::sleep(TRY_INTERVAL).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Waits until no session has the origin of a worker for the life of a node to which `name` belongs: what workers of an
+/// earlier release were about to commit is committed then, or never will be.
+///
+/// # Errors
+/// Such a session does not end; the server cannot be reached or refuses.
+pub async fn await_workers(client: &Client, name: &str, tries_max: u32) -> Result<()> {
+    for row in client.query(include_str!("sql/worker_origins.sql"), &[&name]).await? {
+        take(client, row.get(0), tries_max).await?;
+        client.batch_execute("select pg_catalog.pg_replication_origin_session_reset()").await?;
+    }
+    Ok(())
+}

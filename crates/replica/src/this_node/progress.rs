@@ -1,0 +1,135 @@
+//! The applied position of every origin. Causal ordering waits for these positions, and peers prune up to them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::Result;
+use parking_lot::Mutex;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::version::VersionVector;
+use synapsedb_pg::client::Client;
+use tokio::sync::watch;
+
+use super::ThisNode;
+use super::last_ddl::LastDdl;
+use super::origin::parse_origin_in;
+use crate::queries;
+
+/// The commit LSN of a transaction, and the number of one of its frames.
+pub type FramePosition = (Lsn, u64);
+
+/// The applied version vectors, shared by the apply workers. Entries are commit LSNs of the origin.
+#[derive(Clone)]
+pub struct AppliedPositions {
+    visible: Arc<watch::Sender<VersionVector>>,
+    durable: Arc<watch::Sender<Option<VersionVector>>>,
+    partial: Arc<Mutex<BTreeMap<NodeId, FramePosition>>>,
+    pub last_ddl: Arc<LastDdl>,
+}
+
+impl Default for AppliedPositions {
+    fn default() -> Self {
+        Self {
+            visible: Arc::new(watch::Sender::new(VersionVector::new())),
+            durable: Arc::new(watch::Sender::new(None)),
+            partial: Arc::default(),
+            last_ddl: Arc::default(),
+        }
+    }
+}
+
+impl AppliedPositions {
+    /// What readers on this node can see of every origin. A crash of the server may take the last of it back, which
+    /// ends all lanes and resets this.
+    pub fn visible(&self) -> VersionVector {
+        self.visible.borrow().clone()
+    }
+
+    /// Looks at [`AppliedPositions::visible`] without a copy.
+    pub fn with_visible<T>(&self, look: impl FnOnce(&VersionVector) -> T) -> T {
+        look(&self.visible.borrow())
+    }
+
+    /// Whether everything of the others in `awaits` is visible on the node `here`.
+    pub fn shows(&self, here: NodeId, awaits: &VersionVector) -> bool {
+        self.with_visible(|visible| {
+            awaits.iter().all(|(node, lsn)| node == here || visible.get(node) >= lsn)
+        })
+    }
+
+    /// Told at every change of [`AppliedPositions::visible`].
+    pub fn watch_visible(&self) -> watch::Receiver<VersionVector> {
+        self.visible.subscribe()
+    }
+
+    /// What is on disk here of every origin: the peers need not keep it for this node.
+    pub fn durable(&self) -> VersionVector {
+        self.durable.borrow().clone().unwrap_or_default()
+    }
+
+    /// Told at every change of [`AppliedPositions::durable`]; `None` until the server was asked for the first time.
+    pub fn watch_durable(&self) -> watch::Receiver<Option<VersionVector>> {
+        self.durable.subscribe()
+    }
+
+    /// A lane has committed everything of `origin` through `lsn`.
+    pub fn advance(&self, origin: NodeId, lsn: Lsn) {
+        self.visible.send_if_modified(|vector| vector.advance(origin, lsn));
+        self.last_ddl.applied(origin, lsn);
+    }
+
+    /// The furthest position within a large transaction that the apply worker of `origin` has read. Repeated attempts
+    /// at a transaction that fails do not advance it.
+    pub fn partial(&self, origin: NodeId) -> Option<FramePosition> {
+        self.partial.lock().get(&origin).copied()
+    }
+
+    /// Advances [`AppliedPositions::partial`].
+    pub fn advance_partial(&self, origin: NodeId, position: FramePosition) {
+        let mut partial = self.partial.lock();
+        let furthest = partial.entry(origin).or_insert(position);
+        *furthest = position.max(*furthest);
+    }
+
+    /// The server itself says what it has applied: the start of a generation of lanes.
+    pub fn reset(&self, vector: VersionVector) {
+        for (origin, lsn) in vector.iter() {
+            self.last_ddl.committed(origin, lsn);
+        }
+        self.visible.send_replace(vector);
+    }
+
+    /// The server says what of it is durable.
+    pub fn set_durable(&self, vector: VersionVector) {
+        self.durable.send_replace(Some(vector));
+    }
+}
+
+/// What is visible here of every origin, what of it is on disk, and where the own WAL ends.
+///
+/// # Errors
+/// The server cannot be asked.
+pub async fn progress_of(
+    node: &ThisNode,
+    client: &Client,
+) -> Result<(VersionVector, VersionVector, Lsn)> {
+    let (mut visible, mut durable, mut wal) =
+        (VersionVector::new(), node.applied.durable(), Lsn::ZERO);
+    for row in client.query_again(queries::DURABLE_PROGRESS, &[]).await? {
+        wal = row.get::<_, String>(3).parse()?;
+        let name: Option<String> = row.get(0);
+        // Every life of a node begins its WAL after all earlier ones: the furthest says what has been seen of it.
+        let Some((origin, _)) =
+            name.as_deref().and_then(|name| parse_origin_in(node.database(), name))
+        else {
+            continue;
+        };
+        let lsn: Lsn = row.get::<_, Option<String>>(1).unwrap_or_default().parse()?;
+        visible.advance(origin, lsn);
+        if row.get(2) {
+            durable.advance(origin, lsn);
+        }
+    }
+    Ok((visible, durable, wal))
+}

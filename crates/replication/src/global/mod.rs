@@ -1,6 +1,0 @@
-//! What the publisher, the apply workers and the voters share about global transactions: their state on this node, and
-//! their form in the spool. The protocol itself is in `two_phase`.
-
-pub(crate) mod branches;
-pub(crate) mod copy;
-pub(crate) mod server;

@@ -1,0 +1,174 @@
+//! Checks the sequences against the reservations of all nodes, and executes the resulting plans.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use synapsedb_core::ids::{Epoch, NodeId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::sequence::{Allocation, Cluster, Reservation};
+use synapsedb_core::state::MemberStatus;
+use synapsedb_replica::this_node::ThisNode;
+
+use super::overruns::{self, Overruns};
+use super::server::{Mark, MarkKey, Name, Scan, Sequence, Server};
+
+/// A sequence that advances by this many values between two full checks is busy.
+const BUSY_VALUES: u64 = 2048;
+/// How many sequences are checked at the short interval.
+const BUSY_MAX: usize = 32;
+
+/// The members and their reservations at one point in time.
+pub(super) struct ClusterView {
+    node: Arc<ThisNode>,
+    cluster: Cluster,
+    reservations: BTreeMap<Name, Vec<Reservation>>,
+}
+
+impl ClusterView {
+    /// `None` if the sequence is not divided among the nodes.
+    pub(super) fn allocation(&self, sequence: &Sequence) -> Option<Allocation<'_>> {
+        let reservations = self.reservations.get(&sequence.name).map_or(&[][..], Vec::as_slice);
+        Some(Allocation {
+            layout: sequence.layout(&self.node)?,
+            cluster: &self.cluster,
+            local: sequence.local(),
+            reservations,
+        })
+    }
+}
+
+/// The result of a check.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// The time that reading the sequences took.
+    pub(super) scan_time: Duration,
+    /// The sequences that advance quickly.
+    pub(super) busy: Vec<u32>,
+    pub(super) has_work: bool,
+}
+
+/// The state that lasts from one check to the next.
+pub(super) struct Allocator {
+    pub(super) node: Arc<ThisNode>,
+    pub(super) overruns: Arc<Overruns>,
+    server: Option<Arc<Server>>,
+    /// The last epoch in which this node maintained the sequences as the primary.
+    pub(super) primary_in: Option<Epoch>,
+    /// The sequences that this new primary has not yet moved above the values of the other nodes.
+    pub(super) unmoved: BTreeSet<u32>,
+    /// Reservations that were received directly, each with the replicated row that it overrides.
+    pub(super) received: BTreeMap<MarkKey, (Mark, Option<Mark>)>,
+    /// The value of each sequence at the last full check, and a WAL position before it.
+    positions: BTreeMap<u32, (i64, Lsn)>,
+}
+
+impl Allocator {
+    pub(super) fn new(node: Arc<ThisNode>, overruns: Arc<Overruns>) -> Self {
+        let (unmoved, received, positions) = Default::default();
+        Self { node, overruns, server: None, primary_in: None, unmoved, received, positions }
+    }
+
+    pub(super) async fn server(&mut self) -> Result<Arc<Server>> {
+        match self.server.as_ref().filter(|server| !server.is_closed()) {
+            Some(server) => Ok(server.clone()),
+            None => Ok(self.server.insert(Arc::new(Server::connect(&self.node).await?)).clone()),
+        }
+    }
+
+    pub(super) async fn view(&mut self, primary: Option<NodeId>) -> Result<ClusterView> {
+        let (mut marks, state) = (self.server().await?.marks().await?, self.node.raft.state());
+        self.received.retain(|key, (_, overridden)| marks.get(key) == overridden.as_ref());
+        marks.extend(self.received.iter().map(|(key, (mark, _))| (key.clone(), *mark)));
+        let mut reservations: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (key, mark) in marks {
+            let Some(mut reservation) = key.reservation(mark) else { continue };
+            // The primary uses the share of a removed node, and must continue above that node's values.
+            reservation.claimed |= state
+                .members
+                .get(&reservation.node)
+                .is_some_and(|member| member.status == MemberStatus::Removed);
+            reservations.entry(key.name).or_default().push(reservation);
+        }
+        let members = state.present().map(|(member, _)| member).collect();
+        let cluster = Cluster { me: self.node.identity.node, primary, members };
+        Ok(ClusterView { node: self.node.clone(), cluster, reservations })
+    }
+
+    /// Checks all sequences.
+    pub(super) async fn check_all(&mut self, primary: Option<NodeId>) -> Result<Outcome> {
+        let (server, started) = (self.server().await?, Instant::now());
+        let wal = server.wal_position().await?;
+        let Scan { sequences, locked } = server.scan(None).await?;
+        let scan_time = started.elapsed();
+        let changed = self.check(&sequences, primary, None).await?;
+        let undivided: Vec<_> =
+            sequences.iter().filter(|sequence| sequence.layout(&self.node).is_none()).collect();
+        match primary.filter(|_| !undivided.is_empty()) {
+            Some(node) if node == self.node.identity.node => {
+                server.record_undivided(&undivided).await?
+            }
+            Some(_) => server.follow_undivided(&undivided).await?,
+            None => {}
+        }
+        let is_busy = |sequence: &&Sequence| {
+            let earlier = self.positions.get(&sequence.oid);
+            sequence.is_called
+                && earlier.is_some_and(|(value, _)| sequence.steps_from(*value) >= BUSY_VALUES)
+        };
+        let busy =
+            sequences.iter().filter(is_busy).map(|sequence| sequence.oid).take(BUSY_MAX).collect();
+        self.positions =
+            sequences.iter().map(|sequence| (sequence.oid, (sequence.value, wal))).collect();
+        self.overruns.retain(|oid| self.positions.contains_key(&oid) || locked.contains(&oid));
+        Ok(Outcome { scan_time, busy, has_work: !changed.is_empty() || !locked.is_empty() })
+    }
+
+    /// Takes one step for each sequence, and returns those that needed one. After the `deadline`, steps that neither
+    /// move nor claim are left to the next check.
+    pub(super) async fn check(
+        &mut self,
+        sequences: &[Sequence],
+        primary: Option<NodeId>,
+        deadline: Option<Instant>,
+    ) -> Result<Vec<u32>> {
+        let (server, view) = (self.server().await?, self.view(primary).await?);
+        if primary != Some(self.node.identity.node) {
+            self.unmoved.clear();
+        }
+        let (mut changed, mut has_announced) = (Vec::new(), false);
+        for sequence in sequences {
+            let Some(allocation) = view.allocation(sequence) else { continue };
+            self.overruns.review(sequence, &allocation);
+            let plan = allocation.plan(self.unmoved.contains(&sequence.oid));
+            let is_claim = plan.reservations.iter().any(|own| own.claimed);
+            let is_due = plan.set.is_some()
+                || is_claim
+                || deadline.is_none_or(|deadline| Instant::now() < deadline);
+            if is_due && sequence.is_changed_by(&plan) {
+                changed.push(sequence.oid);
+                if !server.execute(sequence, &allocation, &plan).await? {
+                    continue;
+                }
+                has_announced |= !plan.reservations.is_empty();
+            }
+            if !is_claim {
+                self.unmoved.remove(&sequence.oid);
+            }
+            if let Some(end) = plan.passed {
+                let (wal, earlier) =
+                    (server.wal_position().await?, self.positions.get(&sequence.oid));
+                if earlier.is_none_or(|(_, before)| {
+                    overruns::may_be_drawn(sequence, end, wal.bytes_since(*before))
+                }) {
+                    self.overruns.record(&self.node, sequence, &allocation, end);
+                }
+            }
+        }
+        if has_announced {
+            server.flush().await?;
+        }
+        Ok(changed)
+    }
+}

@@ -1,0 +1,129 @@
+//! Reports sequences that may have returned a value twice, such as those that have left this node's run before the
+//! agent could move them.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use synapsedb_core::sequence::Allocation;
+use synapsedb_pg::quote;
+use synapsedb_replica::this_node::ThisNode;
+
+use super::server::Sequence;
+
+/// How long an overrun remains among the node's warnings.
+const WARNING_DURATION: Duration = Duration::from_secs(3600);
+/// `nextval()` writes a WAL record after at most this many values, in addition to those that it caches.
+const VALUES_PER_RECORD: u64 = 32;
+/// A lower bound for the size of that record.
+const RECORD_BYTES_MIN: u64 = 64;
+
+struct Overrun {
+    /// The end of the run.
+    after: i64,
+    reached: i64,
+    at: Instant,
+    /// Set once another node is known to have used values after the run.
+    warning: Option<String>,
+}
+
+/// The recent overruns, by the sequence's OID.
+#[derive(Default)]
+pub(super) struct Overruns(Mutex<BTreeMap<u32, Overrun>>);
+
+/// Whether `nextval()` can have advanced the sequence from `earlier` with only `wal_bytes` of WAL.
+pub(super) fn may_be_drawn(sequence: &Sequence, earlier: i64, wal_bytes: u64) -> bool {
+    sequence.steps_from(earlier) / (VALUES_PER_RECORD + sequence.cache)
+        <= wal_bytes / RECORD_BYTES_MIN + 1
+}
+
+impl Overruns {
+    /// Records that the sequence has passed `after`, the end of its run.
+    pub(super) fn record(
+        &self,
+        node: &ThisNode,
+        sequence: &Sequence,
+        allocation: &Allocation<'_>,
+        after: i64,
+    ) {
+        let mut overrun =
+            Overrun { after, reached: sequence.value, at: Instant::now(), warning: None };
+        node.metrics.sequence_overruns.inc();
+        if allocation.others().any(|other| allocation.layout.is_past(other.upto, after)) {
+            overrun.warn(sequence);
+        } else {
+            tracing::warn!(
+                "{}; the other nodes continue above these values",
+                overrun.describe(sequence)
+            );
+        }
+        let mut overruns = self.0.lock();
+        if let Some(earlier) =
+            overruns.remove(&sequence.oid).filter(|earlier| earlier.at.elapsed() < WARNING_DURATION)
+        {
+            (overrun.after, overrun.warning) = (earlier.after, overrun.warning.or(earlier.warning));
+        }
+        overruns.insert(sequence.oid, overrun);
+    }
+
+    /// Records that a failed primary may have drawn more values from an undivided sequence than were skipped.
+    pub(super) fn record_unknown_position(&self, sequence: &Sequence) {
+        let warning = format!(
+            "sequence {} may repeat values that the failed primary returned last: compare it with the values in use, \
+             and correct it with setval(). To prevent this, give the sequence a larger range",
+            quote::qualified(&sequence.name.0, &sequence.name.1)
+        );
+        tracing::warn!("{warning}");
+        let (value, warning) = (sequence.value, Some(warning));
+        self.0.lock().insert(
+            sequence.oid,
+            Overrun { after: value, reached: value, at: Instant::now(), warning },
+        );
+    }
+
+    /// Checks for a node that drew at the same time, and whose reservation has arrived only now.
+    pub(super) fn review(&self, sequence: &Sequence, allocation: &Allocation<'_>) {
+        let (mut overruns, layout) = (self.0.lock(), &allocation.layout);
+        if let Some(overrun) =
+            overruns.get_mut(&sequence.oid).filter(|overrun| overrun.warning.is_none())
+            && allocation.others().any(|other| {
+                layout.is_past(other.upto, overrun.after)
+                    && (other.claimed
+                        || layout.block_of(other.upto) <= layout.block_of(overrun.reached))
+            })
+        {
+            overrun.warn(sequence);
+        }
+    }
+
+    pub(super) fn retain(&self, exists: impl Fn(u32) -> bool) {
+        self.0
+            .lock()
+            .retain(|oid, overrun| exists(*oid) && overrun.at.elapsed() < WARNING_DURATION);
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        self.retain(|_| true);
+        self.0.lock().values().filter_map(|overrun| overrun.warning.clone()).collect()
+    }
+}
+
+impl Overrun {
+    fn describe(&self, sequence: &Sequence) -> String {
+        let (schema, name) = (quote::ident(&sequence.name.0), quote::ident(&sequence.name.1));
+        let Self { after, reached, .. } = self;
+        format!(
+            "sequence {schema}.{name} has advanced to {reached}, past the end of this node's range ({after})"
+        )
+    }
+
+    fn warn(&mut self, sequence: &Sequence) {
+        let warning = format!(
+            "{}, and another node has used higher values. Unless setval() advanced it, both nodes may have returned \
+             the same values: check the rows in this range, and see `synapsedb conflicts`",
+            self.describe(sequence)
+        );
+        tracing::warn!("{warning}");
+        self.warning = Some(warning);
+    }
+}

@@ -1,0 +1,247 @@
+//! Reads and moves the sequences of the local server.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::sequence::{
+    Allocation, Definition, Layout, LocalState, Plan, Reservation, ReservationKind, Run,
+};
+use synapsedb_pg::client::Client;
+use synapsedb_replica::server_errors::unless_refused;
+use synapsedb_replica::this_node::ThisNode;
+
+/// In `synapsedb.sequence_taken`, the index of a kind times [`KIND_STEP`] is added to the node ID.
+const KINDS: [ReservationKind; 3] =
+    [ReservationKind::Run, ReservationKind::Set, ReservationKind::Suspended];
+const KIND_STEP: i32 = 100_000;
+
+const SETTINGS: [(&str, &str); 3] = [
+    ("statement_timeout", "60s"),
+    // A fraction of `deadlock_timeout`, so that no user's transaction is the victim of a deadlock with this session.
+    ("lock_timeout", "10ms"),
+    // Commits are flushed once per check, because a migration can create thousands of sequences.
+    ("synchronous_commit", "off"),
+];
+
+/// The schema and the name of a sequence.
+pub(super) type Name = (String, String);
+
+/// The definition and state of a sequence.
+#[derive(Clone, Deserialize)]
+pub(super) struct Sequence {
+    pub(super) oid: u32,
+    pub(super) name: Name,
+    start: i64,
+    increment: i64,
+    min: i64,
+    max: i64,
+    pub(super) cache: u64,
+    cycle: bool,
+    creator: Option<NodeId>,
+    run: Option<Run>,
+    pub(super) value: i64,
+    pub(super) is_called: bool,
+    is_distributed: bool,
+    /// The start or the increment has changed since the run was recorded.
+    is_altered: bool,
+}
+
+impl Sequence {
+    /// `None` if the sequence is not divided among the nodes.
+    pub(super) fn layout(&self, node: &ThisNode) -> Option<Layout> {
+        let Self { start, increment, min, max, cycle, .. } = *self;
+        // The creator is recorded for every sequence of another node.
+        let creator = self.creator.unwrap_or(node.identity.node);
+        Layout::new(
+            Definition { start, increment, min, max, cycle },
+            node.config.sequence_stride,
+            creator,
+        )
+    }
+
+    pub(super) fn local(&self) -> LocalState {
+        let Self { run, value, is_called, is_distributed, .. } = *self;
+        LocalState { run, value, is_called, is_distributed }
+    }
+
+    pub(super) fn is_changed_by(&self, plan: &Plan) -> bool {
+        plan.set.is_some()
+            || !plan.reservations.is_empty()
+            || self.run != Some(plan.run)
+            || self.is_altered
+    }
+
+    /// How many values lie between `value` and the current one.
+    pub(super) fn steps_from(&self, value: i64) -> u64 {
+        self.value.abs_diff(value) / self.increment.unsigned_abs()
+    }
+}
+
+/// The result of reading the sequences.
+#[derive(Deserialize)]
+pub(super) struct Scan {
+    pub(super) sequences: Vec<Sequence>,
+    /// The sequences that a transaction has locked.
+    pub(super) locked: Vec<u32>,
+}
+
+/// The columns `upto` and `claimed` of `synapsedb.sequence_taken`.
+pub(super) type Mark = (i64, bool);
+
+/// The key of `synapsedb.sequence_taken`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct MarkKey {
+    pub(super) name: Name,
+    node: i32,
+}
+
+impl MarkKey {
+    pub(super) fn reservation(&self, (upto, claimed): Mark) -> Option<Reservation> {
+        let kind = *KINDS.get(usize::try_from(self.node / KIND_STEP).ok()?)?;
+        Some(Reservation {
+            node: NodeId::new(u16::try_from(self.node % KIND_STEP).ok()?)?,
+            kind,
+            upto,
+            claimed,
+        })
+    }
+}
+
+fn node_column(reservation: &Reservation) -> i32 {
+    let index =
+        (0..).zip(KINDS).find(|(_, kind)| *kind == reservation.kind).map_or(0, |(index, _)| index);
+    index * KIND_STEP + i32::from(reservation.node.get())
+}
+
+/// The session that maintains the sequences.
+pub(super) struct Server(Client);
+
+impl Server {
+    pub(super) async fn connect(node: &ThisNode) -> Result<Self> {
+        Ok(Self(node.sql_with("sequences", &SETTINGS).await?))
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
+
+    /// Reads the `selected` sequences, or all.
+    pub(super) async fn scan(&self, selected: Option<&[u32]>) -> Result<Scan> {
+        if selected.is_none() {
+            unless_refused(self.0.query_again("select synapsedb.track_sequences()", &[]).await)?;
+        }
+        let call = "call synapsedb.look_at_sequences($1::oid[], null)";
+        let rows = self.0.query_again(call, &[&selected]).await?;
+        let row = rows.first().context("the scan of the sequences returned no row")?;
+        serde_json::from_str(row.get(0)).context("could not parse the state of the sequences")
+    }
+
+    pub(super) async fn marks(&self) -> Result<BTreeMap<MarkKey, Mark>> {
+        let rows = self.0.query_again(include_str!("sql/reservations.sql"), &[]).await?;
+        let marks = rows.iter().map(|row| {
+            (MarkKey { name: (row.get(0), row.get(1)), node: row.get(2) }, (row.get(3), row.get(4)))
+        });
+        Ok(marks.collect())
+    }
+
+    pub(super) async fn wal_position(&self) -> Result<Lsn> {
+        let rows = self.0.query_again("select pg_current_wal_insert_lsn()::text", &[]).await?;
+        Ok(rows
+            .first()
+            .context("the server returned no WAL position")?
+            .get::<_, &str>(0)
+            .parse()?)
+    }
+
+    /// Executes a plan. Returns false if the sequence is locked or has changed since it was read.
+    pub(super) async fn execute(
+        &self,
+        sequence: &Sequence,
+        allocation: &Allocation<'_>,
+        plan: &Plan,
+    ) -> Result<bool> {
+        tracing::debug!(name = ?sequence.name, ?plan, "updating a sequence");
+        let reservations: Vec<_> =
+            plan.reservations.iter().map(|own| (node_column(own), own.upto, own.claimed)).collect();
+        let plan = serde_json::json!({
+            "creator": sequence.creator.unwrap_or(allocation.cluster.me), "recorded": sequence.run,
+            "expected": allocation.expected(plan), "set": plan.set, "run": plan.run,
+            "watch": allocation.layout.watch(plan.run), "reservations": reservations,
+            "voids_before": plan.voids_before,
+        })
+        .to_string();
+        let sql = "select synapsedb.execute_sequence_plan($1, $2::text::jsonb)";
+        let rows = unless_refused(self.0.query_again(sql, &[&sequence.oid, &plan]).await)?;
+        Ok(rows.is_some_and(|rows| rows.iter().all(|row| row.get(0))))
+    }
+
+    /// Starts a transaction in which no client can draw from the sequence, and returns its current state. It must be
+    /// followed by [`Server::unlock`], even if the lock was not available.
+    pub(super) async fn lock(&self, sequence: &Sequence) -> Result<Option<Sequence>> {
+        self.0.batch_execute("begin").await?;
+        let row =
+            self.0.query_one("select * from synapsedb.lock_sequence($1)", &[&sequence.oid]).await;
+        Ok(unless_refused(row)?.map(|row| Sequence {
+            value: row.get(0),
+            is_called: row.get(1),
+            ..sequence.clone()
+        }))
+    }
+
+    pub(super) async fn unlock(&self) -> Result<()> {
+        Ok(self.0.batch_execute("commit").await?)
+    }
+
+    /// Whether a row is known to have a value of the run.
+    pub(super) async fn is_in_use(&self, sequence: &Sequence, (low, high): Run) -> Result<bool> {
+        let row = self
+            .0
+            .query_one(
+                "select synapsedb.has_sequence_values($1, $2, $3)",
+                &[&sequence.oid, &low, &high],
+            )
+            .await;
+        Ok(unless_refused(row)?.is_none_or(|row| row.get(0)))
+    }
+
+    pub(super) async fn set(&self, sequence: &Sequence, value: i64, is_called: bool) -> Result<()> {
+        let result = self
+            .0
+            .execute("select setval($1::oid, $2, $3)", &[&sequence.oid, &value, &is_called])
+            .await;
+        unless_refused(result).map(drop)
+    }
+
+    /// Replicates the positions of sequences that are not divided among the nodes.
+    pub(super) async fn record_undivided(&self, sequences: &[&Sequence]) -> Result<()> {
+        let positions =
+            sequences.iter().map(|Sequence { name, start, value, is_called, .. }| {
+                (name, (*is_called || value != start).then_some(value), is_called)
+            });
+        let positions = serde_json::to_string(&positions.collect::<Vec<_>>())?;
+        let sql = "select synapsedb.record_undivided_sequences($1::text::jsonb)";
+        unless_refused(self.0.query_again(sql, &[&positions]).await).map(drop)
+    }
+
+    /// Advances such sequences to the positions that the primary has replicated.
+    pub(super) async fn follow_undivided(&self, sequences: &[&Sequence]) -> Result<()> {
+        let oids: Vec<_> = sequences.iter().map(|sequence| sequence.oid).collect();
+        let sql = "select synapsedb.follow_undivided_sequences($1)";
+        unless_refused(self.0.query_again(sql, &[&oids]).await).map(drop)
+    }
+
+    /// Moves such a sequence past the values that a failed primary may have used.
+    /// Returns whether it may still repeat some.
+    pub(super) async fn continue_undivided(&self, sequence: &Sequence) -> Result<bool> {
+        let sql = "select synapsedb.continue_undivided_sequence($1)";
+        let rows = unless_refused(self.0.query_again(sql, &[&sequence.oid]).await)?;
+        Ok(rows.is_none_or(|rows| rows.iter().any(|row| row.get(0))))
+    }
+
+    pub(super) async fn flush(&self) -> Result<()> {
+        Ok(self.0.batch_execute(synapsedb_cluster::postgres::FLUSH_WAL).await?)
+    }
+}

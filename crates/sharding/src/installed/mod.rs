@@ -1,0 +1,27 @@
+//! This crate's part of schema `synapsedb`. `synapsedb_ops::installed` defines the order of installation.
+
+#![expect(missing_docs, reason = "each script has its description")]
+
+use synapsedb_cluster::postgres::Script;
+
+pub const PLACEMENT: Script = ("the placement of shards", include_str!("placement.sql"));
+pub const SHARD_READS: Script = ("the reads of remote shards", include_str!("shard_reads.sql"));
+pub const SHARD_WRITES: Script = ("the writes to remote shards", include_str!("shard_writes.sql"));
+pub const SHARD_ARCHIVE: Script =
+    ("the archiving of remote shards", include_str!("shard_archive.sql"));
+pub const SHARD_POLICIES: Script =
+    ("the policies of remote shards", include_str!("shard_policies.sql"));
+pub const SHARD_MOVES: Script = ("the moves of shards", include_str!("shard_moves.sql"));
+pub const PLACEMENT_RULES: Script =
+    ("the rules of partially stored tables", include_str!("placement_rules.sql"));
+pub const SHARD_DEPENDENTS: Script =
+    ("the dependents of partially stored tables", include_str!("shard_dependents.sql"));
+pub const SHARD_DEFINITIONS: Script =
+    ("the digests of those dependents", include_str!("shard_definitions.sql"));
+pub const SHARD_VOTES: Script = ("the votes of shard owners", include_str!("shard_votes.sql"));
+pub const SHARD_TRIGGERS: Script =
+    ("the triggers of distributed tables", include_str!("shard_triggers.sql"));
+pub const DISTRIBUTE: Script = ("the distribution of tables", include_str!("distribute.sql"));
+pub const ROW_LOCKS: Script = ("the row locks across shard owners", include_str!("row_locks.sql"));
+pub const STARTUP_SHARD_TRIGGERS: Script =
+    ("the triggers of distributed tables", include_str!("startup_shard_triggers.sql"));

@@ -1,0 +1,16 @@
+//! Waits for a spool sync that runs concurrently with other work.
+
+use std::pin::Pin;
+
+use super::{SpoolError, Tail};
+
+/// A sync of a spool that is in progress.
+pub type SyncFuture = Pin<Box<dyn Future<Output = Result<Tail, SpoolError>> + Send>>;
+
+/// The end of `syncing`, which is taken out then; never when there is none. Cancel safe.
+pub async fn synced(syncing: &mut Option<SyncFuture>) -> Result<Tail, SpoolError> {
+    let Some(running) = syncing.as_mut() else { return std::future::pending().await };
+    let ended = running.await;
+    *syncing = None;
+    ended
+}

@@ -1,0 +1,102 @@
+//! Runs the two-phase commit protocol of [`synapsedb_core::two_phase`] (decisions 044 and 045).
+//!
+//! A router prepares a transaction and calls the [`service`]. On the transaction's origin, the [`decoder`] delivers its
+//! changes to the [`coordinator`], which asks the [`voter`] of every other member and proposes the decision. The
+//! [`finisher`] commits or rolls back what Raft has decided; on a voter, an apply worker usually commits instead.
+//!
+//! A voter that has voted yes holds the transaction's locks until the transaction is committed here or aborted.
+
+mod change_set;
+mod coordinator;
+mod decoder;
+mod failure;
+mod finisher;
+mod protocol;
+mod recovery;
+mod rivals;
+mod service;
+mod vote_sessions;
+mod voter;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::Registry;
+use synapsedb_cluster::runtime::tasks::Shutdown;
+use tokio::runtime;
+use tokio::task::JoinHandle;
+
+pub use self::recovery::await_decided;
+pub use self::service::Service;
+use synapsedb_replica::recent::RecentWrites;
+
+/// The parts of the protocol on this node.
+pub struct TwoPhase {
+    recent: Arc<RecentWrites>,
+    announced: service::Announcements,
+    decoder: decoder::Decoder,
+    attempts: coordinator::Attempts,
+    sessions: vote_sessions::VoteSessions,
+    finisher: finisher::Finisher,
+    recovery: recovery::Recovery,
+    commit_seconds: Histogram,
+    /// Routers call from their own threads.
+    runtime: runtime::Handle,
+    stopped: Shutdown,
+}
+
+impl TwoPhase {
+    pub fn new(recent: Arc<RecentWrites>, registry: &mut Registry) -> Self {
+        let commit_seconds = Histogram::new(exponential_buckets(0.000_5, 2.0, 16));
+        let help = "Time from the PREPARE of a global transaction to its commit";
+        registry.register("synapsedb_transactions_commit_seconds", help, commit_seconds.clone());
+        Self {
+            recent,
+            announced: service::Announcements::default(),
+            decoder: decoder::Decoder::default(),
+            attempts: coordinator::Attempts::default(),
+            sessions: vote_sessions::VoteSessions::default(),
+            finisher: finisher::Finisher::default(),
+            recovery: recovery::Recovery::default(),
+            commit_seconds,
+            runtime: runtime::Handle::current(),
+            stopped: Shutdown::new(),
+        }
+    }
+
+    /// Responds to the calls of other agents.
+    pub fn serve(self: &Arc<Self>) {
+        service::serve(self);
+        coordinator::serve(self);
+        voter::serve(self);
+    }
+
+    /// Runs until shutdown. Transactions that are then unfinished stay prepared, and the next agent recovers them.
+    pub async fn run(self: Arc<Self>, stop: Shutdown) -> Result<()> {
+        let _stopped = self.stopped.clone().drop_guard();
+        let tasks = async {
+            tokio::join!(
+                self.decoder.run(&self.recent),
+                finisher::run(&self),
+                rivals::run(&self.recent),
+                recovery::run(&self),
+            )
+        };
+        stop.run_until_cancelled(tasks).await;
+        Ok(())
+    }
+
+    /// Runs a task until it ends or the agent stops.
+    fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<Option<T>> {
+        self.runtime.spawn(self.stopped.clone().run_until_cancelled_owned(task))
+    }
+
+    fn vote_timeout(&self) -> Duration {
+        Duration::from_millis(self.recent.node.config.vote_timeout_ms)
+    }
+}

@@ -1,0 +1,33 @@
+//! The empty request body and the error responses that the replication routes share.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use serde::{Deserialize, Serialize};
+use synapsedb_cluster::http::api::ErrorBody;
+use utoipa::ToSchema;
+
+/// `POST` without anything to say: `{}`. A body of JSON is asked for, since a web page of somebody else's cannot send
+/// one to this machine unseen.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EmptyBody {}
+
+/// How a request failed.
+pub fn failed(error: &anyhow::Error) -> Response {
+    let said = error.downcast_ref::<tokio_postgres::Error>().and_then(|error| error.code());
+    let ours = said.is_none_or(|code| !code.code().starts_with("22"));
+    if ours {
+        ErrorBody::new("unavailable", format!("{error:#}")).with(StatusCode::SERVICE_UNAVAILABLE)
+    } else {
+        ErrorBody::new("bad_request", sql_words(error)).with(StatusCode::BAD_REQUEST)
+    }
+}
+
+/// What the server said: the text of a tokio-postgres error alone is "db error".
+pub fn sql_words(error: &anyhow::Error) -> String {
+    let said = error.downcast_ref::<tokio_postgres::Error>().and_then(|error| error.as_db_error());
+    said.map_or_else(
+        || format!("{error:#}"),
+        |said| format!("{} {}", said.code().code(), said.message()),
+    )
+}

@@ -1,0 +1,125 @@
+//! The state of background verification that survives a restart.
+//!
+//! It is a file beside the spools, because a write to the server would wake every polling loop of an idle cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use anyhow::Result;
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+use synapsedb_cluster::os::files;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::this_node::ThisNode;
+use synapsedb_replica::this_node::gaps::Table;
+
+use super::api::BackgroundBody;
+use super::protocol::{Key, Part};
+
+const FILE: &str = "verification.json";
+
+/// The progress in one table.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Scan {
+    pub(super) table: Table,
+    /// The part of a partially stored table.
+    pub(super) part: Option<Part>,
+    pub(super) after: Option<Key>,
+    pub(super) started: SystemTime,
+    /// Whether the rows so far were equal on all members.
+    pub(super) is_equal: bool,
+    /// How often the table could not be compared.
+    pub(super) failures: u32,
+}
+
+impl Scan {
+    pub(super) fn new(table: Table) -> Self {
+        Self {
+            table,
+            part: None,
+            after: None,
+            started: SystemTime::now(),
+            is_equal: true,
+            failures: 0,
+        }
+    }
+}
+
+/// The passes over all tables. The primary sends this to the other members, so that its successor can continue.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Passes {
+    /// The position of the current pass.
+    pub(super) scan: Option<Scan>,
+    /// Whether a member has missed part of the current pass.
+    pub(super) is_partial: bool,
+    pub(super) skipped: BTreeSet<Table>,
+    pub(super) last_ended: Option<SystemTime>,
+    /// The end of the last pass that included all members, and the tables that it skipped.
+    pub(super) last_full: Option<(SystemTime, BTreeSet<Table>)>,
+    pub(super) last_difference: Option<String>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Contents {
+    pub(super) passes: Passes,
+    /// The tables that are verified ahead of the pass, and the progress in the current one.
+    pub(super) urgent: BTreeSet<Table>,
+    pub(super) urgent_scan: Option<Scan>,
+    /// The tables in which this node has found a difference.
+    pub(super) different: BTreeSet<Table>,
+    /// The saved `TableWrites`; `None` while the node's earlier writes are unknown.
+    pub(super) writes: Option<BTreeMap<u32, bool>>,
+}
+
+/// See the [module](self).
+pub struct Journal {
+    path: PathBuf,
+    contents: Mutex<Contents>,
+    saved: Mutex<Contents>,
+}
+
+impl Journal {
+    /// Without a readable file, verification starts from the beginning.
+    pub(super) fn open(recent: &RecentWrites) -> Self {
+        let path = recent.spools.folder().join(FILE);
+        let contents: Contents =
+            serde_json::from_slice(&std::fs::read(&path).unwrap_or_default()).unwrap_or_default();
+        for (relation, is_direct) in contents.writes.iter().flatten() {
+            recent.node.table_writes.record([*relation], *is_direct);
+        }
+        Self { path, saved: Mutex::new(contents.clone()), contents: Mutex::new(contents) }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Contents> {
+        self.contents.lock()
+    }
+
+    /// Writes the file if anything has changed.
+    pub(super) async fn save(&self, node: &ThisNode) -> Result<()> {
+        self.lock().writes = Some(node.table_writes.all());
+        let (path, contents) = (self.path.clone(), self.lock().clone());
+        if *self.saved.lock() != contents {
+            let write = move || files::write_json(&path, &contents, 0o600).map(|()| contents);
+            let saved = tokio::task::spawn_blocking(write).await??;
+            *self.saved.lock() = saved;
+        }
+        Ok(())
+    }
+
+    pub fn status(&self) -> BackgroundBody {
+        let Passes { scan, last_full, last_difference, .. } = self.lock().passes.clone();
+        let (ended, skipped) = last_full.unzip();
+        BackgroundBody {
+            last_pass_age_s: ended.map(|ended| ended.elapsed().unwrap_or_default().as_secs()),
+            skipped_tables: skipped.iter().flatten().map(display).collect(),
+            table: scan.map(|scan| display(&scan.table)),
+            last_difference,
+        }
+    }
+}
+
+pub(super) fn display((schema, name): &Table) -> String {
+    format!("{schema}.{name}")
+}

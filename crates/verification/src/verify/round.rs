@@ -1,0 +1,201 @@
+//! One round of background verification: continues the urgent tables and the pass for a short time.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Result, ensure};
+use synapsedb_cluster::http::api::rfc3339;
+use synapsedb_core::gap::{TableFacts, judge_difference};
+use synapsedb_replica::this_node::gaps::Table;
+
+use super::findings::{self, Findings};
+use super::job::{self, Tables};
+use super::journal::{Scan, display};
+use super::protocol::{Participants, RequestError, TableName};
+use super::table::{self, Outcome, Slice};
+
+/// The minimum time for comparing rows. A round takes longer if its sessions were slow to open.
+const DURATION_MIN: Duration = Duration::from_millis(50);
+/// After this many rounds without a result, an urgent table is left to the pass.
+const FAILURES_MAX: u32 = 5;
+
+enum Progress {
+    /// The time is up.
+    Paused,
+    Done,
+    /// The table could not be compared, for example because it is locked.
+    Skipped,
+}
+
+/// See the [module](self).
+pub(super) struct Round<'a> {
+    participants: &'a Participants<'a>,
+    tables: Tables,
+    duration: Duration,
+    has_all_members: bool,
+    pub(super) findings: Findings,
+}
+
+impl<'a> Round<'a> {
+    pub(super) async fn open(participants: &'a Participants<'a>) -> Result<Self> {
+        let started = Instant::now();
+        let tables = job::describe_all(participants, None).await?;
+        let setup = started.elapsed().saturating_sub(*participants.job.waited.lock());
+        let has_all_members =
+            participants.nodes.len() > participants.comparisons.node.other_members().len();
+        Ok(Self {
+            participants,
+            tables,
+            duration: DURATION_MIN.max(2 * setup),
+            has_all_members,
+            findings: Findings::default(),
+        })
+    }
+
+    pub(super) async fn continue_urgent(&mut self) -> Result<()> {
+        let (journal, deadline) =
+            (&self.participants.comparisons.journal, Instant::now() + self.duration);
+        while Instant::now() < deadline {
+            let scan = {
+                let contents = &mut *journal.lock();
+                contents.urgent_scan = contents
+                    .urgent_scan
+                    .take()
+                    .or_else(|| contents.urgent.pop_first().map(Scan::new));
+                contents.urgent_scan.clone()
+            };
+            let Some(mut scan) = scan else { break };
+            let progress = self.advance(&mut scan, deadline).await?;
+            scan.failures += u32::from(matches!(progress, Progress::Skipped));
+            let continues = !matches!(progress, Progress::Done) && scan.failures < FAILURES_MAX;
+            journal.lock().urgent_scan = continues.then_some(scan);
+            if continues {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn continue_pass(&mut self) -> Result<()> {
+        let (journal, deadline) =
+            (&self.participants.comparisons.journal, Instant::now() + self.duration);
+        let position = journal.lock().passes.scan.clone();
+        let mut next = position.or_else(|| self.scan_after(&Table::default()));
+        journal.lock().passes.is_partial |= !self.has_all_members;
+        while let Some(scan) = next.as_mut().filter(|_| Instant::now() < deadline) {
+            match self.advance(scan, deadline).await? {
+                Progress::Paused => break,
+                Progress::Done => {}
+                Progress::Skipped => {
+                    let mut contents = journal.lock();
+                    contents.passes.skipped.insert(scan.table.clone());
+                }
+            }
+            next = self.scan_after(&scan.table);
+        }
+        let passes = &mut journal.lock().passes;
+        if next.is_none() {
+            let (now, skipped) = (SystemTime::now(), std::mem::take(&mut passes.skipped));
+            passes.last_ended = Some(now);
+            if !std::mem::take(&mut passes.is_partial) {
+                passes.last_full = Some((now, skipped));
+            }
+        }
+        passes.scan = next;
+        Ok(())
+    }
+
+    /// The parts of all tables from the position of a scan on.
+    fn parts_from(&self, scan: &Scan) -> impl Iterator<Item = &TableName> + use<'_> {
+        let (schema, name) = scan.table.clone();
+        self.tables
+            .range(TableName { schema, name, part: scan.part.clone() }..)
+            .map(|(name, _)| name)
+    }
+
+    fn scan_after(&self, table: &Table) -> Option<Scan> {
+        self.parts_from(&Scan::new(table.clone()))
+            .map(TableName::table)
+            .find(|next| next != table)
+            .map(Scan::new)
+    }
+
+    async fn advance(&mut self, scan: &mut Scan, deadline: Instant) -> Result<Progress> {
+        let parts: Vec<_> =
+            self.parts_from(scan).take_while(|name| name.table() == scan.table).cloned().collect();
+        for name in parts {
+            let is_same_part = std::mem::replace(&mut scan.part, name.part.clone()) == name.part;
+            let after = scan.after.take().filter(|_| is_same_part);
+            let slice = Slice { after: after.clone(), through: None, deadline: Some(deadline) };
+            let Some(outcome) = self.compare(&name, slice).await? else {
+                return Ok(Progress::Skipped);
+            };
+            scan.is_equal &= self.has_all_members && outcome.body.is_equal();
+            scan.after = outcome.stopped_at;
+            if outcome.body.left > 0 {
+                self.confirm(&name, Slice { after, through: scan.after.clone(), deadline: None })
+                    .await?;
+            }
+            if scan.after.is_some() {
+                return Ok(Progress::Paused);
+            }
+        }
+        self.findings.equal.extend(scan.is_equal.then(|| (scan.table.clone(), scan.started)));
+        Ok(Progress::Done)
+    }
+
+    /// Returns `None` if the table cannot be compared now. Drift detection reports differing definitions.
+    async fn compare(&self, name: &TableName, slice: Slice) -> Result<Option<Outcome>> {
+        let Some(definition) = job::common_definition(self.participants, &self.tables, name) else {
+            return Ok(None);
+        };
+        match table::verify(self.participants, definition, None, slice).await {
+            Ok(outcome) => Ok((outcome.body.undecided == 0).then_some(outcome)),
+            Err(RequestError::Failed(reason)) => {
+                tracing::debug!("could not verify table {}: {reason}", name.quoted());
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Reports a difference, unless concurrent DDL, a shard move, a failover or the quarantine explains it.
+    async fn confirm(&mut self, name: &TableName, slice: Slice) -> Result<()> {
+        let (participants, comparisons, table) =
+            (self.participants, self.participants.comparisons, name.table());
+        let (state, mut facts) = (comparisons.node.raft.state(), BTreeMap::new());
+        let Some(outcome) =
+            self.compare(name, slice).await?.filter(|outcome| outcome.body.left > 0)
+        else {
+            return Ok(());
+        };
+        for member in &participants.nodes {
+            facts.insert(*member, findings::facts(comparisons, *member, &table).await?);
+        }
+        let current = job::describe_all(participants, Some(&name.quoted())).await?;
+        ensure!(comparisons.node.raft.state().epoch == state.epoch, "the primary has changed");
+        if current.get(name) != self.tables.get(name)
+            || !facts.values().all(TableFacts::is_reference)
+        {
+            return Ok(());
+        }
+        comparisons.metrics.differences.inc_by(outcome.body.left);
+        let mut contents = comparisons.journal.lock();
+        if contents.different.insert(table.clone()) {
+            let table = display(&table);
+            tracing::error!(table, "rows differ between the nodes; see `synapsedb verify`");
+            contents.passes.last_difference =
+                Some(format!("{table} at {}", rfc3339(SystemTime::now())));
+        }
+        let Some(primary) = state.primary else { return Ok(()) };
+        let mut members = state.present().count();
+        if let Some(part) = &name.part {
+            facts.retain(|member, _| part.nodes.contains(member));
+            members = part.nodes.len();
+        }
+        for (member, repair) in judge_difference(&facts, members, primary, &outcome.differing) {
+            self.findings.incomplete.push((member, table.clone(), repair));
+        }
+        Ok(())
+    }
+}
