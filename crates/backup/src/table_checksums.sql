@@ -1,5 +1,5 @@
--- The tables whose rows a backup holds, each with the query that counts them. That answers no row if the table is not as in
--- the snapshot any more: TRUNCATE and ALTER TABLE do not keep to snapshots.
+-- The tables whose rows a backup contains, each with the query that counts them. That query returns no row if the table
+-- has changed since the snapshot, because TRUNCATE and ALTER TABLE are not MVCC-safe.
 select name, format(
     'select count(*), coalesce(sum(hashtextextended(row(%s)::text collate "C", 0)), 0)::text from only %s t
      having pg_relation_filenode(%L) = %s and %s',

@@ -12,7 +12,7 @@ use synapsedb_pg::sql::{self, SqlError, Statement, StatementPosition};
 /// The prefix of the messages that carry DDL in the spool.
 pub const PREFIX: &str = "synapsedb.ddl";
 
-/// A longer text is parsed beside the runtime: heartbeats that waited for it would cost the primary its place.
+/// A longer query string is parsed on a blocking thread, because delayed heartbeats would cause a failover.
 const LONG_BYTES: usize = 10_000;
 
 /// A DDL payload as a message of the spool: a transactional logical message of pgoutput, as if it had been emitted.
@@ -20,13 +20,12 @@ pub fn message(payload: &[u8]) -> Vec<u8> {
     synapsedb_pg::pgoutput::logical_message(PREFIX, payload)
 }
 
-/// Which statement a peer must repeat, and as whom.
+/// The statement that a peer must repeat, and the role to run it as.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ddl {
     /// The command tag, such as `CREATE TABLE`.
     pub tag: String,
-    /// The statement, or the statements that do the same. Without `settings`, as 111f9a1 wrote it: what the client
-    /// sent.
+    /// The statement, or equivalent statements. In the older format without `settings`, the client's query string.
     pub query: String,
     /// Which of the statements with this tag in `query` it is, from 1; only without `settings`.
     pub ordinal: usize,
@@ -34,14 +33,14 @@ pub struct Ddl {
     pub whole: bool,
     /// Schema and name of the table that the statement creates after its rows are already in the stream.
     pub creates: Option<(String, String)>,
-    /// Tables that the statement makes and fills, and whose rows are in the stream before it.
+    /// The tables that the statement creates and fills, whose rows precede it in the stream.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fills: Vec<(String, String)>,
     /// The role that ran it.
     pub role: String,
     /// Its `search_path`.
     pub search_path: String,
-    /// The settings that decide what it means.
+    /// The settings that affect its meaning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<BTreeMap<String, String>>,
     /// Further settings of the user's session. Earlier releases ignore them, and must: they would set them as a
@@ -63,10 +62,10 @@ impl Ddl {
             .context("could not parse a DDL message in the replication stream")
     }
 
-    /// What a peer runs; `None` if it concerns temporary objects only.
+    /// The SQL that a peer runs; `None` if it concerns only temporary objects.
     ///
     /// # Errors
-    /// The statement cannot be found in what the client sent.
+    /// The statement cannot be found in the client's query string.
     pub fn statement(&self) -> Result<Option<String>> {
         if self.settings.is_some() {
             return Ok(Some(self.query.clone()));
@@ -79,7 +78,7 @@ impl Ddl {
         ParsedQuery::of(&self.query, None).find(&self.tag, place)
     }
 
-    /// Whether the rows of a table are in the stream before this statement, which makes it.
+    /// Whether this statement creates a table whose rows precede it in the stream.
     pub fn makes(&self, table: &(String, String)) -> bool {
         self.creates.as_ref() == Some(table) || self.fills.contains(table)
     }
@@ -88,24 +87,24 @@ impl Ddl {
 /// A row of `synapsedb.ddl`, as `synapsedb.record_ddl()` writes it.
 #[derive(Debug, Deserialize)]
 struct CapturedDdl {
-    /// What the client sent, or the statement itself when `whole`; absent where an earlier row of the transaction has
+    /// The client's query string, or the statement itself if `whole`; absent if an earlier row of the transaction has
     /// it.
     query: Option<String>,
     /// The number of that row.
     query_of: Option<i64>,
-    /// Which of all statements of the text it is, from 1, if that is known.
+    /// The position of the statement in the query string, from 1, if known.
     number: Option<usize>,
-    /// The names that only the session knows, where the statement may name some.
+    /// The names of the session's temporary objects, if the statement may refer to any.
     #[serde(default)]
     temporary: Vec<String>,
     /// The bound of a new partition, where the statement computes it.
     bound: Option<String>,
-    /// What the rows have got in new columns whose default is computed.
+    /// The values that existing rows received in new columns with a computed default.
     #[serde(default)]
     computed: BTreeMap<String, Option<String>>,
     /// The session user, if the statement may name it.
     login: Option<String>,
-    /// What has to follow.
+    /// The SQL to run after the statement.
     then: Option<String>,
     /// Whether the statement alters an invalid index, which the other nodes may not have.
     #[serde(default)]
@@ -114,21 +113,21 @@ struct CapturedDdl {
     rest: serde_json::Map<String, serde_json::Value>,
 }
 
-/// The texts in which the open transaction's statements stand.
+/// The query strings that contain the open transaction's statements.
 #[derive(Debug, Default)]
 pub struct SentTexts {
     by_row: BTreeMap<i64, String>,
-    /// A migration sends hundreds of statements in one text, and each is looked for in it.
+    /// A migration sends hundreds of statements in one query string, which is searched for each of them.
     last: Option<ParsedQuery>,
 }
 
 impl SentTexts {
-    /// Another transaction begins.
+    /// Resets the state for a new transaction.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// What peers are told of a row of `synapsedb.ddl`; `None` if it concerns nobody else.
+    /// The payload for a row of `synapsedb.ddl`; `None` if the row does not concern the peers.
     ///
     /// # Errors
     /// It is not the JSON that this version writes.
@@ -189,7 +188,7 @@ impl SentTexts {
             ddl.query = sql::without_if_not_exists(&ddl.query);
         }
         if ddl.tag.starts_with("DROP ") {
-            // Not all that a DROP names need be there: something may have been made on one node only.
+            // An object that a DROP names may be missing, because it may have been created on one node only.
             ddl.query = sql::dropping_what_exists(&ddl.query);
         }
         if let Some(then) = then {
@@ -328,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_are_told_the_statement_alone() {
+    fn payload_contains_only_the_statement() {
         let mut texts = SentTexts::default();
         let first =
             r#""tag":"CREATE TABLE","ordinal":1,"query":"create table a (); create table b ()""#;
@@ -340,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_on_what_only_the_session_sees_are_left_out() {
+    fn grants_on_temporary_objects_are_omitted() {
         let mut texts = SentTexts::default();
         let grant =
             r#""tag":"GRANT","ordinal":1,"query":"grant select on a, b to r","temporary":["a"]"#;
@@ -360,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_read_as_it_was_written() {
+    fn message_survives_encoding() {
         let raw = message(b"{}");
         let decoded = synapsedb_pg::pgoutput::decode(&raw).unwrap();
         let synapsedb_pg::pgoutput::Message::LogicalMessage {
@@ -373,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn temporary_tables_stay() {
+    fn temporary_tables_are_not_replicated() {
         let temporary = "create temp table a (i int)";
         assert_eq!(ddl("CREATE TABLE", temporary, 1).statement().unwrap(), None);
     }

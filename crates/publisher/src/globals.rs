@@ -13,24 +13,24 @@ use synapsedb_replica::this_node::timing::{SCAN_INTERVAL_MIN, pause_after};
 use synapsedb_replica::this_node::{ThisNode, tablespace};
 use tokio_postgres::Row;
 
-/// How often is tried again what has failed.
+/// The retry interval after a failure.
 const AGAIN: Duration = Duration::from_secs(2);
-/// Owners and indexes get a smaller share of the time than roles: a migration gives thousands to look through.
+/// Owners and indexes get a smaller share of the time than roles, because a migration creates thousands to scan.
 const OBJECTS_SELDOMER: u32 = 4;
 /// Under constant writes, they are checked at every other turn at most.
 const OBJECTS_INTERVAL_MIN: Duration = SCAN_INTERVAL_MIN.saturating_mul(2);
-/// What is asked of the cluster and of this server, and answered with what is left to do.
+/// The query that synchronizes this server with the cluster, and returns the remaining work.
 const SETTLE: &str =
     "select kind, name, statement, problem from synapsedb.settle_globals(true, true)";
 
-/// Compares again and again until the session breaks.
+/// Compares repeatedly until the session breaks.
 ///
 /// # Errors
 /// The server cannot be reached.
 pub async fn run(node: &ThisNode) -> Result<()> {
     let client = node.sql("globals").await?;
     client.batch_execute(queries::PROBE_SESSION).await?;
-    // It gives way to a user's transaction that has changed a role and is open.
+    // The session yields to a user's open transaction that has changed a role.
     client.batch_execute("set lock_timeout = '50ms'").await?;
     let (mut known, mut owners) = (String::new(), String::new());
     let mut failed: BTreeMap<String, String> = BTreeMap::new();
@@ -45,7 +45,7 @@ pub async fn run(node: &ThisNode) -> Result<()> {
         let looked = begun.elapsed();
         if mark != known || !failed.is_empty() && tried.elapsed() >= AGAIN {
             tried = Instant::now();
-            // Somebody else may be at it.
+            // Another session may be synchronizing.
             if let Some(left) = unless_refused(client.query(SETTLE, &[]).await)? {
                 failed = finish(node, &client, &left, &failed).await?;
                 node.activity.set_unsettled(failed.values().cloned().collect());
@@ -63,8 +63,8 @@ pub async fn run(node: &ThisNode) -> Result<()> {
     }
 }
 
-/// Tells of owners, relations and indexes that have changed; `owners` is their mark of the last time. Returns
-/// whether all of that succeeded.
+/// Publishes changed owners, relations and indexes; `owners` is the previous fingerprint. Returns whether all of that
+/// succeeded.
 async fn tell_objects(client: &Client, owners: &mut String) -> Result<bool> {
     let mark = told(client, "select synapsedb.owners_mark()").await?;
     if mark != *owners
@@ -82,7 +82,7 @@ async fn told(client: &Client, sql: &'static str) -> Result<String> {
     Ok(client.query_again(sql, &[]).await?[0].get(0))
 }
 
-/// Does what no function may do, and answers what has failed, by what it is about.
+/// Runs the statements that are not allowed in a function, and returns the failures by object.
 async fn finish(
     node: &ThisNode,
     client: &Client,

@@ -15,15 +15,16 @@ use crate::recent::RecentWrites;
 use crate::this_node::ThisNode;
 use crate::this_node::origin::{GLOBAL_ORIGIN, origin_name};
 
-/// What the own spool says before the slot is made: a slot beside an empty spool then means that the spool was lost.
+/// Written to the local spool before the slot is created, so that a slot with an empty spool proves that the spool was
+/// lost.
 const BEFORE_SLOT: Lsn = Lsn(1);
 
-/// What was committed here since the end of the spool can no longer be read from the WAL, by nobody.
+/// The local commits after the end of the spool can no longer be read from the WAL.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct SlotLost(String);
 
-/// Makes or updates everything that replication needs inside the server. Idempotent.
+/// Creates or updates everything that replication needs in the server. Idempotent.
 ///
 /// # Errors
 /// The server refuses a statement, or the sequences were laid out for another stride.
@@ -72,10 +73,10 @@ pub async fn install(
     Ok(())
 }
 
-/// Makes the replication origins of the given members.
+/// Creates the replication origins of the given members.
 ///
 /// # Errors
-/// The server refuses (`max_replication_slots` origins exist already).
+/// The server reports an error (`max_replication_slots` origins exist already).
 pub async fn ensure_origins(
     this: &ThisNode,
     members: impl IntoIterator<Item = (NodeId, Incarnation)>,
@@ -91,12 +92,12 @@ pub async fn ensure_origins(
     Ok(())
 }
 
-/// Makes the slot if this is the node's first start, and checks that slot, WAL and spool belong together. Answers the
+/// Creates the slot at the node's first start, and checks that the slot, the WAL and the spool match. Returns the
 /// position from which to read.
 ///
 /// # Errors
-/// They do not: the slot was dropped, its WAL removed, or the server or the spool is an older copy. Nothing is changed
-/// then, since going on would lose rows silently.
+/// The slot was dropped, its WAL was removed, or the server or the spool is an older copy. Nothing is changed, because
+/// continuing would silently lose rows.
 pub async fn ensure_slot(
     local: &PgConfig,
     slot: &str,
@@ -127,7 +128,7 @@ pub async fn ensure_slot(
         }
         let start = replication::create_slot(local, slot).await?;
         tracing::info!(slot, lsn = %start, "created the replication slot");
-        // A spool that knows nothing beside a slot that stands further on is an older copy.
+        // An empty spool is an older copy if the slot has advanced.
         writer.checkpoint(start, &tail.vector)?;
         writer.sync().await?;
         return Ok(start);

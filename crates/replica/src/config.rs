@@ -11,38 +11,37 @@ use synapsedb_spool as spool;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Where the spools lie; one directory per origin and incarnation.
+    /// The directory of the spools, with one subdirectory per origin and incarnation.
     pub spool_dir: PathBuf,
     /// The limits of each spool.
     pub spool: spool::Config,
-    /// What commits wait for.
+    /// The durability settings, which determine what commits wait for.
     pub durability: DurabilityConfig,
-    /// How often written spool is made durable and the slot is confirmed, unless somebody waits for it.
+    /// How often the spool is synced and the slot is confirmed while no commit is waiting.
     pub sync_interval_ms: u64,
-    /// How long the transactions of a busy stream (500 per second and more) may gather before they are read together,
-    /// which is that much of lag for a good part of their cost. No longer than 5 ms while processors are free; 0 reads
-    /// every message at once.
+    /// How long the transactions of a busy stream (500 per second or more) may accumulate before they are read as a
+    /// batch, which trades lag for CPU time. At most 5 ms without CPU contention; 0 reads every message immediately.
     pub gather_max_ms: u64,
     /// The server streams a transaction to the agent before its commit once the decoded changes of all open
     /// transactions exceed this size. 0 disables streaming.
     pub streaming_threshold_bytes: u64,
-    /// Without streaming: the memory in which the server may collect large transactions before it writes them to its
-    /// disk (`logical_decoding_work_mem` of the publisher's stream); 0 leaves its own setting.
+    /// Without streaming: the memory that the server may use for large transactions before it spills them to disk
+    /// (`logical_decoding_work_mem` of the publisher's stream); 0 keeps the server's setting.
     pub decode_memory_bytes: u64,
     /// The memory for the commits, deletes and unique values that some member has not seen yet. The rest is kept in a
     /// temporary file in the spool directory.
     pub history_memory_bytes: usize,
-    /// Transactions in flight to the local server before the applier waits for the first of them.
+    /// How many transactions may be in flight to the local server before the apply worker waits for the first.
     pub apply_window: usize,
-    /// Bytes of statements in flight before the applier waits.
+    /// How many bytes of statements may be in flight before the apply worker waits.
     pub apply_window_bytes: usize,
-    /// Rows that one bulk INSERT carries at most.
+    /// The maximum number of rows in one bulk INSERT.
     pub apply_batch_rows: usize,
-    /// A large transaction that inserts rows is applied while it still comes. So long it may stand still then, with its
-    /// locks held, before it is taken back and waited for; 0 begins none before it is here as a whole.
+    /// A large transaction of inserts is applied during its transfer. If the transfer stalls this long, the worker
+    /// rolls back to release its locks, and waits for the rest. With 0, only complete transactions are applied.
     pub apply_open_pause_ms: u64,
-    /// Consecutive small transactions of one origin that are applied as one local transaction at most; 1 applies each
-    /// by itself. See decision 024.
+    /// The maximum number of consecutive small transactions of one origin that are applied as one local transaction; 1
+    /// disables grouping. See decision 024.
     pub apply_group_max: usize,
     /// How long such a group waits for a lock; then its transactions are applied one by one, with
     /// [`Config::lock_timeout_ms`].
@@ -53,22 +52,20 @@ pub struct Config {
     pub probe_interval_ms: u64,
     /// How long an additional database must be unused before its replication is suspended.
     pub database_idle_ms: u64,
-    /// Rows inserted by other nodes that are remembered until the own WAL is decoded past them; beyond it, a local
-    /// delete looks at the table instead.
+    /// How many remote inserts are tracked until the local WAL is decoded past them. Beyond this limit, a local delete
+    /// is checked against the table instead.
     pub arrivals_max: usize,
-    /// What a change in quarantine met is remembered, with all that was written since, until it is applied or given up:
-    /// at most so many writes, and as long as no spool is larger than half of its limit. A change that is tried again
-    /// after that is settled by the later row.
+    /// The conflict history is retained for a quarantined change until it is applied or skipped, up to this many writes
+    /// and while no spool exceeds half of its limit. A retry after that is resolved by last-write-wins.
     pub quarantine_remembered_max: usize,
-    /// How long an applier that meets a missing row waits for the own WAL to be decoded.
+    /// How long an apply worker that finds a row missing waits for the local WAL to be decoded.
     pub decode_wait_max_ms: u64,
-    /// How long a single row may take to be applied (a trigger or function of the user's may never end): then it is
-    /// quarantined.
+    /// How long applying a single row may take before it is quarantined. A user's trigger or function may never return.
     pub row_timeout_ms: u64,
-    /// Parents of one foreign key that went while children of it were written elsewhere: so many are looked up one by
-    /// one, beyond it the whole table is looked at.
+    /// How many concurrently deleted parent rows of one foreign key are checked individually. Beyond this limit, the
+    /// whole child table is scanned.
     pub foreign_key_parents_max: usize,
-    /// How long an applier waits for a lock; then it tries the transaction again.
+    /// How long an apply worker waits for a lock before it retries the transaction.
     pub lock_timeout_ms: u64,
     /// How long a client's transaction may delay replicated DDL or a `TRUNCATE` before it is canceled; 0 for no limit.
     pub ddl_delay_max_ms: u64,
@@ -80,26 +77,26 @@ pub struct Config {
     pub vote_timeout_ms: u64,
     /// How long a former primary delays reverting its orphans for prepared transactions; then it rolls them back.
     pub prepared_timeout_ms: u64,
-    /// Rows of `synapsedb.conflict` that are kept at most.
+    /// The maximum number of rows in `synapsedb.conflict`.
     pub conflict_rows_max: u64,
     /// Days for which rows of `synapsedb.conflict` are kept.
     pub conflict_keep_days: u32,
-    /// How long a spool stream may be silent before it is opened anew.
+    /// How long a spool stream may be silent before it is reopened.
     pub stream_timeout_ms: u64,
-    /// The first and the longest wait before something that failed is tried again.
+    /// The initial and the maximum delay before a failed operation is retried.
     pub retry_min_ms: u64,
     /// See [`Config::retry_min_ms`].
     pub retry_max_ms: u64,
-    /// Sequences step by this many times their increment, so that the nodes' values never meet. At least the number
-    /// of nodes; it cannot be changed later.
+    /// Sequences step by this multiple of their increment, so that the nodes' values never collide. It must be at least
+    /// the number of nodes, and cannot be changed later.
     pub sequence_stride: u16,
-    /// Interrupted commits of routers are looked up among so many transactions that committed last.
+    /// How many recent commit markers are retained to determine the outcome of interrupted commits.
     pub outcomes_max: usize,
-    /// How long each of them is remembered.
+    /// How long each marker is retained.
     pub outcomes_keep_ms: u64,
-    /// The limits of comparing the nodes.
+    /// The limits of verification.
     pub verify: VerifyConfig,
-    /// What earlier releases were told of workers, which there are none of any more: see decision 023.
+    /// An obsolete setting of parallel apply, which is accepted and ignored. See decision 023.
     #[serde(skip_serializing)]
     pub apply_workers: Option<u64>,
     /// See [`Config::apply_workers`].
@@ -123,7 +120,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The keys that were given and do nothing any more.
+    /// The obsolete keys that are set.
     pub fn without_effect(&self) -> Vec<&'static str> {
         let keys = [
             ("apply_workers", self.apply_workers),
@@ -189,23 +186,23 @@ impl Default for Config {
     }
 }
 
-/// What commits wait for.
+/// The durability settings, which determine what commits wait for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DurabilityConfig {
-    /// The class of sessions that choose none: `local`, `quorum` or `applied`.
+    /// The default class of sessions: `local`, `quorum` or `applied`.
     pub class: Class,
-    /// The class of sessions of the write and split endpoints that choose none, if it is stronger than `class`. It
-    /// applies while the cluster has three or more members and takes no writes without a majority.
+    /// The default class at the write and split endpoints, if it is stronger than `class`. It applies while the cluster
+    /// has three or more members and accepts no writes without a majority.
     pub endpoint_class: Class,
     /// How many members, this one among them, must have a commit; 0 means a majority of the members.
     pub members: u16,
-    /// What happens while too few members answer: `block` (commits wait) or `degrade` (the class is `local` meanwhile).
+    /// The behavior while too few members respond: `block` (commits wait) or `degrade` (commits use class `local`).
     pub on_lost_quorum: OnLostQuorum,
     /// How long a commit waits, or members are missing, until the quorum counts as lost.
     pub degrade_after_ms: u64,
-    /// How long a commit of class `applied` may keep a peer's transaction from being applied here, by a lock that it
-    /// holds while it waits. Then it is released in class `quorum`: else two nodes would wait for each other.
+    /// How long the locks of a waiting commit of class `applied` may block a peer's transaction. The commit then
+    /// completes in class `quorum`, because two nodes could otherwise wait for each other.
     pub applied_wait_max_ms: u64,
 }
 
@@ -226,25 +223,25 @@ impl Default for DurabilityConfig {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VerifyConfig {
-    /// Rows of a range whose hash is compared at once.
+    /// The number of rows in a range that is compared by one hash.
     pub rows_per_range: u64,
-    /// A range that differs is cut until it has no more rows than this; they are compared one by one.
+    /// A differing range is split until it has at most this many rows, which are then compared individually.
     pub rows_listed_max: u64,
-    /// Rows that differ and are looked at again together.
+    /// How many differing rows are rechecked together.
     pub suspects_max: usize,
-    /// Differing rows of a table that are named; the others are counted.
+    /// How many differing rows of a table are listed; the others are only counted.
     pub differences_max: usize,
-    /// The rest after every range.
+    /// The pause after each range.
     pub pause_ms: u64,
     /// How long one statement of a comparison may take on a node.
     pub statement_timeout_ms: u64,
-    /// How long a node may take to apply what the others had committed, or to come nearer to it.
+    /// How long a node may take to apply the other nodes' commits, or to make progress with them.
     pub barrier_timeout_ms: u64,
-    /// How many looks after the first must show the very same before a row differs.
+    /// How many rechecks must have the same result before a row is reported as different.
     pub confirmations: usize,
-    /// After how many looks a row that keeps changing is left alone.
+    /// After how many checks a row that keeps changing is skipped.
     pub looks_max: usize,
-    /// Comparisons whose results are kept.
+    /// How many results of comparisons are retained.
     pub jobs_max: usize,
     /// The share of the time that background verification may use, in percent. With 0, only suspect tables are read.
     pub background_percent: u64,

@@ -27,10 +27,10 @@ use crate::recent::RecentWrites;
 
 const SERVICE: &str = "replication.guard";
 
-/// How long a peer may take to answer.
+/// How long a peer may take to respond.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before the peers that have not answered are asked again.
+/// The pause before the peers that have not responded are queried again.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// This node must not publish, because its data does not match what the cluster has received. The agent exits with this
@@ -54,7 +54,7 @@ enum GuardResponse {
     Refuses { reason: String },
 }
 
-/// Answers the other members' questions.
+/// Responds to the other members' safety checks.
 pub fn serve(recent: &Arc<RecentWrites>) {
     let peers = recent.node.peers.clone();
     let recent = Arc::downgrade(recent);
@@ -70,7 +70,7 @@ pub fn serve(recent: &Arc<RecentWrites>) {
     });
 }
 
-/// What is known here of the life of a node that asks; an error when that is not known yet.
+/// What this node has received from the requesting incarnation; an error if that is not known yet.
 async fn answer(
     recent: &RecentWrites,
     from: NodeId,
@@ -108,7 +108,7 @@ fn refusal(recent: &RecentWrites, node: NodeId, request: &GuardRequest) -> Optio
     (got < old).then_some(Refusal::OldIncarnation { node, known: old, got })
 }
 
-/// The last transaction of a spool, with its content if it is still there.
+/// The last transaction of a spool, with its content if the spool still has it.
 pub fn last(spool: &Spool) -> Option<CommitFingerprint> {
     let commit_lsn = *spool.tail_watch().borrow();
     if commit_lsn == Lsn::ZERO {
@@ -125,7 +125,7 @@ pub fn last(spool: &Spool) -> Option<CommitFingerprint> {
     })
 }
 
-/// Waits until a majority has said that this node may publish, or one that it must not; false on shutdown.
+/// Waits until a majority allows this node to publish, or one member forbids it. Returns false on shutdown.
 ///
 /// # Errors
 /// [`SafetyCheckError`].
@@ -182,7 +182,7 @@ async fn own(recent: &RecentWrites, spooled: Lsn, slot: Lsn) -> Result<LocalPosi
     Ok(LocalPositions { spooled, wal_end: row.get::<_, String>(0).parse()?, slot })
 }
 
-/// Asks everybody who has not answered.
+/// Queries the members that have not responded.
 async fn ask(recent: &RecentWrites, answers: &mut BTreeMap<NodeId, PeerReport>) {
     let request = GuardRequest {
         uuid: recent.node.identity.uuid,
@@ -214,7 +214,7 @@ fn says(answer: GuardResponse) -> PeerReport {
     }
 }
 
-/// The WAL must hold the transaction that a peer received and the own spool lost; looked at without consuming it.
+/// Checks that the WAL contains a transaction that a peer received and the local spool lost. The slot does not advance.
 async fn check_wal_contains(
     recent: &RecentWrites,
     slot: &str,
@@ -226,7 +226,7 @@ async fn check_wal_contains(
         // A crash can return the slot to a position before the publication existed, from which it cannot be read.
         client.query(queries::ADVANCE_SLOT, &[&slot, &from.to_string()]).await?;
     }
-    // The record at this position is the commit: looking ends with the one that reaches beyond it.
+    // The commit record starts at this position, and decoding stops after the record that extends beyond it.
     let upto = Lsn(mark.commit_lsn.0 + 1).to_string();
     let rows = client
         .query(include_str!("sql/peek_begins.sql"), &[&slot, &upto])

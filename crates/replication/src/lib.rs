@@ -39,10 +39,10 @@ pub use synapsedb_replica::this_node::clock::sql_time;
 pub use synapsedb_replica::this_node::user_writes::WriteWatch;
 pub use synapsedb_verification::obsolete::SchemaComparison;
 
-/// Makes the component.
+/// Creates the component.
 ///
 /// # Errors
-/// The spool directory cannot be made, or this node's own spool is corrupt or of another cluster.
+/// The spool directory cannot be created, or the local spool is corrupt or belongs to another cluster.
 pub fn new(
     config: Config,
     schema: &'static InternalSchema,

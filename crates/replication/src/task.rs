@@ -31,31 +31,31 @@ use super::lifecycle::removal;
 use super::monitoring::{Handle, Subsystems, lag, position, probe, write_detector};
 use super::orphans::{api::count_unresolved, resolve, revert, snapshot};
 
-/// How often progress is read, told to the peers, and the spools are trimmed by it.
+/// How often progress is read and reported to the peers, and the spools are trimmed.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long after the removal of a member another one may not know of it yet, and go on receiving from it.
+/// How long after a member's removal another member may be unaware of it, and continue to receive from it.
 const REMOVAL_KNOWN_WITHIN: Duration = Duration::from_secs(3);
 
-/// How long the others hand round what a removed member has committed: one that is down may have more of it for ever.
+/// How long the members exchange a removed member's transactions. A member that is down could stay ahead indefinitely.
 const HANDED_ROUND_WITHIN: Duration = Duration::from_secs(60);
 
-/// How long the loops may take to end when the node was removed; then its server is given back all the same.
+/// How long the tasks may take to stop after the node's removal, before its server is detached regardless.
 const HALT_WITHIN: Duration = Duration::from_secs(3);
 
-/// How often is looked for what is not replicated.
+/// How often the server is checked for objects that are not replicated.
 const LOCAL_LOOKED_AT_EVERY: Duration = Duration::from_secs(2);
 
-/// Large objects that are counted; there may be millions.
+/// The maximum number of large objects to count; there may be millions.
 const LARGE_OBJECTS_COUNTED_MAX: u64 = 1000;
 
-/// How often the log of conflicts is cut to its limits.
+/// How often the conflict log is trimmed to its limits.
 const CONFLICTS_TRIMMED_EVERY: Duration = Duration::from_secs(10);
 
 /// The same in an idle database, where entries only expire.
 const IDLE_CONFLICTS_TRIMMED_EVERY: Duration = Duration::from_secs(600);
 
-/// After so many intervals, progress is read although no transaction has arrived.
+/// After this many intervals, progress is read although no transaction has arrived.
 const IDLE_PROGRESS_INTERVALS: u32 = 8;
 
 /// Runs replication.
@@ -71,8 +71,8 @@ impl Task {
     /// Replicates until shutdown.
     ///
     /// # Errors
-    /// A spool of another origin is corrupt or cannot be opened, or this node was removed from the cluster; everything
-    /// else is waited for and tried again.
+    /// A spool of another origin is corrupt or cannot be opened, or this node was removed from the cluster. All other
+    /// failures are retried.
     pub async fn run(self, stop: Shutdown) -> Result<()> {
         let (parts, node) = (self.parts.clone(), self.parts.recent.node.clone());
         let halt = stop.child_token();
@@ -99,7 +99,7 @@ impl Task {
     }
 }
 
-/// Starts what is asked by others, and the loops.
+/// Starts the peer services and the tasks.
 fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     let Subsystems { recent, durability, comparisons, .. } = &**parts;
     stream::serve::offer(recent, durability);
@@ -144,7 +144,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     loops
 }
 
-/// Waits until the server is there and `what` holds; false on shutdown.
+/// Waits until the server is available and `what` holds. Returns false on shutdown.
 async fn wait_for(
     recent: &RecentWrites,
     stop: &Shutdown,
@@ -192,7 +192,7 @@ async fn publisher(parts: Arc<Subsystems>, stop: Shutdown) -> Result<()> {
         if writer.tail().end_lsn > before {
             backoff.succeeded();
         }
-        // After a failed fsync nobody knows what is on disk: the spool is opened anew, which finds out.
+        // After a failed fsync the state on disk is unknown, so the spool is reopened and recovered.
         let failed = matches!(error.downcast_ref(), Some(SpoolError::Failed { .. }));
         own = (!failed).then_some(writer);
         timing::pause(&mut backoff, &stop).await;
@@ -214,7 +214,7 @@ async fn pending_ddl(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
     Ok(())
 }
 
-/// One fetcher per life of each other member; a member that is restored gets a new one.
+/// Runs one fetcher per incarnation of each other member; a restored member gets a new one.
 async fn fetchers(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
     let mut state = recent.node.raft.watch();
     let mut running: BTreeMap<NodeId, (Incarnation, Shutdown)> = BTreeMap::new();
@@ -263,8 +263,8 @@ async fn fetchers(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
     Ok(())
 }
 
-/// Whether all members have the same of a node that was removed `since` then. One of them may have received its last
-/// commits after the others had hung up: they get them from there.
+/// Whether all members have the same transactions of a node that was removed at `since`. One member may have received
+/// its last commits after the others had disconnected, and then forwards them.
 fn is_handed_round(recent: &RecentWrites, origin: NodeId, since: Duration) -> bool {
     if since >= HANDED_ROUND_WITHIN {
         return true;
@@ -280,8 +280,8 @@ fn is_handed_round(recent: &RecentWrites, origin: NodeId, since: Duration) -> bo
         && recent.node.other_members().keys().all(has_all)
 }
 
-/// Lanes live and die together: when the server goes away, what it had applied is asked anew before any of them goes
-/// on, since a crash may have taken the last of it back.
+/// The apply workers start and stop together. After a server failure, the applied positions are read again before any
+/// worker resumes, because a crash may have lost the last transactions.
 async fn generations(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
     let mut backoff = timing::backoff(&recent.node.config);
     while !stop.is_cancelled() {
@@ -291,7 +291,7 @@ async fn generations(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
             ended = generation(&recent) => ended,
         };
         match ended {
-            // A spool was opened: its lane joins with the next generation.
+            // A spool was opened; its apply worker starts with the next generation.
             Ok(()) => backoff.succeeded(),
             Err(error) => {
                 tracing::info!("restarting the apply workers: {error:#}");
@@ -327,7 +327,7 @@ async fn generation(recent: &Arc<RecentWrites>) -> Result<()> {
     }
     let (mut visible, durable, _) = read_progress(&recent.node).await?;
     for (node, _) in recent.node.raft.state().members.iter() {
-        // It left when everybody had applied all of it; its origin may be gone.
+        // The node left after all members had applied its transactions; its origin may have been dropped.
         let is_open = recent.spools.get(*node).is_some();
         if !is_open && removal::is_removed(&recent.node.raft.state(), *node) {
             visible.advance(*node, Lsn(u64::MAX));
@@ -356,12 +356,12 @@ async fn generation(recent: &Arc<RecentWrites>) -> Result<()> {
     }
 }
 
-/// Waits until the spools of all members are open: they hold recent writes that every lane must know.
+/// Waits until the spools of all members are open, because every apply worker needs their recent writes.
 async fn await_spools(recent: &RecentWrites) -> Result<()> {
     let (mut opened, mut state) = (recent.spools.watch(), recent.node.raft.watch());
     loop {
         state.borrow_and_update();
-        // Asked for anew each time: a member may begin another life meanwhile.
+        // Read on every iteration, because a member may start a new incarnation meanwhile.
         let members = recent.node.other_members();
         let open = opened.borrow_and_update().clone();
         let is_open = |(node, life): (&NodeId, &Incarnation)| {
@@ -377,7 +377,7 @@ async fn await_spools(recent: &RecentWrites) -> Result<()> {
     }
 }
 
-/// What is visible here of every origin, what of it is on disk, and where the own WAL ends.
+/// The visible and the durable position of every origin, and the end of the local WAL.
 async fn read_progress(node: &ThisNode) -> Result<(VersionVector, VersionVector, Lsn)> {
     let client = node.shared_sql().await?;
     progress_of(node, &client).await
@@ -433,7 +433,7 @@ async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> 
             (Ok(()), _) => {}
         }
         if matches!(part, SessionTask::Progress) {
-            // Nobody says any more how far this node is.
+            // This node's position is no longer being reported.
             recent.node.gossip.publish(Facts {
                 postgres_ready: false,
                 applied: recent.node.applied.durable(),
@@ -471,8 +471,8 @@ async fn progress(recent: &RecentWrites) -> Result<()> {
             let rows = i64::try_from(recent.node.config.conflict_rows_max).unwrap_or(i64::MAX);
             client.execute(include_str!("sql/trim_conflicts.sql"), &[&days, &rows]).await?;
         }
-        // Asked for at once, and answered in this order. What was put into quarantine is applied: it is seen here
-        // before what it met is forgotten.
+        // The queries are pipelined in this order. A quarantined change counts as applied, and must be noticed here
+        // before its conflict history is pruned.
         let positions = (recent.node.applied.visible(), recent.spools.tails());
         let ((visible, durable, wal_lsn), held, rewrites) = tokio::try_join!(
             progress_of(&recent.node, &client),
@@ -512,7 +512,7 @@ fn publish_facts(recent: &RecentWrites, wal_lsn: Lsn) {
     let node = &recent.node;
     let server = &node.scope.server;
     let is_unfit = server.is_unfit.load(Ordering::Relaxed) || server.check_recovered().is_err();
-    // What is written to a server whose WAL nobody can read any more reaches nobody.
+    // Writes to a server whose WAL can no longer be decoded reach no other node.
     let ready = node.activity.is_prepared()
         && !node.activity.has_lost_slot()
         && node.activity.decoding_failure().is_none();
@@ -523,7 +523,7 @@ fn publish_facts(recent: &RecentWrites, wal_lsn: Lsn) {
         .publish(Facts { received, ..lag::facts(recent, ready, node.applied.durable(), wal_lsn) });
 }
 
-/// Deletes the spools and the origins of lives that have ended, when everybody has seen all of them.
+/// Deletes the spools and the origins of former incarnations once all members have seen all their transactions.
 async fn forget_lives(
     recent: &RecentWrites,
     client: &client::Client,
@@ -539,7 +539,7 @@ async fn forget_lives(
     Ok(())
 }
 
-/// What is on this node only and cannot be replicated is told: PostgreSQL shows it to no stream.
+/// Reports the objects that exist only on this node, because logical decoding does not include them.
 async fn look_at_local(recent: &RecentWrites, client: &client::Client) -> Result<()> {
     let most = i64::try_from(LARGE_OBJECTS_COUNTED_MAX).unwrap_or(i64::MAX);
     let rows = client.query_again(include_str!("sql/not_replicated.sql"), &[&most]).await?;
@@ -561,7 +561,7 @@ async fn look_at_local(recent: &RecentWrites, client: &client::Client) -> Result
     Ok(())
 }
 
-/// Deletes from the spools what every member has applied, if it is `stable`, and what is beyond the limit.
+/// Trims the transactions that every member has applied and that are `stable`, and those beyond the size limit.
 fn trim(recent: &RecentWrites, stable: &VersionVector) -> Result<()> {
     let view = recent.node.gossip.view();
     let members = recent.node.other_members();
@@ -569,7 +569,7 @@ fn trim(recent: &RecentWrites, stable: &VersionVector) -> Result<()> {
         let mut least = (origin != recent.node.identity.node)
             .then(|| recent.node.applied.durable().get(origin));
         for member in recent.node.peers.others().into_iter().filter(|member| *member != origin) {
-            // What an earlier life had applied says nothing of the copy that replaces it.
+            // The applied positions of an earlier incarnation do not hold for the copy that replaces it.
             let life = members.get(&member);
             let seen = view
                 .members
@@ -579,7 +579,7 @@ fn trim(recent: &RecentWrites, stable: &VersionVector) -> Result<()> {
             let applied = facts.map_or(Lsn::ZERO, |facts| facts.applied.get(origin));
             least = Some(least.map_or(applied, |least| least.min(applied)));
         }
-        // What may still meet a concurrent write is read again at the next start.
+        // Writes that may still conflict with a concurrent write are read again at the next start.
         let least = least.map(|least| least.min(stable.get(origin)));
         if let Some(least) = least.filter(|least| *least > Lsn::ZERO) {
             spool.trim(least)?;

@@ -7,7 +7,7 @@ use super::{SpoolError, Tail};
 /// A sync of a spool that is in progress.
 pub type SyncFuture = Pin<Box<dyn Future<Output = Result<Tail, SpoolError>> + Send>>;
 
-/// The end of `syncing`, which is taken out then; never when there is none. Cancel safe.
+/// Waits for `syncing` and clears it, or waits forever if there is none. Cancel safe.
 pub async fn synced(syncing: &mut Option<SyncFuture>) -> Result<Tail, SpoolError> {
     let Some(running) = syncing.as_mut() else { return std::future::pending().await };
     let ended = running.await;

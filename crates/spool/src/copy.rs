@@ -8,16 +8,16 @@ use super::durable;
 use super::segment;
 use super::{Config, SpoolError, SpoolId, recovery};
 
-/// Copies the spool in `from` to `to`, a directory that is made, and verifies it as [`super::open`] does. The copy ends
-/// with a transaction that was complete when it was made, or a later one.
+/// Copies the spool in `from` to the new directory `to`, and verifies it as [`super::open`] does. The copy includes at
+/// least the transactions that were complete at the call.
 ///
 /// # Errors
-/// [`SpoolError::Io`] also when the oldest segment was deleted meanwhile; [`SpoolError::Corrupt`] when the durable part
-/// of the original is, or its writer undid a transaction at the moment of copying; [`SpoolError::OtherSpool`]. The
-/// original is untouched.
+/// [`SpoolError::Io`], also if the oldest segment was deleted meanwhile; [`SpoolError::Corrupt`] if the durable part of
+/// the original is corrupt, or its writer aborted a transaction during the copy; [`SpoolError::OtherSpool`]. The
+/// original is unchanged.
 pub fn copy(from: &Path, to: &Path, id: SpoolId, config: Config) -> Result<(), SpoolError> {
     fs::create_dir_all(to).map_err(|source| SpoolError::io("create", to, source))?;
-    // First the note of what is durable: what is copied after it reaches at least so far.
+    // The durable position is copied first, so that the copied segments reach at least that far.
     let note = durable::NAME;
     if from.join(note).exists() {
         copy_file(&from.join(note), &to.join(note))?;
@@ -40,7 +40,7 @@ pub fn copy(from: &Path, to: &Path, id: SpoolId, config: Config) -> Result<(), S
     recovery::open_from(recovery::Source::Copy, to, id, config).map(drop)
 }
 
-/// Copies what the file holds now.
+/// Copies the current contents of the file.
 fn copy_file(from: &Path, to: &Path) -> Result<(), SpoolError> {
     let read = |source| SpoolError::io("read", from, source);
     let write = |source| SpoolError::io("write", to, source);

@@ -20,10 +20,10 @@ const BYTES: usize = 20;
 const BRIEF: Duration = Duration::from_millis(1);
 const BRIEF_BYTES: u64 = 64 << 10;
 
-/// A place in a spool.
+/// A position in a spool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SpoolPosition {
-    /// The number of the segment; zero is before all.
+    /// The number of the segment; zero precedes all segments.
     pub(super) segment: u64,
     /// Bytes from its start.
     pub(super) offset: u64,
@@ -41,12 +41,12 @@ struct State {
     through: SpoolPosition,
     /// When the last sync ended, and a moving average of the durations.
     timing: Option<(Instant, Duration)>,
-    /// After a failed sync the system may have dropped what it could not write, so that a later success tells nothing.
+    /// After a failed sync the kernel may have dropped the dirty pages, so a later success proves nothing.
     failed: Option<PathBuf>,
 }
 
 impl SyncTracker {
-    /// Opens the file in `dir`, and answers what it says.
+    /// Opens the file in `dir`, and returns the position that it records.
     pub(super) fn open(dir: &Path) -> Result<(Self, SpoolPosition), SpoolError> {
         let path = dir.join(NAME);
         let open = || {
@@ -56,7 +56,7 @@ impl SyncTracker {
         let file = open().map_err(|source| SpoolError::io("open", &path, source))?;
         let mut bytes = [0; BYTES];
         let length = file.metadata().map_err(|source| SpoolError::io("read", &path, source))?.len();
-        // A crash may leave the file without content; then it says nothing.
+        // A crash may leave the file empty, in which case no position is known.
         if length > 0 {
             let read = file.read_exact_at(&mut bytes, 0);
             read.map_err(|_| SpoolError::corrupt(&path, 0, "the file is truncated"))?;
@@ -65,16 +65,16 @@ impl SyncTracker {
             if bytes == [0; BYTES] { Some(SpoolPosition::default()) } else { decode(&bytes) };
         let what = "checksum mismatch";
         let position = position.ok_or_else(|| SpoolError::corrupt(&path, 0, what))?;
-        // This process has synced nothing: what the last one wrote may still be in memory only.
+        // This process has synced nothing, and the previous one's writes may be only in the page cache.
         Ok((Self { file, state: Mutex::default() }, position))
     }
 
-    /// Refuses when the disk failed earlier.
+    /// Fails if an earlier sync has failed.
     pub(super) fn usable(&self) -> Result<(), SpoolError> {
         self.covers(SpoolPosition::default()).map(|_| ())
     }
 
-    /// Whether all before `position` is durable.
+    /// Whether everything before `position` is durable.
     pub(super) fn covers(&self, position: SpoolPosition) -> Result<bool, SpoolError> {
         let state = self.state.lock();
         match &state.failed {
@@ -91,7 +91,7 @@ impl SyncTracker {
             && state.timing.is_some_and(|(ended, usual)| usual < BRIEF && ended.elapsed() > usual)
     }
 
-    /// Waits until all that is in `file`, the segment at `path`, is on the disk, and notes `position` as durable.
+    /// Syncs `file`, the segment at `path`, and records `position` as durable.
     pub(super) fn sync(
         &self,
         file: &File,
@@ -112,13 +112,13 @@ impl SyncTracker {
             Some((ended, state.timing.map_or(took, |(_, usual)| (3 * usual + took) / 4)));
         if position > state.through {
             state.through = position;
-            // An older note only makes recovery less strict, so neither a failure nor a crash here does harm.
+            // A stale position only makes recovery less strict, so a failure or a crash here is harmless.
             let _ = self.file.write_all_at(&encode(position), 0);
         }
         Ok(())
     }
 
-    /// Refuses everything from now on.
+    /// Makes all later operations fail.
     pub(super) fn fail(&self, path: &Path) {
         let mut state = self.state.lock();
         state.failed.get_or_insert_with(|| path.to_owned());

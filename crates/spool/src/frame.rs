@@ -38,14 +38,14 @@ pub(super) const BODY: usize = PREFIX_BYTES + 1;
 /// is never copied in memory, and is read only where its contents are needed.
 pub const LARGE_BYTES: usize = 1 << 20;
 
-/// What is known of a transaction before its changes.
+/// The metadata that precedes a transaction's changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     /// Its commit LSN at its origin, which identifies it there.
     pub commit_lsn: Lsn,
     /// When it committed there.
     pub commit_time: Timestamp,
-    /// Its transaction id there.
+    /// Its transaction ID there.
     pub xid: u32,
     /// What its origin had seen of the other nodes when it committed.
     pub vector: VersionVector,
@@ -54,26 +54,26 @@ pub struct Header {
 /// The reason why bytes are not a valid frame.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// Fewer bytes, or more, than the frame's own length says.
+    /// The number of bytes does not match the frame's length field.
     #[error("invalid frame length: expected {expected} bytes, found {got}")]
     Length {
-        /// By its own account, or the least that a frame can have.
+        /// The declared size, or the minimum size of a frame.
         expected: u64,
-        /// What there is.
+        /// The actual size.
         got: u64,
     },
-    /// The checksum is not that of the bytes.
+    /// The checksum does not match.
     #[error("checksum mismatch")]
     Checksum,
-    /// The checksum is right and the content is not what this version writes.
+    /// The checksum matches, but the content is not in this version's format.
     #[error("malformed frame: invalid {0}")]
     Malformed(&'static str),
 }
 
-/// A whole, verified frame. Its parts are slices of [`Frame::raw`] that share its memory.
+/// A complete, verified frame. Its parts are slices of [`Frame::raw`] that share its memory.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// The frame as it is stored and as it travels.
+    /// The frame as it is stored and sent.
     pub raw: Bytes,
     messages: Range<usize>,
 }
@@ -147,7 +147,7 @@ impl Frame {
     }
 }
 
-/// The bytes of the whole frame that begins with `prefix`; `None` as long as the length itself is not there.
+/// The total size of the frame that starts with `prefix`; `None` if the length field is incomplete.
 pub(super) fn whole_bytes(prefix: &[u8]) -> Option<u64> {
     let length = prefix.first_chunk::<LENGTH_BYTES>()?;
     Some(u64::from(u32::from_le_bytes(*length)) + LENGTH_BYTES as u64)
@@ -167,7 +167,7 @@ pub(super) fn large_prefix(message: &[u8]) -> Vec<u8> {
     [&length.to_le_bytes()[..], &checksum.to_le_bytes(), &body].concat()
 }
 
-/// Verifies a frame; answers where its messages are.
+/// Verifies a frame, and returns the range of its messages.
 fn verify(raw: &[u8]) -> Result<Range<usize>, FrameError> {
     let expected = whole_bytes(raw).unwrap_or(BODY as u64).max(BODY as u64);
     if raw.len() as u64 != expected {
@@ -266,7 +266,7 @@ impl Builder {
         self.messages += 1;
     }
 
-    /// The bytes of the whole frame if one more message of `message_bytes` is added and it is the last frame.
+    /// The total size of the frame if a message of `message_bytes` is added and it is the last frame.
     pub(super) fn with(&self, message_bytes: usize) -> u64 {
         self.buffer.len() as u64 + 4 + message_bytes as u64 + 8
     }
@@ -304,7 +304,7 @@ impl Builder {
         self.complete();
     }
 
-    /// Forgets the frame, and gives back the memory that an unusually large one took.
+    /// Clears the frame, and releases the memory of an unusually large one.
     pub(super) fn clear(&mut self) {
         const KEEP_BYTES: usize = 1 << 20;
         if self.buffer.capacity() > KEEP_BYTES {
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_is_no_transaction() {
+    fn a_checkpoint_is_not_a_transaction() {
         let mut builder = Builder::default();
         builder.checkpoint(Lsn(3), &header().vector);
         let frame = Frame::parse(Bytes::copy_from_slice(builder.sealed())).unwrap();
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_truncation_is_detected() {
         let whole = small();
         for bit in 0..whole.len() * 8 {
             let mut flipped = whole.to_vec();
@@ -382,7 +382,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn content_with_a_right_checksum_never_panics(flags in 0u8..8, body: Vec<u8>) {
+        fn content_with_a_valid_checksum_never_panics(flags in 0u8..8, body: Vec<u8>) {
             let mut rest = vec![flags];
             rest.extend(body);
             let mut raw = u32::try_from(rest.len() + 4).unwrap().to_le_bytes().to_vec();

@@ -55,9 +55,9 @@ use segment::Segment;
 pub struct Config {
     /// A segment that has reached this size is followed by a new one.
     pub segment_bytes: u64,
-    /// A larger transaction is cut into frames of about this size.
+    /// A larger transaction is split into frames of about this size.
     pub frame_bytes: usize,
-    /// What the segments of one origin may take together before [`Spool::enforce_limit`] deletes the oldest.
+    /// The total size of one origin's segments above which [`Spool::enforce_limit`] deletes the oldest.
     pub bytes_max: u64,
     /// A single frame, and so a single message, is never larger than this.
     pub frame_bytes_max: u64,
@@ -74,14 +74,14 @@ impl Default for Config {
     }
 }
 
-/// Whose transactions a spool holds.
+/// Identifies the origin of a spool's transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpoolId {
     /// The cluster.
     pub cluster: uuid::Uuid,
     /// The node that committed them.
     pub origin: NodeId,
-    /// The life of that node's data.
+    /// The incarnation of that node.
     pub incarnation: Incarnation,
 }
 
@@ -103,7 +103,7 @@ pub struct Tail {
     pub vector: VersionVector,
 }
 
-/// Why a spool could not do what was asked.
+/// An error of a spool operation.
 #[derive(Debug, thiserror::Error)]
 pub enum SpoolError {
     /// A file could not be read or written.
@@ -112,14 +112,14 @@ pub enum SpoolError {
         file.display()
     )]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file.
+        /// The file.
         file: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// There is no space left. The open transaction was undone; it can be begun again when there is space.
+    /// The disk is full. The open transaction was aborted, and can be restarted when there is space.
     #[error(
         "no space left for {}: the spool write was rolled back and nothing else is lost; free disk space",
         file.display()
@@ -127,10 +127,10 @@ pub enum SpoolError {
     DiskFull {
         /// The file that could not grow.
         file: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The bytes are not those that were written. They are not served.
+    /// The data is corrupt, and is not served.
     #[error(
         "the spool file {} is corrupt at byte {offset}: {what}. The rest of the file is not used; the node must \
          fetch these transactions from another peer, or be re-seeded",
@@ -139,9 +139,9 @@ pub enum SpoolError {
     Corrupt {
         /// The file.
         file: PathBuf,
-        /// Where, in bytes from its start.
+        /// The offset in the file.
         offset: u64,
-        /// What was found.
+        /// A description of the corruption.
         what: String,
     },
     /// The directory holds another spool.
@@ -149,9 +149,9 @@ pub enum SpoolError {
     OtherSpool {
         /// A file in it.
         file: PathBuf,
-        /// What was to be opened.
+        /// The expected identity.
         expected: SpoolId,
-        /// What is there.
+        /// The actual identity.
         found: SpoolId,
     },
     /// Another process or task has it open for writing.
@@ -160,12 +160,12 @@ pub enum SpoolError {
         /// The directory.
         dir: PathBuf,
     },
-    /// What would have to be read has been deleted.
+    /// The requested transactions have been trimmed.
     #[error(
         "the transactions up to {first_available} are no longer retained: the node that needs them must be re-seeded"
     )]
     Gone {
-        /// The earliest position after which can still be read.
+        /// The earliest position from which reading can start.
         first_available: Lsn,
     },
     /// Transactions must come in the order of their commit LSNs.
@@ -175,13 +175,13 @@ pub enum SpoolError {
     OutOfOrder {
         /// The last commit LSN.
         last: Lsn,
-        /// The offered one.
+        /// The rejected commit LSN.
         got: Lsn,
     },
     /// A frame from a peer that cannot be appended.
     #[error("could not append a received frame: {0}; nothing was written")]
     FrameRefused(String),
-    /// A message larger than a frame may be. The transaction was undone.
+    /// A message exceeds the maximum frame size. The transaction was aborted.
     #[error(
         "a message of {got} bytes exceeds the limit of {max} bytes; its transaction is not replicated until \
          replication.spool.frame_bytes_max is raised on all nodes"
@@ -192,16 +192,16 @@ pub enum SpoolError {
         /// The limit.
         max: u64,
     },
-    /// The call does not fit the state of the writer; nothing has changed.
+    /// The call is invalid in the writer's state; nothing has changed.
     #[error("the spool writer {0}")]
     Misuse(&'static str),
-    /// An earlier failure left it unknown what is on the disk: only opening the spool again tells.
+    /// The state on disk is unknown after an earlier failure, so the spool must be reopened.
     #[error("cannot write to the spool after an earlier I/O error on {}; the spool must be reopened", file.display())]
     Failed {
         /// The file on which it failed.
         file: PathBuf,
     },
-    /// The writer is gone and everything was read.
+    /// The writer was dropped, and everything has been read.
     #[error("the spool was closed")]
     Closed,
     /// See [`Reader::read_open`].
@@ -225,7 +225,7 @@ impl SpoolError {
     }
 }
 
-/// What readers share with the writer. Cheap to clone.
+/// A handle for reading and trimming a spool. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Spool {
     shared: Arc<SharedState>,
@@ -240,12 +240,12 @@ struct SharedState {
     /// By number, without gaps, never empty.
     segments: Mutex<BTreeMap<u64, Arc<Segment>>>,
     tail: watch::Receiver<Lsn>,
-    /// Where the last transaction that is shown ends in its origin's WAL.
+    /// The end of the last visible transaction in its origin's WAL.
     tail_end: AtomicU64,
 }
 
 impl SharedState {
-    /// To be told behind the tail itself: whoever reads the end first has what ends there.
+    /// Must be updated after the tail, so that a reader of the end position finds the transaction that ends there.
     fn tail_ends(&self, end_lsn: Lsn) {
         self.tail_end.store(end_lsn.0, Ordering::Release);
     }
@@ -254,14 +254,14 @@ impl SharedState {
         self.segments.lock()
     }
 
-    /// The earliest position after which can be read.
+    /// The earliest position from which reading can start.
     fn first_available(&self) -> Lsn {
         self.segments().values().next().map(|oldest| oldest.before).unwrap_or_default()
     }
 }
 
 impl Spool {
-    /// Whose transactions these are.
+    /// The origin of the transactions.
     pub fn id(&self) -> SpoolId {
         self.shared.id
     }
@@ -275,7 +275,7 @@ impl Spool {
     }
 
     /// Deletes every segment that has only transactions with commit LSNs up to `through`, except the last segment.
-    /// Answers the bytes freed. Readers that still need one of them end with [`SpoolError::Gone`].
+    /// Returns the bytes freed. Readers that still need one of them end with [`SpoolError::Gone`].
     ///
     /// # Errors
     /// [`SpoolError::Io`] when a file cannot be deleted; it and all later ones are kept.
@@ -285,8 +285,8 @@ impl Spool {
         Ok(freed)
     }
 
-    /// Deletes the oldest segments, except the last one, while all take more than [`Config::bytes_max`]. Answers the
-    /// last commit LSN that is gone by it, if any: whoever has not applied it must be re-seeded.
+    /// Deletes the oldest segments, except the last one, while their total size exceeds [`Config::bytes_max`]. Returns
+    /// the last deleted commit LSN, if any. A node that has not applied it must be reseeded.
     ///
     /// # Errors
     /// [`SpoolError::Io`] when a file cannot be deleted; it and all later ones are kept.
@@ -310,7 +310,7 @@ impl Spool {
     /// [`SpoolError::Gone`] when more than that was deleted; [`SpoolError::Io`] and [`SpoolError::Corrupt`].
     pub fn commit_before(&self, lsn: Lsn) -> Result<Lsn, SpoolError> {
         let begins = self.shared.segments().values().rev().map(|segment| segment.before).find(
-            // What is before the first segment is before everything.
+            // Zero marks the start of the spool, which precedes every position.
             |before| *before < lsn || *before == Lsn::ZERO,
         );
         let gone = || SpoolError::Gone { first_available: self.first_available() };
@@ -331,12 +331,12 @@ impl Spool {
         Arc::ptr_eq(&self.shared, &other.shared)
     }
 
-    /// What the segments take on the disk, in bytes.
+    /// The total size of the segments in bytes.
     pub fn bytes(&self) -> u64 {
         self.shared.segments().values().map(|segment| segment.end()).sum()
     }
 
-    /// The earliest position after which can be read.
+    /// The earliest position from which reading can start.
     pub fn first_available(&self) -> Lsn {
         self.shared.first_available()
     }
@@ -346,12 +346,12 @@ impl Spool {
         self.shared.tail.clone()
     }
 
-    /// Everything that its origin has committed before this is in the spool and shown.
+    /// All commits of the origin before this position are visible in the spool.
     pub fn tail_end(&self) -> Lsn {
         Lsn(self.shared.tail_end.load(Ordering::Acquire))
     }
 
-    /// Deletes from the oldest on while `delete(bytes of all, successor)` says so.
+    /// Deletes the oldest segments while `delete(total bytes, successor)` returns true.
     fn delete_oldest(
         &self,
         mut delete: impl FnMut(u64, &Segment) -> bool,

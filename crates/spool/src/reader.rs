@@ -12,22 +12,22 @@ use tokio::time::timeout;
 use super::segment::{Frames, LargeFrame, ReadError, Segment};
 use super::{Frame, SharedState, SpoolError};
 
-/// Reads the frames of complete transactions, and if it is told so of the one that is being written
-/// ([`Reader::read_open`]). It keeps its segment open, so that deleting that one does not disturb it.
+/// Reads the frames of complete transactions, and optionally those of the open transaction ([`Reader::read_open`]). It
+/// keeps its segment open, and is therefore unaffected by that segment's deletion.
 #[derive(Debug)]
 pub struct Reader {
     shared: Arc<SharedState>,
     tail: watch::Receiver<Lsn>,
     segment: Arc<Segment>,
     frames: Frames,
-    /// The transaction read last, or being read, or the position that reading began after.
+    /// The current or last transaction, or the position after which reading started.
     last: Lsn,
     place: ReadState,
-    /// How long the open transaction may stand still; nothing to read whole ones only.
+    /// How long the open transaction may stall; `None` to read only complete transactions.
     pause_max: Option<Duration>,
-    /// Whether the transaction that is being handed out was not shown when that was last looked at.
+    /// Whether the current transaction was not yet visible at the last check.
     open: bool,
-    /// The segment's cuts when it was last looked at.
+    /// The segment's truncation count at the last check.
     cuts: u64,
     /// Whether the last attempt began at the end of the published frames.
     is_at_tail: bool,
@@ -45,11 +45,11 @@ pub enum Piece {
 /// A reader's position relative to transaction boundaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReadState {
-    /// Between two.
+    /// Between two transactions.
     Between,
-    /// In one that is being handed out.
+    /// In a transaction that is being returned.
     Inside,
-    /// In one that is not after the position asked for.
+    /// In a transaction that is skipped, because it is not after the requested position.
     Skipping,
 }
 
@@ -65,7 +65,7 @@ impl Reader {
             let segment = find()?;
             let cuts = segment.cuts();
             match open(&shared, &segment, lsn) {
-                // It was deleted since it was found; what is left now may be too late.
+                // The segment was deleted after it was found, and the remaining ones may start too late.
                 Err(SpoolError::Io { source, .. })
                     if source.kind() == io::ErrorKind::NotFound
                         && !shared.segments().contains_key(&segment.number) => {}
@@ -87,17 +87,17 @@ impl Reader {
         })
     }
 
-    /// From now on a large transaction is handed out while it is still written, all but its last frame, which comes
-    /// when it is shown. It may never come to that: then reading ends with [`SpoolError::Unfinished`], and so it does
-    /// when nothing more of it comes for `pause_max`.
+    /// Enables reading a large transaction while it is being written. Its last frame is returned only once the
+    /// transaction is visible. Reading fails with [`SpoolError::Unfinished`] if the transaction is aborted or stalls
+    /// for `pause_max`.
     pub fn read_open(&mut self, pause_max: Duration) {
         self.pause_max = Some(pause_max);
     }
 
-    /// Whether the transaction that is being handed out may still be undone.
+    /// Whether the current transaction may still be aborted.
     ///
     /// # Errors
-    /// [`SpoolError::Unfinished`] when it was.
+    /// [`SpoolError::Unfinished`] if it has been aborted.
     pub fn is_open(&mut self) -> Result<bool, SpoolError> {
         if self.open {
             self.look(self.segment.end())?;
@@ -105,10 +105,10 @@ impl Reader {
         Ok(self.open)
     }
 
-    /// Waits until the transaction that is being handed out is shown. Cancel safe.
+    /// Waits until the current transaction is visible. Cancel safe.
     ///
     /// # Errors
-    /// [`SpoolError::Unfinished`] when it was undone or stands still, [`SpoolError::Closed`] when the writer is gone.
+    /// [`SpoolError::Unfinished`] if it was aborted or has stalled; [`SpoolError::Closed`] if the writer was dropped.
     pub async fn whole(&mut self) -> Result<(), SpoolError> {
         while self.is_open()? {
             if !self.grown().await? && self.is_open()? {
@@ -118,7 +118,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Waits until the writer has done something that was not seen; no if it is gone.
+    /// Waits for the writer's next change. Returns false if the writer was dropped.
     async fn grown(&mut self) -> Result<bool, SpoolError> {
         let pause_max = self.pause_max.filter(|_| self.open);
         let Some(pause_max) = pause_max else { return Ok(self.tail.changed().await.is_ok()) };
@@ -151,20 +151,20 @@ impl Reader {
         attempt: fn(&mut Self) -> Result<Option<T>, SpoolError>,
     ) -> Result<T, SpoolError> {
         loop {
-            // Seen first and looked after: what is published in between is found by the look or wakes the wait.
+            // The notification is cleared before the read, so a concurrent write is either read or ends the wait.
             self.tail.borrow_and_update();
             let closed = self.tail.has_changed().is_err();
             if let Some(next) = attempt(self)? {
                 return Ok(next);
             }
             if closed || !self.grown().await? {
-                // The writer may have published its last transaction after the look and before it went.
+                // The writer may have published its last transaction after the read and before it was dropped.
                 return attempt(self)?.ok_or(SpoolError::Closed);
             }
         }
     }
 
-    /// The next frame if one is there.
+    /// The next frame, if one is available.
     ///
     /// # Errors
     /// As for [`Reader::next`], except [`SpoolError::Closed`].
@@ -213,7 +213,7 @@ impl Reader {
             }
             let next = self.frames.peek(limit);
             if self.segment.cuts() != self.cuts {
-                // It may have been read while it was taken back.
+                // The frame may have been truncated during the read.
                 continue;
             }
             match next {
@@ -241,14 +241,14 @@ impl Reader {
         }
     }
 
-    /// Looks what became of what is not shown. The segment's `end` was read before.
+    /// Checks whether the open transaction was completed or aborted. The segment's `end` must be read first.
     fn look(&mut self, end: u64) -> Result<(), SpoolError> {
         let cuts = self.segment.cuts();
         if self.open {
             if cuts != self.cuts {
                 return Err(SpoolError::Unfinished);
             }
-            // Nothing was taken back since it was begun: what is shown here is that very transaction.
+            // Nothing was truncated since the transaction started, so the visible transaction is the same one.
             self.open = self.frames.offset() >= end;
         }
         if cuts != self.cuts {
@@ -258,7 +258,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Takes note of a frame; answers whether it is to be handed out.
+    /// Advances the state past a frame. Returns whether the caller should receive the frame.
     fn step(&mut self, frame: &Frame, offset: u64) -> Result<bool, SpoolError> {
         if frame.checkpoint().is_some() && self.place == ReadState::Between {
             return Ok(false);

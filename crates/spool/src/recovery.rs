@@ -15,7 +15,7 @@ use super::frame::{self, Frame};
 use super::segment::{self, Frames, HEADER_BYTES, Index, ReadError, Segment, SegmentHeader};
 use super::{Config, SharedState, Spool, SpoolError, SpoolId, Tail, Writer};
 
-/// How much is searched for whole frames behind a broken one. A torn write is never longer than one frame.
+/// How many bytes after an invalid frame are searched for valid ones. A torn write never exceeds one frame.
 const SEARCH_BYTES_MAX: u64 = 64 << 20;
 /// The unit that a disk writes entirely or not at all.
 const SECTOR_BYTES: usize = 512;
@@ -29,13 +29,13 @@ pub(super) enum Source {
     Copy,
 }
 
-/// Opens the spool in `dir`, and makes it if there is none.
+/// Opens the spool in `dir`, and creates it if necessary.
 ///
-/// A frame that was torn by a crash, and a transaction without its last frame, are cut off. The last segment is
-/// verified whole; of the others the headers and lengths, and the rest whenever it is read.
+/// A torn frame and a transaction without its last frame are truncated. The last segment is verified completely. For
+/// the others, headers and lengths are verified now, and frames whenever they are read.
 ///
 /// # Errors
-/// [`SpoolError::Corrupt`] when anything but a torn end is broken or missing; [`SpoolError::OtherSpool`];
+/// [`SpoolError::Corrupt`] if data other than a torn end is invalid or missing; [`SpoolError::OtherSpool`];
 /// [`SpoolError::InUse`]; [`SpoolError::Io`] and [`SpoolError::DiskFull`]. Nothing is changed then.
 pub fn open(dir: &Path, id: SpoolId, config: Config) -> Result<(Writer, Spool), SpoolError> {
     open_from(Source::Original, dir, id, config)
@@ -104,7 +104,7 @@ fn lock(dir: &Path) -> Result<File, SpoolError> {
     }
 }
 
-/// The segments by number. What a crash left of the making of one is removed.
+/// Lists the segments by number, and removes any that a crash left partly created.
 fn list(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, SpoolError> {
     let failed = |source| SpoolError::io("list", dir, source);
     let mut found = BTreeMap::new();
@@ -162,7 +162,7 @@ fn begin(dir: &Path, id: SpoolId) -> Result<(Tail, SegmentFile, Index), SpoolErr
     Ok((before, SegmentFile { path, file, header, bytes: HEADER_BYTES }, Index::default()))
 }
 
-/// Verifies the last segment, cuts off its torn end, and answers where the spool ends.
+/// Verifies the last segment, truncates its torn end, and returns the end of the spool.
 fn recover(
     source: Source,
     mut last: SegmentFile,
@@ -210,7 +210,7 @@ fn recover(
     Ok((scan.tail, last, scan.index))
 }
 
-/// What the frames of the last segment amount to.
+/// The result of scanning the last segment.
 struct Scan {
     tail: Tail,
     open: Option<frame::Header>,

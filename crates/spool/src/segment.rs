@@ -16,26 +16,26 @@ use synapsedb_core::lsn::Lsn;
 use super::frame::{self, Frame, FrameError};
 use super::{SpoolError, SpoolId, Tail};
 
-/// The header takes this much of a file, and frames begin after it.
+/// The size of the header, which precedes the frames.
 pub(super) const HEADER_BYTES: u64 = 256;
-/// How much is read ahead at once.
+/// The read-ahead size.
 const BLOCK_BYTES: u64 = 256 * 1024;
-/// So far apart a segment's notes of where transactions end are at least. A lane that meets a conflict reads from the
-/// last note before its place, so what lies between two is read and checked for nothing.
+/// The minimum distance between index entries. An apply worker that resolves a conflict starts reading at the preceding
+/// entry, so up to this much is read and verified needlessly.
 const NOTE_BYTES: u64 = 32 * 1024;
 const MAGIC: &[u8; 8] = b"SYNSPOOL";
 const FORMAT: u32 = 1;
 const SUFFIX: &str = ".seg";
 
-/// What stands at the beginning of a segment.
+/// The header of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) id: SpoolId,
     /// Segments are numbered without gaps.
     pub(super) number: u64,
-    /// The bytes of the segment before it: a shorter or longer one was damaged.
+    /// The size of the previous segment. Any other size indicates corruption.
     pub(super) previous_bytes: u64,
-    /// Where the spool ended when the segment was begun: all its transactions are later.
+    /// The end of the spool when the segment was created. All its transactions are later.
     pub(super) before: Tail,
 }
 
@@ -84,12 +84,12 @@ impl SegmentHeader {
     }
 }
 
-/// Where some of a segment's transactions end, so that a reader need not begin at the start.
+/// A sparse index of transaction ends, so that a reader need not start at the beginning of the segment.
 #[derive(Debug, Default)]
 pub(super) struct Index(Vec<(Lsn, u64)>);
 
 impl Index {
-    /// Notes that the transaction with `commit_lsn` ends at `end`, if that is far enough from the last note.
+    /// Records that the transaction with `commit_lsn` ends at `end`, if that is far enough from the last entry.
     pub(super) fn note(&mut self, commit_lsn: Lsn, end: u64) {
         let last = self.0.last().map_or(HEADER_BYTES, |&(_, end)| end);
         if end >= last + NOTE_BYTES {
@@ -97,7 +97,7 @@ impl Index {
         }
     }
 
-    /// Where to begin for what is after `lsn`: not far before it.
+    /// An offset shortly before the first transaction after `lsn`.
     fn start(&self, lsn: Lsn) -> u64 {
         let later = self.0.partition_point(|&(commit_lsn, _)| commit_lsn <= lsn);
         self.0[..later].last().map_or(HEADER_BYTES, |&(_, end)| end)
@@ -111,11 +111,11 @@ pub(super) struct Segment {
     pub(super) path: PathBuf,
     /// The last transaction before this segment.
     pub(super) before: Lsn,
-    /// Up to here there are whole transactions and checkpoints only; beyond it the writer may be at work.
+    /// The end of the complete transactions and checkpoints. The writer may be changing the data after it.
     end: AtomicU64,
-    /// Up to here there are whole frames: those beyond the end may be taken back.
+    /// The end of the complete frames. Those after the visible end may still be truncated.
     written: AtomicU64,
-    /// How often frames were taken back.
+    /// The number of truncations so far.
     cuts: AtomicU64,
     sealed: AtomicBool,
     /// Empty for a segment that an earlier process completed.
@@ -147,12 +147,12 @@ impl Segment {
         }
     }
 
-    /// Notes where a transaction ends.
+    /// Records where a transaction ends.
     pub(super) fn note(&self, commit_lsn: Lsn, end: u64) {
         self.index.lock().note(commit_lsn, end);
     }
 
-    /// Where to begin for what is after `lsn`.
+    /// An offset shortly before the first transaction after `lsn`.
     pub(super) fn start(&self, lsn: Lsn) -> u64 {
         self.index.lock().start(lsn)
     }
@@ -173,42 +173,42 @@ impl Segment {
         *self.latest.lock() = (self.end(), frames);
     }
 
-    /// The frames that were kept, if they start at `offset`.
+    /// The retained frames, if they start at `offset`.
     pub(super) fn latest_at(&self, offset: u64) -> Option<Bytes> {
         let latest = self.latest.lock();
         (latest.0 == offset).then(|| latest.1.clone())
     }
 
-    /// Up to where there are whole frames, shown or not.
+    /// The end of the complete frames, whether or not they are visible.
     pub(super) fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
     }
 
-    /// There are whole frames up to here.
+    /// Records the end of the complete frames.
     pub(super) fn wrote(&self, written: u64) {
         self.written.store(written, Ordering::Release);
     }
 
-    /// The frames from `written` on are about to be taken back. To be told before the file changes: who has read of
-    /// them finds that out by [`Segment::cuts`] afterwards.
+    /// Announces a truncation at `written`. This must precede the change of the file, so that a reader of the truncated
+    /// frames detects it through [`Segment::cuts`].
     pub(super) fn cut(&self, written: u64) {
         assert!(written >= self.end(), "published spool frames must not be truncated");
         self.wrote(written);
         self.cuts.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// How often frames were taken back so far.
+    /// The number of truncations so far.
     pub(super) fn cuts(&self) -> u64 {
         self.cuts.load(Ordering::SeqCst)
     }
 
-    /// Says that nothing more will be written to it. Its successor is listed before this is said.
+    /// Marks the segment as complete. Its successor must already be listed.
     pub(super) fn seal(&self) {
         self.sealed.store(true, Ordering::Release);
         self.keep_latest(Bytes::new());
     }
 
-    /// Asked before [`Segment::end`], a yes means that the end is final.
+    /// If this returns true, a later call of [`Segment::end`] returns the final end.
     pub(super) fn is_sealed(&self) -> bool {
         self.sealed.load(Ordering::Acquire)
     }
@@ -224,7 +224,7 @@ pub(super) fn number(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// Makes a segment so that after any crash it is there with its whole header, or not at all.
+/// Creates a segment atomically: after a crash, it either has a complete header or does not exist.
 pub(super) fn create(dir: &Path, header: &SegmentHeader) -> Result<(PathBuf, File), SpoolError> {
     let path = path(dir, header.number);
     let unfinished = path.with_extension("tmp");
@@ -240,7 +240,7 @@ pub(super) fn create(dir: &Path, header: &SegmentHeader) -> Result<(PathBuf, Fil
     match make() {
         Ok(file) => Ok((path, file)),
         Err(source) => {
-            // What is left of it would be in the way of nobody; it is removed to give back its space.
+            // The partial file is harmless, and is removed only to free its space.
             let _ = fs::remove_file(&unfinished);
             let _ = fs::remove_file(&path);
             Err(SpoolError::io("create", &path, source))
@@ -278,7 +278,7 @@ pub(super) struct Frames {
     frame_bytes_max: u64,
 }
 
-/// A frame that is too large to be loaded just to pass it on. Whoever receives it verifies its checksum.
+/// A frame that is too large to be loaded just for forwarding. The receiver verifies its checksum.
 #[derive(Debug)]
 pub struct LargeFrame {
     file: Arc<File>,
@@ -294,7 +294,7 @@ impl LargeFrame {
     /// The next bytes of the frame; `None` at its end.
     ///
     /// # Errors
-    /// The file cannot be read, or the frame's transaction was undone.
+    /// The file cannot be read, or the frame's transaction was aborted.
     pub fn next_part(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut part = vec![0; self.unread_bytes().min(BLOCK_BYTES) as usize];
         self.file.read_exact_at(&mut part, self.unread.start)?;
@@ -314,7 +314,7 @@ impl Frames {
         self.offset
     }
 
-    /// The next frame before `end`; `None` at the end. After an error it stays where it is.
+    /// The next frame before `end`; `None` at the end. An error leaves the position unchanged.
     pub(super) fn next(&mut self, end: u64) -> Result<Option<Frame>, ReadError> {
         let next = self.peek(end)?;
         if let Some(frame) = &next {
@@ -323,7 +323,7 @@ impl Frames {
         Ok(next)
     }
 
-    /// The next frame has been taken.
+    /// Moves past the next frame.
     pub(super) fn pass(&mut self, frame: &Frame) {
         self.skip(frame.raw.len() as u64);
     }
@@ -360,12 +360,12 @@ impl Frames {
         self.block = block;
     }
 
-    /// What was read ahead may not be in the file any more.
+    /// Discards the read-ahead data, which may have been truncated.
     pub(super) fn forget_block(&mut self) {
         self.block = Bytes::new();
     }
 
-    /// The next frame before `end`, which stays the next; `None` at the end.
+    /// The next frame before `end`, without consuming it; `None` at the end.
     pub(super) fn peek(&mut self, end: u64) -> Result<Option<Frame>, ReadError> {
         let left = end.saturating_sub(self.offset);
         if left == 0 {
@@ -386,7 +386,7 @@ impl Frames {
         Frame::parse(raw).map(Some).map_err(ReadError::Frame)
     }
 
-    /// Reads on, so that the block has `need` of the `left` bytes, and a good deal more where there is more.
+    /// Fills the block with at least `need` of the `left` bytes, and reads ahead if possible.
     fn fill(&mut self, left: u64, need: u64) -> Result<(), ReadError> {
         let target = left.min(need.max(BLOCK_BYTES)) as usize;
         let have = self.block.len();

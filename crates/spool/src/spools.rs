@@ -20,22 +20,22 @@ pub struct Spools {
     limits: Config,
     identity: Identity,
     open: watch::Sender<BTreeMap<NodeId, (Incarnation, Spool)>>,
-    /// Spools of lives that have ended, of nodes that were re-seeded or have left: nothing is added to them, and what
-    /// they hold may still meet a concurrent write.
+    /// The spools of former incarnations, of reseeded or removed nodes. They no longer grow, but their writes may still
+    /// conflict with a concurrent write.
     ended: Mutex<BTreeMap<(NodeId, Incarnation), Spool>>,
-    /// Spools in which a reader met damage; their fetchers set them aside.
+    /// The spools in which a reader found corruption; their fetchers set them aside.
     corrupt: Mutex<BTreeMap<NodeId, SpoolError>>,
-    /// The own writer, until the publisher takes it.
+    /// The local writer, until the publisher takes it.
     own: Mutex<Option<Writer>>,
-    /// What the own spool had seen when it was opened.
+    /// The version vector of the local spool when it was opened.
     own_vector: VersionVector,
 }
 
 impl Spools {
-    /// Opens this node's own spool; those of other origins are opened when they are met.
+    /// Opens the local spool. Those of other origins are opened on demand.
     ///
     /// # Errors
-    /// The own spool cannot be read, is corrupt, or belongs to another cluster, node or incarnation.
+    /// The local spool cannot be read, is corrupt, or belongs to another cluster, node or incarnation.
     pub fn new(dir: &Path, limits: Config, identity: &Identity) -> Result<Self> {
         let mut spools = Self {
             dir: dir.to_owned(),
@@ -53,12 +53,12 @@ impl Spools {
         Ok(spools)
     }
 
-    /// Where they lie.
+    /// The directory of the spools.
     pub fn folder(&self) -> &Path {
         &self.dir
     }
 
-    /// Opens the spool of one life of one origin and shows it to readers.
+    /// Opens the spool of one incarnation of one origin, and makes it available to readers.
     ///
     /// # Errors
     /// As [`recovery::open`].
@@ -74,8 +74,7 @@ impl Spools {
         Ok(writer)
     }
 
-    /// Opens what is on the disk of lives that have ended, as the cluster has agreed. One that is damaged is left where
-    /// it is.
+    /// Opens the spools of the incarnations that the cluster has recorded as ended. A corrupt spool is left in place.
     ///
     /// # Errors
     /// The directory cannot be listed.
@@ -108,38 +107,38 @@ impl Spools {
         })
     }
 
-    /// The spools of lives that have ended, by node and life.
+    /// The spools of former incarnations, by node and incarnation.
     pub fn ended(&self) -> BTreeMap<(NodeId, Incarnation), Spool> {
         self.ended.lock().clone()
     }
 
-    /// Where the spool of one life of one origin lies.
+    /// The directory of the spool of one incarnation of one origin.
     pub fn path(&self, origin: NodeId, incarnation: Incarnation) -> PathBuf {
         self.dir.join(format!("{origin}-{incarnation}"))
     }
 
-    /// What the own spool had seen when it was opened: up to there, applied transactions were decoded before this
-    /// start.
+    /// The version vector of the local spool when it was opened. It covers the applied transactions that were decoded
+    /// before the agent started.
     pub fn own_vector(&self) -> VersionVector {
         self.own_vector.clone()
     }
 
-    /// The publisher's writer, once: a publisher that needs another opens the spool anew.
+    /// Takes the publisher's writer. A publisher that needs another must reopen the spool.
     pub fn take_own(&self) -> Option<Writer> {
         self.own.lock().take()
     }
 
-    /// A lane has met damage in a spool.
+    /// Records that an apply worker has found corruption in a spool.
     pub fn mark_corrupt(&self, origin: NodeId, error: SpoolError) {
         self.corrupt.lock().insert(origin, error);
     }
 
-    /// The damage that was met in a spool, once.
+    /// Takes the corruption report of a spool.
     pub fn take_corruption(&self, origin: NodeId) -> Option<SpoolError> {
         self.corrupt.lock().remove(&origin)
     }
 
-    /// Moves a damaged spool of another origin out of the way; nothing of it is used again, and nothing is deleted.
+    /// Renames a corrupt spool of another origin. It is neither used again nor deleted.
     ///
     /// # Errors
     /// The directory cannot be renamed.
@@ -164,12 +163,12 @@ impl Spools {
         (tail < lsn).then(|| spool.bytes())
     }
 
-    /// All that are open.
+    /// All open spools.
     pub fn all(&self) -> BTreeMap<NodeId, (Incarnation, Spool)> {
         self.open.borrow().clone()
     }
 
-    /// The origin has been removed from the cluster, and everybody has applied what it sent.
+    /// Marks the spool of a removed origin as ended, once all members have applied its transactions.
     pub fn end(&self, origin: NodeId, incarnation: Incarnation) {
         let mut gone = None;
         self.open.send_modify(|open| gone = open.remove(&origin));
@@ -178,7 +177,7 @@ impl Spools {
         }
     }
 
-    /// Everybody has seen what a life that has ended had committed.
+    /// Removes the spool of a former incarnation, whose transactions all members have seen.
     pub fn forget(&self, origin: NodeId, incarnation: Incarnation) {
         self.ended.lock().remove(&(origin, incarnation));
         let dir = self.path(origin, incarnation);
@@ -187,25 +186,25 @@ impl Spools {
         }
     }
 
-    /// The last transaction of each: what this node can hand on.
+    /// The last transaction of each spool, up to which this node can forward it.
     pub fn tails(&self) -> VersionVector {
         let open = self.open.borrow();
         open.iter().map(|(origin, (_, spool))| (*origin, *spool.tail_watch().borrow())).collect()
     }
 
-    /// Of every origin whose spool is open, before where in its WAL all that it has committed is here.
+    /// For every open spool, the position in its origin's WAL before which it has all commits.
     pub fn tail_ends(&self) -> VersionVector {
         let open = self.open.borrow();
         open.iter().map(|(origin, (_, spool))| (*origin, spool.tail_end())).collect()
     }
 
-    /// Told whenever a spool is opened.
+    /// Notified whenever a spool is opened.
     pub fn watch(&self) -> watch::Receiver<BTreeMap<NodeId, (Incarnation, Spool)>> {
         self.open.subscribe()
     }
 }
 
-/// The spools in a directory: whose they are, of which life, and where.
+/// The origin, incarnation and path of each spool in a directory.
 ///
 /// # Errors
 /// The directory cannot be listed.

@@ -15,23 +15,22 @@ use super::frame::{self, Builder, Frame, LARGE_BYTES};
 use super::segment::{self, HEADER_BYTES, Index, Segment, SegmentHeader};
 use super::{Header, SharedState, SpoolError, SyncFuture, Tail};
 
-/// The one owner of a spool's end. It writes into the system's memory; [`Writer::sync`] makes that durable.
+/// The only writer of a spool. It writes to the page cache; [`Writer::sync`] makes the data durable.
 ///
-/// A transaction becomes visible to readers as a whole by [`Writer::show`], which costs one write for all that were
-/// completed since the last; only who asks for it sees of a large one what is written so far. Whatever fails before
-/// that undoes what was not shown, and the writer can be used again.
+/// [`Writer::show`] makes all completed transactions visible atomically, with one write. A reader sees part of a large
+/// transaction only on request. A failure discards everything that is not yet visible, and leaves the writer usable.
 #[derive(Debug)]
 pub struct Writer {
     shared: Arc<SharedState>,
     segment: Arc<Segment>,
     file: Arc<File>,
-    /// The end of what is in the file; beyond the segment's published end while a transaction is open.
+    /// The end of the data in the file; beyond the segment's published end while a transaction is open.
     written: u64,
     /// The file may contain zeros from `written` up to here.
     preallocated: u64,
     /// Frames that follow in the file and are not written yet.
     held: BytesMut,
-    /// Where the complete transactions end, shown or not.
+    /// The end of the complete transactions, whether or not they are visible.
     complete_end: u64,
     tail: Tail,
     /// The tail that readers see.
@@ -40,11 +39,11 @@ pub struct Writer {
     builder: Builder,
     sender: watch::Sender<Lsn>,
     durable: Arc<SyncTracker>,
-    /// Held so that nobody else writes here; the system lets it go with the process.
+    /// Excludes other writers. The operating system releases the lock when the process exits.
     lock: File,
 }
 
-/// So many frames of the usual size are written together, or fewer when they are shown.
+/// How many frames of the usual size are buffered for one write, unless they are made visible earlier.
 const HELD_FRAMES: usize = 4;
 
 /// How many zeros are written beyond the last frame. A sync that only overwrites blocks need not write the file's
@@ -71,7 +70,7 @@ impl Drop for Writer {
     fn drop(&mut self) {
         // Recovery removes the zeros too.
         let _ = self.remove_zeros();
-        // Closing alone would not do: a process that is being spawned at this moment holds a copy of the descriptor.
+        // Closing is not enough, because a process that is being spawned holds a copy of the descriptor.
         let _ = self.lock.unlock();
     }
 }
@@ -105,7 +104,7 @@ impl Writer {
         }
     }
 
-    /// Where the complete transactions end, shown or not.
+    /// The end of the complete transactions, whether or not they are visible.
     pub fn tail(&self) -> Tail {
         self.tail.clone()
     }
@@ -115,7 +114,7 @@ impl Writer {
         self.tail.commit_lsn
     }
 
-    /// Whether a transaction is open of which a peer has sent the beginning.
+    /// Whether a transaction from a peer is partly received.
     pub fn is_receiving(&self) -> bool {
         self.open.as_ref().is_some_and(|open| open.from == TransactionSource::Peer)
     }
@@ -123,8 +122,8 @@ impl Writer {
     /// Begins a transaction.
     ///
     /// # Errors
-    /// [`SpoolError::OutOfOrder`] unless its commit LSN is after that of the tail; [`SpoolError::Misuse`] while
-    /// another is open, and that one stays; [`SpoolError::DiskFull`], [`SpoolError::Io`] and [`SpoolError::Failed`].
+    /// [`SpoolError::OutOfOrder`] unless its commit LSN is after that of the tail; [`SpoolError::Misuse`] if another
+    /// transaction is open, which stays open; [`SpoolError::DiskFull`], [`SpoolError::Io`] and [`SpoolError::Failed`].
     pub fn begin(&mut self, header: &Header) -> Result<(), SpoolError> {
         self.idle()?;
         self.follows(header.commit_lsn)?;
@@ -135,7 +134,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds a message to the open transaction, as the logical replication stream gave it.
+    /// Adds an unmodified logical replication message to the open transaction.
     ///
     /// # Errors
     /// [`SpoolError::Misuse`] when none is open; [`SpoolError::TooLarge`], [`SpoolError::DiskFull`] and
@@ -165,7 +164,7 @@ impl Writer {
     ///
     /// # Errors
     /// [`SpoolError::Misuse`] when none is open; [`SpoolError::DiskFull`] and [`SpoolError::Io`], after which none is
-    /// open and it can be begun again.
+    /// open and it can be restarted.
     pub fn commit(&mut self, end_lsn: Lsn) -> Result<(), SpoolError> {
         self.building()?;
         self.flush(Some(end_lsn))?;
@@ -174,11 +173,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes what is complete and shows it to the readers.
+    /// Writes the complete transactions and makes them visible to readers.
     ///
     /// # Errors
-    /// [`SpoolError::DiskFull`] and [`SpoolError::Io`], after which nothing is open and the tail is what was shown
-    /// last: what came after it can be begun again.
+    /// [`SpoolError::DiskFull`] and [`SpoolError::Io`]. The spool then ends with the last visible transaction, and the
+    /// later ones can be appended again.
     pub fn show(&mut self) -> Result<(), SpoolError> {
         if self.complete_end == self.segment.end() {
             return Ok(());
@@ -200,7 +199,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Undoes the open transaction, if there is one.
+    /// Aborts the open transaction, if there is one.
     pub fn abort(&mut self) {
         self.open = None;
         self.builder.clear();
@@ -213,8 +212,8 @@ impl Writer {
         }
     }
 
-    /// Moves the tail's end LSN and vector without a transaction: the origin's WAL up to `lsn` held nothing to keep.
-    /// A checkpoint that moves nothing is not written.
+    /// Advances the tail's end LSN and vector without a transaction, because the origin's WAL up to `lsn` had nothing
+    /// to spool. A checkpoint that changes nothing is not written.
     ///
     /// # Errors
     /// [`SpoolError::Misuse`] while a transaction is open; [`SpoolError::DiskFull`], [`SpoolError::Io`] and
@@ -239,7 +238,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes an empty spool begin after `tail` instead of at zero: its readers must have all up to there.
+    /// Makes an empty spool start after `tail` instead of at zero. Its readers must already have everything up to
+    /// there.
     ///
     /// # Errors
     /// [`SpoolError::Misuse`] when it holds or held a transaction or one is open; [`SpoolError::DiskFull`],
@@ -261,15 +261,14 @@ impl Writer {
         emptied.trim(tail.commit_lsn).map(|_| ())
     }
 
-    /// Appends a frame that a peer sent, as it is. Answers the commit LSN when that completes a transaction,
-    /// which readers see after [`Writer::show`].
+    /// Appends a peer's frame unmodified. Returns the commit LSN if that completes a transaction, which readers see
+    /// after [`Writer::show`].
     ///
     /// # Errors
-    /// [`SpoolError::FrameRefused`] unless it is a whole frame with the right checksum that continues the open
-    /// transaction or begins one, and no checkpoint; what `check` says of it; [`SpoolError::OutOfOrder`];
-    /// [`SpoolError::Misuse`] within a transaction that was begun by [`Writer::begin`]. These change nothing.
-    /// [`SpoolError::DiskFull`] and [`SpoolError::Io`] undo the transaction: its first frame must come again.
-    /// [`SpoolError::Failed`].
+    /// These errors change nothing: [`SpoolError::FrameRefused`] unless the frame is valid, is not a checkpoint, and
+    /// starts or continues a transaction; an error from `check`; [`SpoolError::OutOfOrder`]; [`SpoolError::Misuse`]
+    /// within a transaction from [`Writer::begin`]; [`SpoolError::Failed`]. [`SpoolError::DiskFull`] and
+    /// [`SpoolError::Io`] abort the transaction, which must be resent from its first frame.
     pub fn append_frame(
         &mut self,
         raw: &Bytes,
@@ -308,12 +307,12 @@ impl Writer {
         Ok(frame.end_lsn().map(|end_lsn| self.complete(end_lsn)))
     }
 
-    /// Waits until everything that was shown at the call is on the disk, and answers where that ends. The waiting
-    /// happens off the async threads and without the writer, which can go on meanwhile.
+    /// Waits until everything that was visible at the call is durable, and returns its end. The sync runs on a blocking
+    /// thread, and the writer can continue meanwhile.
     ///
     /// # Errors
-    /// [`SpoolError::Io`] and [`SpoolError::DiskFull`] when the disk failed; it is unknown then what of it is durable,
-    /// so that every later call that would write answers [`SpoolError::Failed`] until the spool is opened again.
+    /// [`SpoolError::Io`] and [`SpoolError::DiskFull`] if the disk failed. The durable state is then unknown, so every
+    /// later write returns [`SpoolError::Failed`] until the spool is reopened.
     pub fn sync(&self) -> impl Future<Output = Result<Tail, SpoolError>> + Send + use<> {
         let tail = self.shown.clone();
         let (file, segment) = (self.file.clone(), self.segment.clone());
@@ -390,7 +389,7 @@ impl Writer {
         put
     }
 
-    /// Where the next frame goes.
+    /// The offset of the next frame.
     fn end(&self) -> u64 {
         self.written + self.held.len() as u64
     }
@@ -467,7 +466,7 @@ impl Writer {
         Ok(has_zeros)
     }
 
-    /// Forgets everything that was not shown.
+    /// Discards everything that is not yet visible.
     fn roll_back(&mut self) {
         self.open = None;
         self.builder.clear();
@@ -477,12 +476,12 @@ impl Writer {
         self.cut(self.complete_end);
     }
 
-    /// For those that read the open transaction: the tail is where it was.
+    /// Wakes the readers of the open transaction; the tail is unchanged.
     fn wake_readers(&self) {
         self.sender.send_modify(|_| {});
     }
 
-    /// Cuts the file.
+    /// Truncates the file.
     fn cut(&mut self, end: u64) {
         (self.written, self.preallocated) = (end, end);
         self.segment.cut(end);
@@ -512,8 +511,8 @@ impl Writer {
         self.rotate()
     }
 
-    /// Makes the next segment. This one is made durable first, which also holds the caller up for that long; where the
-    /// spool is synced often, little is left to do.
+    /// Creates the next segment. The current one is synced first, which blocks the caller, but only briefly if the
+    /// spool is synced often.
     fn rotate(&mut self) -> Result<(), SpoolError> {
         assert!(
             self.end() == self.segment.end(),

@@ -12,7 +12,7 @@ use crate::member::Member;
 const INTERVAL: Duration = Duration::from_secs(5);
 /// How many rows one statement reads or deletes.
 const BATCH: u16 = 5_000;
-/// While no decision is pruned and no row is deleted, only one in so many scans takes place.
+/// While no decision is pruned and no row is deleted, only one in this many scans takes place.
 const IDLE_SCANS: u32 = 6;
 
 /// Deletes until the future is dropped.

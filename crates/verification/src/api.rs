@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 use synapsedb_cluster::http::api::ErrorBody;
 use utoipa::ToSchema;
 
-/// `POST` without anything to say: `{}`. A body of JSON is asked for, since a web page of somebody else's cannot send
-/// one to this machine unseen.
+/// The empty body `{}` of a `POST`. JSON is required to prevent cross-site request forgery.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EmptyBody {}
@@ -23,7 +22,7 @@ pub fn failed(error: &anyhow::Error) -> Response {
     }
 }
 
-/// What the server said: the text of a tokio-postgres error alone is "db error".
+/// The server's message. A tokio-postgres error itself displays only "db error".
 pub fn sql_words(error: &anyhow::Error) -> String {
     let said = error.downcast_ref::<tokio_postgres::Error>().and_then(|error| error.as_db_error());
     said.map_or_else(

@@ -15,19 +15,19 @@ use synapsedb_replica::recent::foreign_keys::ForeignKey;
 use synapsedb_replica::recent::orphans::PendingOrphanCheck;
 use synapsedb_replica::this_node::clock;
 
-/// How long orphans gather before they are looked up together.
+/// How long checks accumulate before they run together.
 const GATHER: Duration = Duration::from_millis(100);
 
-/// The wait before a look that failed is tried again.
+/// The delay before a failed check is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Children that one look writes to the log at most.
+/// The maximum number of violations that one check logs.
 const ROWS_MAX: usize = 10_000;
 
-/// Looks orphans up until shutdown.
+/// Runs the checks until shutdown.
 ///
 /// # Errors
-/// None: what cannot be looked up now is tried again.
+/// None: a failed check is retried.
 pub async fn run(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
     let mut waiting: BTreeMap<Arc<ForeignKey>, PendingOrphanCheck> = BTreeMap::new();
     loop {
@@ -117,7 +117,7 @@ fn report(recent: &RecentWrites, key: &ForeignKey, rows: usize) {
     );
 }
 
-/// Writes to the log which children have lost their parent; answers how many that are.
+/// Logs the children that have lost their parent, and returns their number.
 async fn look_at(
     client: &Client,
     recent: &RecentWrites,

@@ -43,9 +43,9 @@ use synapsedb_replica::recent::{RecentWrites, old_values};
 use synapsedb_replica::this_node::origin::{self, parse_origin_name};
 use tokio_postgres::Row;
 
-/// Whoever has it in its session is not seen by the publisher.
+/// The publisher ignores writes under this origin.
 const ORIGIN: &str = "synapsedb_recheck";
-/// The session fires no ordinary triggers and waits for nobody.
+/// The session fires no ordinary triggers and does not wait for other sessions.
 const SETTINGS: [(&str, &str); 3] = [
     ("session_replication_role", "replica"),
     ("statement_timeout", "10s"),
@@ -53,23 +53,23 @@ const SETTINGS: [(&str, &str); 3] = [
 ];
 /// The result columns of `competing_rows.sql`.
 const PLACE_COLUMNS: [&str; 6] = ["text", "text", "integer", "bigint", "text[]", "text"];
-/// How often the origin is asked for.
+/// The number of attempts to acquire the replication origin while another session holds it.
 const TRIES_MAX: u32 = 50;
-/// How often a place is looked at whose row others change at the same time.
+/// The number of attempts for a row that is changed concurrently.
 const LOOKS_MAX: usize = 8;
-/// How often a row is tried in vain before that is told: somebody may have it locked.
+/// The number of failed attempts before a warning is logged. The row may only be locked.
 const TRIES_UNTOLD_MAX: u32 = 50;
-/// How many times as long is waited at most before a lane is asked again.
+/// The maximum backoff factor for requests to an apply worker.
 const PATIENCE_MAX: u32 = 20;
-/// How long a lane may take to decide by a policy: it does so between two transactions.
+/// How long an apply worker may take to resolve a row by its policy, which it does between two transactions.
 const RULED_WITHIN: Duration = Duration::from_secs(1);
-/// The wait before what could not be looked at is tried again: a row may be locked for long.
+/// The delay before a failed recheck is retried. A row may stay locked for a long time.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Looks at places until shutdown.
+/// Runs rechecks until shutdown.
 ///
 /// # Errors
-/// None: what cannot be looked at now is tried again.
+/// None: a failed check is retried.
 pub async fn run(recent: Arc<RecentWrites>, stop: Shutdown) -> Result<()> {
     let mut visible = recent.node.applied.watch_visible();
     let mut waiting: Vec<Recheck> = Vec::new();
@@ -109,18 +109,18 @@ fn is_due(recent: &RecentWrites, recheck: &Recheck) -> bool {
         && recent.node.applied.shows(recent.node.identity.node, &recheck.awaits)
 }
 
-/// Whether a lane finds the local write in the spool. The publisher asks for a look before it shows what it has
-/// spooled; what was asked for at the start was read there.
+/// Whether an apply worker can find the local write in the spool. The publisher queues a recheck before the write is
+/// visible there, whereas the rechecks at startup were read from the spool.
 fn is_spooled(recent: &RecentWrites, recheck: &Recheck) -> bool {
     let own = recent.spools.get(recent.node.identity.node);
     recheck.place != RecheckTarget::Winner
         || own.is_some_and(|(_, spool)| *spool.tail_watch().borrow() >= recheck.version.lsn)
 }
 
-/// Looks at what is due, and takes out what could be looked at.
+/// Runs the rechecks that are due, and removes those that complete.
 ///
 /// # Errors
-/// The server cannot be asked.
+/// The server cannot be queried.
 async fn look(recent: &RecentWrites, waiting: &mut Vec<Recheck>) -> Result<()> {
     let client = recent.node.sql_with("recheck", &SETTINGS).await?;
     origin::create_and_take(&client, &recent.node.database().qualify(ORIGIN), TRIES_MAX).await?;
@@ -135,7 +135,7 @@ async fn look(recent: &RecentWrites, waiting: &mut Vec<Recheck>) -> Result<()> {
             Ok(RecheckOutcome::Done) => drop(waiting.swap_remove(at)),
             Ok(RecheckOutcome::Deferred(reason)) => {
                 recheck.tries += 1;
-                // A lane does nothing else meanwhile.
+                // Each attempt blocks an apply worker.
                 recheck.not_before = Some(Instant::now() + RETRY * recheck.tries.min(PATIENCE_MAX));
                 if recheck.tries == TRIES_UNTOLD_MAX {
                     let what = "could not apply the conflict policy to a local write";
@@ -145,7 +145,7 @@ async fn look(recent: &RecentWrites, waiting: &mut Vec<Recheck>) -> Result<()> {
             }
             Err(error) => match refused(&error) {
                 None => return Err(error.context("could not recheck the row")),
-                // The table or a column is gone, or of another type, and the place with it.
+                // The table or a column was dropped or has changed its type, so the recheck is obsolete.
                 Some(code) if code.starts_with("42") || code.starts_with("22") => {
                     drop(waiting.swap_remove(at));
                 }
@@ -160,12 +160,12 @@ async fn look(recent: &RecentWrites, waiting: &mut Vec<Recheck>) -> Result<()> {
             },
         }
     }
-    // The session ends when it may, and the next one needs the origin at once.
+    // The backend exits asynchronously, and the next session needs the origin immediately.
     client.batch_execute("select pg_catalog.pg_replication_origin_session_reset()").await?;
     Ok(())
 }
 
-/// The code with which the server refused a statement, if it did.
+/// The SQLSTATE with which the server rejected a statement, if any.
 fn refused(error: &anyhow::Error) -> Option<&str> {
     let error = error.downcast_ref::<tokio_postgres::Error>()?;
     Some(error.as_db_error()?.code().code())
@@ -177,7 +177,7 @@ enum ResolutionRule {
     Time,
     /// The policy of the table.
     Policy,
-    /// The write is forgotten, since all have seen it: it was looked at before.
+    /// The write was pruned because all members have seen it, so it has already been rechecked.
     Nothing,
 }
 
@@ -203,10 +203,10 @@ fn resolution_rule(
     }
 }
 
-/// A lane decides upon the rows by the policy: it has what that needs.
+/// Has an apply worker resolve the rows by the policy, since the worker has the necessary state.
 async fn rule(recent: &RecentWrites, recheck: &Recheck) -> RecheckOutcome {
     if recent.node.other_members().is_empty() {
-        // Nobody else has the row.
+        // No other node has the row.
         return RecheckOutcome::Done;
     }
     let here = recent.node.identity.node;
@@ -294,8 +294,8 @@ struct RowRecheck<'r> {
 }
 
 impl RowRecheck<'_> {
-    /// Deletes the remote row that has the values of the row in each of the indexes, or has not, and is older than the
-    /// local write.
+    /// Deletes the remote row that is older than the local write, and matches or differs from the given row in each
+    /// index as specified.
     async fn delete_older(&self, indexes: &[(&UniqueIndex, bool)]) -> Result<()> {
         let Self { client, relation, recheck, .. } = self;
         let Some((found, values)) = self.condition(indexes).await? else { return Ok(()) };
@@ -348,15 +348,15 @@ impl RowRecheck<'_> {
         bail!("other sessions keep changing the row")
     }
 
-    /// Rows that others brought into a table behind a truncate of which nobody knew then go, if they are earlier than
-    /// what the truncate has taken away.
+    /// Deletes the remote rows that were applied after an undecoded truncate, if they are older than the rows that the
+    /// truncate removed.
     async fn recheck_truncate(&self, primary: &UniqueIndex) -> Result<RecheckOutcome> {
         let Self { recent, relation, table, recheck, .. } = *self;
         let Some(keys) = RowKeys::new(relation, &table.keys) else {
             return Ok(RecheckOutcome::Done);
         };
         let taken = recent.history().taken_away_by(keys.table, recheck.version);
-        // Everybody has seen a truncate that is forgotten.
+        // All members have seen a truncate that was pruned.
         let Some(taken) = taken else { return Ok(RecheckOutcome::Done) };
         let (schema, name) = (table.schema.clone(), table.name.clone());
         let of = Table { schema, name, keys: table.keys.clone() };
@@ -376,8 +376,8 @@ impl RowRecheck<'_> {
         Ok(RecheckOutcome::Done)
     }
 
-    /// The keys of the rows that other nodes have brought into a truncated table and may have written before it was:
-    /// they came when nobody knew of the truncate.
+    /// The keys of the remote rows that were applied before a truncate was decoded, and may have been written before
+    /// it.
     async fn keys_after_truncate(&self) -> Result<Vec<Vec<Option<String>>>> {
         let Self { recent, client, relation, recheck, .. } = self;
         let until = recent.history().stamped_until(recheck.version.commit_time);
@@ -387,7 +387,7 @@ impl RowRecheck<'_> {
         let parts = parts.each_ref().map(|(name, text)| (*name, text.as_str()));
         let sql = quote::fill(include_str!("sql/keys_after_truncate.sql"), &parts);
         let sql = OwnerStatement::new(&table, &sql, &[]).rows(&["text[]"]);
-        // The table may have been filled anew.
+        // The table may have been refilled.
         client.batch_execute("begin; set local statement_timeout = 0").await?;
         let rows = client.query(&sql, &[]).await;
         client.batch_execute("rollback").await?;
@@ -405,7 +405,7 @@ impl RowRecheck<'_> {
         self.relation.columns.iter().map(value).collect()
     }
 
-    /// The condition that finds the row, and the values in it. Nothing when one is missing.
+    /// The condition that finds the row, and its parameters; `None` if a value is missing.
     async fn condition(
         &self,
         indexes: &[(&UniqueIndex, bool)],
@@ -447,7 +447,7 @@ impl RowRecheck<'_> {
         primary.flat_map(|index| &index.columns)
     }
 
-    /// Whether a row at the place, as `competing_rows.sql` tells it, is of another node and older than the local write.
+    /// Whether a row from `competing_rows.sql` was written by another node and is older than the local write.
     fn gives_way(&self, row: &Row) -> Result<bool> {
         let recheck = self.recheck;
         let (roident, node): (&str, i32) = (row.get(1), row.get(2));
@@ -480,7 +480,7 @@ impl RowRecheck<'_> {
         Ok(written < recheck.version.commit_time || same_time && is_lower)
     }
 
-    /// Who wrote a row with this `stamp` and primary key: it may have come in a group.
+    /// Finds the writer of the row with this `stamp` and primary key. The row may have been applied in a group.
     fn writer(&self, stamp: RowVersion, key: Vec<Option<String>>) -> Result<RowVersion> {
         let Self { recent, relation, table, .. } = self;
         let digest =

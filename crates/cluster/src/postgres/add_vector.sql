@@ -1,4 +1,4 @@
--- pgvector in a new database, when its files are on this machine.
+-- Creates pgvector in a new database if it is installed on this host.
 do $vector$
 begin
     if exists (select from pg_available_extensions where name = 'vector') then

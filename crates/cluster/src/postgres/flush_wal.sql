@@ -1,4 +1,4 @@
--- Takes everything that has been committed to the disk, and so to the decoding of the WAL: up to where that is.
+-- Flushes all commits, so that logical decoding can read them, and returns the flushed position.
 with taken as (
     select pg_catalog.pg_logical_emit_message(true, 'synapsedb.flush', '') as lsn,
         pg_catalog.set_config('synchronous_commit', 'local', true)

@@ -8,7 +8,7 @@ with named as materialized (
             and coalesce(a.state_change, a.backend_start) < pg_catalog.clock_timestamp() - interval '250 ms'
             as is_left_alone
     from unnest($1::bigint[], $2::float8[], $3::boolean[]) with ordinality n (pid, age_s, is_closed, place)
-    -- A younger one only has the same process id. A second is allowed for clocks that drift.
+    -- A younger session has only reused the process ID. One second allows for clock drift.
     left join pg_catalog.pg_stat_activity a on a.pid = n.pid and a.backend_type = 'client backend'
         and a.backend_start < pg_catalog.clock_timestamp() - pg_catalog.make_interval(secs => n.age_s - 1)
 ), in_the_way as materialized (

@@ -3,12 +3,12 @@
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// What commits on this node wait for, and how that stands.
+/// The durability class of this node, and the state of its quorum.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct DurabilityBody {
-    /// `local`, `quorum` or `applied`: what sessions wait for that choose none.
+    /// The default class of sessions: `local`, `quorum` or `applied`.
     pub class: &'static str,
-    /// Whether the server asks for what the classes promise.
+    /// Whether the server enforces the durability classes.
     pub in_force: bool,
     /// Why it does not.
     pub reason: Option<String>,
@@ -28,15 +28,15 @@ pub struct DurabilityBody {
     pub waiting_sessions: u64,
     /// How long the oldest commit that too few members have has been waiting.
     pub oldest_unacknowledged_ms: Option<u64>,
-    /// Up to where enough members have everything on their disks, as the server was told.
+    /// The position reported to the server as durable on enough members.
     pub quorum_lsn: String,
-    /// Up to where enough members show everything, as the server was told.
+    /// The position reported to the server as visible on enough members.
     pub applied_lsn: String,
     /// The other members.
     pub members: Vec<DurabilityMemberBody>,
 }
 
-/// What a member has of this node's commits.
+/// A member's acknowledgments of this node's commits.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct DurabilityMemberBody {
     /// The member.

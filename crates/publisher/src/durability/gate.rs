@@ -11,13 +11,13 @@ use synapsedb_spool::Tail;
 
 use super::{Ack, Durability, GateStatus, Members, name};
 
-/// Commits that are answered for one by one; beyond that, neighbours share an answer.
+/// How many commits are tracked individually; beyond this limit, adjacent commits are released together.
 const ENTRIES_MAX: usize = 8192;
 
 /// How long the list of members is used before it is read again.
 const MEMBERS_MAX_AGE: Duration = Duration::from_millis(250);
 
-/// The publisher's own; see the [module](super).
+/// Owned by the publisher; see the [module](super).
 pub(crate) struct Gate<'a> {
     durability: &'a Durability,
     durable: ClassState,
@@ -25,7 +25,7 @@ pub(crate) struct Gate<'a> {
     members: Members,
     members_read: Instant,
     newest: Lsn,
-    /// Where the stream began: the slot may stand there, and must not go back.
+    /// The start of the stream. The slot may be at this position, and must not move back.
     from: Lsn,
     reported: Positions,
 }
@@ -44,7 +44,7 @@ impl ClassState {
         Self { class, pending: PendingCommits::new(ENTRIES_MAX), watch }
     }
 
-    /// Takes in what enough members have, and looks whether that keeps going on.
+    /// Records the position that enough members have acknowledged, and checks whether it keeps advancing.
     fn look(&mut self, durability: &Durability, through: Option<Lsn>, facts: Facts, now_ms: u64) {
         self.pending.acknowledge(through);
         let facts = Facts { waiting_ms: self.pending.age_ms(now_ms), ..facts };
@@ -62,7 +62,8 @@ impl ClassState {
 }
 
 impl<'a> Gate<'a> {
-    /// For a stream from `from`. What is in the spool already may still be waited for: the server outlives its agent.
+    /// Creates the gate for a stream that starts at `from`. Commits that are already spooled may still be waiting,
+    /// because the server outlives its agent.
     pub(crate) fn new(durability: &'a Durability, tail: &Tail, from: Lsn) -> Self {
         let mut gate = Self {
             durability,
@@ -88,7 +89,7 @@ impl<'a> Gate<'a> {
         self.newest = commit_lsn;
     }
 
-    /// What may be reported, given that everything before `own` is on the own disk. It never goes back.
+    /// The positions that may be reported once the local spool is durable up to `own`. They never decrease.
     pub(crate) fn positions(&mut self, own: Lsn) -> Positions {
         if self.members_read.elapsed() > MEMBERS_MAX_AGE {
             self.members = self.durability.members();
@@ -114,7 +115,7 @@ impl<'a> Gate<'a> {
         } else {
             self.visible.pending.position(own).max(unwaited).max(floor).min(flush)
         };
-        // Zero says nothing.
+        // The server ignores a position of zero.
         let flush = if flush < self.from { Lsn::ZERO } else { flush };
         let apply = apply.min(flush);
         let before = self.reported;
@@ -133,7 +134,7 @@ impl<'a> Gate<'a> {
     }
 }
 
-/// A quorum that nobody asks for is no matter for a human; the one of the cluster's class is.
+/// Logs a change of the quorum state. Only a class that the cluster uses by default needs an operator's attention.
 fn tell(durability: &Durability, class: Class, state: Quorum, facts: Facts) {
     let what = name(class);
     let ours = class <= durability.config().class;
@@ -181,7 +182,7 @@ fn tell(durability: &Durability, class: Class, state: Quorum, facts: Facts) {
             );
         }
     }
-    // One event is counted once: for the cluster's class, and for quorum where sessions alone choose it.
+    // Each event is counted once: for the cluster's class, or for `quorum` if only sessions select it.
     if class == durability.config().class.max(Class::Quorum) {
         match state {
             Quorum::Degraded(_) => durability.metrics.degradations.inc(),

@@ -93,7 +93,7 @@ impl Metrics {
         metrics
     }
 
-    /// Shows what the status shows.
+    /// Sets the metrics from the status.
     pub(crate) fn show(&self, status: &DurabilityBody) {
         let number = |value: usize| i64::try_from(value).unwrap_or(i64::MAX);
         let long = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);

@@ -34,23 +34,23 @@ use tokio::sync::Notify;
 
 use self::api::{DurabilityBody, DurabilityMemberBody};
 
-/// How long the peers are asked to hurry after a session that waited for them was seen.
+/// How long immediate acknowledgments are requested after a waiting session was seen.
 const HURRY_MS: u64 = 10_000;
 
 /// Acknowledgments of class `quorum` that take longer than this could be mistaken for a wait of class `applied`. It is
 /// less than the time for which the deadlock detector observes a wait.
 const DURABLE_WAIT_MAX_MS: u64 = 100;
 
-/// What a peer has of this node's transactions, as commit LSNs.
+/// A peer's positions in this node's stream, as commit LSNs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ack {
-    /// On its disk.
+    /// Durable on its disk.
     pub(crate) durable: Lsn,
-    /// Seen by its readers.
+    /// Visible to its readers.
     pub(crate) visible: Lsn,
 }
 
-/// What the peer said on its stream, the newest if it opened several.
+/// The acknowledgments on a peer's newest stream.
 #[derive(Clone, Copy, Debug)]
 struct Peer {
     stream: u64,
@@ -70,12 +70,12 @@ struct GateStatus {
     visible_waiting_ms: Option<u64>,
     /// The newest commit that was spooled.
     newest: Lsn,
-    /// What was reported as flushed and as applied.
+    /// The positions that were reported as flushed and as applied.
     flush: Lsn,
     apply: Lsn,
 }
 
-/// What the gate, the streams of the peers and the monitor share.
+/// The state that the gate, the peers' streams and the monitor share.
 pub struct Durability {
     node: Arc<ThisNode>,
     pub(crate) metrics: metrics::Metrics,
@@ -84,19 +84,19 @@ pub struct Durability {
     streams: AtomicU64,
     changed: Notify,
     view: Mutex<GateStatus>,
-    /// Nobody waits for anything before it.
+    /// No session waits for a commit before this position.
     unwaited: AtomicU64,
-    /// Waits of class `applied` before it are given up.
+    /// Commits before this position no longer wait in class `applied`.
     applied_floor: AtomicU64,
-    /// Until when sessions that wait for other nodes were seen lately, in milliseconds since `started`.
+    /// Until when sessions are assumed to be waiting for other nodes, in milliseconds since `started`.
     hurry_until_ms: AtomicU64,
     /// Until when endpoint commits that wait for a quorum are expected, in milliseconds since `started`.
     quorum_until_ms: AtomicU64,
     /// Until when commits are expected whose class is unknown or `applied`, in milliseconds since `started`.
     any_class_until_ms: AtomicU64,
-    /// Sessions that wait now.
+    /// The number of waiting sessions.
     waiting: AtomicU64,
-    /// Why the server does not ask for what the class promises.
+    /// Why the server does not enforce the class.
     not_in_force: Mutex<Option<String>>,
     /// Whether the last attempt to make the server wait for other members has failed.
     has_failed_to_enforce: AtomicBool,
@@ -132,12 +132,12 @@ impl Durability {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns when there may be something new for the gate. Cancel safe, for one waiter.
+    /// Waits until the gate's inputs may have changed. Cancel safe, for one waiter.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// A peer has opened a stream of this node's transactions; it counts as connected as long as the answer lives.
+    /// Registers a peer's stream of this node's transactions. The peer counts as connected until the result is dropped.
     pub(crate) fn connect(&self, peer: NodeId, incarnation: Incarnation) -> AckStream<'_> {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed) + 1;
         let (ack, acknowledged) = (Ack::default(), Instant::now());
@@ -146,7 +146,7 @@ impl Durability {
         AckStream { durability: self, peer, stream }
     }
 
-    /// Up to which class somebody waits, so that spools are synced and progress is told at once.
+    /// The strongest class that a commit waits for, so that spools are synced and progress is reported immediately.
     pub(crate) fn hurry(&self) -> Class {
         let now_ms = self.now_ms();
         let holds = |until_ms: &AtomicU64| now_ms < until_ms.load(Ordering::Relaxed);
@@ -171,7 +171,7 @@ impl Durability {
         self.any_class_until_ms.store(self.now_ms() + HURRY_MS, Ordering::Relaxed);
     }
 
-    /// The class of sessions of the write and split endpoints that choose none.
+    /// The default class at the write and split endpoints.
     pub fn endpoint_class(&self) -> Class {
         let DurabilityConfig { class, endpoint_class, .. } = *self.config();
         // With two members, a quorum would stop all writes whenever one of them is down.
@@ -182,12 +182,12 @@ impl Durability {
         }
     }
 
-    /// The peers whose acknowledgements count, and how many members are needed.
+    /// The peers whose acknowledgments count, and how many members are needed.
     fn members(&self) -> Members {
         let state = self.node.raft.state();
         let mut peers: BTreeMap<NodeId, Option<Incarnation>> =
             self.node.peers.others().into_iter().map(|node| (node, None)).collect();
-        // Who is configured but not registered yet counts: the safe side, also before Raft's state is known.
+        // To be safe, a configured member counts before it is registered, and before Raft's state is known.
         for (node, member) in &state.members {
             match member.status {
                 MemberStatus::Active | MemberStatus::Leaving => {
@@ -245,7 +245,7 @@ impl Durability {
         Some(CommitQuorum { peers, needed: members.needed.saturating_sub(1 + ahead) })
     }
 
-    /// Up to where a majority of the voters has this node's transactions on disk.
+    /// The position up to which a majority of the voters has this node's transactions on disk.
     pub(crate) fn majority_position(&self) -> Lsn {
         let (state, known) = (self.node.raft.state(), self.peers.lock());
         let acknowledged = known.iter().filter_map(|(node, peer)| {
@@ -262,7 +262,7 @@ impl Durability {
             && !self.has_failed_to_enforce.load(Ordering::Relaxed)
     }
 
-    /// Why the class is not in force, if it is not; `local` needs nothing.
+    /// Why the class is not enforced, if it is not. Class `local` needs no enforcement.
     pub fn not_in_force(&self) -> Option<String> {
         let reason = self.not_in_force.lock().clone()?;
         let class = self.endpoint_class();
@@ -290,7 +290,7 @@ impl Durability {
         };
         let peers: Vec<_> = members.peers.keys().map(body).collect();
         let reason = self.not_in_force.lock().clone();
-        // The server asks for a standby that does not run yet, and which then would not have enough members.
+        // The server requires a standby that is not running yet, and that would lack a quorum if it were.
         let unserved = self.config().class > Class::Local && reason.is_some();
         let state = if unserved && connected < members.needed { "lost" } else { state };
         let waiting_ms = match self.config().class {
@@ -332,7 +332,7 @@ impl Durability {
     }
 }
 
-/// The peers that count, with the life that Raft knows of them, and how many members are needed.
+/// The peers that count, with their incarnations according to Raft, and how many members are needed.
 #[derive(Clone, Debug, Default)]
 struct Members {
     peers: BTreeMap<NodeId, Option<Incarnation>>,
@@ -347,7 +347,7 @@ pub(crate) struct AckStream<'a> {
 }
 
 impl AckStream<'_> {
-    /// The peer has this much.
+    /// Records the peer's acknowledgment.
     pub(crate) fn acknowledged(&self, ack: Ack) {
         self.update(|peer| {
             if ack.durable > peer.ack.durable {
@@ -359,7 +359,7 @@ impl AckStream<'_> {
 
     fn update(&self, change: impl FnOnce(&mut Peer)) {
         let mut peers = self.durability.peers.lock();
-        // A stream that was replaced by a newer one has no say.
+        // Acknowledgments on a superseded stream are ignored.
         if let Some(peer) = peers.get_mut(&self.peer).filter(|peer| peer.stream == self.stream) {
             change(peer);
             self.durability.changed.notify_one();

@@ -18,25 +18,25 @@ use tokio_postgres::Row;
 use super::api::DurabilityBody;
 use super::{Durability, HURRY_MS, settings};
 
-/// How often it is looked who waits.
+/// How often the server is polled for waiting sessions.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Whose transactions wait, and what else runs.
+/// The waiting sessions and the running transactions.
 const WAITS: &str = include_str!("sql/durability_waits.sql");
 
-/// How often the settings are looked at, since somebody may change them.
+/// How often the settings are checked, since they can be changed externally.
 const SETTINGS: Duration = Duration::from_secs(10);
 
-/// How often the row behind `synapsedb.durability()` is written at most.
+/// The minimum interval between writes of the row that `synapsedb.durability()` reads.
 const WRITE: Duration = Duration::from_secs(1);
 
-/// How long commits must have been without enough acknowledgements before it is looked whether anybody waits for them.
+/// How long commits must lack acknowledgments before the monitor checks whether any session waits for them.
 const UNWAITED_AFTER_MS: u64 = 1_000;
 
-/// Keeps the class in force until shutdown.
+/// Enforces the class until shutdown.
 ///
 /// # Errors
-/// Never: a session that breaks is opened anew.
+/// None: a broken session is reopened.
 pub async fn run(durability: Arc<Durability>, stop: Shutdown) -> Result<()> {
     let mut backoff = timing::backoff(&durability.node.config);
     while !stop.is_cancelled() {
@@ -56,14 +56,14 @@ pub async fn run(durability: Arc<Durability>, stop: Shutdown) -> Result<()> {
 struct Monitor<'a> {
     durability: &'a Durability,
     client: Client,
-    /// Since when commits that wait have held up an applier.
+    /// Since when waiting commits have blocked an apply worker.
     blocking_since: Option<Instant>,
     candidate: Option<Candidate>,
     written: Option<(Instant, String)>,
 }
 
-/// A position of the WAL, and the transactions that ran after it was read: when they have ended and nobody waits, then
-/// nobody waits for anything before that position.
+/// A WAL position, and the transactions that were running after it was read. Once they have ended and no session is
+/// waiting, no session can wait for a commit before that position.
 struct Candidate {
     lsn: Lsn,
     running: BTreeSet<String>,
@@ -74,7 +74,7 @@ impl<'a> Monitor<'a> {
         durability: &'a Durability,
         backoff: &mut synapsedb_core::backoff::Backoff,
     ) -> Result<Infallible> {
-        // Before the stream is there, nobody would release the commits.
+        // Until the stream has started, nothing would release the commits.
         while !durability.node.activity.is_publishing() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -128,7 +128,7 @@ impl<'a> Monitor<'a> {
         *known = reason;
     }
 
-    /// Looks who waits; answers whether the server still asks for our reports, as far as we made it.
+    /// Polls the waiting sessions. Returns whether the server still has the standby that the agent configured.
     async fn look(&mut self) -> Result<bool> {
         let row = self.ask(include_str!("sql/waiting_sessions.sql")).await?;
         let asked = row.get::<_, String>(1) == quote::ident(settings::STANDBY);
@@ -155,13 +155,13 @@ impl<'a> Monitor<'a> {
         rows.into_iter().next().context("the query for waiting sessions returned no rows")
     }
 
-    /// Whether commits have been without enough acknowledgements for long.
+    /// Whether commits have lacked acknowledgments for a long time.
     fn is_held(&self) -> bool {
         self.durability.view.lock().durable_waiting_ms.is_some_and(|ms| ms > UNWAITED_AFTER_MS)
     }
 
-    /// A commit that waits to be applied elsewhere holds its locks here. If they keep a peer's transaction from being
-    /// applied here, that peer's commit may wait for us: one of the two must give in.
+    /// A commit that waits to be applied elsewhere keeps its locks. If they block a peer's transaction whose commit
+    /// waits for this node, one of the two must stop waiting.
     fn release_applied(&mut self, blocking: bool) {
         let view = *self.durability.view.lock();
         if !blocking || view.apply >= view.flush {
@@ -183,8 +183,8 @@ impl<'a> Monitor<'a> {
         );
     }
 
-    /// While too few members answer, the server would keep its WAL from the last acknowledged commit on. It need not
-    /// keep what nobody waits for: that is in the spool.
+    /// While too few members respond, the server would retain all WAL since the last acknowledged commit. WAL that no
+    /// session waits for can be released, because it is in the spool.
     async fn find_unwaited(&mut self, waiting: i64, running: BTreeSet<String>) -> Result<()> {
         if !self.is_held() || waiting > 0 {
             self.candidate = None;
@@ -198,7 +198,8 @@ impl<'a> Monitor<'a> {
             }
             Some(_) => {}
             None => {
-                // The position first: whoever committed before it is among those who run afterwards, or has ended.
+                // The position is read first: a transaction that committed before it is then listed as running, or has
+                // ended.
                 let position = "select pg_catalog.pg_current_wal_flush_lsn()::text";
                 let lsn: String = self.client.query_one(position, &[]).await?.get(0);
                 let running = self.ask(WAITS).await?.get::<_, Vec<String>>(2).into_iter().collect();
@@ -208,7 +209,7 @@ impl<'a> Monitor<'a> {
         Ok(())
     }
 
-    /// Shows the state in the metrics and to `synapsedb.durability()`.
+    /// Publishes the state in the metrics and in `synapsedb.durability()`.
     async fn show(&mut self) -> Result<()> {
         let status = self.durability.status();
         self.durability.metrics.show(&status);
@@ -233,7 +234,7 @@ impl<'a> Monitor<'a> {
     }
 }
 
-/// What must have changed for the row to be written again.
+/// The row is rewritten only when these values change.
 fn shown(status: &DurabilityBody) -> String {
     let DurabilityBody { class, state, members_needed, waiting_sessions, members, .. } = status;
     format!("{class} {state} {members_needed} {waiting_sessions} {members:?}")

@@ -6,10 +6,10 @@ use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 use synapsedb_replica::this_node::ThisNode;
 
-/// The `application_name` of the publisher's stream, by which the server knows its synchronous standby.
+/// The `application_name` of the publisher's stream, which identifies it as the synchronous standby.
 pub(crate) const STANDBY: &str = "synapsedb publisher";
 
-/// The `synchronous_commit` that is a class.
+/// The value of `synchronous_commit` that selects a class.
 pub fn level(class: Class) -> &'static str {
     match class {
         Class::Local => "local",
@@ -18,10 +18,10 @@ pub fn level(class: Class) -> &'static str {
     }
 }
 
-/// Makes the server's commits wait for the publisher, in `class` where a session chooses none. Idempotent.
+/// Makes the server's commits wait for the publisher, with `class` as the default. Idempotent.
 ///
 /// # Errors
-/// The server refuses, or has synchronous standbys of somebody else, which are left alone.
+/// The server reports an error, or has externally configured synchronous standbys, which are left unchanged.
 pub(crate) async fn put_in_force(client: &Client, class: Class) -> Result<()> {
     let row = client.query_one(include_str!("sql/durability_settings.sql"), &[]).await?;
     let (names, commit): (String, String) = (row.get(0), row.get(1));
@@ -32,7 +32,7 @@ pub(crate) async fn put_in_force(client: &Client, class: Class) -> Result<()> {
              changed. Run ALTER SYSTEM RESET synchronous_standby_names to enable durability classes"
         );
     }
-    // `off` promises even less than local, and whoever runs the server may have set it.
+    // `off` guarantees even less than `local`, and the server's operator may have set it.
     let fits = commit == level(class) || (class == Class::Local && commit == "off");
     if names == ours && fits {
         return Ok(());
@@ -54,11 +54,11 @@ async fn set(client: &Client, name: &str, value: &str) -> Result<()> {
     client.batch_execute(&sql).await.with_context(|| format!("could not set {name} = {value}"))
 }
 
-/// Lets no commit wait while there is no slot: making one waits for all transactions to end, which would wait for the
-/// stream of that slot.
+/// Disables commit waits while the slot does not exist. Creating the slot waits for all transactions to end, and they
+/// would wait for its stream.
 ///
 /// # Errors
-/// The server refuses.
+/// The server reports an error.
 pub(crate) async fn suspend_without_slot(node: &ThisNode, slot: &str) -> Result<()> {
     let client = node.shared_sql().await?;
     let row = client.query_one(include_str!("sql/durability_slot.sql"), &[&slot]).await?;
@@ -72,10 +72,10 @@ pub(crate) async fn suspend_without_slot(node: &ThisNode, slot: &str) -> Result<
     Ok(())
 }
 
-/// Lets no commit wait for anybody from now on: the server has left the cluster. What somebody else has set is left.
+/// Disables commit waits because the server has left the cluster. Externally configured settings are kept.
 ///
 /// # Errors
-/// The server refuses.
+/// The server reports an error.
 pub async fn lift(client: &Client) -> Result<()> {
     let row = client.query_one(include_str!("sql/durability_settings.sql"), &[]).await?;
     if row.get::<_, &str>(0) != quote::ident(STANDBY) {

@@ -13,35 +13,35 @@ use synapsedb_pg::readiness::watch;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The span over which transactions are counted.
+/// The window in which transactions are counted.
 const SPAN: Duration = Duration::from_millis(20);
 
-/// From so many transactions per second on, they are left to gather.
+/// The rate in transactions per second from which reads are batched.
 const RATE_MIN: u64 = 500;
 
-/// The same while processors are scarce.
+/// The same under CPU contention.
 const SCARCE_RATE_MIN: u64 = 100;
 
-/// So many transactions gather, about as many as fit into a quarter of the socket to the server.
+/// The target number of transactions in a batch, which fill about a quarter of the socket buffer.
 const GATHERED: u64 = 32;
 
-/// They gather no shorter than this: the waiting itself costs something.
+/// The minimum delay, because the wait itself has a cost.
 const GATHER_MIN: Duration = Duration::from_micros(200);
 
-/// While processors are free they gather no longer than this.
+/// The maximum delay without CPU contention.
 const GATHER_FREE_MAX: Duration = Duration::from_millis(5);
 
-/// While they are scarce, transactions gather so many times as long as the reader is woken late: what each wake-up
-/// takes from the server's own sessions is worth more than the lag then.
+/// Under CPU contention, the delay is this multiple of the wake-up latency. The CPU time that each wake-up takes from
+/// the server's sessions then matters more than the lag.
 const PER_LATENESS: u32 = 40;
 
-/// A reader that is woken so late shares its processor with others.
+/// The wake-up latency that indicates CPU contention.
 const SCARCE: Duration = Duration::from_micros(300);
 
-/// Where nothing gathers, it is still looked so often how late the reader is woken.
+/// How often the wake-up latency is sampled while reads are not batched.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Of one lateness so much counts; the rest is what was known.
+/// The weight of a new sample in the moving average of the latency.
 const WEIGHT: u32 = 32;
 
 /// From this many messages in one transaction, the rest of the transaction is read in batches too.
@@ -59,14 +59,14 @@ const GATHER_BYTES_MAX: usize = 32 << 10;
 pub(super) struct ReadBatcher {
     since: Instant,
     count: u64,
-    /// No longer than this; zero for never.
+    /// The maximum delay; zero disables batching.
     gather_max: Duration,
-    /// How long transactions gather, if there are many.
+    /// The current delay, if the rate is high enough for batching.
     gather: Option<Duration>,
-    /// How late the reader is woken lately.
+    /// The moving average of the wake-up latency.
     lateness: Duration,
     looked: Instant,
-    /// The runtime's own timers are not finer than a millisecond or two.
+    /// The runtime's timers have a resolution of only one or two milliseconds.
     timer: AsyncFd<OwnedFd>,
     /// The number of messages of the open transaction or streamed block.
     messages: u64,
@@ -76,7 +76,7 @@ pub(super) struct ReadBatcher {
 
 impl ReadBatcher {
     /// # Errors
-    /// The system gives no timer.
+    /// The timer cannot be created.
     pub(super) fn new(gather_max: Duration) -> io::Result<Self> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let timer = watch(timerfd_create(TimerfdClockId::Monotonic, flags)?, Interest::READABLE)?;
@@ -126,7 +126,7 @@ impl ReadBatcher {
         gather.filter(|_| bytes < GATHER_BYTES_MAX)
     }
 
-    /// `count` more transactions were read. Answers how long the next ones are to gather if there are many.
+    /// Records that `count` transactions were read. Returns the delay before the next read if the rate is high.
     fn counted(&mut self, count: u64) -> Option<Duration> {
         self.count += count;
         let elapsed = self.since.elapsed();
@@ -142,7 +142,7 @@ impl ReadBatcher {
         self.gather
     }
 
-    /// Waits while more gather.
+    /// Waits while transactions accumulate.
     ///
     /// # Errors
     /// The timer fails.
@@ -174,7 +174,7 @@ fn rate(count: u64, elapsed: Duration) -> u64 {
     count.saturating_mul(1_000_000) / us
 }
 
-/// How long transactions gather of which so many come per second, to a reader that is woken so late.
+/// The batching delay for a transaction rate and a wake-up latency.
 fn gather(rate: u64, lateness: Duration, max: Duration) -> Option<Duration> {
     let (rate_min, longest) = match lateness >= SCARCE {
         true => (SCARCE_RATE_MIN, lateness * PER_LATENESS),
@@ -196,7 +196,7 @@ mod tests {
     const MAX: Duration = Duration::from_millis(20);
 
     #[test]
-    fn few_transactions_are_read_at_once_and_many_gather() {
+    fn reads_are_batched_only_at_high_rates() {
         let of = |count, ms| gather(rate(count, Duration::from_millis(ms)), Duration::ZERO, MAX);
         assert_eq!((of(0, 20), of(9, 20), of(19, 40), of(1, 1000)), (None, None, None, None));
         assert_eq!(of(10, 20), Some(GATHER_FREE_MAX), "500 per second");
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn while_processors_are_scarce_fewer_gather_and_for_longer() {
+    fn cpu_contention_lowers_the_threshold_and_extends_the_delay() {
         let of = |rate, us| gather(rate, Duration::from_micros(us), MAX);
         assert_eq!((of(100, 299), of(99, 300)), (None, None));
         assert_eq!(of(100, 300), Some(Duration::from_millis(12)));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_is_woken_late_notices_it() {
+    async fn wake_up_latency_is_detected() {
         let mut batcher = ReadBatcher::new(MAX).unwrap();
         for _ in 0..3 {
             let waited = batcher.wait(GATHER_MIN);
@@ -228,7 +228,7 @@ mod tests {
             tokio::join!(waited, busy).0.unwrap();
         }
         assert!(batcher.lateness >= Duration::from_millis(1), "{:?}", batcher.lateness);
-        // What comes now at a rate that would be read at once gathers.
+        // A rate that would otherwise be read immediately is now batched.
         batcher.counted(0);
         std::thread::sleep(SPAN);
         assert!(batcher.counted(10).is_some_and(|gather| gather > GATHER_FREE_MAX));

@@ -34,7 +34,7 @@ pub(super) struct EndpointRanges {
 #[derive(Debug, Serialize, Deserialize)]
 struct EndpointRange {
     pid: i32,
-    /// Distinguishes the session from a later one with the same process id.
+    /// Distinguishes the session from a later one with the same process ID.
     opened_unix_us: u64,
     start: Lsn,
     end: Option<Lsn>,

@@ -62,14 +62,15 @@ use synapsedb_replica::this_node::timing::PollTimer;
 use synapsedb_replica::{bootstrap, guard};
 use synapsedb_spool::{Header, Tail, Writer};
 
-/// Transactions that may be read at once before others wait to be read: a bound on what is complete and not yet shown.
+/// The maximum number of transactions in one batch, which limits how many are complete but not yet visible in the
+/// spool.
 const UNSHOWN_MAX: u64 = 1000;
 
-/// Publishes until the stream or the spool fails, or shutdown is asked for.
+/// Publishes until shutdown, or until the stream or the spool fails.
 ///
 /// # Errors
-/// The stream broke, the spool cannot be written (a full disk: what was not spooled stays in the WAL, held by the
-/// slot), or the server and the spool contradict each other (one of them was restored from an older copy).
+/// The stream broke, the spool cannot be written, or the server or the spool was restored from an older copy. If the
+/// disk is full, the slot retains the WAL that was not spooled.
 pub async fn run(
     recent: &RecentWrites,
     durability: &Durability,
@@ -107,7 +108,7 @@ async fn read(
     let tail = writer.tail();
     let last = recent.history().commit(recent.node.identity.node, tail.commit_lsn);
     last.iter().for_each(|commit| recent.node.clock.committed(commit.time));
-    // What an agent before this one wrote may be in the system's memory only.
+    // The previous agent's writes may be only in the page cache.
     writer.sync().await?;
     if recent.node.database().is_main() {
         settings::suspend_without_slot(&recent.node, &slot).await?;
@@ -115,7 +116,7 @@ async fn read(
     let slot_lsn = bootstrap::ensure_slot(&local, &slot, &tail, writer).await?;
     let own = recent.spools.get(recent.node.identity.node);
     let last = own.and_then(|(_, spool)| guard::last(&spool));
-    // Where the slot still reads it, the WAL has to begin with the transaction with which the spool ends.
+    // If the slot is before the spool's last transaction, the WAL must contain that transaction.
     let expected = last.filter(|mark| slot_lsn <= mark.commit_lsn);
     let from = expected.map_or(slot_lsn.max(tail.end_lsn), |mark| mark.commit_lsn);
     if !guard::pass(recent, &slot, tail.commit_lsn, slot_lsn, from, stop).await? {
@@ -123,7 +124,7 @@ async fn read(
     }
     recent.node.activity.slot_is_there();
     let mut standby = local.named(recent.node.database().qualify(settings::STANDBY));
-    // A walsender whose own commits would not wait does not tell at once of transactions that hold nothing for us.
+    // A walsender reports empty transactions immediately only if its own commits would be synchronous.
     standby.options.retain(|(name, _)| name != "synchronous_commit");
     standby.options.push(("synchronous_commit".to_owned(), "on".to_owned()));
     let (options, memory_bytes) = decoding.options(&recent.node.config);
@@ -179,7 +180,7 @@ struct Publisher<'a> {
     feedback: Feedback<'a>,
     syncer: Syncer,
     batcher: ReadBatcher,
-    /// The transaction with which the spool ends, until the WAL has shown that it has it too.
+    /// The spool's last transaction, until it has been found in the WAL.
     expected: Option<CommitFingerprint>,
     /// The number of transactions read, which also identifies the open transaction.
     transactions: u64,
@@ -199,9 +200,9 @@ struct Publisher<'a> {
     written: Vec<u32>,
     endpoint: EndpointMarks,
     settings: SettingsMessages,
-    /// Rows that were written here before a remote transaction met their place, unseen by it.
+    /// The rechecks for local writes that a concurrent remote transaction may have missed.
     rechecks: Vec<Recheck>,
-    /// What clients have sent, where the open transaction holds DDL.
+    /// The client's query strings, if the open transaction contains DDL.
     ddl_texts: SentTexts,
 }
 
@@ -340,7 +341,7 @@ impl<'a> Publisher<'a> {
         matches!(self.open, OpenTransaction::Idle) && self.decoder.is_over(self.position.lsn())
     }
 
-    /// Everything that is there: it is shown by one write.
+    /// All available messages are read, so that one write makes them visible.
     async fn events(&mut self, first: Event) -> Result<()> {
         let before = self.transactions;
         self.event(first).await?;
@@ -372,7 +373,7 @@ impl<'a> Publisher<'a> {
     /// Makes the complete transactions visible in the spool.
     fn show(&mut self) -> Result<()> {
         self.writer.show()?;
-        // Whoever waits for this position may then read the spool.
+        // Tasks that wait for this position may then read the spool.
         self.recent.set_decoded(self.position.lsn());
         self.recent.rechecks.are_spooled();
         Ok(())
@@ -399,7 +400,7 @@ impl<'a> Publisher<'a> {
         }
     }
 
-    /// What is seldom waited for is boxed: the state of a wait has to be made, and moved, for every message else.
+    /// Rarely awaited futures are boxed; otherwise their state would be created and moved for every message.
     async fn message(&mut self, body: &Bytes) -> Result<()> {
         self.batcher.count_message();
         match body.first() {
@@ -457,7 +458,7 @@ impl<'a> Publisher<'a> {
                 self.open = if commit_lsn <= self.writer.tail_commit_lsn() {
                     OpenTransaction::Known
                 } else {
-                    // Its vector is filled in when the first row says that it is local.
+                    // Its vector is set when the first row shows that the transaction is local.
                     let vector = VersionVector::new();
                     let header = Header { commit_lsn, commit_time, xid, vector };
                     OpenTransaction::Local { header, spooled: false }
@@ -465,8 +466,7 @@ impl<'a> Publisher<'a> {
             }
             Message::Origin { lsn, name } => {
                 self.origin.set(name);
-                // What comes from outside of the cluster, such as through a subscription, comes in by this node: for
-                // the others it is this node's.
+                // A transaction from outside the cluster, such as from a subscription, is published as this node's own.
                 if !self.origin.is_external() {
                     self.open = OpenTransaction::Applied { origin: self.origin.node(), lsn };
                 }
@@ -526,7 +526,7 @@ impl<'a> Publisher<'a> {
         Ok(())
     }
 
-    /// The number of a local transaction by which a router asks for its outcome; the peers get it too.
+    /// Records the marker by which a router queries a local transaction's outcome, and spools it for the peers.
     fn mark(&mut self, body: &Bytes) -> Result<()> {
         let local = matches!(self.open, OpenTransaction::Local { .. } | OpenTransaction::Known);
         match outcome::mark(body).filter(|_| local) {
@@ -538,7 +538,7 @@ impl<'a> Publisher<'a> {
         }
     }
 
-    /// The WAL before `lsn` has been seen: it must have held the transaction with which the spool ends.
+    /// Checks that the WAL, which has been read up to `lsn`, contained the spool's last transaction.
     fn expected_before(&self, lsn: Lsn) -> Result<(), guard::SafetyCheckError> {
         match self.expected {
             Some(mark) if mark.commit_lsn < lsn => {
@@ -548,7 +548,7 @@ impl<'a> Publisher<'a> {
         }
     }
 
-    /// An inserted row of `synapsedb.ddl` becomes a logical message in the spool; its deletion is nothing.
+    /// An inserted row of `synapsedb.ddl` becomes a logical message in the spool; its deletion is ignored.
     fn ddl(&mut self, body: &Bytes) -> Result<()> {
         let Message::Change(Change::Insert { new, .. }) = pgoutput::decode(body)
             .context("could not decode a DDL statement in the replication stream")?
@@ -576,7 +576,7 @@ impl<'a> Publisher<'a> {
     }
 
     async fn truncate(&mut self, body: &Bytes) -> Result<()> {
-        // What appliers write is not published: the server need not be asked about its tables.
+        // Applied transactions are not published, so their tables need no catalog query.
         if !matches!(self.open, OpenTransaction::Local { .. }) {
             return Ok(());
         }
@@ -642,16 +642,16 @@ impl<'a> Publisher<'a> {
         Ok(())
     }
 
-    /// The slot may only be confirmed beyond the last spooled transaction once the vector in force there is written
-    /// down: a restart begins with it.
+    /// The slot may be confirmed beyond the last spooled transaction only after the vector at that position is stored,
+    /// because a restart resumes with that vector.
     fn checkpoint_if_due(&mut self) -> Result<()> {
         let is_due =
             self.position.is_checkpoint_due(&self.writer.tail(), self.recent.node.writes.is_idle());
-        // Also what holds nothing for the peers may be waited for, such as a commit in another database.
+        // A session may also wait for a commit that publishes nothing, such as one in another database.
         self.checkpoint_if(is_due || self.hurry() && self.recent.node.database().is_main())
     }
 
-    /// Writes down how far the stream was read, if that is `due` and the spool does not say so already.
+    /// Records the read position in the spool, if that is `due` and the position has changed.
     fn checkpoint_if(&mut self, due: bool) -> Result<()> {
         if matches!(self.open, OpenTransaction::Idle)
             && due
@@ -662,7 +662,7 @@ impl<'a> Publisher<'a> {
         Ok(())
     }
 
-    /// Whether somebody may wait for other nodes.
+    /// Whether a session may be waiting for other nodes.
     fn hurry(&self) -> bool {
         self.durability.hurry() > Class::Local
     }
@@ -674,7 +674,7 @@ impl<'a> Publisher<'a> {
         self.confirm(true).await
     }
 
-    /// Tells the server what is safe: if that is news, or if it wants to hear it.
+    /// Reports the safe positions to the server if they have changed or a reply is required.
     async fn confirm(&mut self, wanted: bool) -> Result<()> {
         self.recent.node.activity.published(self.position.lsn(), self.feedback.durable());
         self.feedback

@@ -56,15 +56,15 @@ pub(super) struct Relation {
     pub(super) is_probe: bool,
     /// Whether only agents write its rows.
     pub(super) is_agents: bool,
-    /// The number of the transaction that last repeated it: every spooled transaction explains itself.
+    /// The number of the last transaction that spooled this description. Every spooled transaction is self-contained.
     pub(super) spooled_in: u64,
-    /// Where its keys stand, if it has a primary key here.
+    /// The positions of its key columns, if it has a local primary key.
     pub(super) keys: Option<RowKeys>,
-    /// Its foreign keys and those to it.
+    /// The foreign keys from and to it.
     pub(super) foreign: ForeignKeys,
     /// The cache generation in which its keys and foreign keys were loaded; `None` before its first row.
     generation: Option<u64>,
-    /// The number of the transaction that last began to write children here, and whether each must be noted.
+    /// The number of the last transaction that wrote child rows here, and whether each row must be recorded.
     pub(super) begun_in: (u64, bool),
 }
 

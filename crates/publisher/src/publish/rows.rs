@@ -65,7 +65,7 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    /// Notes what a local row deletes and claims, for the transactions of other nodes that had not seen it.
+    /// Records the deletes and claims of a local change, so that concurrent remote transactions detect the conflict.
     fn note(&mut self, id: u32, body: &Bytes) -> Result<()> {
         let OpenTransaction::Local { header, .. } = &self.open else { return Ok(()) };
         let Some(relation) = self.relations.get_mut(id) else { return Ok(()) };
@@ -113,8 +113,7 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    /// Notes that a local truncate took all rows of a relation. What others have brought here since then came when
-    /// nobody knew of it, and is looked at again.
+    /// Records a local truncate. Remote rows that were applied before it was decoded are rechecked.
     pub(super) fn note_emptied(&mut self, id: u32, body: &Bytes, change: &Change<'_>) {
         let OpenTransaction::Local { header, .. } = &self.open else { return };
         let Some(relation) = self.relations.get(id) else { return };
@@ -135,7 +134,7 @@ impl Publisher<'_> {
         self.recent.look_for_orphans(orphans);
     }
 
-    /// Repeats a replicated relation in the transaction that uses it first; answers what its rows are.
+    /// Spools a replicated relation's description at its first use in a transaction. Returns how its rows are treated.
     pub(super) fn spool_relation(&mut self, id: u32) -> Result<RelationKind> {
         if !matches!(self.open, OpenTransaction::Local { .. }) {
             return Ok(RelationKind::Internal);

@@ -27,20 +27,20 @@ use tokio::time::Instant;
 use super::serve::{self, SpoolRequest, SpoolResponse};
 use crate::durability::Ack;
 
-/// How long after a sender's wish acknowledgements are hurried.
+/// How long acknowledgments are sent immediately after the sender has requested that.
 const HURRY: Duration = Duration::from_secs(10);
-/// A node that was not heard directly for this long is asked only when nobody else has what is missing.
+/// A node without a direct heartbeat for this long is used only if no other node has the missing transactions.
 const HEARD_WITHIN_MS: u64 = 1500;
-/// The same for one that is heard, and has not heard this node for this long: its stream stands still without answers.
+/// The same for a node that has not received this node's heartbeats, because its stream stalls without responses.
 const HEARS_WITHIN_MS: u64 = 500;
 
 /// The space that the buffer has for a read.
 const READ_BYTES_MIN: usize = 64 << 10;
 
-/// How long a failure is kept at most; the configuration says how long it counts.
+/// The maximum time for which a failure is recorded; the configuration determines how long it counts.
 const FAILURE_REMEMBERED: Duration = Duration::from_secs(60);
 
-/// The stream was left for another, which is no failure.
+/// The fetcher has switched to another source, which is not a failure.
 #[derive(Debug, thiserror::Error)]
 #[error("switching to node {best} as the source")]
 struct BetterSource {
@@ -49,8 +49,8 @@ struct BetterSource {
 
 /// Fetches one origin for as long as the agent runs.
 ///
-/// A spool that turns out to be corrupt is set aside and fetched anew: whoever sent it keeps it until all have applied
-/// it.
+/// A corrupt spool is set aside and fetched again. The sender retains its transactions until all members have applied
+/// them.
 ///
 /// # Errors
 /// Its spool here belongs to another cluster or node, or is in use.
@@ -80,7 +80,7 @@ pub async fn run(
     Ok(())
 }
 
-/// From the opening of the spool until it fails.
+/// Opens the spool, and fetches into it until it fails.
 async fn life(
     recent: &RecentWrites,
     origin: NodeId,
@@ -125,7 +125,7 @@ async fn open(recent: &RecentWrites, origin: NodeId, incarnation: Incarnation) -
     Ok(writer)
 }
 
-/// What is known of everybody from whom the origin's transactions could come.
+/// The state of every node that could supply the origin's transactions.
 fn candidates(
     recent: &RecentWrites,
     origin: NodeId,
@@ -174,7 +174,7 @@ fn better_source(
     source::should_leave(source, origin, tail, &candidates(recent, origin, failed))
 }
 
-/// Opens a stream of what follows the spool's end.
+/// Opens a stream of the transactions after the end of the spool.
 async fn open_stream(
     recent: &RecentWrites,
     writer: &Writer,
@@ -219,7 +219,7 @@ async fn receive(
     let mut buffer = BytesMut::with_capacity(256 << 10);
     let mut visible = recent.node.applied.watch_visible();
     let mut answers = AckState::default();
-    // What is here already is acknowledged too.
+    // Transactions that are already in the spool are acknowledged too.
     let mut syncing: Option<SyncFuture> = Some(Box::pin(writer.sync()));
     let sync_interval = Duration::from_millis(recent.node.config.sync_interval_ms);
     let (mut dirty, mut synced_at) = (false, Instant::now());
@@ -294,7 +294,7 @@ impl AckState {
         }
     }
 
-    /// What somebody waited for lately: a transaction may be applied some time after it came.
+    /// The class that commits recently waited for. A transaction may be applied some time after its arrival.
     fn hurry(&self) -> Class {
         let lately = self.wanted.filter(|(_, at)| at.elapsed() < HURRY);
         lately.map_or(Class::Local, |(class, _)| class)
@@ -316,8 +316,7 @@ struct BufferSummary {
     hurry: Option<Class>,
 }
 
-/// What cannot be read is not taken: it would stand in the way of everything after it, here and wherever it is handed
-/// on.
+/// Rejects an undecodable frame, which would block all later transactions here and on nodes that it is forwarded to.
 fn readable(frame: &Frame) -> Result<(), SpoolError> {
     for message in frame.message_slices() {
         pgoutput::check(message).map_err(|error| SpoolError::FrameRefused(error.to_string()))?;
@@ -325,7 +324,7 @@ fn readable(frame: &Frame) -> Result<(), SpoolError> {
     Ok(())
 }
 
-/// Appends every whole frame of the buffer.
+/// Appends every complete frame of the buffer.
 fn append(
     recent: &RecentWrites,
     writer: &mut Writer,

@@ -27,26 +27,26 @@ use crate::durability::{Ack, AckStream, Durability};
 /// The service under which the streams are opened.
 pub(crate) const SERVICE: &str = "spool";
 
-/// The version of request, answer and frames; another one is refused.
+/// The version of the request, the response and the frames. Other versions are rejected.
 pub(crate) const FORMAT: u16 = 2;
 
-/// In place of a frame's length: nothing is new.
+/// In place of a frame's length: a keepalive.
 pub(crate) const ALIVE: u32 = 0;
 
-/// In place of a frame's length: somebody waits until the frames before it are on the receiver's disk.
+/// In place of a frame's length: a commit waits until the preceding frames are durable on the receiver.
 pub(crate) const HURRY_DURABLE: u32 = u32::MAX;
 
-/// In place of a frame's length: somebody waits until the receiver's readers see what the frames before it hold.
+/// In place of a frame's length: a commit waits until the preceding transactions are visible on the receiver.
 pub(crate) const HURRY_VISIBLE: u32 = u32::MAX - 1;
 
 /// In place of a frame's length, followed by a term and an LSN: the term's transactions up to there cannot become
 /// orphans.
 pub(crate) const CONFIRMED: u32 = u32::MAX - 2;
 
-/// The longest request or answer; both are a few hundred bytes.
+/// The maximum size of a request or response; both are a few hundred bytes.
 pub(crate) const GREETING_BYTES_MAX: u32 = 64 << 10;
 
-/// What a peer asks for: an origin's transactions after a position.
+/// A request for an origin's transactions after a position.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SpoolRequest {
     pub(crate) format: u16,
@@ -62,15 +62,15 @@ pub(crate) struct SpoolRequest {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "answer")]
 pub(crate) enum SpoolResponse {
-    /// The frames follow; an empty one now and then says that the stream is alive.
+    /// The frames follow, with an occasional empty frame as a keepalive.
     Frames,
-    /// The position is no longer here: the asking node must be re-seeded.
+    /// The position has been trimmed, so the requesting node must be reseeded.
     Gone { first_available: Lsn },
     /// This node does not have it (yet), or cannot serve it.
     Unavailable { reason: String },
 }
 
-/// Answers the peers from now on.
+/// Starts responding to the peers.
 pub fn offer(recent: &Arc<RecentWrites>, durability: &Arc<Durability>) {
     let (serving, acknowledged) = (recent.clone(), durability.clone());
     recent.node.peers.serve_stream(SERVICE, move |stream| {
@@ -79,7 +79,7 @@ pub fn offer(recent: &Arc<RecentWrites>, durability: &Arc<Durability>) {
     });
 }
 
-/// Serves one stream until the peer leaves.
+/// Serves one stream until the peer disconnects.
 async fn run(recent: &RecentWrites, durability: &Durability, stream: PeerStream) {
     let peer = stream.peer;
     match serve(recent, durability, stream).await {
@@ -102,11 +102,11 @@ async fn serve(recent: &RecentWrites, durability: &Durability, stream: PeerStrea
         }
         Err(answer) => return messages::write_json(&mut io, &answer).await,
     };
-    // Only what this node committed waits for acknowledgements.
+    // Only local commits wait for acknowledgments.
     let own = request.origin == recent.node.identity.node;
     let acknowledged = own.then(|| durability.connect(peer, incarnation));
     let spool = own.then(|| recent.spools.get(request.origin)).flatten().map(|(_, spool)| spool);
-    // Both at once: who stops reading the acknowledgements while it writes may wait for a peer that waits for it.
+    // Both run concurrently: a sender that stopped reading acknowledgments while writing could deadlock with the peer.
     let replicated = || recent.terms.own_stream_replicated(durability.majority_position());
     tokio::select! {
         ended = send(recent, &mut io, reader, (peer, &request), own.then_some(durability)) => ended,
@@ -114,7 +114,7 @@ async fn serve(recent: &RecentWrites, durability: &Durability, stream: PeerStrea
     }
 }
 
-/// Sends what a peer asked for; `durability` is given if commits may wait for its acknowledgments.
+/// Sends the requested transactions; `durability` is given if commits may wait for the peer's acknowledgments.
 async fn send<W>(
     recent: &RecentWrites,
     io: &mut BufWriter<W>,
@@ -125,7 +125,7 @@ async fn send<W>(
 where
     W: tokio::io::AsyncWrite + Unpin,
 {
-    // A peer undoes what it has not got to the end of when the stream ends.
+    // When the stream ends, the peer discards its incomplete transaction.
     reader.read_open(Duration::MAX);
     let alive = Duration::from_millis(recent.node.config.stream_timeout_ms / 5 + 1);
     let (mut sent, mut confirmed) = (false, recent.terms.watch_confirmed());
@@ -216,7 +216,7 @@ where
             read => Lsn(read.context("could not read an acknowledgment")?),
         };
         let visible = Lsn(from.read_u64_le().await.context("could not read an acknowledgment")?);
-        // Commits wait for these: nobody can have more than there is.
+        // Acknowledgments release commits, so they must not exceed the end of the spool.
         if let Some(last) = spool.map(|spool| *spool.tail_watch().borrow())
             && durable.max(visible) > last
         {

@@ -1,2 +1,2 @@
--- The probe must not wait for long; so with the sequences.
+-- Limits the waits of the sessions that write probes and maintain sequences.
 set statement_timeout = '10s'

@@ -1,4 +1,4 @@
--- The foreign keys of a table and to it, as they were declared: on a table, or on what it is a partition of.
+-- The foreign keys from and to a table, as declared on the table or on its partitioned ancestors.
 with tables as (
     select c.oid from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
     where n.nspname = $1 and c.relname = $2
@@ -35,6 +35,6 @@ select pg_catalog.json_build_object(
 from pg_catalog.pg_constraint f
 where f.contype = 'f' and f.conparentid = 0 and synapsedb.is_enforced(f)
     and (f.conrelid in (select oid from family) or f.confrelid in (select oid from family))
-    -- Those over periods compare by more than equality.
+    -- Temporal foreign keys compare by more than equality.
     and pg_catalog.to_jsonb(f) ->> 'conperiod' is distinct from 'true'
 order by f.oid

@@ -1,5 +1,5 @@
--- For each transaction id of $1, in its order: whether a reader sees its rows now. An id has no epoch: it is taken to be
--- within half of all ids of the next one.
+-- For each transaction ID in $1, in order, whether its rows are visible. An ID has no epoch, so it is assumed to be
+-- within 2^31 of the next ID.
 with now as (
     select pg_catalog.pg_current_snapshot() as snapshot
 )

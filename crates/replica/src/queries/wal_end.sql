@@ -1,2 +1,2 @@
--- Where this server's WAL ends.
+-- The end of the WAL.
 select pg_catalog.pg_current_wal_lsn()::text

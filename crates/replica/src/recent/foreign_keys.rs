@@ -34,7 +34,7 @@ pub struct ForeignKey {
     pub child_key: Vec<String>,
 }
 
-/// A column of the child and the one of the parent to which it refers.
+/// A referencing column and the column that it references.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub struct ColumnPair {
     pub child: String,
@@ -59,17 +59,17 @@ impl ForeignKeyRole {
     /// From a row of `table_foreign_keys.sql`.
     ///
     /// # Errors
-    /// It is not the JSON that the query makes.
+    /// The row is not the JSON that the query returns.
     pub fn new(json: &str, is_child: bool, is_parent: bool) -> Result<Self> {
         let key = serde_json::from_str(json).context("could not parse a foreign key definition")?;
         Ok(Self { key: Arc::new(key), is_child, is_parent })
     }
 }
 
-/// The foreign keys that concern a table of the server behind `client`.
+/// Loads the foreign keys from and to a table.
 ///
 /// # Errors
-/// The server cannot be asked.
+/// The server cannot be queried.
 pub async fn load(client: &Client, schema: &str, table: &str) -> Result<Vec<ForeignKeyRole>> {
     let sql = queries::TABLE_FOREIGN_KEYS;
     let rows = client.query_again(sql, &[&schema, &table]).await?;
@@ -82,24 +82,24 @@ pub struct OrphanCandidates {
     pub(crate) key: Arc<ForeignKey>,
     /// The values by which they refer to it; `None` for all children.
     pub(crate) values: Option<Vec<String>>,
-    /// Who deleted the parent, if that is known.
+    /// The transaction that deleted the parent, if known.
     pub(crate) gone: Option<RowVersion>,
-    /// What must be visible here before it can be looked up.
+    /// The transactions that must be visible before the check runs.
     pub(crate) awaits: VersionVector,
 }
 
-/// One side of a foreign key, as it stands in the tuples of one origin.
+/// One side of a foreign key, with its column positions in the tuples of one origin.
 #[derive(Clone, Debug)]
 struct KeySide {
     key: Arc<ForeignKey>,
-    /// The values by which child and parent find each other.
+    /// The digest of the values that link child and parent.
     values: KeyHasher,
     places: Vec<usize>,
-    /// Children were written.
+    /// Identifies writes of child rows.
     children: Digest,
-    /// Parents went.
+    /// Identifies removals of parent rows.
     gone: Digest,
-    /// Parents went of which it is not known who they were.
+    /// Identifies removals of parent rows whose values are unknown.
     unnamed: Digest,
 }
 
@@ -149,7 +149,7 @@ impl KeySide {
         OrphanCandidates { key: self.key.clone(), values, gone, awaits }
     }
 
-    /// A child is written.
+    /// Records a write of a child row.
     fn refer(
         &self,
         history: &mut History,
@@ -161,7 +161,7 @@ impl KeySide {
         if untold.is_empty() {
             return None;
         }
-        // NULL refers to nobody.
+        // NULL references no row.
         let parent = self.values.digest(new)?;
         let unnamed = !history.untold(self.unnamed, writer).is_empty();
         let has_unique_text = self.key.columns.iter().all(|pair| pair.has_unique_text);
@@ -172,7 +172,7 @@ impl KeySide {
         Some(self.orphans(Some(self.texts(new)?), gone, untold, writer))
     }
 
-    /// A parent goes: it is deleted, or the values by which it is found change.
+    /// Records that a parent row is deleted, or that its referenced values change.
     fn leave(
         &self,
         history: &mut History,
@@ -185,7 +185,7 @@ impl KeySide {
             let same = |at: &usize| {
                 new.get(*at) == Some(&Value::Unchanged) || new.get(*at) == old.get(*at)
             };
-            // An update does not tell of values beside the primary key what they were.
+            // An update does not include the old values of columns outside the primary key.
             if parent.is_none() || self.places.iter().all(same) {
                 return None;
             }
@@ -218,7 +218,7 @@ pub struct ForeignKeys {
 }
 
 impl ForeignKeys {
-    /// Finds the columns by their names; what the origin does not have is left out.
+    /// Matches the columns by name, and omits the foreign keys whose columns the origin lacks.
     pub fn new(relation: &Relation, concerns: &[ForeignKeyRole]) -> Self {
         let sides = |wanted: fn(&ForeignKeyRole) -> bool, column: fn(&ColumnPair) -> &str| {
             let wanted = concerns.iter().filter(|concern| wanted(concern));
@@ -240,7 +240,7 @@ impl ForeignKeys {
         !self.as_child.is_empty()
     }
 
-    /// Whether [`ForeignKeys::note`] needs to see a change of this kind of a parent, told without decoding it.
+    /// Whether [`ForeignKeys::note`] needs a parent's change of this kind. The change is not decoded for this.
     pub fn may_leave(&self, raw: &[u8]) -> bool {
         !self.as_parent.is_empty()
             && match raw.first() {
@@ -250,8 +250,8 @@ impl ForeignKeys {
             }
     }
 
-    /// A transaction begins to write children. Answers whether parents went that it had not seen: only then, its
-    /// children must be noted one by one.
+    /// Records that a transaction writes child rows. Returns whether parents were removed concurrently, in which case
+    /// each child must be recorded.
     pub fn begin(&self, history: &mut History, writer: &Writer<'_>) -> bool {
         let mut closely = false;
         for side in &self.as_child {
@@ -261,7 +261,7 @@ impl ForeignKeys {
         closely
     }
 
-    /// Notes what a change does to either side, and who may have lost a parent by it.
+    /// Records a change's effect on both sides, and the children that may have lost their parent.
     pub fn note(
         &self,
         history: &mut History,
@@ -285,7 +285,7 @@ impl ForeignKeys {
         }
     }
 
-    /// A row goes that lost a unique value to another writer.
+    /// Records the removal of a row that lost a unique value to another writer.
     pub fn lost(
         &self,
         history: &mut History,
@@ -297,7 +297,7 @@ impl ForeignKeys {
         orphans.extend(sides.filter_map(|side| side.leave(history, row, None, winner)));
     }
 
-    /// All rows of the relation go.
+    /// Records the removal of all rows of the relation.
     fn emptied(
         &self,
         history: &mut History,
@@ -348,7 +348,7 @@ mod tests {
         RowVersion { commit_time: Timestamp(0), origin, lsn: Lsn(lsn) }
     }
 
-    /// The orphans of a child of parent 5 by node 2 and a delete of it by node 1, noted in either order.
+    /// The pending checks after node 2 writes a child of parent 5 and node 1 deletes the parent, in either order.
     fn orphans(child_first: bool, seen: u64, value: Value<'_>) -> Vec<OrphanCandidates> {
         let (child, parent) = (foreign_keys(&["id", "parent"], true), foreign_keys(&["id"], false));
         let mut history = History::new(10);
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_second_finds_the_other() {
+    fn concurrent_writes_are_detected_in_either_order() {
         for child_first in [true, false] {
             let found = orphans(child_first, 0, Value::Text(b"5"));
             assert_eq!(found.len(), 1, "{child_first}");
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn who_had_seen_the_other_or_refers_to_nobody_is_no_orphan() {
+    fn ordered_writes_and_null_references_need_no_check() {
         assert!(orphans(false, 10, Value::Text(b"5")).is_empty());
         assert!(orphans(false, 0, Value::Text(b"6")).is_empty());
         assert!(orphans(false, 0, Value::Null).is_empty());

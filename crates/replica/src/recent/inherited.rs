@@ -16,7 +16,7 @@ const BOUNDARY_AGE_MAX: u64 = 2_000_000_000;
 pub struct InheritedRows(Vec<(u64, NodeId)>);
 
 impl InheritedRows {
-    /// From the rows of `sql/inherited.sql`: the boundary as a 64-bit transaction id, and the node.
+    /// From the rows of `sql/inherited.sql`: the boundary as a 64-bit transaction ID, and the node.
     pub fn new(boundaries: Vec<(u64, NodeId)>) -> Self {
         Self(boundaries)
     }
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_without_an_origin_are_told_apart_by_their_age() {
+    fn rows_without_an_origin_are_attributed_by_age() {
         let node = |number| NodeId::new(number).unwrap();
         assert_eq!(InheritedRows::default().node_sql("t", node(3)), "3");
         let twice = InheritedRows::new(vec![(100, node(1)), (200, node(2))]);

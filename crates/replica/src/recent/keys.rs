@@ -24,14 +24,14 @@ const FLOAT_OIDS: [u32; 2] = [700, 701];
 /// Stands for `citext`, which has no fixed OID. No type has this one.
 const CASELESS_OID: u32 = 1;
 
-/// A unique index of a local table, of plain columns and without a predicate.
+/// A non-partial unique index on plain columns of a local table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UniqueIndex {
-    /// Its name here, as the server tells it when it is violated.
+    /// Its local name, which the server reports in a violation.
     pub name: String,
     /// Whether it is the primary key's.
     pub is_primary: bool,
-    /// Whether it is checked at once and not at the end of a statement or transaction.
+    /// Whether it is checked immediately rather than at the end of a statement or transaction.
     pub(crate) is_immediate: bool,
     /// `NULLS NOT DISTINCT`.
     pub nulls_equal: bool,
@@ -47,7 +47,7 @@ impl UniqueIndex {
     /// From a row of `table_keys.sql`.
     ///
     /// # Errors
-    /// The columns are not the JSON that the query makes.
+    /// The columns are not the JSON that the query returns.
     pub fn new(name: &str, flags: [bool; 3], columns: &str, comparison: &str) -> Result<Self> {
         let [is_primary, is_immediate, nulls_equal] = flags;
         let columns =
@@ -64,25 +64,24 @@ impl UniqueIndex {
     }
 }
 
-/// SQL for the value of a column of the row `row` as its type's own text, which its input reads again and which the
-/// stream has; a cast to text may be somebody's function. A composite is not NULL for one of its fields.
+/// SQL for a column of `row` in its type's output format, which the stream uses and the input function accepts. A cast
+/// to text could be a user's function. A composite value with a NULL field is not NULL.
 pub fn text_sql(row: &str, column: &str) -> String {
     let name = format!("{row}.{}", quote::ident(column));
     format!("case pg_catalog.num_nulls({name}) when 0 then pg_catalog.format('%s', {name}) end")
 }
 
-/// What names and settles the rows of a local table.
+/// The keys and the conflict policy of a local table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalKeys {
     /// Its unique indexes.
     pub indexes: Vec<UniqueIndex>,
-    /// What settles concurrent writes on it, if not last write wins alone: while its policy changes, all its writes are
-    /// noted.
+    /// The conflict policy, unless it is plain last-write-wins. While the policy changes, all writes are recorded.
     pub policy: Option<TablePolicy>,
 }
 
 impl LocalKeys {
-    /// The same of a table whose policy has changed lately, if it has.
+    /// Takes a recent change of the table's policy into account.
     pub fn changing(mut self, changes: bool) -> Self {
         if changes {
             self.policy.get_or_insert_default();
@@ -90,7 +89,7 @@ impl LocalKeys {
         self
     }
 
-    /// With the policy as `synapsedb.policy` has it. A policy that this version does not know is none, loudly.
+    /// Sets the policy from `synapsedb.policy`. An unknown policy is logged and ignored.
     pub fn new(indexes: Vec<UniqueIndex>, policy: Option<&str>) -> Self {
         let parsed = policy.map(str::parse::<TablePolicy>).transpose();
         let policy = parsed.unwrap_or_else(|error| {
@@ -101,10 +100,10 @@ impl LocalKeys {
     }
 }
 
-/// The keys of a table of the server behind `client`.
+/// Loads the keys of a table.
 ///
 /// # Errors
-/// The server cannot be asked.
+/// The server cannot be queried.
 pub async fn load(
     recent: &RecentWrites,
     client: &Client,
@@ -122,20 +121,20 @@ pub async fn load(
         .changing(history.has_policy_changes(table_digest(schema, table))))
 }
 
-/// A column of a key: its place in the origin's tuples and its type there.
+/// A key column: its position and its type in the origin's tuples.
 pub(crate) type TuplePlace = (usize, u32);
 
 /// Computes a digest from the values of some columns, such as the primary key of a row.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyHasher {
-    /// What it is, hashed.
+    /// The hash state that identifies the kind of digest.
     seed: [DefaultHasher; 2],
     places: Vec<TuplePlace>,
     nulls_equal: bool,
 }
 
 impl KeyHasher {
-    /// By the values at these places; `what` and `names` tell it from everything else. NULL names nothing.
+    /// Hashes the values at these positions; `what` and `names` distinguish it from other digests. NULL has no digest.
     pub(crate) fn new<'a>(
         what: &'a str,
         names: impl IntoIterator<Item = &'a str> + Clone,
@@ -153,7 +152,7 @@ impl KeyHasher {
         Self { seed, places, nulls_equal: false }
     }
 
-    /// The name; `None` if the tuple lacks one of the values.
+    /// The digest; `None` if the tuple lacks one of the values.
     pub(crate) fn digest(&self, tuple: &[Value<'_>]) -> Option<Digest> {
         let mut hashers = self.seed.clone();
         for &(place, type_oid) in &self.places {
@@ -173,21 +172,21 @@ impl KeyHasher {
     }
 }
 
-/// What names a table.
+/// The digest that identifies a table.
 pub fn table_digest(schema: &str, name: &str) -> Digest {
     KeyHasher::new("table", [schema, name], Vec::new()).digest(&[]).unwrap_or(Digest(0))
 }
 
-/// Where the keys of a table stand in the tuples of one origin.
+/// The positions of a table's key columns in the tuples of one origin.
 #[derive(Clone, Debug)]
 pub struct RowKeys {
-    /// What names the table.
+    /// The digest that identifies the table.
     pub table: Digest,
     primary: KeyHasher,
     others: Vec<KeyHasher>,
-    /// What settles concurrent writes, if not last write wins.
+    /// The conflict policy, unless it is last-write-wins.
     policy: Option<TablePolicy>,
-    /// The number of each of the origin's columns: its place among the names in their order.
+    /// The number of each of the origin's columns, which is its position when sorted by name.
     numbers: Vec<u16>,
     /// The columns of each unique index, by number.
     groups: Vec<BTreeSet<u16>>,
@@ -215,13 +214,13 @@ impl RowKeys {
         Some(Self { table, primary, others, policy: policy.clone(), numbers, groups })
     }
 
-    /// What settles concurrent writes, if not last write wins.
+    /// The conflict policy, unless it is last-write-wins.
     pub fn policy(&self) -> Option<&TablePolicy> {
         self.policy.as_ref()
     }
 
-    /// The numbers of the columns that differ between two rows, with those that go together with them; of all columns
-    /// without the old row.
+    /// The numbers of the columns that differ between two rows, and of those that must be merged with them. Without the
+    /// old row, all columns.
     pub(crate) fn changed(&self, old: Option<&[Value<'_>]>, new: &[Value<'_>]) -> BTreeSet<u16> {
         let differs = |at: &usize| {
             let (Some(old), Some(new)) = (old.and_then(|old| old.get(*at)), new.get(*at)) else {
@@ -233,22 +232,22 @@ impl RowKeys {
         policy::with_groups(&places.map(|at| self.numbers[at]).collect(), &self.groups)
     }
 
-    /// The place in the origin's tuples of the column with this number.
+    /// The position of the column with this number in the origin's tuples.
     pub fn place(&self, number: u16) -> Option<usize> {
         self.numbers.iter().position(|known| *known == number)
     }
 
-    /// The name of the row; `None` if the tuple lacks a part of its key.
+    /// The digest of the row; `None` if the tuple lacks part of its key.
     pub fn row(&self, tuple: &[Value<'_>]) -> Option<Digest> {
         self.primary.digest(tuple)
     }
 
-    /// Whether rows hold unique values beside their primary key.
+    /// Whether the table has unique indexes other than its primary key.
     pub fn has_claims(&self) -> bool {
         !self.others.is_empty()
     }
 
-    /// The names of the unique values that the row holds beside its primary key.
+    /// The digests of the row's unique values other than its primary key.
     pub fn claims(&self, tuple: &[Value<'_>]) -> impl Iterator<Item = Digest> {
         self.others.iter().filter_map(|unique| unique.digest(tuple))
     }
@@ -273,7 +272,7 @@ fn unique(relation: &Relation, index: &UniqueIndex) -> Option<KeyHasher> {
     Some(KeyHasher { nulls_equal: index.nulls_equal, ..KeyHasher::new(what, names, places) })
 }
 
-/// The one text of all equal values, where a type has several.
+/// The canonical text of a value, for types in which equal values can have different texts.
 fn canonical(text: &[u8], type_oid: u32) -> Cow<'_, [u8]> {
     Cow::Borrowed(match type_oid {
         CASELESS_OID => return text.to_ascii_lowercase().into(),
@@ -325,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_in_another_order_name_the_same_row() {
+    fn row_digest_is_independent_of_column_order() {
         let indexes = [index("pk", true, &["b", "a"]), index("u", false, &["c"])];
         let local = LocalKeys { indexes: indexes.into(), policy: None };
         let one = RowKeys::new(&relation(&[("a", 23), ("b", 25), ("c", 25)]), &local).unwrap();
@@ -339,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_values_have_one_name() {
+    fn equal_values_have_the_same_digest() {
         let same = |oid: u32, a: &'static [u8], b: &'static [u8]| {
             let local = LocalKeys { indexes: vec![index("pk", true, &["a"])], policy: None };
             let keys = RowKeys::new(&relation(&[("a", oid)]), &local).unwrap();
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_without_a_key_names_no_rows() {
+    fn keyless_table_has_no_row_digests() {
         let local = LocalKeys { indexes: vec![index("u", false, &["a"])], policy: None };
         assert!(RowKeys::new(&relation(&[("a", 23)]), &local).is_none());
     }

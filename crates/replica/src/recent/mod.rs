@@ -62,10 +62,10 @@ pub struct RecentWrites {
     pub spools: Arc<Spools>,
     /// The index of recent writes.
     history: Mutex<History>,
-    /// How far the own WAL has been decoded into it.
+    /// How far the local WAL has been decoded into it.
     decoded: watch::Sender<Lsn>,
     undecoded: Mutex<UndecodedVisibility>,
-    /// The origins whose spools have been read at the start; the own one is among them.
+    /// The origins, including this node, whose spools have been read at startup.
     rebuilt: watch::Sender<BTreeSet<NodeId>>,
     pub own_commits: OwnCommits,
     pub outcomes: Outcomes,
@@ -86,16 +86,16 @@ pub struct RecentWrites {
 /// The source of a write that is recorded in the conflict history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteSource {
-    /// It was decoded from the own WAL.
+    /// It was decoded from the local WAL.
     Local,
     /// It comes from another node and is applied now.
     Remote,
-    /// It was applied before this start, and decoded from the own WAL too.
+    /// It was applied, and decoded from the local WAL, before the agent started.
     Known,
 }
 
 impl RecentWrites {
-    /// Remembers nothing yet.
+    /// Creates an empty history.
     pub fn new(node: Arc<ThisNode>, spools: Arc<Spools>) -> Self {
         let config = &node.config;
         let overflow = Overflow {
@@ -124,7 +124,7 @@ impl RecentWrites {
         }
     }
 
-    /// The index itself, for a moment: never across an await.
+    /// Locks the index. The guard must not be held across an await.
     pub fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock()
     }
@@ -146,7 +146,7 @@ impl RecentWrites {
         Ok(absent)
     }
 
-    /// Grows when a table or a policy may have changed here: what is known of them is asked for anew.
+    /// A version that increases when a table or a policy may have changed, which invalidates cached definitions.
     pub fn catalog(&self) -> u64 {
         self.catalog.load(Ordering::Acquire)
     }
@@ -161,15 +161,15 @@ impl RecentWrites {
         self.orphans.look_for(orphans, self.node.config.foreign_key_parents_max);
     }
 
-    /// The own WAL has been decoded up to here.
+    /// The local WAL has been decoded up to here.
     pub fn set_decoded(&self, lsn: Lsn) {
         self.decoded.send_if_modified(|decoded| std::mem::replace(decoded, lsn) < lsn);
     }
 
-    /// Waits until the own WAL has been decoded up to `lsn`.
+    /// Waits until the local WAL has been decoded up to `lsn`.
     ///
     /// # Errors
-    /// It takes longer than `limit`: the publisher stands still, which its status says.
+    /// The wait exceeds `limit` because the publisher has stalled, which its status reports.
     pub async fn wait_decoded(&self, lsn: Lsn, limit: Duration) -> Result<()> {
         let mut decoded = self.decoded.subscribe();
         match tokio::time::timeout(limit, decoded.wait_for(|decoded| *decoded >= lsn)).await {
@@ -181,7 +181,7 @@ impl RecentWrites {
         }
     }
 
-    /// Waits until the spool of `origin` has been read at the start.
+    /// Waits until the spool of `origin` has been read at startup.
     pub async fn wait_rebuilt(&self, origin: NodeId) -> Result<()> {
         let mut rebuilt = self.rebuilt.subscribe();
         rebuilt
@@ -197,7 +197,7 @@ pub fn version(origin: NodeId, header: &Header) -> RowVersion {
     RowVersion { commit_time: header.commit_time, origin, lsn: header.commit_lsn }
 }
 
-/// A transaction is noted as committed; whether it is applied by itself is told (see [`Commit::alone`]).
+/// Records a commit, and whether it is applied individually (see [`Commit::alone`]).
 pub fn note_commit(history: &mut History, origin: NodeId, header: &Header, alone: bool) {
     note_commit_of(history, origin, header, &header.vector, alone);
 }
@@ -214,7 +214,7 @@ fn note_commit_of(
     history.committed(origin, commit, seen);
 }
 
-/// Whether [`note`] would do anything for a change of this kind, told without decoding it.
+/// Whether [`note`] needs a change of this kind. The change is not decoded for this.
 pub fn concerns(keys: &RowKeys, raw: &[u8], side: WriteSource) -> bool {
     if keys.policy().is_some() {
         return matches!(raw.first(), Some(b'I' | b'U' | b'D'));
@@ -227,8 +227,8 @@ pub fn concerns(keys: &RowKeys, raw: &[u8], side: WriteSource) -> bool {
     }
 }
 
-/// Notes what a change deletes and claims. Answers whether a write that this one has not seen may meet it: then it must
-/// be looked at closely.
+/// Records the deletes and claims of a change. Returns whether it may conflict with a concurrent write, and therefore
+/// needs conflict resolution.
 pub fn note(
     history: &mut History,
     keys: &RowKeys,
@@ -244,8 +244,8 @@ pub fn note(
     note_places(history, keys, change, writer, side) || closely
 }
 
-/// Notes a change of a table with a policy of its own. Answers for a remote one whether a write is known that it had
-/// not seen; for a local one whether such a write was decided upon without it.
+/// Records a change of a table with a non-default policy. For a remote change, returns whether a concurrent write is
+/// known; for a local change, whether a concurrent write was resolved without it.
 fn note_writes(
     history: &mut History,
     keys: &RowKeys,
@@ -335,7 +335,7 @@ fn note_new(
     closely
 }
 
-/// Notes a row that is made, but for its unique values. Answers as [`note`].
+/// Records a new row, except for its unique values. The result is that of [`note`].
 pub fn note_row(
     history: &mut History,
     row: Digest,
@@ -348,8 +348,8 @@ pub fn note_row(
     history.is_deleted_unseen(row, writer)
 }
 
-/// The transactions of others that may meet the place of a local change, unseen by it, as far as they are known: of
-/// each origin the last. They may still be on their way.
+/// For each origin, the last known concurrent transaction that may conflict with a local change. It may not be applied
+/// yet.
 pub fn unseen_by(
     history: &mut History,
     keys: &RowKeys,
@@ -384,8 +384,7 @@ struct RecoveredChange<'a> {
 }
 
 impl RecoveredChange<'_> {
-    /// The local writes that take the place or a unique value from what the change writes, unseen by it: the latest of
-    /// each kind.
+    /// The latest concurrent local write of each kind that takes the key or a unique value of the changed row.
     fn taken(&self) -> Vec<(RowVersion, RecheckTarget)> {
         let Self { history, here, keys, change, writer } = *self;
         let (Change::Insert { new, .. } | Change::Update { new, .. }) = change else {
@@ -394,7 +393,7 @@ impl RecoveredChange<'_> {
         let (Some(row), incoming) = (keys.row(new), writer.version) else { return Vec::new() };
         let is_unseen = |by: &RowVersion| by.origin == here && !writer.has_seen(by);
         let counts = |by: &RowVersion| *by > incoming && is_unseen(by);
-        // A policy looks at all writes on the row.
+        // A policy considers all writes to the row.
         let has_policy = keys.policy().is_some();
         let deleted = history.tombstone(row).filter(counts).filter(|_| !has_policy);
         let deleted = deleted.map(|by| (by, RecheckTarget::Deleted));
@@ -405,7 +404,7 @@ impl RecoveredChange<'_> {
     }
 }
 
-/// What names a row and the writes that are settled together: as long as no other one counts, it stays the same.
+/// Identifies a row and the set of writes that are resolved together. It changes only when that set does.
 pub fn together<'w>(row: Digest, writes: impl Iterator<Item = &'w KnownWrite>) -> String {
     let writes: Vec<_> = writes.map(KnownWrite::as_write).collect();
     let mut text = format!("{:032x}", row.0);
@@ -422,21 +421,22 @@ pub fn old_values<'a, 'b>(old: &'b OldTuple<'a>) -> &'b [Value<'a>] {
     }
 }
 
-/// How many writes under a policy are forgotten before others may look again: some tenths of a millisecond
-/// where they are no longer in the processor's cache. Whatever is written or applied then waits for it.
+/// How many writes under a policy are pruned before the lock is released. With a cold CPU cache this takes a few tenths
+/// of a millisecond, during which publishing and applying wait.
 const FORGOTTEN_AT_ONCE: usize = 2048;
 
-/// Who only yields has the lock again before an applier that waits for it was woken.
+/// After a mere yield, this task would take the lock again before a waiting apply worker has woken.
 const FORGETTING_PAUSE: Duration = Duration::from_millis(1);
 
-/// What every local transaction has seen that is not decoded yet, where the own WAL ends at `wal_lsn`. Those may have
-/// met what all others have seen long ago.
+/// The vector that all undecoded local transactions have seen, given that the local WAL ends at `wal_lsn`. They may
+/// conflict with writes that all other members saw long ago.
 ///
-/// To be asked before whether something is held for them: it is when they are decoded.
+/// Call this before checking whether the history is held for them, because a hold starts when they are decoded.
 pub fn seen_by_undecoded(recent: &RecentWrites, wal_lsn: Lsn) -> VersionVector {
-    // A crash of the server takes back what is not durable, and with it what this node will have seen.
+    // A server crash loses the applied transactions that are not durable, so later local writes will not have seen
+    // them.
     let applied = recent.node.applied.durable();
-    // Where nobody can read the WAL any more, no write comes from it.
+    // If the WAL can no longer be decoded, it yields no more writes.
     if recent.node.activity.has_lost_slot() {
         return applied;
     }
@@ -446,10 +446,10 @@ pub fn seen_by_undecoded(recent: &RecentWrites, wal_lsn: Lsn) -> VersionVector {
     undecoded.have_seen(&applied, wal_lsn, decoded).clone()
 }
 
-/// Forgets what every member has seen, unless it is held for somebody; answers up to where everything may be forgotten.
+/// Prunes the writes that every member has seen, unless the history is held. Returns the stable positions.
 ///
-/// `seen` is what every transaction has seen that is still to come from here (see [`seen_by_undecoded`]), and `wal_lsn`
-/// where the own WAL ends: what is applied is before that.
+/// `seen` is the vector that all future local transactions have seen (see [`seen_by_undecoded`]), and `wal_lsn` is the
+/// end of the local WAL, which follows all applied transactions.
 pub async fn forget(
     recent: &RecentWrites,
     held: bool,

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use super::foreign_keys::{ForeignKey, OrphanCandidates};
 
-/// The orphans that are to be looked up.
+/// The pending foreign key checks.
 #[derive(Default)]
 pub struct OrphanChecks {
     pending: Mutex<BTreeMap<Arc<ForeignKey>, PendingOrphanCheck>>,
@@ -19,15 +19,15 @@ pub struct OrphanChecks {
 /// The pending checks of one foreign key.
 #[derive(Debug, Default)]
 pub struct PendingOrphanCheck {
-    /// The values by which children refer to the parent that went, with who deleted it.
+    /// The referenced values of each removed parent, with the transaction that deleted it.
     pub values: BTreeMap<Vec<String>, Option<RowVersion>>,
-    /// All children: too many parents went, or it is not known which.
+    /// All children must be checked, because too many parents were removed or their values are unknown.
     pub all: bool,
     pub awaits: VersionVector,
 }
 
 impl OrphanChecks {
-    /// These are to be looked up: at most `values_max` parents of a foreign key one by one.
+    /// Queues checks. At most `values_max` parents of a foreign key are checked individually.
     pub(crate) fn look_for(&self, orphans: Vec<OrphanCandidates>, values_max: usize) {
         if orphans.is_empty() {
             return;
@@ -51,7 +51,7 @@ impl OrphanChecks {
         self.asked.notify_one();
     }
 
-    /// Takes what is pending, but leaves what waits already: it grows here meanwhile.
+    /// Takes the pending checks, except for foreign keys that already have a check waiting; theirs keep accumulating.
     pub fn take_into(&self, waiting: &mut BTreeMap<Arc<ForeignKey>, PendingOrphanCheck>) {
         let mut pending = self.pending.lock();
         let keys: Vec<_> =

@@ -24,17 +24,17 @@ use super::RecentWrites;
 /// The prefix of the markers.
 pub const PREFIX: &str = "synapsedb.outcome";
 
-/// The service under which an agent answers.
+/// The name of the peer service for outcome queries.
 const SERVICE: &str = "replication.outcome";
 
-/// How long one answer may take.
+/// The timeout of one query.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// How long a question may have been under way, in addition to the age that it says: nobody waits longer for an
-/// answer, and a little more.
+/// How long a request may have been in transit, which is added to its reported age. It slightly exceeds the time that
+/// any caller waits.
 const ON_THE_WAY_MS: u64 = 3 * ANSWER_WITHIN.as_millis() as u64;
 
-/// The instant at which this process began, on the clock of the index: what was before it has an instant too.
+/// The start of this process on the index's clock. The offset keeps earlier times representable.
 const BEGINNING_MS: u64 = 1 << 40;
 
 /// The markers that were seen here.
@@ -42,11 +42,11 @@ pub struct Outcomes {
     index: Mutex<Index>,
     begun: Instant,
     keep_ms: u64,
-    /// The commit time of the first transaction that the own spool held at the start.
+    /// The commit time of the first transaction that the local spool held at startup.
     spool_begins: Mutex<Option<Timestamp>>,
-    /// Asks the local server, for one question at a time.
+    /// The session with the local server, which runs one query at a time.
     session: tokio::sync::Mutex<Option<Client>>,
-    /// Where that session lives: questions come from other threads too.
+    /// The runtime of that session, since requests also come from other threads.
     runtime: Option<tokio::runtime::Handle>,
 }
 
@@ -77,7 +77,7 @@ impl Outcomes {
         }
     }
 
-    /// A frame of a spool is read at the start.
+    /// Records the markers of a frame that is read at startup.
     pub(crate) fn reread(&self, frame: &Frame, header: &Header, is_own: bool) {
         if is_own {
             let mut begins = self.spool_begins.lock();
@@ -91,13 +91,13 @@ impl Outcomes {
         }
     }
 
-    /// Nothing was ever taken out of the own spool.
+    /// Records that the local spool has never been trimmed.
     pub(crate) fn spool_is_whole(&self) {
         let mut begins = self.spool_begins.lock();
         *begins = Some(Timestamp::default());
     }
 
-    /// The own spool was read as a whole: what was committed since its beginning, and lately, is known.
+    /// Records that the whole local spool has been read, so that all recent commits since its start are known.
     pub(crate) fn filled(&self) {
         let begins = *self.spool_begins.lock();
         let known_ms = begins.map_or(0, age_ms).min(self.keep_ms);
@@ -105,7 +105,7 @@ impl Outcomes {
         self.index.lock().filled_from(since_ms);
     }
 
-    /// What the index says now, and whether it would know a transaction of this age.
+    /// Looks up a marker, and whether the index covers transactions of this age.
     fn look(&self, question: &OutcomeQuery, asked: Instant) -> (Option<ObservedCommit>, bool) {
         let waited_ms = asked.elapsed().as_millis() as u64;
         let age_ms = question.age_ms.saturating_add(waited_ms).saturating_add(ON_THE_WAY_MS);
@@ -114,7 +114,7 @@ impl Outcomes {
     }
 }
 
-/// The marker that a message of the stream is, if it is one.
+/// Decodes a stream message as a marker, if it is one.
 pub fn mark(raw: &[u8]) -> Option<(Id, CommitDurability)> {
     let content = pgoutput::logical_content(raw, PREFIX)?;
     let (id, synchronous_commit) = std::str::from_utf8(content).ok()?.split_once(' ')?;
@@ -132,7 +132,7 @@ fn age_ms(commit_time: Timestamp) -> u64 {
     u64::try_from(now.us_since(commit_time) / 1000).unwrap_or(0)
 }
 
-/// Answers the peers from now on.
+/// Starts responding to the peers.
 pub fn serve(recent: &Arc<RecentWrites>) {
     let serving = recent.clone();
     recent.node.peers.serve(SERVICE, move |_, body| {
@@ -174,10 +174,10 @@ async fn answer(recent: &RecentWrites, question: &OutcomeQuery) -> CommitStatus 
     }
 }
 
-/// Where the WAL of the local server ends after its session `pid` has gone; `None` while the session is there.
+/// The end of the local WAL after session `pid` has exited; `None` while the session exists.
 async fn end_after(recent: &RecentWrites, pid: u32) -> Result<Option<Lsn>> {
     let mut session = recent.outcomes.session.lock().await;
-    // Taken out: an answer that is given up leaves nothing half asked behind.
+    // The session is taken out, so that a canceled call leaves no unfinished query in it.
     let client = match session.take().filter(|client| !client.is_closed()) {
         Some(client) => client,
         None => recent.node.sql("outcome").await?,
@@ -195,10 +195,10 @@ async fn end_after(recent: &RecentWrites, pid: u32) -> Result<Option<Lsn>> {
     Ok(end)
 }
 
-/// What `node`'s agent knows of a transaction; from any thread.
+/// Queries the agent of `node` for a transaction's outcome. Any thread can call this.
 ///
 /// # Errors
-/// It cannot be asked.
+/// The agent cannot be queried.
 pub async fn ask(
     recent: &Arc<RecentWrites>,
     node: NodeId,
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_router_wrote_is_a_marker() {
+    fn only_router_messages_are_markers() {
         let id = Id::new(NodeId::new(2).unwrap(), 3, 4);
         let content = format!("{id} local");
         assert_eq!(mark(&message(1, PREFIX, &content)), Some((id, CommitDurability::Local)));
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_before_the_start_is_known_only_after_the_spool_was_read() {
+    fn earlier_commits_are_known_only_after_the_spool_is_read() {
         let outcomes = Outcomes::new(10, 60_000);
         let id = Id::new(NodeId::new(1).unwrap(), 1, 1);
         let (origin, incarnation) = (NodeId::new(1).unwrap(), Incarnation(1));

@@ -12,7 +12,7 @@ pub fn is_policy(schema: &str, table: &str) -> bool {
     (schema, table) == ("synapsedb", "policy")
 }
 
-/// Notes a change of a row of `synapsedb.policy`; answers whose policy it is, unless it names no table.
+/// Records a change of a row of `synapsedb.policy`. Returns the table that it names, if any.
 pub fn note(
     recent: &RecentWrites,
     relation: &Relation,

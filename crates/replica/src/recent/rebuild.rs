@@ -22,11 +22,11 @@ use super::{
 };
 use crate::global::copy;
 
-/// Reads what the spools hold of transactions that are local or were applied already, once each in a process; also
-/// those of lives that have ended.
+/// Reads the local and the applied transactions from the spools, including those of former incarnations. Each spool is
+/// read once per process.
 ///
 /// # Errors
-/// A spool cannot be read, or the server cannot be asked for its tables.
+/// A spool cannot be read, or the server's catalogs cannot be queried.
 pub async fn rebuild(recent: &RecentWrites, applied: &VersionVector) -> Result<()> {
     recent.spools.open_ended(&recent.node.raft.state())?;
     let mut lives: BTreeMap<NodeId, Vec<(Spool, bool)>> = BTreeMap::new();
@@ -53,7 +53,7 @@ pub async fn rebuild(recent: &RecentWrites, applied: &VersionVector) -> Result<(
         tables.known.clear();
         tables.beaten.clear();
     }
-    // Not before all is known that a policy may look at.
+    // This must wait until the history has all writes that a policy may consider.
     let uncertain = uncertain(recent, &mut tables).await?;
     recent.rechecks.begin(tables.beaten.into_iter().chain(uncertain).collect());
     if lives.contains_key(&recent.node.identity.node) {
@@ -72,7 +72,7 @@ async fn read_lives(
     tables: &mut LocalTables,
 ) -> Result<()> {
     let decoded = recent.spools.own_vector();
-    // What was written here first: what of the others met it unseen, and was not looked at again, shows then.
+    // Local writes are read first, which reveals the concurrent remote writes that were not rechecked.
     let here = recent.node.identity.node;
     let own = lives.get_key_value(&here);
     let others = lives.iter().filter(|(origin, _)| **origin != here);
@@ -90,24 +90,24 @@ async fn read_lives(
     Ok(())
 }
 
-/// What of a spool is read.
+/// The part of a spool to read.
 struct SpoolPart {
     origin: NodeId,
-    /// The life has ended: what it had seen says nothing of what the next one writes upon.
+    /// The incarnation has ended, so its version vector does not apply to the writes of the next one.
     ended: bool,
-    /// Up to where its transactions are applied here.
+    /// The position up to which its transactions are applied.
     through: Lsn,
-    /// Up to where they are decoded from the own WAL too.
+    /// The position up to which they have also been decoded from the local WAL.
     decoded: Lsn,
 }
 
-/// The unique indexes of the local tables, asked for once each.
+/// A cache of the local tables' unique indexes.
 struct LocalTables {
     client: Client,
     known: HashMap<(String, String), (LocalKeys, Vec<ForeignKeyRole>)>,
-    /// The policy of a table has changed whose writes were read before as if it had not.
+    /// Whether a table's policy has changed after its writes were read under the previous policy.
     again: bool,
-    /// What of the others met a local write unseen.
+    /// The remote writes that conflict with a concurrent local write.
     beaten: Vec<Recheck>,
 }
 
@@ -139,7 +139,7 @@ impl LocalTables {
         Ok(Some(TrackedRelation { keys, foreign, policies }))
     }
 
-    /// Notes a change of a table's policy.
+    /// Records a change of a table's policy.
     fn note_policy(
         &mut self,
         recent: &RecentWrites,
@@ -178,7 +178,7 @@ async fn read_spool(
             }
             let nothing = VersionVector::new();
             let seen = if part.ended { &nothing } else { &header.vector };
-            // Only what is one frame can have been in a group.
+            // Only a single-frame transaction can have been in a group.
             let alone = !frame.is_last();
             note_commit_of(&mut recent.history(), origin, &header, seen, alone);
             if let Some(gid) = copy::gid_of(&frame) {
@@ -218,8 +218,8 @@ async fn read_spool(
     Ok(())
 }
 
-/// The rows of tables with a policy of their own that may not be as all writes on them make them: who ended before this
-/// start may not have looked at them again. Each with its latest change.
+/// The rows under a non-default policy that may not reflect all their writes, because the previous agent may have
+/// stopped before rechecking them. Each has its latest change.
 async fn uncertain(recent: &RecentWrites, tables: &mut LocalTables) -> Result<Vec<Recheck>> {
     let spools = recent.spools.all();
     let cut = spools.iter().map(|(origin, (_, spool))| (*origin, spool.first_available()));
@@ -255,7 +255,7 @@ async fn uncertain(recent: &RecentWrites, tables: &mut LocalTables) -> Result<Ve
     Ok(rechecks)
 }
 
-/// The changes of rows of a transaction, each with its relation and where the keys stand.
+/// The row changes of a transaction, each with its relation and key positions.
 async fn changes_of(
     recent: &RecentWrites,
     tables: &mut LocalTables,
@@ -336,7 +336,8 @@ fn note_frame<'k>(
                     beaten.push(Recheck::new(change, version, place, VersionVector::new()));
                 }
             }
-            // What was not looked up before this start is; what was is in the log already.
+            // This queues the checks that the previous agent left unfinished. Violations that it found are already
+            // logged.
             foreign.note(&mut history, &change, writer, &mut orphans);
         }
     }
@@ -345,7 +346,7 @@ fn note_frame<'k>(
     Ok(beaten)
 }
 
-/// Notes what a truncate removed. Answers the relations without a policy of their own.
+/// Records a truncate. Returns the relations that have the default policy.
 fn note_truncate<'k>(
     history: &mut History,
     change: &Change<'_>,

@@ -10,39 +10,39 @@ use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::{RowVersion, VersionVector};
 use tokio::sync::Notify;
 
-/// From when on a place waits for long: then what is remembered for it has a bound.
+/// The time after which a recheck is overdue. The history that is retained for it is then limited.
 const LONG: Duration = Duration::from_secs(5);
 
 /// The change whose keys are rechecked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecheckTarget {
-    /// Of the change of the local write: whatever is there and is older gives way.
+    /// The local change. Any older row with its keys loses.
     Winner,
-    /// Of the remote change whose row the local write has deleted: what is older there gives way.
+    /// The remote change whose row the local write has deleted. The row loses if it is older.
     Deleted,
-    /// Of any change of a table with a policy of its own, which has met another one that was not known then.
+    /// A change under a non-default policy, for which a concurrent write was discovered late.
     Met,
-    /// Of the remote change from whose row the local write has taken a unique value. It gives way as that change, of
-    /// this commit time, has written it: a later one has its own values.
+    /// The remote change from whose row the local write has taken a unique value. Only the row version with this commit
+    /// time loses, because a later version has its own values.
     Beaten(Timestamp),
 }
 
-/// A place that a local write has taken.
+/// A pending recheck of the keys that a local write has taken.
 pub struct Recheck {
     /// The relation of the change as its stream describes it.
     pub relation: Bytes,
     /// The change.
     pub change: Bytes,
-    /// The version of the local write; of a change that was met, its own.
+    /// The version of the local write or, under a non-default policy, of the change itself.
     pub version: RowVersion,
-    /// Whose change it is.
+    /// The role of the change in the conflict.
     pub place: RecheckTarget,
-    /// The transactions of others that may meet the place: until they are applied, nothing is there to be seen.
+    /// The remote transactions that may conflict. The recheck waits until they are applied.
     pub awaits: VersionVector,
     pub(crate) asked_at: Instant,
-    /// How often it was looked at in vain.
+    /// The number of failed attempts.
     pub tries: u32,
-    /// Not to be looked at again before.
+    /// The earliest time of the next attempt.
     pub not_before: Option<Instant>,
 }
 
@@ -58,55 +58,55 @@ impl Recheck {
     }
 }
 
-/// The places that are to be looked at.
+/// The queue of rechecks.
 #[derive(Default)]
 pub struct Rechecks {
     pending: Mutex<Vec<Recheck>>,
     pub asked: Notify,
-    /// Everything has been looked at, also what the spools told at the start: until then nothing is forgotten.
+    /// Whether all rechecks are done, including those found at startup. Until then, the history is not pruned.
     are_done: AtomicBool,
     /// The spools have been read.
     are_told: AtomicBool,
-    /// Since when the longest has waited that could not be looked at yet.
+    /// Since when the oldest deferred recheck has been waiting.
     waits_since: Mutex<Option<Instant>>,
 }
 
 impl Rechecks {
-    /// Those that were asked for since they were taken last.
+    /// Locks the rechecks that were queued and have not been taken yet.
     pub fn lock(&self) -> MutexGuard<'_, Vec<Recheck>> {
         self.pending.lock()
     }
 
-    /// The spools have been read at the start; these are to be looked at.
+    /// Queues the rechecks that were found in the spools at startup.
     pub(crate) fn begin(&self, rechecks: Vec<Recheck>) {
         self.lock().extend(rechecks);
         self.are_told.store(true, Ordering::Release);
         self.asked.notify_one();
     }
 
-    /// Whether everything has been looked at, also what the spools told at the start.
+    /// Whether all rechecks are done, including those found at startup.
     pub fn are_done(&self) -> bool {
         self.are_done.load(Ordering::Acquire)
     }
 
-    /// Whether the spools have been read at the start.
+    /// Whether the spools have been read at startup.
     pub fn are_told(&self) -> bool {
         self.are_told.load(Ordering::Acquire)
     }
 
-    /// Whether a place waits for long: somebody has its row locked, or what may meet it is not applied.
+    /// Whether a recheck is overdue, because its row is locked or a conflicting transaction is not applied.
     pub fn wait_for_long(&self) -> bool {
         let since = *self.waits_since.lock();
         since.is_some_and(|since| since.elapsed() > LONG)
     }
 
-    /// These could not be looked at yet.
+    /// Records the rechecks that had to be deferred.
     pub fn note_waiting(&self, waiting: &[Recheck]) {
         let since = waiting.iter().map(|recheck| recheck.asked_at).min();
         *self.waits_since.lock() = since;
     }
 
-    /// Nothing of what was asked for so far waits, if nothing else was asked for.
+    /// Marks all rechecks as done, unless more have been queued.
     pub fn note_done(&self) {
         let pending = self.lock();
         if pending.is_empty() && self.are_told() {
@@ -114,14 +114,14 @@ impl Rechecks {
         }
     }
 
-    /// What the publisher has asked for is in the spool now.
+    /// Signals that the writes for which the publisher queued rechecks are now in the spool.
     pub fn are_spooled(&self) {
         if !self.are_done() {
             self.asked.notify_one();
         }
     }
 
-    /// These are to be looked at.
+    /// Queues rechecks.
     pub fn look_at(&self, rechecks: Vec<Recheck>) {
         if !rechecks.is_empty() {
             let mut pending = self.lock();

@@ -12,14 +12,14 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::version::RowVersion;
 use tokio::sync::{Notify, oneshot};
 
-/// The code of a change that waits only for the answer of another node.
+/// The SQLSTATE of a change that waits only for another node's response.
 pub const UNANSWERED: &str = "SY002";
 
 /// The change that an apply worker is requested to retry.
 pub enum RetryTarget {
     /// The change with this number in `synapsedb.quarantine`.
     Quarantined(i64),
-    /// A change of a table with a policy of its own.
+    /// A change of a table with a non-default policy.
     Resolution(RepeatedResolution),
 }
 
@@ -33,27 +33,27 @@ pub struct RepeatedResolution {
     pub change: Bytes,
 }
 
-/// A change that is to be tried again.
+/// A request to retry a change.
 pub struct Retry {
-    /// Whose it is.
+    /// The origin of the change.
     pub origin: NodeId,
     pub asked: RetryTarget,
-    /// Who waits for what becomes of it: applied, or why not.
+    /// Receives the result: success, or the reason for the failure.
     pub answer: oneshot::Sender<Result<(), String>>,
 }
 
-/// The changes that wait for their lanes.
+/// The retries that wait for an apply worker.
 #[derive(Default)]
 pub struct Retries {
-    /// By the lane that must do it; nothing where any can.
+    /// By the origin whose apply worker must run them; `None` if any worker can.
     waiting: Mutex<BTreeMap<Option<NodeId>, VecDeque<Retry>>>,
     asked: Notify,
-    /// Whether what they met is forgotten, since it was too much.
+    /// Whether their conflict history was pruned because it exceeded its limit.
     too_much: AtomicBool,
 }
 
 impl Retries {
-    /// What the changes in quarantine met is too much to be remembered, or not any more. Answers whether that is new.
+    /// Records whether the history of the quarantined changes exceeds its limit. Returns whether that has changed.
     pub fn note_too_much(&self, too_much: bool) -> bool {
         !self.too_much.swap(too_much, Ordering::Relaxed) && too_much
     }
@@ -62,7 +62,7 @@ impl Retries {
         self.too_much.load(Ordering::Relaxed)
     }
 
-    /// Asks the lane of `origin`, or any for what is of this node, `here`.
+    /// Queues a retry for the apply worker of `origin`, or for any worker if the origin is this node, `here`.
     pub fn ask(
         &self,
         here: NodeId,
@@ -86,13 +86,13 @@ impl Retries {
         })
     }
 
-    /// The next for a lane.
+    /// The next retry for an apply worker.
     pub fn take(&self, origin: NodeId) -> Option<Retry> {
         let mut waiting = self.waiting.lock();
         [Some(origin), None].iter().find_map(|lane| {
             loop {
                 let retry = waiting.get_mut(lane)?.pop_front()?;
-                // Who has asked for it may wait no more, and asks again.
+                // The requester may have stopped waiting, and then repeats its request.
                 if !retry.answer.is_closed() {
                     return Some(retry);
                 }
@@ -100,14 +100,14 @@ impl Retries {
         })
     }
 
-    /// Whether a lane has any to try.
+    /// Whether an apply worker has a retry queued.
     pub(crate) fn has_any(&self, origin: NodeId) -> bool {
         let waiting = self.waiting.lock();
         let any = |lane: Option<NodeId>| waiting.get(&lane).is_some_and(|of| !of.is_empty());
         any(Some(origin)) || any(None)
     }
 
-    /// Waits until the lane of `origin` has something to try again. Cancel safe.
+    /// Waits until the apply worker of `origin` has a retry queued. Cancel safe.
     pub async fn wait(&self, origin: NodeId) {
         loop {
             let mut asked = std::pin::pin!(self.asked.notified());

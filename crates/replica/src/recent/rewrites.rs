@@ -16,12 +16,11 @@ use super::RecentWrites;
 use super::writers::{self, Table};
 use crate::this_node::progress::progress_of;
 
-/// What is known of rewrites that are not settled yet.
+/// The state of the rewrites that are not stable yet.
 #[derive(Default)]
 pub struct Rewrites {
     noticed: Mutex<rewrite::Rewrites>,
-    /// Who had written the rows of a table that a transaction has rewritten, once somebody has asked. One lane at a
-    /// time reads the spools.
+    /// The earlier writers of a rewritten table's rows, loaded on demand. One apply worker at a time reads the spools.
     pub writers: tokio::sync::Mutex<BTreeMap<RewrittenTable, Arc<Writers>>>,
 }
 
@@ -33,33 +32,33 @@ pub struct RewrittenTable {
     pub table: String,
 }
 
-/// The rewrites that are not settled yet.
+/// The rewrites that are not stable yet.
 ///
 /// # Errors
-/// The server cannot be asked.
+/// The server cannot be queried.
 pub async fn open(client: &Client) -> Result<Vec<Row>> {
     Ok(client.query_again(include_str!("sql/open_alterations.sql"), &[]).await?)
 }
 
-/// Notices those of `open` that are new, and forgets those of which every transaction that may still be applied here
-/// has seen all that they hide.
+/// Records the new rewrites in `open`, and prunes those whose hidden writes have been seen by every transaction that
+/// can still be applied.
 ///
 /// # Errors
-/// The server cannot be asked.
+/// The server cannot be queried.
 pub async fn settle(
     recent: &RecentWrites,
     client: &Client,
     open: &[Row],
     stable: &VersionVector,
 ) -> Result<()> {
-    // While a lane reads the spools, this does not wait for it.
+    // This does not wait for an apply worker that is reading the spools.
     if let Ok(mut writers) = recent.rewrites.writers.try_lock() {
         writers.retain(|known, _| open.iter().any(|row| row.get::<_, &str>(1) == known.xmin));
     }
     if open.is_empty() {
         return Ok(());
     }
-    // Asked for after the rewrites were seen: nothing that any of them hides can be missing.
+    // The positions are read after the rewrites, so they cover every write that a rewrite hides.
     let (mut applied, _, wal) = progress_of(&recent.node, client).await?;
     applied.advance(recent.node.identity.node, wal);
     let settled = {
@@ -71,12 +70,12 @@ pub async fn settle(
         return Ok(());
     }
     client.execute(include_str!("sql/prune_alterations.sql"), &[&settled]).await?;
-    // The plans of the lanes still keep their rows apart.
+    // The apply workers' plans still treat the rewritten rows separately.
     recent.catalog_changed();
     Ok(())
 }
 
-/// Who wrote the rows of a table last, of the transactions that were applied here up to `applied`.
+/// The last writers of a table's rows, among the transactions that were applied up to `applied`.
 ///
 /// # Errors
 /// A spool cannot be read.

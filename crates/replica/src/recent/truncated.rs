@@ -12,7 +12,7 @@ use synapsedb_core::version::RowVersion;
 use super::RecentWrites;
 use super::writers::{self, Table};
 
-/// Truncates of which the last writers are kept.
+/// The number of truncates whose last writers are cached.
 const KEPT: usize = 16;
 
 /// The writers of truncated rows, cached by table and truncate. Only one task at a time reads the spools.
@@ -21,7 +21,7 @@ pub(crate) struct TruncatedRowWriters(
     tokio::sync::Mutex<BTreeMap<(Digest, RowVersion), Arc<Writers>>>,
 );
 
-/// The last writers of the rows that a truncate of the table has taken away.
+/// The last writers of the rows that a truncate of the table has removed.
 ///
 /// # Errors
 /// A spool cannot be read.

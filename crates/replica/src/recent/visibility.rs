@@ -16,14 +16,14 @@ use synapsedb_pg::client::Client;
 use crate::queries;
 use crate::this_node::ThisNode;
 
-/// How many commits that nobody has asked for are remembered; earlier ones count as visible.
+/// How many unchecked commits are tracked; earlier ones count as visible.
 const RECENT_MAX: usize = 1 << 16;
-/// How many are looked at together.
+/// How many commits one query checks.
 const LOOK_MAX: usize = 4096;
-/// The wait between two looks at a commit that is not visible.
+/// The interval between checks of a commit that is not visible.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// The commits of this node that were not seen to be visible yet, in the order of the WAL.
+/// The local commits that are not yet known to be visible, in WAL order.
 #[derive(Default)]
 pub struct OwnCommits {
     recent: Mutex<VecDeque<(Lsn, u32)>>,
@@ -33,7 +33,7 @@ pub struct OwnCommits {
 }
 
 impl OwnCommits {
-    /// The WAL tells of a commit of this node.
+    /// Records a decoded local commit.
     pub fn committed(&self, lsn: Lsn, xid: u32) {
         let mut recent = self.recent.lock();
         if recent.len() >= RECENT_MAX {
@@ -50,7 +50,7 @@ impl OwnCommits {
     /// Waits until all commits of this node through `lsn` are visible.
     ///
     /// # Errors
-    /// The server cannot be asked.
+    /// The server cannot be queried.
     pub async fn wait_visible(&self, node: &ThisNode, lsn: Lsn) -> Result<()> {
         while !self.are_visible(lsn) {
             self.look(node, lsn).await?;
@@ -61,10 +61,10 @@ impl OwnCommits {
         Ok(())
     }
 
-    /// Whether all commits of this node that the WAL has told of are visible now.
+    /// Whether all decoded local commits are visible.
     ///
     /// # Errors
-    /// The server cannot be asked.
+    /// The server cannot be queried.
     pub async fn all_visible(&self, node: &ThisNode) -> Result<bool> {
         let Some((last, _)) = self.recent.lock().back().copied() else { return Ok(true) };
         loop {
@@ -79,7 +79,7 @@ impl OwnCommits {
         }
     }
 
-    /// Forgets the first commits as far as they are visible now, unless another caller has done so through `lsn`.
+    /// Removes the leading commits that have become visible, unless another caller has done so through `lsn`.
     async fn look(&self, node: &ThisNode, lsn: Lsn) -> Result<()> {
         let mut session = self.session.lock().await;
         if self.are_visible(lsn) {

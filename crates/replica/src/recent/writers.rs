@@ -18,10 +18,10 @@ use super::keys::{LocalKeys, RowKeys};
 use super::{RecentWrites, relation_id};
 use crate::recent;
 
-/// A spool that is cut while it is read is read anew so often: what was cut, everybody had seen.
+/// The number of attempts to read a spool that is trimmed concurrently. All members have seen the trimmed part.
 const READS_MAX: u32 = 5;
 
-/// The table whose rows are meant.
+/// The table whose writers are searched for.
 pub struct Table {
     pub schema: String,
     pub name: String,
@@ -29,17 +29,17 @@ pub struct Table {
     pub keys: LocalKeys,
 }
 
-/// Who wrote a row of another node that carries a stamp.
+/// The writer of a remote row with a given commit timestamp (stamp).
 pub enum FoundWriter {
-    /// This one.
+    /// This transaction.
     Writer(RowVersion),
-    /// The transaction of the stamp itself, or nothing is known of it.
+    /// The transaction of the stamp itself, or an unknown one.
     OfTheStamp,
-    /// Somebody whom every transaction that may still come has seen.
+    /// A writer that all future transactions have seen.
     Earlier,
 }
 
-/// Who wrote a row that carries this stamp of node `stamp.origin`: it may have come in a group.
+/// Finds the writer of a row with this stamp of node `stamp.origin`. The row may have been applied in a group.
 ///
 /// # Errors
 /// A spool cannot be read.
@@ -73,7 +73,7 @@ pub fn spools_of(recent: &RecentWrites, origin: NodeId) -> Vec<Spool> {
     ended.map(|(_, spool)| spool).chain(recent.spools.get(origin).map(|(_, spool)| spool)).collect()
 }
 
-/// Who wrote the rows of the table last, of the transactions of each origin that `span` names.
+/// The last writers of the table's rows, among each origin's transactions in `span`.
 ///
 /// # Errors
 /// A spool cannot be read.
@@ -115,7 +115,7 @@ async fn scan(
         spools.push((origin, absent, spool));
     }
     let read = move || {
-        // The lives of an origin follow each other; of several origins the latest write counts.
+        // The incarnations of an origin are consecutive. Between origins, the latest write counts.
         let mut of_origins: BTreeMap<NodeId, Writers> = BTreeMap::new();
         for (origin, absent, spool) in spools {
             let Some(span) = span(origin) else { continue };
@@ -139,7 +139,7 @@ struct WriterScan<'r> {
 }
 
 impl WriterScan<'_> {
-    /// Reads who wrote the rows of the table last, of the transactions of the span.
+    /// Reads the last writers of the table's rows, among the transactions of the span.
     ///
     /// # Errors
     /// The spool of the origin cannot be read.
@@ -188,7 +188,7 @@ impl WriterScan<'_> {
     }
 }
 
-/// Where the key of the table stands; nothing for another table, or one that had another key.
+/// The positions of the table's key; `None` for another table, or if the key was different.
 fn keys_of(raw: &[u8], table: &Table) -> Result<Option<RowKeys>> {
     let Message::Relation(relation) =
         pgoutput::decode(raw).context("could not decode a relation message")?

@@ -1,4 +1,4 @@
--- Where this node's slot stands, beside where its WAL ends.
+-- The position of the local slot, and the end of the WAL.
 select pg_catalog.pg_current_wal_lsn()::text,
     s.slot_name is not null,
     coalesce(s.confirmed_flush_lsn, '0/0'::pg_lsn)::text,

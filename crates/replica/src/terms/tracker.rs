@@ -53,7 +53,7 @@ pub struct TermTracker {
     node: Arc<ThisNode>,
     spools: Arc<Spools>,
     confirmed: ConfirmedPosition,
-    /// Up to where a majority has acknowledged this node's own stream.
+    /// The position up to which a majority has acknowledged this node's own stream.
     replicated: AtomicU64,
     scans: Mutex<BTreeMap<(NodeId, Incarnation), SharedScan>>,
     pub limit: ApplyLimit,

@@ -17,13 +17,13 @@ use super::clock;
 pub struct UnreplicatedObjects {
     /// Large objects; not all are counted.
     pub large_objects: u64,
-    /// Unlogged tables: they are on all nodes, their rows are not.
+    /// Unlogged tables, whose definitions are replicated but whose rows are not.
     pub unlogged_tables: u64,
-    /// Databases of the users beside the replicated one.
+    /// User databases that are not replicated.
     pub databases: Vec<String>,
 }
 
-/// How many changes in quarantine are counted.
+/// The maximum number of quarantined changes to count.
 pub const QUARANTINED_COUNTED_MAX: u64 = 1000;
 
 /// How many consecutive failures of an apply worker are reported in the log and the status.
@@ -32,7 +32,7 @@ const REPORTED_FAILURES: u32 = 3;
 /// How often decoding must fail at one position before the node stops accepting writes.
 const DECODING_ATTEMPTS: u32 = 3;
 
-/// What a lane is doing.
+/// The state of an apply worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LaneState {
     /// It has not applied or waited yet.
@@ -40,19 +40,19 @@ pub enum LaneState {
     Starting,
     /// Transactions are applied as they come.
     Flowing,
-    /// The next transaction had seen one of another node that has not been applied here.
+    /// The next transaction depends on a transaction of another node that has not been applied here.
     Waiting(NodeId, Lsn),
     /// The next transaction depends on this statement, which runs in the background.
     WaitingForDdl(String),
     /// The next transaction's commit time is this many microseconds too far ahead of the clock here.
     ClockSkew(i64),
-    /// The transaction cannot be applied, with the reason; it is tried again.
+    /// The transaction cannot be applied, with the reason; it is retried.
     Blocked(Lsn, String),
 }
 
-/// A lane was seen to wait for a lock. That counts `until` then, while it has `applied` no more.
+/// An apply worker's observed lock wait. It is valid `until` that time, while `applied` is unchanged.
 pub struct LockWait {
-    /// Who has the lock, and what to do.
+    /// Describes the lock's holder and the remedy.
     pub holder: String,
     pub applied: Lsn,
     pub until: Instant,
@@ -69,7 +69,7 @@ pub struct LaneActivity {
     pub sent: VecDeque<(Lsn, Timestamp)>,
     /// The commit time of the transaction applied last.
     pub(crate) applied_time: Option<Timestamp>,
-    /// How long that took from its commit until it was applied here, by the clocks of both.
+    /// The time from its commit to its apply, measured across the clocks of both nodes.
     pub delay_ms: Option<u64>,
     /// Whether commits at the origin wait for this node's disk, and none for its readers.
     awaits_disk_only: bool,
@@ -80,18 +80,18 @@ pub struct LaneActivity {
 /// The most recently recorded activity of this node.
 #[derive(Default)]
 pub struct NodeActivity {
-    /// The internal schema, the triggers and the publication are there.
+    /// Whether the internal schema, the triggers and the publication exist.
     pub(crate) installed: bool,
     pub publishing: bool,
     pub read: Lsn,
     pub confirmed: Lsn,
     pub publish_error: Option<String>,
-    /// The slot or its WAL is gone: what is not spooled will never be.
+    /// The slot or its WAL is lost, so the remaining commits can never be spooled.
     pub(crate) slot_lost: bool,
     /// The end of the spool at the last decoding error, and the number of errors there.
     decoding_errors: Option<(Lsn, u32)>,
     pub not_replicated: UnreplicatedObjects,
-    /// Roles and their like that are not yet as on the other nodes, and why.
+    /// The roles and other global objects that are not synchronized yet, with the reasons.
     pub unsettled: Vec<String>,
     /// Changes that wait in quarantine, at most [`QUARANTINED_COUNTED_MAX`].
     pub quarantined: u64,
@@ -100,14 +100,14 @@ pub struct NodeActivity {
 }
 
 impl NodeActivity {
-    /// How old the newest probe row of a node is that arrived here.
+    /// The age of the newest probe row from a node.
     pub fn probe_age_ms(&self, node: NodeId) -> Option<u64> {
         let (probe, read_at) = self.probes.get(&node)?;
         Some(probe.age_ms + u64::try_from(read_at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// When the origin's transaction that was applied last committed there: what the lane says, or after a start the
-    /// probe row.
+    /// The commit time of the origin's last applied transaction, from the apply worker or, after a start, the probe
+    /// row.
     pub fn applied_time(&self, origin: NodeId) -> Option<Timestamp> {
         let by_lane = self.lanes.get(&origin).and_then(|lane| lane.applied_time);
         let by_probe = self.probes.get(&origin).and_then(|(probe, _)| probe.commit_time);
@@ -127,7 +127,7 @@ pub struct Probe {
 /// Records the activity of the replication tasks.
 pub struct ActivityTracker {
     inner: Mutex<NodeActivity>,
-    /// The slot is there too, and the peers know this data: from now on nothing that is written here escapes it.
+    /// The slot exists and the startup safety check has passed, so all later writes are replicated.
     prepared: watch::Sender<bool>,
     pub started: Instant,
 }
@@ -143,7 +143,7 @@ impl Default for ActivityTracker {
 }
 
 impl ActivityTracker {
-    /// Everything that was noted, for a moment: never across an await.
+    /// Locks the recorded activity. The guard must not be held across an await.
     pub fn lock(&self) -> MutexGuard<'_, NodeActivity> {
         self.inner.lock()
     }
@@ -238,7 +238,7 @@ impl ActivityTracker {
         inner.publish_error = Some(text);
     }
 
-    /// It is not reading, and nothing is wrong yet.
+    /// Records that the publisher is waiting, which is not an error.
     pub(crate) fn publisher_waits(&self, text: &str) {
         let mut inner = self.lock();
         inner.publishing = false;
@@ -279,7 +279,7 @@ impl ActivityTracker {
     }
 
     pub fn flowing(&self, origin: NodeId) {
-        // What is blocked flows again only when it has been applied.
+        // A worker remains blocked until its transaction has been applied.
         let mut inner = self.lock();
         let lane = inner.lanes.entry(origin).or_default();
         if !matches!(lane.state, LaneState::Blocked(..) | LaneState::Flowing) {
@@ -305,12 +305,12 @@ impl ActivityTracker {
         }
     }
 
-    /// A transaction, or the last one of a run, is on its way to the server.
+    /// Records that a transaction, or the last one of a run, was sent to the server.
     pub fn sent(&self, origin: NodeId, lsn: Lsn, time: Timestamp) {
         self.lock().lanes.entry(origin).or_default().sent.push_back((lsn, time));
     }
 
-    /// What was on its way through an earlier session was applied or will be sent again.
+    /// Transactions in flight in an earlier session were applied or will be sent again.
     pub fn lane_starts(&self, origin: NodeId) {
         self.lock().lanes.entry(origin).or_default().sent.clear();
     }
@@ -340,7 +340,7 @@ impl ActivityTracker {
         }
     }
 
-    /// Up to where the own WAL has been read.
+    /// The position up to which the local WAL has been read.
     pub fn read(&self) -> Lsn {
         self.lock().read
     }

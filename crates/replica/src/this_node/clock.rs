@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use synapsedb_core::time::Timestamp;
 
-/// What the clock says, as PostgreSQL tells time.
+/// The current time as a PostgreSQL timestamp.
 pub fn now() -> Timestamp {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp::from_unix_us(i64::try_from(since_epoch.as_micros()).unwrap_or(i64::MAX))
@@ -20,7 +20,7 @@ pub fn rfc3339(time: Timestamp) -> String {
     synapsedb_cluster::http::api::rfc3339(UNIX_EPOCH + since_epoch)
 }
 
-/// The instant as PostgreSQL reads it in any session, and in its settings, where it does not know `Z` yet.
+/// The timestamp in a format that PostgreSQL accepts in any session, and in its configuration, where `Z` is unknown.
 pub fn sql_time(time: Timestamp) -> String {
     let nanos = i128::from(time.unix_us()) * 1000;
     let at = time::OffsetDateTime::from_unix_timestamp_nanos(nanos)
@@ -37,7 +37,7 @@ pub fn sql_time(time: Timestamp) -> String {
     )
 }
 
-/// The clock by which this node's transactions are committed.
+/// The clock that supplies this node's commit timestamps.
 pub struct OwnClock {
     latest: AtomicI64,
     told: AtomicBool,
@@ -56,18 +56,18 @@ impl OwnClock {
         Self { latest: AtomicI64::new(i64::MIN), told: AtomicBool::new(false), behind_ms }
     }
 
-    /// A transaction of this node has this commit time.
+    /// Records the commit time of a local transaction.
     pub fn committed(&self, time: Timestamp) {
         self.latest.fetch_max(time.0, Ordering::Relaxed);
     }
 
-    /// How far the clock is behind the latest of them, if it is. Only setting it back does that.
+    /// How far the clock is behind the latest local commit, which happens only if it was set back.
     pub fn behind(&self) -> Option<Duration> {
         let us = self.latest.load(Ordering::Relaxed).saturating_sub(now().0);
         u64::try_from(us).ok().filter(|us| *us > 0).map(Duration::from_micros)
     }
 
-    /// Looks, and says so when it was set back, once. Whether it is behind.
+    /// Returns whether the clock was set back, and logs that once.
     pub fn look(&self) -> bool {
         let behind = self.behind();
         let ms = behind.map_or(0, |behind| behind.as_millis());
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_clock_behind_what_was_committed_was_set_back() {
+    fn clock_counts_as_set_back_only_before_the_last_commit() {
         let clock = OwnClock::new(&mut Registry::default());
         assert_eq!((clock.behind(), clock.look()), (None, false), "nothing was committed");
         clock.committed(now());

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A disk is short when it has less than this part of its size left, or than [`LEFT_MIN`], whichever is less.
+/// A disk is low on space below this fraction of its size or below [`LEFT_MIN`], whichever is less.
 const PART: u64 = 20;
 /// See [`PART`].
 const LEFT_MIN: u64 = 2 << 30;
@@ -15,13 +15,13 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Of the node whose spools are in this folder; the data of a managed server lies beside it.
+    /// Monitors this spool directory, and the data directory of a managed server next to it.
     pub fn new(spools: &Path) -> Self {
         let folders = vec![spools.to_owned(), spools.with_file_name("pgdata")];
         Self { folders, short: AtomicBool::new(false) }
     }
 
-    /// Looks, and says so once when a disk has become short. Whether one is.
+    /// Returns whether a disk is low on space, and logs that once.
     pub fn look(&self) -> bool {
         let was = self.short.load(Ordering::Relaxed);
         let short = self.folders.iter().any(|folder| is_short(folder, was));
@@ -32,7 +32,7 @@ impl DiskSpace {
         short
     }
 
-    /// What an operator is told, if a disk was short when that was last looked at.
+    /// The warning for the operator, if a disk was low on space at the last check.
     pub fn told(&self) -> Option<String> {
         self.short.load(Ordering::Relaxed).then(|| self.warning())
     }
@@ -48,13 +48,13 @@ impl DiskSpace {
     }
 }
 
-/// Free bytes and all; nothing of a folder that is not there.
+/// The free and the total bytes; `None` if the directory does not exist.
 fn room(folder: &Path) -> Option<(u64, u64)> {
     let disk = rustix::fs::statvfs(folder).ok()?;
     Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
-/// One that `was` short must have half as much again.
+/// A disk that `was` low needs 50% more space to recover.
 fn is_short(folder: &Path, was: bool) -> bool {
     room(folder).is_some_and(|(free, all)| {
         let least = (all / PART).min(LEFT_MIN);

@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 
 use super::activity::UnreplicatedObjects;
 
-/// What a conflict is counted by.
+/// The labels of the conflict counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ConflictLabels {
     kind: &'static str,
@@ -113,7 +113,7 @@ impl Metrics {
         metrics
     }
 
-    /// What is no plain counter.
+    /// Registers the metrics that are not plain counters.
     fn register_the_rest(&self, registry: &mut Registry) {
         let name = "synapsedb_replication_conflicts";
         registry.register(name, "Conflicts that were settled here", self.conflicts.clone());

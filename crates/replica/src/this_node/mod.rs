@@ -39,7 +39,7 @@ use metrics::Metrics;
 use origin::origin_name;
 use progress::AppliedPositions;
 
-/// What every loop of replication may ask of its node.
+/// The state of the local node that all replication tasks share.
 pub struct ThisNode {
     pub config: Config,
     /// The SQL that is installed in the database.
@@ -59,9 +59,9 @@ pub struct ThisNode {
     pub activity: ActivityTracker,
     pub background_ddl: BackgroundDdl,
     pub metrics: Metrics,
-    /// Another one at every start of the agent; written into the probe row.
+    /// Changes at every start of the agent, and is written into the probe row.
     pub boot: uuid::Uuid,
-    /// Of whom stragglers may still come, and in which epoch this node has taken the writes.
+    /// The nodes that may still send late transactions, and the epoch in which this node took over.
     pub stragglers: watch::Sender<BTreeMap<NodeId, Epoch>>,
     /// The tables that have received rows written for an earlier definition, and have not been verified since.
     pub late_rows: watch::Sender<BTreeSet<gaps::Table>>,
@@ -77,7 +77,7 @@ impl ThisNode {
         self.scope.database
     }
 
-    /// Whether this node is the primary, and `origin` may still send what was begun before that.
+    /// Whether this node is the primary, and `origin` may still send transactions that started before the takeover.
     pub fn expects_stragglers_of(&self, origin: NodeId) -> bool {
         self.stragglers.borrow().get(&origin) == Some(&self.raft.state().epoch)
     }
@@ -99,12 +99,12 @@ impl ThisNode {
         self.raft.state().shards.has_owners()
     }
 
-    /// Whether it knows the cluster that it is a member of: before that, whoever else is a member.
+    /// Whether this node has learned the state of its cluster. Until then, the other members are unknown.
     pub(crate) fn knows_members(&self) -> bool {
         self.raft.state().present().any(|(node, _)| node == self.identity.node)
     }
 
-    /// The members of the cluster but this one, also those that join or leave, with the life of their data.
+    /// The other members with their incarnations, including those that are joining or leaving.
     pub fn other_members(&self) -> BTreeMap<NodeId, Incarnation> {
         let state = self.raft.state();
         let others = state.present().filter(|(node, _)| *node != self.identity.node);
@@ -119,10 +119,10 @@ impl ThisNode {
         })
     }
 
-    /// What is applied here, on disk, of one life of an origin.
+    /// The durably applied position of one incarnation of an origin.
     ///
     /// # Errors
-    /// The server cannot be asked.
+    /// The server cannot be queried.
     pub async fn durable_of(&self, origin: NodeId, incarnation: Incarnation) -> Result<Lsn> {
         let name = origin_name(self.database(), origin, incarnation);
         let client = self.shared_sql().await?;
@@ -135,7 +135,7 @@ impl ThisNode {
         Ok(durable)
     }
 
-    /// A session of the agent with the local server; `purpose` is what `pg_stat_activity` shows of it.
+    /// Opens a session with the local server; `purpose` appears in `pg_stat_activity`.
     pub async fn sql(&self, purpose: &str) -> synapsedb_pg::Result<client::Client> {
         self.sql_with(purpose, &[]).await
     }

@@ -13,14 +13,14 @@ const TRY_INTERVAL: Duration = Duration::from_millis(20);
 /// "Object in use": another session has the origin.
 const IN_USE: &str = "55006";
 
-/// The name of the replication origin, and of the slot, that belongs to a life of a node. Both are cluster-wide names
-/// of at most 63 bytes in PostgreSQL's alphabet for slots.
+/// The name of the replication origin and of the slot for an incarnation of a node. Both are unique in the cluster,
+/// have at most 63 bytes, and use only the characters that slot names allow.
 pub fn origin_name(database: DatabaseId, node: NodeId, incarnation: Incarnation) -> String {
     database.qualify(&format!("synapsedb_{node}_{incarnation}"))
 }
 
-/// The node and life of which `name` is the origin, `None` for an origin that is not ours. Workers of earlier releases
-/// had origins of their own, which end in `_w` and a number: they still tell whose the rows are.
+/// The node and incarnation of the origin `name`; `None` for an external origin. The workers of earlier releases had
+/// their own origins, ending in `_w` and a number, which still identify the writers of rows.
 pub fn parse_origin_name(name: &str) -> Option<(NodeId, Incarnation)> {
     let (node, life) = name.strip_prefix("synapsedb_")?.split_once('_')?;
     let (incarnation, worker) = life.split_once("_w").unwrap_or((life, "1"));
@@ -43,7 +43,7 @@ pub fn is_variant(name: &str, base: &str) -> bool {
 /// timestamps. Their rows are the node's own, like those of an origin outside the cluster.
 pub const GLOBAL_ORIGIN: &str = "synapsedb_global";
 
-/// Whether what is written under an origin concerns this node only.
+/// Whether writes under an origin concern only this node.
 pub fn is_internal(name: &str) -> bool {
     name.starts_with("synapsedb_") && !is_variant(name, GLOBAL_ORIGIN)
 }
@@ -54,11 +54,11 @@ pub async fn create_and_take(client: &Client, name: &str, tries_max: u32) -> Res
     take(client, name, tries_max).await
 }
 
-/// Takes an origin, which only one session may hold: one that was given up may take a moment to end, and so long it is
-/// tried again, `tries_max` times.
+/// Acquires an origin, which only one session may hold. Retries up to `tries_max` times, because an abandoned session
+/// may take a moment to exit.
 ///
 /// # Errors
-/// The session before does not let go of it; the server cannot be reached or refuses.
+/// The previous session does not release it, or the server cannot be reached or reports an error.
 pub async fn take(client: &Client, name: &str, tries_max: u32) -> Result<()> {
     let sql = "select pg_catalog.pg_replication_origin_session_setup($1)";
     let mut tries = 0;
@@ -78,11 +78,11 @@ pub async fn take(client: &Client, name: &str, tries_max: u32) -> Result<()> {
     }
 }
 
-/// Waits until no session has the origin of a worker for the life of a node to which `name` belongs: what workers of an
-/// earlier release were about to commit is committed then, or never will be.
+/// Waits until no session holds a worker origin of the incarnation to which `name` belongs. The transactions of an
+/// earlier release's workers have then committed or never will.
 ///
 /// # Errors
-/// Such a session does not end; the server cannot be reached or refuses.
+/// Such a session does not end; the server cannot be reached or reports an error.
 pub async fn await_workers(client: &Client, name: &str, tries_max: u32) -> Result<()> {
     for row in client.query(include_str!("sql/worker_origins.sql"), &[&name]).await? {
         take(client, row.get(0), tries_max).await?;

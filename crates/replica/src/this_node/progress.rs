@@ -40,40 +40,40 @@ impl Default for AppliedPositions {
 }
 
 impl AppliedPositions {
-    /// What readers on this node can see of every origin. A crash of the server may take the last of it back, which
-    /// ends all lanes and resets this.
+    /// The visible position of every origin. A server crash may lose the last transactions, which stops all apply
+    /// workers and resets these positions.
     pub fn visible(&self) -> VersionVector {
         self.visible.borrow().clone()
     }
 
-    /// Looks at [`AppliedPositions::visible`] without a copy.
+    /// Reads [`AppliedPositions::visible`] without copying it.
     pub fn with_visible<T>(&self, look: impl FnOnce(&VersionVector) -> T) -> T {
         look(&self.visible.borrow())
     }
 
-    /// Whether everything of the others in `awaits` is visible on the node `here`.
+    /// Whether all remote transactions in `awaits` are visible on the node `here`.
     pub fn shows(&self, here: NodeId, awaits: &VersionVector) -> bool {
         self.with_visible(|visible| {
             awaits.iter().all(|(node, lsn)| node == here || visible.get(node) >= lsn)
         })
     }
 
-    /// Told at every change of [`AppliedPositions::visible`].
+    /// Notified at every change of [`AppliedPositions::visible`].
     pub fn watch_visible(&self) -> watch::Receiver<VersionVector> {
         self.visible.subscribe()
     }
 
-    /// What is on disk here of every origin: the peers need not keep it for this node.
+    /// The durable position of every origin. Peers need not retain earlier transactions for this node.
     pub fn durable(&self) -> VersionVector {
         self.durable.borrow().clone().unwrap_or_default()
     }
 
-    /// Told at every change of [`AppliedPositions::durable`]; `None` until the server was asked for the first time.
+    /// Notified at every change of [`AppliedPositions::durable`]; `None` until the server has been queried.
     pub fn watch_durable(&self) -> watch::Receiver<Option<VersionVector>> {
         self.durable.subscribe()
     }
 
-    /// A lane has committed everything of `origin` through `lsn`.
+    /// Records that an apply worker has committed all transactions of `origin` through `lsn`.
     pub fn advance(&self, origin: NodeId, lsn: Lsn) {
         self.visible.send_if_modified(|vector| vector.advance(origin, lsn));
         self.last_ddl.applied(origin, lsn);
@@ -92,7 +92,7 @@ impl AppliedPositions {
         *furthest = position.max(*furthest);
     }
 
-    /// The server itself says what it has applied: the start of a generation of lanes.
+    /// Resets the positions to those of the server, when a new generation of apply workers starts.
     pub fn reset(&self, vector: VersionVector) {
         for (origin, lsn) in vector.iter() {
             self.last_ddl.committed(origin, lsn);
@@ -100,16 +100,16 @@ impl AppliedPositions {
         self.visible.send_replace(vector);
     }
 
-    /// The server says what of it is durable.
+    /// Records the durable positions that the server reports.
     pub fn set_durable(&self, vector: VersionVector) {
         self.durable.send_replace(Some(vector));
     }
 }
 
-/// What is visible here of every origin, what of it is on disk, and where the own WAL ends.
+/// The visible and the durable position of every origin, and the end of the local WAL.
 ///
 /// # Errors
-/// The server cannot be asked.
+/// The server cannot be queried.
 pub async fn progress_of(
     node: &ThisNode,
     client: &Client,
@@ -119,7 +119,7 @@ pub async fn progress_of(
     for row in client.query_again(queries::DURABLE_PROGRESS, &[]).await? {
         wal = row.get::<_, String>(3).parse()?;
         let name: Option<String> = row.get(0);
-        // Every life of a node begins its WAL after all earlier ones: the furthest says what has been seen of it.
+        // Each incarnation's WAL starts after that of all earlier ones, so the highest position applies to the node.
         let Some((origin, _)) =
             name.as_deref().and_then(|name| parse_origin_in(node.database(), name))
         else {

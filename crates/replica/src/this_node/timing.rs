@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::config::Config;
 
-/// While something happens.
+/// The interval while the task is busy.
 const BUSY: Duration = Duration::from_millis(50);
 
-/// While nothing does.
+/// The interval while the task is idle.
 const QUIET: Duration = Duration::from_millis(250);
 
 /// The minimum pause between two scans of the catalogs for changes that PostgreSQL does not report.
@@ -29,7 +29,7 @@ pub struct PollTimer {
 }
 
 impl PollTimer {
-    /// Due at once.
+    /// The first poll is due immediately.
     pub fn new() -> Self {
         Self { next: Instant::now() }
     }
@@ -39,23 +39,23 @@ impl PollTimer {
         sleep_until(self.next).await;
     }
 
-    /// It was looked, and nothing is going on if it `is_quiet`.
+    /// Records a poll, which found no activity if it `is_quiet`.
     pub fn looked(&mut self, is_quiet: bool) {
         self.next = tick::after(Instant::now(), if is_quiet { QUIET } else { BUSY });
     }
 
-    /// Something happens: the next look does not wait for long.
+    /// Records activity, so that the next poll is due soon.
     pub fn stir(&mut self) {
         self.next = self.next.min(tick::after(Instant::now(), BUSY));
     }
 }
 
-/// The waits of this component, from `retry_min_ms` to `retry_max_ms`.
+/// The retry backoff, from `retry_min_ms` to `retry_max_ms`.
 pub fn backoff(config: &Config) -> Backoff {
     Backoff::new(backoff::Config { first_ms: config.retry_min_ms, limit_ms: config.retry_max_ms })
 }
 
-/// Something failed: waits as long as is due.
+/// Waits for the backoff delay after a failure.
 pub async fn wait(backoff: &mut Backoff) {
     tokio::time::sleep(Duration::from_millis(backoff.failed(rand::random()))).await;
 }

@@ -13,13 +13,13 @@ use synapsedb_replica::this_node::origin::origin_name;
 
 use super::catalog::ServerDatabase;
 
-/// How long the server may take with it.
+/// The timeout for the server's cleanup.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// How often what is still in use is tried again.
+/// The retry interval for an object that is still in use.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What the server says of a slot or an origin whose session has not ended yet.
+/// The error for a slot or an origin whose session has not ended yet.
 const IN_USE: &str = "55006";
 
 /// Whether the cluster has removed a node.
@@ -27,7 +27,7 @@ pub(crate) fn is_removed(state: &ClusterState, node: NodeId) -> bool {
     state.members.get(&node).is_some_and(|member| member.status == MemberStatus::Removed)
 }
 
-/// Waits until the cluster has removed this node; for ever when Raft ends before that.
+/// Waits until the cluster has removed this node, or forever if Raft stops first.
 pub(crate) async fn removed(this: &ThisNode) {
     let mut state = this.raft.watch();
     if state.wait_for(|state| is_removed(state, this.identity.node)).await.is_err() {
@@ -35,11 +35,11 @@ pub(crate) async fn removed(this: &ThisNode) {
     }
 }
 
-/// Takes back what was set on this server, so that nothing waits for a cluster to which it does not belong: the
-/// settings of its commits, its prepared global transactions, the slot, the capture of DDL, the origins. The rows and
-/// the schema `synapsedb` stay. What cannot be taken back is told in the log.
+/// Detaches the server, so that nothing waits for its former cluster: removes the commit settings, the prepared global
+/// transactions, the slot, the DDL capture and the origins. The rows and the schema `synapsedb` remain. Failures are
+/// logged.
 ///
-/// To be called when the loops of replication have ended.
+/// The replication tasks must have ended.
 pub(crate) async fn make_standalone(this: &ThisNode) {
     let why = match tokio::time::timeout(LIMIT, remove_cluster_settings(this)).await {
         Ok(Ok(())) => return tracing::info!("the server is now a standalone server"),
@@ -86,11 +86,11 @@ pub(crate) async fn uninstall(this: &ThisNode, database: &ServerDatabase) -> Res
     Ok(())
 }
 
-/// Drops the replication origin of a life that has ended, when everybody has seen all of it. Answers whether it is
-/// gone: it stays as long as it is what tells how far its node has been applied here.
+/// Drops the replication origin of a former incarnation whose transactions all members have seen. Returns whether it
+/// was dropped: the origin is kept while it is the only record of its node's applied position.
 ///
 /// # Errors
-/// The server cannot be asked.
+/// The server cannot be queried.
 pub(crate) async fn drop_origin(
     this: &ThisNode,
     client: &Client,
@@ -99,7 +99,7 @@ pub(crate) async fn drop_origin(
 ) -> Result<bool> {
     let state = this.raft.state();
     let now = state.present().find(|(node, _)| *node == origin);
-    // Of this node itself nothing is applied, and of one that has left nothing will come.
+    // This node does not apply its own transactions, and a removed node sends no more.
     let now = now.filter(|(node, _)| *node != this.identity.node);
     let now = now
         .map(|(_, member)| origin_name(this.database(), origin, member.incarnation))
@@ -112,7 +112,7 @@ pub(crate) async fn drop_origin(
     Ok(left.is_empty())
 }
 
-/// Whether that was done; not, when something is in use still.
+/// Returns whether the operation succeeded; false if an object is still in use.
 fn dropped<T>(answer: Result<T, tokio_postgres::Error>) -> Result<bool> {
     match answer {
         Ok(_) => Ok(true),
@@ -121,7 +121,7 @@ fn dropped<T>(answer: Result<T, tokio_postgres::Error>) -> Result<bool> {
     }
 }
 
-/// Why the agent of a removed node ends.
+/// The error with which the agent of a removed node exits.
 ///
 /// # Errors
 /// Always.

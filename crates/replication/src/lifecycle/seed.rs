@@ -24,7 +24,7 @@ use tokio_postgres::Row;
 pub use super::catalog::ServerDatabase;
 pub use synapsedb_replica::this_node::scope::{RESTORED, Recovering};
 
-/// How often a spool is copied that is written at the same time.
+/// The number of attempts to copy a spool that is being written concurrently.
 const COPIES_MAX: u32 = 5;
 
 /// The node whose server was copied.
@@ -36,12 +36,12 @@ pub struct SourceNode {
     pub incarnation: Incarnation,
 }
 
-/// Changes the copy's identity. Answers what it holds of every origin but the copied node.
+/// Changes the copy's identity. Returns its applied position for every origin except the copied node.
 ///
 /// The copy keeps its record of committed global transactions, which identifies the duplicates that it must skip.
 ///
 /// # Errors
-/// The server refuses a statement. The copy is thrown away then.
+/// The server rejects a statement. The copy must then be discarded.
 pub async fn adopt(
     database: &ServerDatabase,
     identity: &Identity,
@@ -104,10 +104,10 @@ pub async fn backdated(
     Ok(client.batch_execute("select pg_replication_origin_session_reset()").await?)
 }
 
-/// What a copied server had applied of every node.
+/// The applied positions of a copied server.
 ///
 /// # Errors
-/// The server does not say.
+/// The server cannot be queried.
 pub async fn positions(database: &ServerDatabase) -> Result<VersionVector> {
     let server = &database.config;
     let client = client::connect(&server.named("synapsedb seed")).await?;
@@ -128,11 +128,11 @@ pub struct SequenceValue {
     last_value: i64,
 }
 
-/// What the ending life of the node gave from its sequences, by its own server: nothing, when that is not the one that
-/// wrote the transaction `last`, which all others have received, but an older copy of it.
+/// Reads the last sequence values of the ending incarnation from its server. Returns nothing if that server is an older
+/// copy, which lacks the transaction `last` that all other nodes have received.
 ///
 /// # Errors
-/// The server does not say.
+/// The server cannot be queried.
 pub async fn given(
     server: &PgConfig,
     last: CommitFingerprint,
@@ -155,8 +155,8 @@ pub async fn given(
     Ok(Some(rows.iter().map(given).collect()))
 }
 
-/// The last transaction of a life of a node that another one has received, by the spools of that one; nothing when it
-/// is not kept any more. `scratch` is a directory that does not exist, and does not afterwards.
+/// The last transaction of an incarnation in another node's spools; `None` if it has been trimmed. The directory
+/// `scratch` must not exist, and is removed afterward.
 pub fn last_received(
     spool_dir: &Path,
     scratch: &Path,
@@ -170,12 +170,12 @@ pub fn last_received(
     last.ok().flatten()
 }
 
-/// Moves the sequences into this node's class, after what the copied node had given, and after what an earlier life of
-/// this node gave. Where that is unknown, a range is skipped that no life uses up. Answers the sequences that are too
-/// short for that: their values may come again.
+/// Moves the sequences into this node's ranges, above the values of the copied node and of this node's earlier
+/// incarnation. If those are unknown, it skips a range that no incarnation exhausts. Returns the sequences that are too
+/// short for that, and may therefore repeat values.
 ///
 /// # Errors
-/// The server refuses.
+/// The server reports an error.
 pub async fn reseat_sequences(
     server: &PgConfig,
     given: Option<&[SequenceValue]>,
@@ -204,10 +204,10 @@ pub async fn reseat_sequences(
     Ok(short.iter().map(|row| row.get(0)).collect())
 }
 
-/// Where the recovery of a copy ended; known only while the server runs that has replayed it.
+/// The position at which a copy's recovery ended. It is known only until the server restarts.
 ///
 /// # Errors
-/// The server does not say.
+/// The server cannot be queried.
 pub async fn replayed(server: &PgConfig) -> Result<Lsn> {
     let client = client::connect(&server.named("synapsedb seed")).await?;
     let row = client.query_one(include_str!("sql/seed_replayed.sql"), &[]).await?;
@@ -215,24 +215,24 @@ pub async fn replayed(server: &PgConfig) -> Result<Lsn> {
     Ok(lsn.context("the copied server did not report its WAL replay position")?.parse()?)
 }
 
-/// Where the WAL of a server ends.
+/// The end of a server's WAL.
 ///
 /// # Errors
-/// The server does not say.
+/// The server cannot be queried.
 pub async fn wal_end(server: &PgConfig) -> Result<Lsn> {
     let client = client::connect(&server.named("synapsedb seed")).await?;
     let row = client.query_one(queries::WAL_END, &[]).await?;
     Ok(row.get::<_, String>(0).parse()?)
 }
 
-/// Gives the new node the spools of the copied one, also those of lives that have ended: what these remember of deletes
-/// and unique values, a write that is on its way must meet here as it does there.
+/// Copies the source's spools to the new node, including those of former incarnations. A write in transit must conflict
+/// with the same deletes and unique values on both nodes.
 ///
-/// To be called when the server's copy is complete, and the copied node has spooled what it had committed: all that the
-/// copy holds is in them then. From when the node is joining, the copied node keeps them.
+/// The server's copy must be complete, and the source must have spooled its commits, so that the spools cover the whole
+/// copy. The source retains them from the start of the join.
 ///
 /// # Errors
-/// One cannot be read, is damaged or cannot be written.
+/// A spool is corrupt, or cannot be read or written.
 pub fn copy_spools(
     from: &Path,
     to: &Path,
@@ -246,7 +246,7 @@ pub fn copy_spools(
         let id = SpoolId { cluster: identity.cluster_id, origin, incarnation };
         let copy = to.join(format!("{origin}-{incarnation}"));
         let mut tries = 0;
-        // Its writer may undo a transaction at this moment, and write another in its place.
+        // Its writer may concurrently abort a transaction and write another in its place.
         while let Err(error) = spool::copy(&dir, &copy, id, limits) {
             tries += 1;
             if tries == COPIES_MAX || !matches!(error, SpoolError::Corrupt { .. }) {
@@ -259,12 +259,12 @@ pub fn copy_spools(
     Ok(())
 }
 
-/// Adds to `holds` what only the spool of the copied node tells: the last of its own commits before `replayed`, where
-/// the recovery of the copy ended, which is answered too; and all of the nodes that have left (`departed`), whose
-/// replication origins may be gone.
+/// Adds to `holds` the positions that only the source's spool records: the source's last commit before `replayed`, the
+/// end of the copy's recovery, and the positions of the `departed` nodes, whose replication origins may have been
+/// dropped. Returns that last commit.
 ///
 /// # Errors
-/// That spool cannot be read, or has less.
+/// That spool cannot be read, or ends too early.
 pub fn hold_copied(
     spool_dir: &Path,
     identity: &Identity,
@@ -278,23 +278,23 @@ pub fn hold_copied(
     let id = SpoolId { cluster: identity.cluster_id, origin, incarnation };
     let dir = spool_dir.join(format!("{origin}-{incarnation}"));
     let (writer, spool) = spool::open(&dir, id, limits)?;
-    // A commit may begin exactly where the replay ended: that one is not here. Peers ask for the transaction at the
-    // position that is told, so it must be one.
+    // A commit that starts exactly at the end of the replay is not in the copy. The position must be that of a
+    // transaction, because peers request the transaction at the reported position.
     let through = spool
         .commit_before(replayed)
         .with_context(|| format!("could not read spool {}", dir.display()))?;
     holds.advance(origin, through);
-    // Everybody has applied all of them. What the copied node has applied of others since the copy is not held.
+    // All members have applied all their transactions. For other nodes, the source may be ahead of the copy.
     for (node, lsn) in writer.tail().vector.iter().filter(|(node, _)| departed.contains(node)) {
         holds.advance(node, lsn);
     }
     Ok(through)
 }
 
-/// Makes the replication origin of the copied node, from which on its transactions are applied.
+/// Creates the replication origin of the copied node, at the position from which its transactions are applied.
 ///
 /// # Errors
-/// The server refuses.
+/// The server reports an error.
 pub async fn begin_origin(
     database: &ServerDatabase,
     copied: SourceNode,
@@ -305,7 +305,7 @@ pub async fn begin_origin(
     let name = origin_name(database.id, copied.node, copied.incarnation);
     client.query(queries::PUT_ORIGIN, &[&name]).await?;
     if through == Lsn::ZERO {
-        // It has committed nothing in this life.
+        // This incarnation has committed nothing.
         return Ok(());
     }
     client
@@ -315,7 +315,7 @@ pub async fn begin_origin(
     Ok(())
 }
 
-/// Makes the slot of the new node, and its spool, which begins with what the copy holds.
+/// Creates the new node's slot and its spool, which starts with the copy's applied positions.
 ///
 /// # Errors
 /// The server refuses the slot, or the spool cannot be written.
@@ -335,7 +335,7 @@ pub async fn begin_wal(
     Ok(start)
 }
 
-/// Opens the spool of a node's own transactions, whose agent does not run.
+/// Opens the local spool of a node whose agent is not running.
 pub(crate) fn own_spool(
     identity: &Identity,
     spool_dir: &Path,

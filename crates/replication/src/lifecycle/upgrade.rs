@@ -21,7 +21,7 @@ use super::seed;
 pub struct UpgradeState {
     /// The oldest and the newest transaction with a commit time, as `pg_resetwal` takes them.
     pub commit_times: String,
-    /// The WAL of the new server must begin behind this.
+    /// The WAL of the new server must start after this position.
     pub used: Lsn,
     origins: String,
     applied: DatabasePositions,
@@ -71,7 +71,7 @@ fn not_finished(transaction: &prepared::PreparedTransaction) -> String {
     )
 }
 
-/// Makes the old server ready to be upgraded. An agent can still go on with it afterwards.
+/// Prepares the old server for the upgrade. An agent can still use it afterward.
 ///
 /// # Errors
 /// It has [`UnpublishedCommits`], prepared transactions or subscriptions, or a query fails.
@@ -130,10 +130,10 @@ async fn leave_database(
     Ok(applied)
 }
 
-/// Makes origins and slot on the new server. From its end on, an agent refuses the old one.
+/// Creates the origins and the slot on the new server. After this, an agent refuses the old server.
 ///
 /// # Errors
-/// The server refuses, or the spool cannot be written.
+/// The server reports an error, or the spool cannot be written.
 pub async fn enter(
     new: &PgConfig,
     identity: &Identity,

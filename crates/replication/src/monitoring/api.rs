@@ -14,26 +14,26 @@ use utoipa::{OpenApi, ToSchema};
 
 use super::{Handle, conflicts, lag};
 
-/// What replication is doing on the node that answers.
+/// The replication status of the responding node.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct StatusBody {
-    /// The node that answers.
+    /// The responding node.
     pub node: u16,
-    /// The life of its data.
+    /// Its incarnation.
     pub incarnation: u32,
     /// Whether the internal schema, the event triggers and the origins are in place.
     pub prepared: bool,
-    /// The reading of the own WAL.
+    /// The status of the publisher, which decodes the local WAL.
     pub publisher: PublisherBody,
-    /// One per other member: the receiving and applying of its transactions.
+    /// The incoming replication stream of each other member.
     pub lanes: Vec<LaneBody>,
-    /// What commits here wait for.
+    /// The durability class and the state of the quorum.
     pub durability: DurabilityBody,
     /// What this node lacks of acknowledged transactions, a phrase for each table. Empty if the node is complete.
     pub gaps: Vec<String>,
     /// The state of background verification.
     pub verification: verify::api::BackgroundBody,
-    /// What is on this node only.
+    /// The objects that exist only on this node.
     pub not_replicated: NotReplicatedBody,
     /// The concurrent index builds and drops of other nodes that have not completed here. The first is running.
     pub pending_ddl: Vec<PendingDdlBody>,
@@ -59,14 +59,14 @@ impl From<&PendingStatement> for PendingDdlBody {
     }
 }
 
-/// What is on this node only, since PostgreSQL shows it to no stream.
+/// The objects that exist only on this node, because logical decoding does not include them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct NotReplicatedBody {
     /// Large objects; at most 1000 are counted.
     pub large_objects: u64,
-    /// Unlogged tables: they are on all nodes, their rows are not.
+    /// Unlogged tables, whose definitions are replicated but whose rows are not.
     pub unlogged_tables: u64,
-    /// Databases of the users beside the replicated one.
+    /// User databases that are not replicated.
     pub databases: Vec<String>,
 }
 
@@ -77,20 +77,20 @@ impl From<UnreplicatedObjects> for NotReplicatedBody {
     }
 }
 
-/// The reading of the own WAL.
+/// The status of the publisher, which decodes the local WAL.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct PublisherBody {
     /// Whether the WAL is being read.
     pub running: bool,
-    /// Up to where it has been read.
+    /// The position up to which it has been read.
     pub read_lsn: String,
-    /// Up to where it is durable in the spool of this node.
+    /// The position up to which it is durable in the local spool.
     pub confirmed_lsn: String,
     /// Why it is not running.
     pub error: Option<String>,
 }
 
-/// One origin's way to this node.
+/// The replication stream from one origin to this node.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct LaneBody {
     /// The node where the transactions were committed.
@@ -99,9 +99,9 @@ pub struct LaneBody {
     pub source: Option<u16>,
     /// Why they are not received.
     pub fetch_error: Option<String>,
-    /// `starting`, `flowing`, `waiting` (for a cause from another node), `clock_skew` or `blocked`.
+    /// `starting`, `flowing`, `waiting` (for a transaction of another node), `clock_skew` or `blocked`.
     pub state: &'static str,
-    /// What is waited for, or why it is blocked.
+    /// Why the stream is waiting or blocked.
     pub detail: Option<String>,
     /// Always 0; kept for compatibility.
     pub workers: usize,
@@ -111,44 +111,43 @@ pub struct LaneBody {
     pub received_lsn: String,
     /// The commit LSN applied last.
     pub applied_lsn: String,
-    /// How far this node is behind the origin, in milliseconds: what the transaction applied last took from its commit
-    /// until it was applied; the age of the newest probe row when none has come for twice
-    /// `replication.probe_interval_ms`.
+    /// The replication lag in milliseconds: the time from commit to apply of the last applied transaction, or the age
+    /// of the newest probe row if none has arrived for twice `replication.probe_interval_ms`.
     pub lag_ms: Option<u64>,
-    /// The age of the origin's newest probe row that arrived here: how far this node may be behind, in milliseconds.
+    /// The age of the origin's newest probe row in milliseconds, which is an upper bound for the lag.
     pub probe_age_ms: Option<u64>,
-    /// Bytes of the origin's WAL that may hold transactions which are not applied here; null while the origin does not
-    /// say how far it is.
+    /// The bytes of the origin's WAL that may contain unapplied transactions; null while the origin's position is
+    /// unknown.
     pub lag_bytes: Option<u64>,
-    /// When the origin's transaction that was applied last committed there, RFC 3339 in UTC.
+    /// The commit time of the last applied transaction at its origin, RFC 3339 in UTC.
     #[schema(example = "2025-05-17T08:00:00.000Z")]
     pub applied_commit_time: Option<String>,
-    /// How long ago the origin said last how far it is: the age of `lag_bytes`.
+    /// The time since the origin last reported its position, which is the age of `lag_bytes`.
     pub heartbeat_age_ms: Option<u64>,
 }
 
-/// `GET /replication/status`: this node, and how far every node is behind every other.
+/// `GET /replication/status`: the status of this node, and the lag between every pair of nodes.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ReplicationBody {
-    /// The node that answers.
+    /// The responding node.
     #[serde(flatten)]
     pub own: StatusBody,
-    /// One row per node: its lanes as it says itself, asked for this answer.
+    /// One row per node, queried for this response.
     pub matrix: Vec<MatrixRowBody>,
 }
 
-/// How far one node is behind the others.
+/// The replication lag of one node.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct MatrixRowBody {
-    /// The node that receives.
+    /// The receiving node.
     pub node: u16,
-    /// Why it did not answer; null when it did.
+    /// Why it did not respond; null if it did.
     pub unreachable: Option<String>,
-    /// One per origin; null when it did not answer: what it said earlier is not shown.
+    /// One per origin; null if the node did not respond, because earlier reports are not shown.
     pub lanes: Option<Vec<MatrixLaneBody>>,
 }
 
-/// How far a node is behind one origin.
+/// The replication lag of a node for one origin.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MatrixLaneBody {
     /// The node where the transactions were committed.
@@ -157,7 +156,7 @@ pub struct MatrixLaneBody {
     pub state: String,
     /// As in `lanes`.
     pub detail: Option<String>,
-    /// As in `lanes`; null from an agent that is older than this figure.
+    /// As in `lanes`; null from an agent that predates this field.
     #[serde(default)]
     pub lag_ms: Option<u64>,
     /// As in `lanes`.

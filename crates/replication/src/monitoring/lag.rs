@@ -22,23 +22,23 @@ use super::Subsystems;
 use super::api::{LaneBody, MatrixLaneBody, MatrixRowBody};
 use super::status;
 
-/// The call that asks a node for its lanes.
+/// The call that requests the status of a node's incoming streams.
 const SERVICE: &str = "replication.lanes";
 
-/// How long a node may take to answer for the matrix.
+/// How long a node may take to respond for the lag matrix.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// What an origin said longer ago says nothing about how far it is now.
+/// An older report is not used as an origin's current position.
 const HEARTBEAT_AGE_MAX_MS: u64 = 2000;
 
-/// What this node says of itself.
+/// The positions that this node reports.
 pub(crate) fn facts(
     recent: &RecentWrites,
     postgres_ready: bool,
     applied: VersionVector,
     wal_lsn: Lsn,
 ) -> Facts {
-    // First how far it has read, then what it has published: all that lies before is among that.
+    // The read position is taken first, so that the published position covers everything before it.
     let unread_bytes = wal_lsn.bytes_since(recent.node.activity.read());
     let own = recent.spools.get(recent.node.identity.node);
     let published_lsn = own.map(|(_, spool)| *spool.tail_watch().borrow()).unwrap_or_default();
@@ -59,8 +59,8 @@ pub(crate) fn facts(
     }
 }
 
-/// How many bytes of the origin's WAL may hold transactions that are not applied here; nothing while the origin or its
-/// server does not answer, since nobody knows then.
+/// The bytes of the origin's WAL that may contain unapplied transactions; `None` while the origin or its server does
+/// not respond.
 pub(crate) fn bytes(origin: Option<&MemberView>, applied: Lsn) -> Option<u64> {
     let member = origin?;
     let facts = member.facts.as_ref()?;
@@ -73,8 +73,8 @@ pub(crate) fn bytes(origin: Option<&MemberView>, applied: Lsn) -> Option<u64> {
         .then(|| facts.published_lsn.bytes_since(applied) + facts.unread_bytes)
 }
 
-/// How far a node is behind an origin, as far as can be told: what the origin's last transaction took until it was
-/// applied there, or the age of the newest probe row once none has come for longer than `rare_ms`.
+/// Estimates the lag for an origin: the time from commit to apply of its last transaction, or the age of the newest
+/// probe row if none has arrived for more than `rare_ms`.
 pub(crate) fn estimate_ms(
     delay_ms: Option<u64>,
     probe_age_ms: Option<u64>,
@@ -86,7 +86,7 @@ pub(crate) fn estimate_ms(
     }
 }
 
-/// Answers the nodes that put the matrix together.
+/// Responds to the nodes that assemble the lag matrix.
 pub(crate) fn serve(parts: &Arc<Subsystems>) {
     let serving = parts.clone();
     parts.recent.node.peers.serve(SERVICE, move |_, _| {
@@ -102,7 +102,7 @@ fn own_lanes(parts: &Subsystems) -> Vec<MatrixLaneBody> {
     status::collect(parts).lanes.into_iter().map(MatrixLaneBody::from).collect()
 }
 
-/// The lanes of all nodes, asked now; a node that does not answer in time has none, and the reason.
+/// Queries the streams of all nodes. A node that does not respond in time is listed with the reason.
 pub(crate) async fn matrix(parts: &Subsystems) -> Vec<MatrixRowBody> {
     let mut nodes = parts.recent.node.peers.others();
     nodes.push(parts.recent.node.identity.node);
@@ -128,7 +128,7 @@ async fn row(parts: &Subsystems, node: NodeId) -> MatrixRowBody {
     }
 }
 
-/// The lag per origin as metrics, read when they are asked for. What is not known is not there.
+/// The lag metrics per origin, computed at each scrape. Unknown values are omitted.
 pub(crate) struct Metrics {
     pub(crate) parts: Arc<Subsystems>,
 }
@@ -139,7 +139,7 @@ impl std::fmt::Debug for Metrics {
     }
 }
 
-/// Name, help, and the value of a lane.
+/// A metric's name, its help text, and its value for a stream.
 type LaneMetric = (&'static str, &'static str, fn(&LaneBody) -> Option<u64>);
 
 const METRICS: [LaneMetric; 4] = [
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lag_is_that_of_the_last_transaction_until_probes_fail_to_come() {
+    fn lag_is_that_of_the_last_transaction_until_probes_stop() {
         assert_eq!(estimate_ms(Some(1), Some(1_990), 4_000), Some(1));
         assert_eq!(estimate_ms(Some(900), Some(1_990), 4_000), Some(900), "it catches up");
         assert_eq!(estimate_ms(Some(1), Some(4_001), 4_000), Some(4_001), "nothing comes");
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_known_only_while_the_origin_says_so() {
+    fn lag_bytes_require_a_recent_report_from_the_origin() {
         let facts = Facts {
             postgres_ready: true,
             published_lsn: Lsn(100),
@@ -220,7 +220,7 @@ mod tests {
         };
         assert_eq!(of(MemberState::Alive, Some(90), &facts, 60), Some(47));
         assert_eq!(of(MemberState::Alive, Some(90), &facts, 100), Some(7));
-        // A transaction may be applied before the heartbeat that tells of it.
+        // A transaction may be applied before the heartbeat that reports it arrives.
         assert_eq!(of(MemberState::Alive, Some(90), &facts, 200), Some(7));
         assert_eq!(of(MemberState::Alive, Some(2001), &facts, 100), None);
         assert_eq!(of(MemberState::Alive, None, &facts, 100), None);

@@ -17,14 +17,14 @@ use tokio::time::sleep;
 
 use super::{Handle, Subsystems};
 
-/// The service that answers for how many milliseconds the oldest transaction has been open.
+/// The service that returns the age of the oldest open transaction in milliseconds.
 const OLDEST: &str = "replication.oldest";
-/// Within this time after it answers again, a server has begun the statements that lay in its sockets.
+/// Within this time after it responds again, a server has started the statements that were waiting in its sockets.
 const BEGUN_WITHIN: Duration = Duration::from_secs(1);
 const ASKED_EVERY: Duration = Duration::from_millis(250);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
 
-/// Answers the primary from now on.
+/// Starts responding to the primary.
 pub(crate) fn serve(parts: &Arc<Subsystems>) {
     parts.recent.node.peers.serve_json(OLDEST, &parts.recent.node, async |node, _, ()| {
         let client = node.shared_sql().await.map_err(|error| error.to_string())?;
@@ -40,7 +40,7 @@ impl Handle {
         // With terms, the endpoints' late transactions are orphans, and direct writes in class local keep their rules.
         let is_needed = node.config.durability.class > Class::Local
             || self.promises_quorum() && !node.raft.state().terms.has_open();
-        // Nobody was the primary before the first.
+        // The first primary has no predecessor.
         if is_needed && epoch > Epoch(1) {
             node.stragglers.send_replace(
                 node.other_members().into_keys().map(|other| (other, epoch)).collect(),
@@ -48,7 +48,7 @@ impl Handle {
         }
     }
 
-    /// Returns when none are expected any more. Cancel safe.
+    /// Waits until no more late transactions are expected. Cancel safe.
     pub async fn outlast_stragglers(&self) {
         let node = &self.parts.recent.node;
         let expected =

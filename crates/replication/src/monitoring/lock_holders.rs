@@ -10,10 +10,10 @@ use synapsedb_replica::this_node::activity::LockWait;
 
 use super::status::fresh_ms;
 
-/// Asks the server, if a lane is so far behind that the node is not ready.
+/// Queries the server if an apply worker lags so much that the node is not ready.
 ///
 /// # Errors
-/// The server cannot be reached or refuses.
+/// The server cannot be reached or reports an error.
 pub(super) async fn look(this: &ThisNode, client: &Client) -> Result<()> {
     let mut behind = this.peers.others();
     behind.retain(|origin| {
@@ -23,7 +23,7 @@ pub(super) async fn look(this: &ThisNode, client: &Client) -> Result<()> {
         return Ok(());
     }
     let applied = this.applied.visible();
-    // Between two tries the lane waits for no lock.
+    // Between two attempts, the apply worker is not waiting for a lock.
     let until = Instant::now() + Duration::from_millis(fresh_ms(this) + this.config.retry_max_ms);
     for row in client.query_again(include_str!("sql/lock_holders.sql"), &[]).await? {
         let origin = row.get::<_, &str>(0).parse().ok().and_then(NodeId::new);

@@ -57,7 +57,7 @@ pub(crate) struct Subsystems {
     pub(crate) flow: Arc<flow_control::FlowControl>,
 }
 
-/// Reads what replication is doing.
+/// Queries the state of replication.
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) parts: Arc<Subsystems>,
@@ -68,7 +68,7 @@ impl Handle {
         Self { parts }
     }
 
-    /// What every part of replication is doing now.
+    /// The current status of all parts of replication.
     pub fn status(&self) -> StatusBody {
         status::collect(&self.parts)
     }
@@ -110,7 +110,7 @@ impl Handle {
             && status::follows_running_members(&self.parts)
     }
 
-    /// What is wrong though this node does its work, a sentence each: rows that it has otherwise than the others.
+    /// Warnings that do not affect readiness, such as rows that differ from those of other nodes.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = status::warnings(&self.parts);
         warnings.extend(self.stranded_warning());
@@ -140,12 +140,12 @@ impl Handle {
         obsolete::discard(&self.parts.comparisons, comparison).await
     }
 
-    /// Whether the slot is there and the peers have said that this node's data is what they know.
+    /// Whether the slot exists and the startup safety check has passed.
     pub fn may_publish(&self) -> watch::Receiver<bool> {
         self.parts.recent.node.activity.prepared()
     }
 
-    /// What has been applied here of every origin.
+    /// The applied position of every origin.
     pub fn applied(&self) -> &AppliedPositions {
         &self.parts.recent.node.applied
     }
@@ -161,7 +161,7 @@ impl Handle {
         self.parts.recent.node.writes.watch()
     }
 
-    /// What was received of the others, by their lives.
+    /// The received position of each incarnation of the other nodes.
     pub fn received(&self) -> BTreeMap<(NodeId, Incarnation), Spool> {
         let recent = &self.parts.recent;
         let others = recent.spools.all().into_iter();
@@ -196,7 +196,7 @@ impl Handle {
         self.parts.recent.node.database()
     }
 
-    /// Whether commits wait for other members unless they say otherwise.
+    /// Whether commits wait for other members by default.
     pub fn promises_quorum(&self) -> bool {
         self.parts.durability.endpoint_class() > Class::Local
     }

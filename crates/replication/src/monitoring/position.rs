@@ -23,13 +23,13 @@ use tokio::time::timeout;
 
 use super::Subsystems;
 
-/// Tells a peer how far this node is.
+/// The service that returns this node's position.
 const POSITION: &str = "replication.position";
-/// Waits until this node has applied what a peer names.
+/// The service that waits until this node has applied a position.
 const REACH: &str = "replication.reach";
-/// A server that commits takes its WAL to the disk by itself within this; an idle one must be made to.
+/// A server that is committing flushes its WAL within this time; an idle server needs an explicit flush.
 const FLUSHED_WITHIN: Duration = Duration::from_millis(2);
-/// What an answer may take longer than the wait that it tells of.
+/// The time that a response may take in addition to the requested wait.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
 
 /// The position that a peer is to wait for, and the timeout.
@@ -39,7 +39,7 @@ struct WaitRequest {
     within_ms: u64,
 }
 
-/// The session by which the server is asked, and where its work is done: callers may live on loops of their own.
+/// The session for position queries, and the runtime that drives it, since callers may run on other event loops.
 pub(crate) struct PositionSession {
     session: Mutex<Option<Client>>,
     runtime: runtime::Handle,
@@ -86,7 +86,7 @@ pub(super) async fn wait_for(
     task.await.map_err(|_| PositionError::Stopping)?
 }
 
-/// Answers the routers of the other members.
+/// Responds to the routers of the other members.
 pub(crate) fn serve(parts: &Arc<Subsystems>) {
     let serving = Arc::clone(parts);
     parts.recent.node.peers.serve(POSITION, move |_, _| {
@@ -110,8 +110,8 @@ pub(crate) fn serve(parts: &Arc<Subsystems>) {
     });
 }
 
-/// How far this node is. Whatever a client has been told of by now is in it: its commit record is in the WAL, and the
-/// WAL is read beyond it.
+/// This node's position. It includes every commit that was acknowledged to a client, because the WAL has been read past
+/// its commit record.
 async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
     let recent = &parts.recent;
     let asked = async {
@@ -134,7 +134,7 @@ async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
     };
     let (read, applied) = asked?;
     recent.wait_decoded(read, limit).await?;
-    // First where it ends, then what it is: what comes in between is only more than that.
+    // The end is read before the position, so a concurrent commit can only make the position later.
     let received_ends = recent.spools.tail_ends();
     let received = recent.spools.tails();
     let published = received.get(recent.node.identity.node);
@@ -185,7 +185,7 @@ async fn reach(
     }
 }
 
-/// The first origin of which `visible` lacks something of the target, with what is wanted and what is there.
+/// The first origin for which `visible` has not reached the target, with the required and the actual position.
 fn lacking(
     here: NodeId,
     target: &VersionVector,

@@ -18,7 +18,7 @@ const ALIGNMENT: Duration = Duration::from_secs(2);
 /// Writes and reads probes until the session breaks.
 ///
 /// # Errors
-/// The server cannot be reached or refuses.
+/// The server cannot be reached or reports an error.
 pub(crate) async fn run(this: &ThisNode) -> Result<()> {
     let client = this.sql("probe").await?;
     client.batch_execute(queries::PROBE_SESSION).await?;
@@ -28,7 +28,7 @@ pub(crate) async fn run(this: &ThisNode) -> Result<()> {
     let boot = this.boot.to_string();
     let written_every = Duration::from_millis(this.config.probe_interval_ms.max(10));
     let mut next_write = tokio::time::Instant::now();
-    // Reading is cheap: the row that is waited for at the start is seen at once.
+    // Reading is cheap, and frequent reads detect the first probe row promptly at startup.
     let read_every = written_every.min(Duration::from_millis(250));
     let mut applied = this.applied.watch_visible();
     loop {

@@ -15,8 +15,8 @@ use super::{Subsystems, lag};
 /// How long after its start a node waits for the probes of all members, also of those that gossip does not know yet.
 const GATHERING: Duration = Duration::from_secs(10);
 
-/// How old what readers here see is: the age of the newest probe row of that member whose is oldest. Of members that do
-/// not live, or whose server is away, nothing new can come.
+/// The staleness of local reads: the greatest age among the members' newest probe rows. Members whose agent or server
+/// is down are ignored, because they commit nothing new.
 pub(crate) fn lag_ms(node: &ThisNode) -> u64 {
     let (view, inner) = (node.gossip.view(), node.activity.lock());
     let lives = |member: &NodeId| view.members.get(member).and_then(reported_lag_ms).is_some();
@@ -109,7 +109,7 @@ fn describe(state: &LaneState) -> (&'static str, Option<String>) {
     }
 }
 
-/// What is wrong though this node does its work.
+/// The warnings that do not affect readiness.
 pub(crate) fn warnings(parts: &Subsystems) -> Vec<String> {
     let mut warnings = Vec::from_iter(synapsedb_verification::gaps::warning(&parts.recent.node));
     let (quarantined, unsettled) = {
@@ -141,12 +141,12 @@ pub(crate) fn warnings(parts: &Subsystems) -> Vec<String> {
     warnings
 }
 
-/// Up to which age a probe row shows that its node's rows arrive.
+/// The maximum age at which a probe row shows that replication from its node works.
 pub(super) fn fresh_ms(this: &ThisNode) -> u64 {
     this.config.probe_interval_ms.saturating_mul(3) + 1000
 }
 
-/// Why this node is not ready; nothing when it is.
+/// Why this node is not ready, if it is not.
 pub(crate) fn not_ready(parts: &Subsystems) -> Option<String> {
     let this = &parts.recent.node;
     if let Some(failure) = this.activity.decoding_failure() {

@@ -108,7 +108,7 @@ impl AffectedRows {
         self.tables.keys().cloned().collect()
     }
 
-    /// Adds the rows of other nodes' transactions that conflict resolution may have settled differently here: writes
+    /// Adds the rows of other nodes' transactions that conflict resolution may have resolved differently here: writes
     /// that are older than an orphan, writes under a conflict policy, and writes that move an affected row.
     pub(super) async fn add_conflicting(
         &mut self,

@@ -34,7 +34,7 @@ const POSITION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the term of a removed or reseeded node is kept: other members may still be applying its stream.
 const DEPARTED_KEPT: Duration = Duration::from_secs(90);
 
-/// What the primary remembers of an ended term.
+/// The primary's state for an ended term.
 #[derive(Default)]
 struct Progress {
     /// The last orphan that is recorded.
@@ -293,7 +293,7 @@ impl PendingOrphan<'_> {
     }
 }
 
-/// Whether an error says nothing about the orphan, so that the replay is tried again.
+/// Whether an error says nothing about the orphan, so that the replay is retried.
 fn is_transient(error: &anyhow::Error) -> bool {
     let server = error.downcast_ref::<tokio_postgres::Error>();
     let is_canceled = |code: &str| code == "57014";

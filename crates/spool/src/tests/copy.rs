@@ -4,7 +4,7 @@
 use super::*;
 
 #[test]
-fn a_copy_begins_as_the_original_and_holds_what_was_shown_before() {
+fn copy_is_a_prefix_with_all_previously_visible_transactions() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     append(&mut writer, 1, 1).unwrap();
@@ -45,7 +45,7 @@ fn the_last_transaction_before_a_position_is_found() {
 }
 
 #[test]
-fn a_damaged_spool_and_another_ones_are_not_copied() {
+fn corrupt_and_foreign_spools_are_not_copied() {
     let dir = temporary();
     let (mut writer, _spool) = open(dir.path(), id(), small()).unwrap();
     (1..40).for_each(|lsn| append(&mut writer, lsn, 3).unwrap());

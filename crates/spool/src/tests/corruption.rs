@@ -7,7 +7,7 @@ use super::*;
 use crate::segment::HEADER_BYTES;
 
 #[test]
-fn a_spool_cut_at_any_byte_keeps_everything_before_the_cut() {
+fn truncation_at_any_byte_preserves_earlier_transactions() {
     let dir = temporary();
     let config = Config { segment_bytes: 1 << 20, ..small() };
     let (mut writer, _spool) = open(dir.path(), id(), config).unwrap();
@@ -59,7 +59,7 @@ async fn every_flipped_bit_in_a_synced_spool_is_an_error_and_never_data() {
     }
     let (_writer, spool) = open(dir.path(), id(), small()).unwrap();
     assert_eq!(read_after(&spool, 0).unwrap(), whole);
-    // Also under a reader that has it open, and not only once.
+    // A reader that already has the file open also fails, and does so repeatedly.
     flip(&segments[0], HEADER_BYTES + 200, 3);
     let mut reader = spool.reader_after(Lsn::ZERO).unwrap();
     let first = reader.try_next().unwrap().unwrap();
@@ -70,7 +70,7 @@ async fn every_flipped_bit_in_a_synced_spool_is_an_error_and_never_data() {
 }
 
 #[tokio::test]
-async fn damage_before_the_torn_end_is_told_from_it() {
+async fn corruption_is_distinguished_from_a_torn_end() {
     let dir = temporary();
     let config = Config { segment_bytes: 1 << 20, ..small() };
     let (mut writer, spool) = open(dir.path(), id(), config).unwrap();
@@ -85,7 +85,7 @@ async fn damage_before_the_torn_end_is_told_from_it() {
     assert_eq!((file, offset), (path.clone(), HEADER_BYTES));
     flip(&path, HEADER_BYTES + 30, 0);
 
-    // Bytes that never were a frame are a torn end, unless more than is left was synced.
+    // Garbage counts as a torn end, unless it precedes the durable position.
     let whole = fs::read(&path).unwrap();
     for junk in [vec![0; 1000], vec![0xff; 1000], vec![1, 0, 0, 0, 0, 0, 0, 0, 0]] {
         fs::write(&path, [&whole[..], &junk].concat()).unwrap();
@@ -122,7 +122,7 @@ fn missing_foreign_and_renamed_segments_are_refused() {
     assert!(matches!(open(dir.path(), id(), small()), Err(SpoolError::Corrupt { .. })));
     fs::rename(dir.path().join("00000000000000ff.seg"), &found[1]).unwrap();
 
-    // What a crash while a segment is made leaves behind.
+    // The remains of a crash during the creation of a segment.
     fs::write(found[found.len() - 1].with_extension("tmp"), b"half a header").unwrap();
     let (_writer, spool) = open(dir.path(), id(), small()).unwrap();
     assert_eq!(read_after(&spool, 0).unwrap().len(), 29);
@@ -148,7 +148,7 @@ impl Drop for TinyDisk {
 }
 
 #[tokio::test]
-async fn a_full_disk_undoes_the_transaction_and_the_writer_goes_on() {
+async fn full_disk_aborts_the_transaction_and_the_writer_continues() {
     let Some(disk) = TinyDisk::mount(1 << 20) else {
         println!("skipped: a tmpfs cannot be mounted here (needs root)");
         return;
@@ -161,7 +161,7 @@ async fn a_full_disk_undoes_the_transaction_and_the_writer_goes_on() {
     for (round, ballast_bytes) in [(1, 700_000), (2, 600_000), (3, 500_000)] {
         fs::write(&ballast, vec![1; ballast_bytes]).unwrap();
         let full = loop {
-            // Small and large transactions in turn, so that it becomes full in begin, message and commit.
+            // Small and large transactions alternate, so that the disk fills up in begin, message and commit.
             let count = if last % 3 == 0 { 400 } else { 2 };
             match append(&mut writer, last + 1, count) {
                 Ok(()) => last += 1,

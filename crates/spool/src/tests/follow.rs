@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::*;
 
 #[test]
-fn trimming_never_takes_what_is_needed_and_readers_live_on() {
+fn trimming_keeps_needed_segments_and_readers_continue() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     for lsn in 1..=40 {
@@ -28,7 +28,7 @@ fn trimming_never_takes_what_is_needed_and_readers_live_on() {
         let gone = spool.reader_after(Lsn(after)).unwrap_err();
         assert!(matches!(gone, SpoolError::Gone { first_available: at } if at == first_available));
     }
-    // One reads on in the file that it has open and is then told; the other never notices.
+    // One reader continues in its open file and then gets an error; the other is unaffected.
     let mut last = Lsn(1);
     let error = loop {
         match inside.try_next() {
@@ -46,7 +46,7 @@ fn trimming_never_takes_what_is_needed_and_readers_live_on() {
 }
 
 #[test]
-fn the_limit_deletes_the_oldest_and_tells() {
+fn size_limit_deletes_and_reports_the_oldest_segments() {
     let dir = temporary();
     let config = Config { bytes_max: 3_000, ..small() };
     let (mut writer, spool) = open(dir.path(), id(), config).unwrap();
@@ -71,7 +71,7 @@ async fn many_readers_follow_the_tail_across_segments() {
         readers.spawn(async move {
             let mut frames = Vec::new();
             loop {
-                // A wait that is given up must lose nothing.
+                // A canceled wait must lose nothing.
                 let wait = Duration::from_micros(50);
                 match tokio::time::timeout(wait, reader.next()).await {
                     Ok(Ok(frame)) => frames.push(frame),
@@ -98,7 +98,7 @@ async fn many_readers_follow_the_tail_across_segments() {
 }
 
 #[tokio::test]
-async fn a_waiting_reader_is_woken_at_once() {
+async fn a_waiting_reader_is_woken_immediately() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), Config::default()).unwrap();
     let mut reader = spool.reader_after(Lsn::ZERO).unwrap();
@@ -119,7 +119,7 @@ async fn a_waiting_reader_is_woken_at_once() {
 }
 
 #[test]
-fn large_transactions_and_messages_pass_whole() {
+fn large_transactions_and_messages_are_read_intact() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), Config::default()).unwrap();
     let row = vec![b'I'; 3 << 20];
@@ -137,7 +137,6 @@ fn large_transactions_and_messages_pass_whole() {
     assert!(read[0].messages.iter().step_by(2).all(|message| *message == row));
 }
 
-/// A small file system that is taken away in the end.
 #[test]
 fn a_reader_begins_anywhere_in_a_large_segment() {
     let dir = temporary();

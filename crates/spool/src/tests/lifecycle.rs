@@ -31,9 +31,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
-    /// Any life of a spool that is never synced, with crashes that cut its last segment anywhere.
+    /// Any sequence of operations on an unsynced spool, with crashes that truncate its last segment anywhere.
     #[test]
-    fn any_life_of_a_spool_reads_as_a_list_would(steps in steps()) {
+    fn spool_matches_a_list_model_after_any_operations(steps in steps()) {
         let dir = temporary();
         let (mut writer, mut spool) = open(dir.path(), id(), small()).unwrap();
         let mut model: Vec<(u64, usize)> = Vec::new();

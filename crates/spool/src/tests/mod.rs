@@ -115,7 +115,7 @@ fn temporary() -> TempDir {
 }
 
 #[test]
-fn what_was_appended_is_read_also_after_reopening_and_from_every_position() {
+fn transactions_are_readable_from_every_position_and_after_reopening() {
     let dir = temporary();
     let sizes = [1, 0, 3, 40, 1, 9, 2];
     let whole: Vec<_> = (1..).zip(sizes).map(|(n, size)| transaction(n * 10, size)).collect();
@@ -165,7 +165,7 @@ fn an_open_transaction_is_not_seen_and_an_aborted_one_leaves_nothing() {
 }
 
 #[test]
-fn what_is_complete_is_seen_when_it_is_shown_and_survives_an_abort() {
+fn complete_transactions_are_visible_after_show_and_survive_an_abort() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     let complete = |writer: &mut Writer, lsn, count| {
@@ -195,7 +195,7 @@ fn what_is_complete_is_seen_when_it_is_shown_and_survives_an_abort() {
 }
 
 #[test]
-fn the_writer_refuses_what_does_not_fit_and_changes_nothing() {
+fn writer_rejects_invalid_calls_and_changes_nothing() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     assert!(matches!(writer.message(b"I"), Err(SpoolError::Misuse(_))));
@@ -218,7 +218,7 @@ fn the_writer_refuses_what_does_not_fit_and_changes_nothing() {
 }
 
 #[test]
-fn a_message_that_is_too_large_undoes_its_transaction() {
+fn oversized_message_aborts_its_transaction() {
     let dir = temporary();
     let config = Config { frame_bytes_max: 1_000, ..small() };
     let (mut writer, spool) = open(dir.path(), id(), config).unwrap();
@@ -289,7 +289,7 @@ fn an_empty_spool_can_begin_anywhere() {
 }
 
 #[test]
-fn a_peer_appends_frames_as_they_are_and_nothing_else() {
+fn only_valid_peer_frames_are_appended_unmodified() {
     let (origin_dir, peer_dir) = (temporary(), temporary());
     let (mut origin, spool) = open(origin_dir.path(), id(), small()).unwrap();
     append(&mut origin, 10, 1).unwrap();

@@ -9,7 +9,7 @@ use super::*;
 
 const PATIENCE: Duration = Duration::from_millis(30);
 
-/// Everything that is there.
+/// All available frames.
 fn read(reader: &mut Reader) -> Result<Vec<Frame>, SpoolError> {
     let mut frames = Vec::new();
     while let Some(frame) = reader.try_next()? {
@@ -24,7 +24,7 @@ fn begin(writer: &mut Writer, lsn: u64, count: usize) {
 }
 
 #[test]
-fn who_asks_for_it_has_most_of_a_transaction_before_its_end() {
+fn read_open_returns_frames_before_the_commit() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     append(&mut writer, 10, 1).unwrap();
@@ -45,7 +45,7 @@ fn who_asks_for_it_has_most_of_a_transaction_before_its_end() {
 }
 
 #[test]
-fn what_is_undone_is_told_even_when_the_same_comes_again() {
+fn abort_is_reported_even_if_the_same_frames_are_rewritten() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     let [mut inside, mut outside] = [(); 2].map(|()| spool.reader_after(Lsn::ZERO).unwrap());
@@ -63,7 +63,7 @@ fn what_is_undone_is_told_even_when_the_same_comes_again() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_stands_still_is_waited_for_no_longer_than_was_said() {
+async fn wait_for_a_stalled_transaction_times_out() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     let mut reader = spool.reader_after(Lsn::ZERO).unwrap();
@@ -87,7 +87,7 @@ async fn a_transaction_that_stands_still_is_waited_for_no_longer_than_was_said()
 /// What the writer does next.
 #[derive(Clone, Debug)]
 enum Step {
-    /// A transaction of so many messages, which is undone after some of them, or not.
+    /// A transaction of this many messages, optionally aborted after some of them.
     Transaction {
         messages: usize,
         undone_after: Option<usize>,
@@ -106,7 +106,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..25)
 }
 
-/// Reads as a lane does: what is unfinished is read anew.
+/// Reads like an apply worker, which rereads an unfinished transaction.
 struct Follower {
     spool: Spool,
     reader: Reader,
@@ -121,7 +121,7 @@ impl Follower {
         Self { spool: spool.clone(), reader, frames: Vec::new(), whole: Vec::new() }
     }
 
-    /// Takes at most so many frames.
+    /// Reads at most this many frames.
     fn take(&mut self, count: usize) {
         for _ in 0..count {
             match self.reader.try_next() {
@@ -147,7 +147,7 @@ impl Follower {
 
 proptest! {
     #[test]
-    fn whatever_is_undone_a_reader_ends_with_what_was_shown(
+    fn reader_gets_exactly_the_visible_transactions_despite_aborts(
         steps in steps(),
         takes in proptest::collection::vec(0..6usize, 1..40),
     ) {
@@ -182,7 +182,7 @@ proptest! {
             take(&mut follower);
         }
         writer.show().unwrap();
-        // Once more than there are frames: a reader may have to begin anew.
+        // One more than the number of frames, because a reader may have to restart.
         follower.take(usize::from(u16::MAX));
         follower.take(usize::from(u16::MAX));
         prop_assert_eq!(follower.whole, expected);
@@ -190,7 +190,7 @@ proptest! {
 }
 
 #[test]
-fn a_reader_beside_the_writer_never_has_what_is_not_there() {
+fn concurrent_reader_never_completes_an_aborted_transaction() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     let last = 300;
@@ -202,7 +202,7 @@ fn a_reader_beside_the_writer_never_has_what_is_not_there() {
         follower.whole
     });
     for lsn in 1..=last {
-        // The same bytes come again at the same place, and others.
+        // The same offset is rewritten with identical bytes, and with different ones.
         for undone in 0..lsn % 4 {
             begin(&mut writer, lsn, 40 - undone as usize);
             writer.abort();

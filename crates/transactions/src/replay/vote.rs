@@ -104,7 +104,7 @@ impl VoteSession {
     /// Prepares the validated transaction. The agent's sessions do not wait for synchronous replication.
     ///
     /// # Errors
-    /// The server refuses. If the connection was lost, the transaction may be prepared nevertheless.
+    /// The server reports an error. If the connection was lost, the transaction may be prepared nevertheless.
     pub(crate) async fn prepare(&mut self, gid: &Gid) -> Result<()> {
         let vote = self.vote.take().filter(|vote| vote.is_validated);
         let xid = vote.context("the vote has not been validated")?.versions.xid;

@@ -14,9 +14,9 @@ use synapsedb_core::version::VersionVector;
 pub(super) const ANNOUNCE: &str = "two_phase.announce";
 /// From a router to the origin: [`CommitCall`].
 pub(super) const COMMIT: &str = "two_phase.commit";
-/// From the origin to a voter: [`VoteRequest`], answered with a [`Ballot`].
+/// From the origin to a voter: [`VoteRequest`], which returns a [`Ballot`].
 pub(super) const VOTE: &str = "two_phase.vote";
-/// From a voter to the origin: a GID and an offset, answered with the next part of the change set.
+/// From a voter to the origin: a GID and an offset, which return the next part of the change set.
 pub(super) const CHANGES: &str = "two_phase.changes";
 
 /// How long a call waits for its result.

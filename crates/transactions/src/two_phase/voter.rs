@@ -20,8 +20,8 @@ use super::vote_sessions::PooledSession;
 use super::{TwoPhase, failure};
 use crate::replay::VoteError;
 
-/// How long a cancelled vote may still run without progress. Interrupting it costs its session with all its plans, and
-/// a vote that is merely late saves the apply worker its work.
+/// How long a canceled vote may still run without progress. Interrupting it costs its session with all its plans, and a
+/// vote that is merely late saves the apply worker its work.
 const CANCEL_GRACE: Duration = Duration::from_millis(20);
 /// How many such periods a vote gets that makes progress.
 const CANCEL_PERIODS_MAX: usize = 10;
@@ -140,7 +140,7 @@ impl Vote<'_> {
         self.two_phase.recent.branches.set_activity(&self.request.gid, activity)
     }
 
-    /// The error for a vote that was cancelled. A client sees it only after a timeout.
+    /// The error for a vote that was canceled. A client sees it only after a timeout.
     fn timed_out(&self) -> CommitFailure {
         let reason = match self.set_activity(BranchActivity::Voting { pid: None }) {
             Some(BranchActivity::CatchingUp { origin }) => {
@@ -231,7 +231,7 @@ impl Vote<'_> {
     }
 }
 
-/// Waits until a vote has been cancelled and has used up its grace periods.
+/// Waits until a vote has been canceled and has used up its grace periods.
 async fn interrupted(control: &VoteControl) {
     control.cancel.cancelled().await;
     for _ in 0..CANCEL_PERIODS_MAX {

@@ -19,19 +19,19 @@ use crate::api::{EmptyBody, failed};
 use crate::gaps;
 use crate::verify::Comparisons;
 
-/// How many are wanted.
+/// Limits the list.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct LimitQuery {
-    /// How many at most: 100 unless said otherwise, 1000 at most.
+    /// The maximum number of results: 100 by default, and at most 1000.
     pub limit: Option<u32>,
 }
 
 /// The changes that could not be applied on one node.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct QuarantineBody {
-    /// The node that answers.
+    /// The responding node.
     pub node: u16,
     /// The oldest first.
     pub quarantined: Vec<QuarantinedBody>,
@@ -42,19 +42,19 @@ pub struct QuarantineBody {
 /// A change that could not be applied.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct QuarantinedBody {
-    /// Its number on the node that could not apply it.
+    /// Its ID on the node that could not apply it.
     pub id: i64,
-    /// When it was put there, RFC 3339.
+    /// When it was quarantined, RFC 3339.
     pub at: String,
     /// The node where it was committed.
     pub origin: Option<i32>,
-    /// The life of that node's data.
+    /// The incarnation of that node.
     pub incarnation: Option<i64>,
     /// The commit LSN of its transaction there.
     pub commit_lsn: Option<String>,
     /// The commit time of its transaction there, RFC 3339.
     pub commit_time: Option<String>,
-    /// Its place in the transaction.
+    /// Its position in the transaction.
     pub position: Option<i32>,
     /// The table's schema.
     pub schema_name: Option<String>,
@@ -62,26 +62,26 @@ pub struct QuarantinedBody {
     pub table_name: Option<String>,
     /// `insert`, `update`, `delete`, `truncate` or `ddl`.
     pub kind: Option<String>,
-    /// The row before.
+    /// The old row.
     #[schema(value_type = Object)]
     pub old_row: Option<Value>,
-    /// The row after.
+    /// The new row.
     #[schema(value_type = Object)]
     pub new_row: Option<Value>,
     /// The DDL statement.
     pub statement: Option<String>,
     /// Why it could not be applied.
     pub reason: Option<String>,
-    /// The server's code of the reason.
+    /// The SQLSTATE of the error.
     pub sqlstate: Option<String>,
-    /// How often it was tried.
+    /// The number of attempts.
     pub attempts: i32,
 }
 
-/// A change that was tried again and is applied.
+/// The result of a successful retry.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct RetriedBody {
-    /// Its number.
+    /// Its ID.
     pub id: i64,
     /// Always true.
     pub applied: bool,
@@ -120,7 +120,7 @@ async fn quarantine(
     }
 }
 
-/// Tries a change again that could not be applied on this node.
+/// Retries a quarantined change of this node.
 #[utoipa::path(post, path = "/replication/quarantine/{id}/retry", tag = "replication", request_body = EmptyBody,
     params(("id" = i64, Path, description = "The ID of the change on this node")), responses(
     (status = 200, description = "The change was applied", body = RetriedBody),
@@ -153,7 +153,7 @@ async fn retry(
     }
 }
 
-/// Gives a change up that could not be applied on this node: it is deleted, the log keeps what it was.
+/// Discards a quarantined change, and logs its contents.
 #[utoipa::path(post, path = "/replication/quarantine/{id}/skip", tag = "replication", request_body = EmptyBody,
     params(("id" = i64, Path, description = "The ID of the change on this node")), responses(
     (status = 200, description = "The skipped change", body = QuarantinedBody),

@@ -9,12 +9,12 @@ use synapsedb_replica::recent::retries::UNANSWERED;
 
 use super::{RetryOutcome, retry};
 
-/// How often is looked for them.
+/// How often the quarantine is checked for such changes.
 const EVERY: Duration = Duration::from_secs(2);
-/// How long a node is left alone that still does not answer: the lane that asks it does nothing else meanwhile.
+/// The pause after a node has failed to respond again. The apply worker is blocked during each request.
 const BACKOFF: Duration = Duration::from_secs(10);
 
-/// Tries them, the oldest first, until the session breaks.
+/// Retries the changes, oldest first, until the session breaks.
 ///
 /// # Errors
 /// The server cannot be reached.

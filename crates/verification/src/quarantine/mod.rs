@@ -15,9 +15,9 @@ use synapsedb_replica::this_node::activity::QUARANTINED_COUNTED_MAX;
 
 use api::QuarantinedBody;
 
-/// How many are shown when nobody says how many.
+/// The default number of results.
 const LIMIT: u32 = 100;
-/// How many are shown at most.
+/// The maximum number of results.
 const LIMIT_MAX: u32 = 1000;
 
 /// The outcome of retrying a quarantined change.
@@ -27,20 +27,19 @@ pub(crate) enum RetryOutcome {
     Applied,
     /// It still cannot be applied, with the reason.
     Refused(String),
-    /// There is none of that number.
+    /// No change has that ID.
     Unknown,
 }
 
 /// How long a retry may wait for its apply worker. Once it has started, only the worker's timeouts apply.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Whether nothing may be forgotten now, since a change waits here that can be tried again, or a row is still to be
-/// looked at beside a local write.
+/// Whether the conflict history must be retained, because a quarantined change can be retried or a recheck is pending.
 ///
 /// # Errors
-/// The server cannot be asked.
+/// The server cannot be queried.
 pub async fn holds(recent: &RecentWrites, client: &Client) -> Result<bool> {
-    // How much the spools tell at the start is nobody's fault.
+    // The limit does not apply while the history is rebuilt at startup.
     if !recent.rechecks.are_told() {
         return Ok(true);
     }
@@ -58,7 +57,7 @@ pub async fn holds(recent: &RecentWrites, client: &Client) -> Result<bool> {
     let writes = recent.history().len();
     let over = writes > config.quarantine_remembered_max || spool_full();
     let for_long = waits || recent.rechecks.wait_for_long();
-    // What was forgotten once does not come back.
+    // Pruned history cannot be recovered.
     let too_much = for_long && (over || recent.retries.is_too_much());
     if recent.retries.note_too_much(too_much) {
         tracing::warn!(
@@ -71,7 +70,7 @@ pub async fn holds(recent: &RecentWrites, client: &Client) -> Result<bool> {
     Ok((waits || !recent.rechecks.are_done()) && !too_much)
 }
 
-/// The oldest changes in quarantine; one more than asked for, if there is one.
+/// The oldest quarantined changes, with one beyond the limit if there are more.
 async fn list(recent: &RecentWrites, limit: u32) -> Result<Vec<QuarantinedBody>> {
     let client = recent.node.sql("quarantine").await?;
     client.batch_execute("set timezone = utc; set statement_timeout = '5s'").await?;
@@ -81,7 +80,7 @@ async fn list(recent: &RecentWrites, limit: u32) -> Result<Vec<QuarantinedBody>>
     parsed.collect::<Result<_, _>>().context("could not read synapsedb.quarantine")
 }
 
-/// Gives a quarantined change up: it is deleted, and the log keeps what it was.
+/// Discards a quarantined change, and logs its contents.
 async fn skip(recent: &RecentWrites, id: i64) -> Result<Option<QuarantinedBody>> {
     let client = recent.node.sql("quarantine").await?;
     client.batch_execute("set timezone = utc; set statement_timeout = '5s'").await?;
@@ -95,10 +94,10 @@ async fn skip(recent: &RecentWrites, id: i64) -> Result<Option<QuarantinedBody>>
     Ok(Some(serde_json::from_str(json).context("could not read synapsedb.quarantine")?))
 }
 
-/// Tries a quarantined change again.
+/// Retries a quarantined change.
 ///
 /// # Errors
-/// The server cannot be asked, or the lane of its origin does not get to it.
+/// The server cannot be queried, or the origin's apply worker does not start the retry in time.
 pub(crate) async fn retry(recent: &RecentWrites, id: i64) -> Result<RetryOutcome> {
     let client = recent.node.sql("quarantine").await?;
     let sql = include_str!("sql/quarantined_origin.sql");

@@ -1,4 +1,4 @@
--- A row of another node gives way to a later local write that had been there before it; the log says so.
+-- Logs that a remote row lost to a local write with a later timestamp, which had committed before the row arrived.
 with gone (content) as ({delete})
 insert into synapsedb.conflict (schema_name, table_name, type, resolution, policy, remote_row, local_node, local_lsn,
     local_time, remote_node, remote_lsn, remote_time, remote_vector, detail)

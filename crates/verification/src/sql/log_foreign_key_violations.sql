@@ -1,4 +1,4 @@
--- Writes to the log of conflicts which children have lost their parent, unless it says so already.
+-- Records the children without a parent in the conflict log, unless they are already recorded.
 with found (content, written_at, roident, node, lsn, at, parent) as (
     {found}
 ), told as (

@@ -18,36 +18,36 @@ use uuid::Uuid;
 
 use super::Comparisons;
 
-/// What is to be compared.
+/// A request for a comparison.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VerifyBody {
-    /// A table, with or without its schema; all tables unless said otherwise.
+    /// A table, with or without its schema; all tables by default.
     #[serde(default)]
     pub table: Option<String>,
-    /// Rows that differ are set on the other nodes as they are on this one; nothing is set unless said so.
+    /// The node from which differing rows are copied to the others; by default, nothing is repaired.
     #[serde(default)]
     pub repair_from: Option<u16>,
 }
 
-/// How far a comparison is.
+/// The state of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum JobState {
-    /// It has not begun.
+    /// It has not started.
     Waiting,
-    /// It compares.
+    /// It is running.
     Running,
-    /// It is over.
+    /// It has finished.
     Done,
-    /// It could not be finished; `error` says why.
+    /// It has failed; see `error`.
     Failed,
-    /// It was cancelled.
+    /// It was canceled.
     Cancelled,
 }
 
 impl JobState {
-    /// Whether nothing changes any more.
+    /// Whether the state is final.
     pub fn is_over(self) -> bool {
         match self {
             Self::Waiting | Self::Running => false,
@@ -56,15 +56,15 @@ impl JobState {
     }
 }
 
-/// What came of a comparison.
+/// The verdict of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// All nodes hold the same rows.
     Equal,
-    /// They did not, and do now.
+    /// Rows differed and were repaired.
     Repaired,
-    /// They do not.
+    /// Rows differ.
     Different,
     /// Nothing differs, but not everything could be compared.
     Incomplete,
@@ -73,35 +73,35 @@ pub enum Verdict {
 /// A comparison.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct JobBody {
-    /// Its identity.
+    /// Its ID.
     pub id: String,
     /// The node that coordinates it.
     pub node: u16,
     /// The table, if one was named.
     pub table: Option<String>,
-    /// The node as on which differing rows are set, if they are.
+    /// The source node of the repair, if any.
     pub repair_from: Option<u16>,
-    /// How far it is.
+    /// Its state.
     pub state: JobState,
-    /// What came of it; null before.
+    /// Its verdict; null until it has finished.
     pub verdict: Option<Verdict>,
     /// Why it could not be finished.
     pub error: Option<String>,
-    /// When it was asked for, RFC 3339 in UTC.
+    /// When it was requested, RFC 3339 in UTC.
     pub started_at: String,
-    /// When it was over.
+    /// When it ended.
     pub finished_at: Option<String>,
-    /// What it is at.
+    /// Its progress.
     pub progress: ProgressBody,
     /// The nodes that were compared.
     pub nodes: Vec<u16>,
-    /// The members that were not, or not to the end.
+    /// The members that were not compared, or only in part.
     pub unreachable: Vec<UnreachableBody>,
     /// The tables that were compared so far.
     pub tables: Vec<TableBody>,
 }
 
-/// What a comparison is at.
+/// The progress of a comparison.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct ProgressBody {
     /// How many tables there are to compare; 0 until that is known.
@@ -110,22 +110,22 @@ pub struct ProgressBody {
     pub tables_done: usize,
     /// The table that is being compared.
     pub table: Option<String>,
-    /// Rows compared, of all tables.
+    /// The number of compared rows in all tables.
     pub rows: u64,
-    /// Rows that differ, of all tables.
+    /// The number of differing rows in all tables.
     pub different: u64,
 }
 
-/// A member that took no part.
+/// A member that did not take part.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct UnreachableBody {
-    /// Its number.
+    /// Its ID.
     pub node: u16,
-    /// Why not.
+    /// The reason.
     pub reason: String,
 }
 
-/// What was found of a table.
+/// The result for one table.
 #[derive(Clone, Debug, Default, Serialize, ToSchema)]
 pub struct TableBody {
     /// Its schema.
@@ -140,17 +140,17 @@ pub struct TableBody {
     pub ranges: u64,
     /// Rows that differ (of a table without primary key: 1 if the table does).
     pub different: u64,
-    /// Rows that differ still: all of `different`, unless they were repaired.
+    /// Rows that still differ: all of `different`, unless they were repaired.
     pub left: u64,
-    /// Rows that changed at every look: they are being written and are no difference.
+    /// Rows that changed at every check. They are being written and do not count as differences.
     pub in_flight: u64,
-    /// Rows of which it is not known, since a node does not apply what the others committed.
+    /// Rows that are undecided, because a node is not applying the other nodes' commits.
     pub undecided: u64,
-    /// What kept them from being decided.
+    /// Why they are undecided.
     pub undecided_reason: Option<String>,
-    /// Rows that were set on a node, counted per node.
+    /// The number of repaired rows, counted once for each node.
     pub repaired: u64,
-    /// Per node, what is wrong with how many rows there, measured by what most nodes hold.
+    /// Per node, the numbers of rows that differ from those of most nodes.
     pub faults: BTreeMap<u16, FaultsBody>,
     /// The first of the rows that differ.
     pub differences: Vec<DifferenceBody>,
@@ -163,11 +163,11 @@ pub struct TableBody {
 /// How many rows are wrong on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct FaultsBody {
-    /// Most nodes have them.
+    /// Rows that are missing here, and that most nodes have.
     pub missing: u64,
-    /// Most nodes do not have them.
+    /// Rows that most nodes do not have.
     pub extra: u64,
-    /// They have other values on most nodes.
+    /// Rows that have other values on most nodes.
     pub different: u64,
 }
 
@@ -176,13 +176,13 @@ pub struct FaultsBody {
 pub struct DifferenceBody {
     /// Its primary key; empty for a table without one.
     pub key: Vec<String>,
-    /// What is wrong with it where.
+    /// How it differs on each node.
     #[schema(value_type = BTreeMap<u16, String>)]
     pub faults: BTreeMap<NodeId, Fault>,
-    /// The hash of its values on each node; null where it is not.
+    /// The hash of its values on each node; null where the row is missing.
     #[schema(value_type = BTreeMap<u16, Option<String>>)]
     pub hashes: BTreeMap<NodeId, Option<String>>,
-    /// Why it could not be repaired, if that was tried in vain.
+    /// Why its repair failed, if it did.
     pub not_repaired: Option<String>,
 }
 
@@ -202,7 +202,7 @@ pub struct BackgroundBody {
 /// The comparisons of a node.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct JobsBody {
-    /// The node that answers.
+    /// The responding node.
     pub node: u16,
     /// The newest last.
     pub jobs: Vec<JobBody>,
@@ -252,7 +252,7 @@ pub fn routes(comparisons: Arc<Comparisons>) -> Router {
         .with_state(comparisons)
 }
 
-/// Begins to compare the nodes; this node coordinates.
+/// Starts a comparison of the nodes, which this node coordinates.
 #[utoipa::path(post, path = "/replication/verify", tag = "replication", request_body = VerifyBody, responses(
     (status = 202, description = "The comparison has started; poll its `id` for progress", body = JobBody),
     (status = 400, description = "`repair_from` is not a member", body = ErrorBody),
@@ -289,7 +289,7 @@ async fn jobs(State(comparisons): State<Arc<Comparisons>>) -> Json<JobsBody> {
     Json(JobsBody { node: comparisons.node.identity.node.get(), jobs })
 }
 
-/// How far a comparison is, and what it found.
+/// The progress and the results of a comparison.
 #[utoipa::path(get, path = "/replication/verify/{id}", tag = "replication",
     params(("id" = String, Path, description = "The comparison ID")), responses(
     (status = 200, description = "The progress and results so far", body = JobBody),
@@ -301,7 +301,7 @@ async fn job(State(comparisons): State<Arc<Comparisons>>, Path(id): Path<String>
     }
 }
 
-/// Cancels a comparison; what it has repaired stays repaired.
+/// Cancels a comparison. Completed repairs remain.
 #[utoipa::path(delete, path = "/replication/verify/{id}", tag = "replication",
     params(("id" = String, Path, description = "The comparison ID")), responses(
     (status = 200, description = "The progress and results so far", body = JobBody),

@@ -10,13 +10,13 @@ use super::api::{JobState, TableBody, UnreachableBody, Verdict};
 use super::protocol::{Participants, Request, RequestError, TableDefinition, TableName};
 use super::{Comparisons, Job, table};
 
-/// How often the description of tables that differ is asked again: DDL may be on its way.
+/// How often differing table definitions are queried again, since DDL may be in transit.
 const DESCRIPTIONS_MAX: usize = 3;
 
 /// The tables of every node.
 pub(super) type Tables = BTreeMap<TableName, BTreeMap<NodeId, TableDefinition>>;
 
-/// Runs a comparison to its end, whatever that is.
+/// Runs a comparison until it finishes, fails or is canceled.
 pub(super) async fn run(comparisons: &Comparisons, job: &Job) {
     job.update(|body| body.state = JobState::Running);
     comparisons.metrics.jobs.inc();
@@ -85,7 +85,7 @@ async fn compare(participants: &mut Participants<'_>, job: &Job) -> Result<(), R
     Ok(())
 }
 
-/// Compares a table with whom it can; nothing if the table is dropped meanwhile.
+/// Compares a table on the reachable nodes; `None` if the table is dropped meanwhile.
 async fn compare_table(
     participants: &mut Participants<'_>,
     job: &Job,
@@ -120,7 +120,7 @@ async fn compare_table(
     }
 }
 
-/// Goes on without a node that was lost, if it can.
+/// Continues without a lost node, if possible.
 fn without(
     participants: &mut Participants<'_>,
     job: &Job,
@@ -145,7 +145,7 @@ fn without(
     Ok(())
 }
 
-/// The tables of all nodes; those that differ are asked for again when all DDL has arrived.
+/// The tables of all nodes. Differing definitions are queried again after all DDL has arrived.
 pub(super) async fn describe_all(
     participants: &Participants<'_>,
     wanted: Option<&String>,
@@ -173,7 +173,7 @@ pub(super) async fn describe_all(
             return Ok(tables);
         }
         round += 1;
-        // What keeps a node from applying is told by the rows, or is the very DDL that is missing.
+        // If a node is not applying, either the row comparison reports that, or the missing DDL is the cause.
         participants.barrier().await?;
     }
 }
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_differs_is_told_by_its_difference() {
+    fn differing_table_definitions_are_described() {
         let nodes = [1, 2].map(|number| NodeId::new(number).unwrap());
         let of = |first: &TableDefinition, second: &TableDefinition| {
             let both = [(nodes[0], first.clone()), (nodes[1], second.clone())].into();
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_called_equal_that_was_not_compared() {
+    fn incomplete_comparison_is_not_reported_as_equal() {
         let table = |change: fn(&mut TableBody)| {
             let mut table = TableBody::default();
             change(&mut table);

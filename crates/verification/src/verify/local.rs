@@ -25,20 +25,20 @@ use super::protocol::{
 use super::statements::Statements;
 use super::{Comparisons, repair};
 
-/// A comparison that has asked nothing for so long has ended, whatever became of its coordinator.
+/// A comparison without a request for this long counts as ended, since its coordinator may have failed.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 const WAITER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A node that comes nearer to a barrier may take this many times `barrier_timeout_ms`.
+/// A node that makes progress toward a barrier may take this multiple of `barrier_timeout_ms`.
 pub(super) const BARRIER_LIMITS: u32 = 6;
 
-/// What a comparison has open here.
+/// The local sessions and state of a comparison.
 pub(super) struct VerifySession {
     job: Uuid,
     asked_by: NodeId,
     used: Instant,
     client: Client,
-    /// Opened when something is to be repaired.
+    /// Opened for the first repair.
     pub(super) repair: Option<Client>,
     level: Level,
     /// `None` until the first request that needs them.
@@ -46,7 +46,7 @@ pub(super) struct VerifySession {
     statements: HashMap<TableName, Arc<Statements>>,
 }
 
-/// Answers one call as JSON.
+/// Handles one call, and returns JSON.
 pub(super) async fn answer(comparisons: &Comparisons, from: NodeId, call: Call) -> Result<Bytes> {
     let session =
         comparisons.sessions.lock().entry(call.is_automatic.then_some(from)).or_default().clone();
@@ -149,7 +149,7 @@ async fn open(comparisons: &Comparisons, asked_by: NodeId, call: &Call) -> Resul
     })
 }
 
-/// A session that is one process of load and reads ranges by the key, with further settings.
+/// Opens a session that uses no parallel workers and reads ranges by index, with further settings.
 pub(super) async fn connect(
     comparisons: &Comparisons,
     purpose: &str,
@@ -306,8 +306,8 @@ fn fetched(row: &Row) -> Option<FetchedRow> {
     Some(FetchedRow { state: state(row, 0)?, values: row.get(2), commit_time: row.get(3) })
 }
 
-/// What was committed and applied here until now. A transaction that is visible has its commit record in the WAL; one
-/// of our own after it makes the publisher pass it.
+/// The positions of everything committed and applied here so far. A visible transaction has its commit record in the
+/// WAL, and a later commit by the agent makes the publisher pass that record.
 async fn position(comparisons: &Comparisons, client: &Client) -> Result<BarrierPosition> {
     let row = client.query_one("select pg_current_wal_insert_lsn()::text", &[]).await?;
     let before: Lsn = row.get::<_, String>(0).parse()?;
@@ -321,7 +321,7 @@ async fn position(comparisons: &Comparisons, client: &Client) -> Result<BarrierP
         .context("the local spool is not open")?;
     let mut tail = spool.tail_watch();
     if comparisons.node.activity.has_lost_slot() {
-        // What is not in the spool will be nowhere else, unless it is repaired from here.
+        // Commits that are not in the spool reach other nodes only through a repair from this node.
         return Ok(BarrierPosition {
             published: *tail.borrow(),
             visible: comparisons.node.applied.visible(),
@@ -340,7 +340,7 @@ async fn position(comparisons: &Comparisons, client: &Client) -> Result<BarrierP
     Ok(BarrierPosition { published, visible: comparisons.node.applied.visible() })
 }
 
-/// Waits until this node has applied `target`, longer while it comes nearer; says what is missing if it does not.
+/// Waits until this node has applied `target`, and longer while it makes progress. On timeout, returns what is missing.
 async fn behind(comparisons: &Comparisons, target: &VersionVector) -> Option<String> {
     let here = comparisons.node.identity.node;
     let lacking = |visible: &VersionVector| {

@@ -41,7 +41,7 @@ use uuid::Uuid;
 use crate::api::sql_words;
 use api::{JobBody, JobState};
 
-/// What comparisons count, on the node that coordinates or, for repairs, on the node that was repaired.
+/// The metrics of comparisons. The coordinator counts them, except that the repaired node counts repairs.
 #[derive(Default)]
 struct Metrics {
     jobs: Counter,
@@ -76,7 +76,7 @@ impl Metrics {
     }
 }
 
-/// A comparison: what was asked, how far it is, what was found.
+/// A comparison: its request, progress and results.
 pub(crate) struct Job {
     id: Uuid,
     body: Mutex<JobBody>,
@@ -108,7 +108,7 @@ impl Job {
     }
 }
 
-/// How many comparisons are remembered to be over.
+/// How many ended comparisons are tracked.
 const ENDED_MAX: usize = 64;
 
 type SessionSlot = Arc<tokio::sync::Mutex<Option<local::VerifySession>>>;
@@ -127,7 +127,7 @@ pub struct Comparisons {
     sessions: Mutex<BTreeMap<Option<NodeId>, SessionSlot>>,
     /// Held while this node coordinates an automatic comparison.
     coordinating: tokio::sync::Mutex<()>,
-    /// The comparisons that ended last: what they had asked may still arrive.
+    /// The most recently ended comparisons, whose requests may still arrive.
     ended: Mutex<VecDeque<Uuid>>,
     metrics: Metrics,
 }
@@ -148,7 +148,7 @@ impl Comparisons {
         }
     }
 
-    /// A comparison, of whatever coordinator, is over.
+    /// Records the end of a comparison of any coordinator.
     fn note_end(&self, job: Uuid) {
         let mut ended = self.ended.lock();
         if ended.len() >= ENDED_MAX {
@@ -161,7 +161,7 @@ impl Comparisons {
         self.ended.lock().contains(&job)
     }
 
-    /// Puts a comparison in line, unless one is not over yet: that one is the error.
+    /// Queues a comparison. If another is unfinished, returns that one as the error.
     fn start(&self, body: JobBody, id: Uuid, jobs_max: usize) -> Result<Arc<Job>, Uuid> {
         let mut jobs = self.jobs.lock();
         if let Some(other) = jobs.iter().find(|job| !job.body().state.is_over()) {
@@ -176,7 +176,7 @@ impl Comparisons {
         Ok(job)
     }
 
-    /// The tables that differed when they were compared last, as far as this node coordinated that and remembers it.
+    /// The tables that differed in their last comparison, among the results that this node retains as coordinator.
     pub fn different_tables(&self) -> Vec<String> {
         let mut different = BTreeSet::new();
         for job in self.jobs.lock().iter() {
@@ -218,7 +218,7 @@ impl Comparisons {
     }
 }
 
-/// Runs the comparisons that this node is asked for, one at a time, until shutdown.
+/// Runs the requested comparisons one at a time until shutdown.
 pub async fn run(comparisons: Arc<Comparisons>, stop: Shutdown) -> Result<()> {
     loop {
         tokio::select! {
@@ -236,7 +236,7 @@ pub async fn run(comparisons: Arc<Comparisons>, stop: Shutdown) -> Result<()> {
     }
 }
 
-/// Answers the coordinators of other nodes.
+/// Responds to the coordinators on other nodes.
 pub fn serve(comparisons: &Arc<Comparisons>) {
     findings::serve(comparisons);
     let serving = comparisons.clone();

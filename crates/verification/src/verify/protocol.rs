@@ -19,10 +19,10 @@ use uuid::Uuid;
 use super::{Comparisons, Job, local};
 use crate::api::sql_words;
 
-/// The service under which a node answers.
+/// The name of the peer service.
 pub(super) const SERVICE: &str = "replication.verify";
 
-/// What a call may take beyond the statement that it runs.
+/// The time that a call may take in addition to its statement.
 const CALL_MARGIN_MS: u64 = 5000;
 
 /// A primary key: the text of each of its columns.
@@ -90,9 +90,9 @@ pub(super) enum Request {
     Tables { wanted: Option<String> },
     /// `Digest` of a range.
     Digest { table: TableName, range: Range },
-    /// The key that many rows into the range, if it has so many: `Option<Key>`.
+    /// The key at a row offset in the range, if it has enough rows: `Option<Key>`.
     NextBound { table: TableName, range: Range, rows: u64 },
-    /// Every so many rows a key of the range: `Vec<Key>`.
+    /// Every n-th key of the range: `Vec<Key>`.
     Bounds { table: TableName, range: Range, rows: u64 },
     /// The rows of a range: `Vec<(Key, RowState)>`.
     Rows { table: TableName, range: Range, limit: u64 },
@@ -104,17 +104,17 @@ pub(super) enum Request {
     Look { table: TableName, keys: Vec<Key> },
     /// What the node has committed and applied until now: [`BarrierPosition`].
     Position,
-    /// Waits until all this has been applied; why not, if not: `Option<String>`.
+    /// Waits until these positions are applied, or returns why they are not: `Option<String>`.
     Await { target: VersionVector },
     /// The values of the rows of some keys, in their order: `Vec<Option<FetchedRow>>`.
     Fetch { table: TableName, keys: Vec<Key> },
-    /// Sets rows as they are on a node: `Vec<SetOutcome>`.
+    /// Overwrites rows with those of another node: `Vec<SetOutcome>`.
     Set { table: TableName, from: NodeId, rows: Vec<SetRow> },
     /// The comparison is over.
     End,
 }
 
-/// An [`Request`] of a comparison.
+/// A [`Request`] of a comparison.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Call {
     #[serde(default)]
@@ -126,12 +126,12 @@ pub(super) struct Call {
     pub(super) ask: Request,
 }
 
-/// How far a node is.
+/// A node's position for a barrier.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BarrierPosition {
-    /// Everything that was committed there is published with a commit LSN up to this.
+    /// All its commits are published with a commit LSN up to this one.
     pub(super) published: Lsn,
-    /// What is applied there of the others.
+    /// Its applied positions of the other nodes.
     pub(super) visible: VersionVector,
 }
 
@@ -141,34 +141,34 @@ pub(super) struct FetchedRow {
     pub(super) state: RowState,
     /// In the order of the columns.
     pub(super) values: Vec<Option<String>>,
-    /// When it was committed by its writer, if the server still knows.
+    /// The commit time of its writer, if the server still has it.
     pub(super) commit_time: Option<String>,
 }
 
-/// A row that is to be set.
+/// A row to repair.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct SetRow {
     pub(super) key: Key,
-    /// What was seen there: nothing is done when something else is there now.
+    /// The expected state. The row is left unchanged if its state differs.
     pub(super) seen: Option<RowState>,
-    /// What shall be there.
+    /// The new values.
     pub(super) row: Option<FetchedRow>,
 }
 
 impl SetRow {
-    /// When the row that shall be there was committed by its writer.
+    /// The original commit time of the new values.
     pub(super) fn commit_time(&self) -> Option<&str> {
         self.row.as_ref()?.commit_time.as_deref()
     }
 }
 
-/// What became of it.
+/// The outcome of a row's repair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum SetOutcome {
-    /// It is as asked.
+    /// The row was repaired.
     Done,
-    /// Another row is there now.
+    /// The row has changed since it was compared.
     Moved,
     /// The server refused.
     Refused(String),
@@ -180,10 +180,10 @@ pub(super) enum RequestError {
     /// The node cannot be reached.
     #[error("{reason}")]
     Lost { node: NodeId, reason: String },
-    /// It cannot do what was asked.
+    /// The node could not execute the request.
     #[error("{0}")]
     Failed(String),
-    /// The comparison was cancelled.
+    /// The comparison was canceled.
     #[error("the comparison was canceled")]
     Cancelled,
 }
@@ -212,7 +212,7 @@ impl<'a> Participants<'a> {
         self.comparisons.node.identity.node
     }
 
-    /// Asks one node.
+    /// Sends a request to one node.
     pub(super) async fn ask<T: DeserializeOwned>(
         &self,
         node: NodeId,
@@ -255,7 +255,7 @@ impl<'a> Participants<'a> {
         })
     }
 
-    /// How long the answer may take.
+    /// The timeout for the response.
     fn limit(&self, ask: &Request) -> Duration {
         let config = &self.comparisons.node.config.verify;
         let limit_ms = match ask {
@@ -276,7 +276,7 @@ impl<'a> Participants<'a> {
         Duration::from_millis(limit_ms.saturating_add(CALL_MARGIN_MS))
     }
 
-    /// Asks all nodes at once.
+    /// Sends a request to all nodes concurrently.
     pub(super) async fn ask_all<T: DeserializeOwned>(
         &self,
         ask: Request,
@@ -288,8 +288,7 @@ impl<'a> Participants<'a> {
         join_all(asked).await.into_iter().collect()
     }
 
-    /// Waits until every node has applied everything that any of them has committed until now; answers what keeps one
-    /// from it, if something does.
+    /// Waits until every node has applied all commits of all nodes so far. Returns the reason if a node cannot.
     pub(super) async fn barrier(&self) -> Result<Option<String>, RequestError> {
         let started = Instant::now();
         let result = self.await_positions().await;
@@ -310,7 +309,7 @@ impl<'a> Participants<'a> {
         Ok(first.map(|(node, reason)| format!("node {node} {reason}")))
     }
 
-    /// Tells all nodes that the comparison is over; one that does not hear it finds out by itself.
+    /// Notifies all nodes that the comparison has ended. A node that misses this ends it after a timeout.
     pub(super) async fn end(&self) {
         let told = self.nodes.iter().map(|node| self.call(*node, Request::End));
         let _ = tokio::time::timeout(Duration::from_secs(1), join_all(told)).await;

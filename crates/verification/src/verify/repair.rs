@@ -16,15 +16,15 @@ use super::statements::Statements;
 use super::{Comparisons, local};
 use crate::api::sql_words;
 
-/// How often the replication origin is asked for when another session has it.
+/// The number of attempts to acquire the replication origin while another session holds it.
 const ORIGIN_TRIES: u32 = 250;
 /// How many copies of a keyless row one attempt inserts.
 const COPIES_MAX: i64 = 1000;
 
-/// Sets the rows, each in a transaction of its own; those that clash with each other in one.
+/// Repairs each row in its own transaction, except that rows that conflict with each other share one.
 ///
 /// # Errors
-/// The session broke; what was set before stays. A row that the server refuses is no error, but an outcome.
+/// The session broke; earlier repairs remain. A row that the server rejects is an outcome rather than an error.
 pub(super) async fn set(
     comparisons: &Comparisons,
     slot: &mut Option<Client>,
@@ -105,8 +105,8 @@ fn is_clash(error: &anyhow::Error) -> bool {
 }
 
 impl TableRepair<'_> {
-    /// Sets rows in one transaction, which keeps the latest of their commit times. False, and nothing is set, if one of
-    /// them is no longer as it was seen.
+    /// Repairs rows in one transaction, which keeps the latest of their commit times. Returns false and changes nothing
+    /// if a row has changed since it was compared.
     async fn set(&self, client: &mut Client, rows: &[SetRow]) -> Result<bool> {
         let transaction = client.transaction().await?;
         let time = rows.iter().filter_map(SetRow::commit_time).max();
@@ -137,7 +137,7 @@ impl TableRepair<'_> {
         Ok(true)
     }
 
-    /// Deletes the row that was seen, if one was; nothing if it is not as it was seen.
+    /// Deletes the compared row, if there was one; `None` if it has changed since.
     async fn delete(
         &self,
         transaction: &Transaction<'_>,

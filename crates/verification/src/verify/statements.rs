@@ -10,7 +10,7 @@ use synapsedb_replica::recent::keys;
 use super::key_order::KeyOrder;
 use super::protocol::{Key, Range, TableDefinition, TypedColumn};
 
-/// What the statements of a table are made of.
+/// The SQL fragments for a table's statements.
 pub(super) struct Statements {
     table: String,
     /// The condition for the compared part of the table.
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_compares_whole_keys_and_quotes_what_it_is_given() {
+    fn range_compares_whole_keys_and_quotes_its_bounds() {
         let key = |b: &str, a: &str| Some(vec![b.to_owned(), a.to_owned()]);
         let range = Range { after: key("it's", "1"), through: key("z", "2") };
         assert_eq!(

@@ -18,15 +18,15 @@ use super::protocol::{
 };
 use super::{Job, findings, job};
 
-/// Into how many parts a range that differs is cut.
+/// The number of parts into which a differing range is split.
 const PARTS: u64 = 16;
-/// Rows that are looked at in one call.
+/// The number of rows that one call checks.
 const LOOKED_AT: usize = 500;
-/// Rows that are set in one call; if they are too long for one, they are set one by one.
+/// The number of rows that one call repairs. Rows that are too large for one call are repaired individually.
 const SET_AT_ONCE: usize = 50;
-/// How often a row is set that differs again afterwards.
+/// The number of attempts to repair a row that keeps differing.
 const REPAIRS_MAX: usize = 3;
-/// After a node was late so often, it is not waited for again.
+/// After this many barrier timeouts, a node is no longer waited for.
 const LATE_MAX: usize = 3;
 
 /// How many rows of a keyless table are listed in one call, each of which scans the table.
@@ -50,7 +50,7 @@ pub(super) struct Outcome {
     pub(super) differing: BTreeSet<NodeId>,
 }
 
-/// A row that differed when it was looked at.
+/// A row that differed in a check.
 struct Suspect {
     key: Key,
     looks: Vec<RowSample>,
@@ -65,7 +65,7 @@ struct SuspectVerdicts {
     undecided_reason: Option<String>,
 }
 
-/// What is known of a table that is not compared, or not yet.
+/// The result for a table that has not been compared.
 pub(super) fn body(
     name: &TableName,
     schema_difference: Option<String>,
@@ -75,7 +75,7 @@ pub(super) fn body(
     TableBody { schema, name, schema_difference, error, ..TableBody::default() }
 }
 
-/// Compares a table, and repairs it if `from` says from where.
+/// Compares a table, and repairs it if `from` specifies a source.
 pub(super) async fn verify(
     participants: &Participants<'_>,
     described: &TableDefinition,
@@ -124,7 +124,7 @@ struct Comparison<'a> {
     from: Option<NodeId>,
     body: TableBody,
     suspects: Vec<Suspect>,
-    /// How often a node did not apply in time what the others had committed.
+    /// The number of barrier timeouts.
     late: usize,
 }
 
@@ -181,7 +181,7 @@ impl Comparison<'_> {
         self.settle_suspects().await
     }
 
-    /// A table without primary key: one suspect, the table.
+    /// Treats a table without a primary key as a single suspect row.
     async fn whole(&mut self) -> Result<(), RequestError> {
         let look = self.look_at(&[Key::new()]).await?.pop().unwrap_or_default();
         self.suspects.push(Suspect { key: Key::new(), looks: vec![look] });
@@ -195,7 +195,7 @@ impl Comparison<'_> {
         self.job.update(|job| job.progress.rows += rows);
     }
 
-    /// Compares a range, cutting what differs until it can be listed.
+    /// Compares a range, and splits differing parts until their rows can be listed.
     async fn range(&mut self, whole: Range) -> Result<(), RequestError> {
         let mut ranges = vec![whole];
         let mut first = true;
@@ -223,7 +223,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Cuts a range at the keys of the node that has most rows in it.
+    /// Splits a range at the keys of the node that has the most rows in it.
     async fn cut(
         &self,
         range: &Range,
@@ -231,7 +231,7 @@ impl Comparison<'_> {
     ) -> Result<Vec<Range>, RequestError> {
         let largest = digests.iter().max_by_key(|(_, digest)| digest.rows);
         let Some((node, digest)) = largest else { return Ok(Vec::new()) };
-        // A range that could be listed and has grown since is cut into at least two.
+        // A range that has grown too large to list is split into at least two parts.
         let rows = (digest.rows / PARTS).max(self.config.rows_listed_max / 2).max(1);
         let ask = Request::Bounds { table: self.table.clone(), range: range.clone(), rows };
         let bounds: Vec<Key> = self.participants.ask(*node, ask).await?;
@@ -276,7 +276,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Looks at rows on all nodes.
+    /// Reads the state of rows on all nodes.
     async fn look_at(&self, keys: &[Key]) -> Result<Vec<RowSample>, RequestError> {
         let mut looks = vec![RowSample::new(); keys.len()];
         if self.is_one_row {
@@ -300,7 +300,7 @@ impl Comparison<'_> {
         Ok(looks)
     }
 
-    /// Looks at suspects again until each of them is judged.
+    /// Rechecks the suspect rows until each has a verdict.
     async fn settle(
         &mut self,
         mut suspects: Vec<Suspect>,
@@ -341,7 +341,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Settles what is suspected until now, and repairs what differs if it is to be repaired.
+    /// Decides on the suspect rows so far, and repairs the differing ones if requested.
     async fn settle_suspects(&mut self) -> Result<(), RequestError> {
         let suspects = std::mem::take(&mut self.suspects);
         if self.is_one_row {
@@ -387,7 +387,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Counts a difference, and names it if not too many are named already.
+    /// Counts a difference, and lists it unless the list is full.
     fn name(&mut self, suspect: &Suspect) {
         let Some(look) = suspect.looks.last() else { return };
         let primary = self.participants.comparisons.node.raft.state().primary;
@@ -413,7 +413,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Sets rows as they are on `from` until they no longer differ.
+    /// Copies rows from `from` until they no longer differ.
     async fn repair(&mut self, from: NodeId, mut left: Vec<Suspect>) -> Result<(), RequestError> {
         let mut reasons = BTreeMap::new();
         if self.is_one_row {
@@ -467,7 +467,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Sets rows on every node where they are not as on `from`; answers what was refused.
+    /// Copies rows from `from` to every node on which they differ. Returns the rejected rows.
     async fn set(
         &mut self,
         from: NodeId,

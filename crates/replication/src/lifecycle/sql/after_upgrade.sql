@@ -1,4 +1,5 @@
--- After pg_upgrade: a slot that came along stands in WAL that is gone, most objects have other numbers, and the planner knows nothing.
+-- Cleans up after pg_upgrade: a migrated slot refers to removed WAL, most OIDs have changed, and statistics are
+-- missing.
 select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where slot_name like 'synapsedb\_%'
     and coalesce(database = pg_catalog.current_database(), true);
 delete from synapsedb.owned;

@@ -1,4 +1,4 @@
--- The server has left the cluster: its DDL goes nowhere any more.
+-- Stops the capture of DDL on a server that has left the cluster.
 set session_replication_role = replica; set client_min_messages = warning;
 -- No agent completes these any more, and a pending unique index refuses writes.
 do $pending$

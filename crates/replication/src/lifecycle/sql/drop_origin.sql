@@ -1,5 +1,5 @@
--- Drops the replication origins of a life that has ended ($1 and those of its workers), unless they are what tells how far
--- its node has been applied: those of the present life ($2, empty where there is none) have not come as far.
+-- Drops the replication origins of a former incarnation ($1 and those of its workers). They are kept while they record
+-- the applied position, that is, while those of the current incarnation ($2, or empty) have not reached it.
 select pg_catalog.pg_replication_origin_drop(o.roname)
 from pg_catalog.pg_replication_origin o
 cross join (

@@ -1,4 +1,4 @@
--- What every sequence has given last here. One that was dropped may still be in the table, under a number given again.
+-- The last value of every sequence. A dropped sequence may still be in the table, under an OID that was reused.
 select schema_name, name, last_value
 from (
     select n.nspname::text as schema_name, c.relname::text as name,

@@ -1,2 +1,2 @@
--- The copied node is another node from now on, and everything of it through this commit is here.
+-- Records that the transactions of the copied node are applied through this commit.
 select pg_catalog.pg_replication_origin_advance($1, $2::text::pg_lsn)

@@ -1,4 +1,4 @@
--- Writes down what an earlier life gave ($2 schemas, $3 names, $4 values), if that is known ($1).
+-- Records the last sequence values of an earlier incarnation ($2 schemas, $3 names, $4 values), if they are known ($1).
 with known as (insert into pg_temp.seed_known values ($1))
 insert into pg_temp.seed_given
 select c.oid, g.last_value

@@ -1,2 +1,2 @@
--- Up to where the copied WAL was replayed when this server was started for the first time.
+-- The position at which WAL replay ended during the first start of the copy.
 select pg_catalog.pg_last_wal_replay_lsn()::text

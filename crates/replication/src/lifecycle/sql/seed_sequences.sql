@@ -1,6 +1,6 @@
--- Gives every sequence numbers of this node, above all that the copied node has given or is about to give, above what every node
--- has told of its own, and above what an earlier life of this node gave, as that life's server told. If that is unknown, a whole
--- round of blocks is left out: so much was told at the latest.
+-- Moves every sequence into a range of this node, above the values that the copied node has used or is about to use,
+-- the reservations of all nodes, and the last values of an earlier incarnation of this node. If the latter are unknown,
+-- a whole round of blocks is skipped, because a reservation never lags by more than that.
 do $reseat$
 declare
     me synapsedb.node := (select n from synapsedb.node n);
@@ -27,7 +27,7 @@ begin
         continue when length is null;
         execute pg_catalog.format('select last_value from %s', s.seqrelid::pg_catalog.regclass) into top;
         select s.way * max(s.way * value) into top from (
-            -- The first round is the creator's, as far as no member has a share in it.
+            -- The first round belongs to the creator, except for the shares of other members.
             values (top), (s.high), (s.given), (definition.seqstart + (me.sequence_stride * length - 1) * s.seqincrement)
             union all
             select t.upto from synapsedb.sequence_taken t where (t.schema_name, t.sequence_name) = (s.nspname, s.relname)

@@ -1,5 +1,5 @@
--- How many transactions slot $1 has behind $2 that other nodes must get, and how many subscriptions there are.
--- A message is known by its first byte: O for an origin, T for a truncate, I, U and D for rows with their table behind it.
+-- The number of unpublished transactions in slot $1 after $2, and the number of subscriptions. The first byte
+-- identifies a message: O for an origin, T for a truncate, and I, U and D for rows, followed by their table.
 -- Transactions with the origin synapsedb_global are this node's own.
 select (select pg_catalog.count(*) from (
         select from pg_catalog.pg_logical_slot_peek_binary_changes($1::text::name, null, null,

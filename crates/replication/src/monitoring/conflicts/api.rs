@@ -16,7 +16,7 @@ use utoipa::{IntoParams, OpenApi, ToSchema};
 
 use super::{limit, list};
 
-/// Which conflicts are wanted.
+/// A filter for conflicts.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -25,65 +25,65 @@ pub struct FilterQuery {
     pub table: Option<String>,
     /// A type of conflict, such as `update_update`.
     pub r#type: Option<String>,
-    /// Settled at or after this instant, RFC 3339.
+    /// Resolved at or after this time, RFC 3339.
     pub since: Option<String>,
-    /// How many at most: 100 unless said otherwise, 1000 at most.
+    /// The maximum number of results: 100 by default, and at most 1000.
     pub limit: Option<u32>,
 }
 
-/// The conflicts that were settled on one node.
+/// The conflicts that were resolved on one node.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ConflictsBody {
-    /// The node that answers.
+    /// The responding node.
     pub node: u16,
     /// The newest first.
     pub conflicts: Vec<ConflictBody>,
-    /// Whether there are more that fit.
+    /// Whether more conflicts match.
     pub more: bool,
 }
 
-/// A conflict and how it was settled.
+/// A conflict and its resolution.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ConflictBody {
-    /// Its number on the node that settled it.
+    /// Its ID on the node that resolved it.
     pub id: i64,
-    /// When it was settled there, RFC 3339.
+    /// When it was resolved, RFC 3339.
     pub at: String,
     /// The table's schema.
     pub schema_name: Option<String>,
     /// The table.
     pub table_name: Option<String>,
-    /// What met what.
+    /// The type of conflict.
     pub r#type: Option<String>,
-    /// What stayed.
+    /// The resolution.
     pub resolution: Option<String>,
-    /// By which policy.
+    /// The policy that was applied.
     pub policy: Option<String>,
     /// The primary key.
     #[schema(value_type = Object)]
     pub key: Option<Value>,
-    /// The row that was here.
+    /// The local row.
     #[schema(value_type = Object)]
     pub local_row: Option<Value>,
-    /// The row that came.
+    /// The remote row.
     #[schema(value_type = Object)]
     pub remote_row: Option<Value>,
-    /// Who wrote the row that was here.
+    /// The node that wrote the local row.
     pub local_node: Option<i32>,
     /// Its commit LSN there.
     pub local_lsn: Option<String>,
     /// Its commit time there.
     pub local_time: Option<String>,
-    /// Who wrote the row that came.
+    /// The node that wrote the remote row.
     pub remote_node: Option<i32>,
     /// Its commit LSN there.
     pub remote_lsn: Option<String>,
     /// Its commit time there.
     pub remote_time: Option<String>,
-    /// What the writer of the row that came had seen.
+    /// The version vector of the remote row's writer.
     #[schema(value_type = Object)]
     pub remote_vector: Option<Value>,
-    /// Anything else.
+    /// Further details.
     pub detail: Option<String>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn routes(node: Arc<ThisNode>) -> Router {
         .with_state(node)
 }
 
-/// The newest conflicts that were settled on this node.
+/// The newest conflicts that were resolved on this node.
 #[utoipa::path(get, path = "/replication/conflicts", tag = "replication", params(FilterQuery), responses(
     (status = 200, description = "The newest first", body = ConflictsBody),
     (status = 400, description = "`since` is not a valid timestamp", body = ErrorBody),
@@ -116,7 +116,7 @@ async fn conflicts(
     }
 }
 
-/// One conflict that was settled on this node.
+/// One conflict that was resolved on this node.
 #[utoipa::path(get, path = "/replication/conflicts/{id}", tag = "replication",
     params(("id" = i64, Path, description = "The conflict ID on this node")), responses(
     (status = 200, description = "The conflict, with both rows", body = ConflictBody),

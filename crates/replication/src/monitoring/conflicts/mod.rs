@@ -7,12 +7,12 @@ use synapsedb_replica::this_node::ThisNode;
 
 use api::{ConflictBody, FilterQuery};
 
-/// How many are shown when nobody says how many.
+/// The default number of results.
 const LIMIT: u32 = 100;
-/// How many are shown at most.
+/// The maximum number of results.
 const LIMIT_MAX: u32 = 1000;
 
-/// The newest conflicts that fit the filter; one more than asked for, if there is one.
+/// The newest conflicts that match the filter, with one beyond the limit if there are more.
 async fn list(node: &ThisNode, filter: &FilterQuery, id: Option<i64>) -> Result<Vec<ConflictBody>> {
     let client = node.sql("conflicts").await?;
     client.batch_execute("set timezone = utc; set statement_timeout = '5s'").await?;

@@ -1,4 +1,4 @@
--- For the origin of each lane that waits for a lock: the session at the head of its queue, in words.
+-- For the origin of each apply worker that waits for a lock, describes the session at the head of the lock queue.
 with recursive queue (origin, pid) as (
     select pg_catalog.split_part(application_name, ' ', 3), pg_catalog.unnest(pg_catalog.pg_blocking_pids(pid))
     from pg_catalog.pg_stat_activity

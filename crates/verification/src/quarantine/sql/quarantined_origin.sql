@@ -1,2 +1,2 @@
--- Whose change it is that waits in quarantine.
+-- The origin of a quarantined change.
 select origin from synapsedb.quarantine where id = $1 and message is not null

@@ -1,4 +1,4 @@
--- Deletes a change from the quarantine and answers what it was, as JSON.
+-- Deletes a quarantined change and returns it as JSON.
 with given_up as (delete from synapsedb.quarantine where id = $1 returning *)
 select pg_catalog.to_json(q)::text
 from (

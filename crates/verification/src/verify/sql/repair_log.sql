@@ -1,4 +1,4 @@
--- Notes a repaired row among the conflicts of this node.
+-- Records a repaired row in the conflict log.
 insert into synapsedb.conflict
     (schema_name, table_name, type, resolution, policy, key, local_row, remote_row, local_time, remote_node,
     remote_time, detail)

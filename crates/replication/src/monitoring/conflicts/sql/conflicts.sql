@@ -1,4 +1,4 @@
--- The newest conflicts settled on this node, as JSON: of a table, of a type, since an instant, of a number.
+-- The newest conflicts resolved on this node as JSON, filtered by table, type, time and ID.
 select pg_catalog.to_json(c)::text
 from (
     select id, at, schema_name, table_name, type, resolution, policy, key, local_row, remote_row,
