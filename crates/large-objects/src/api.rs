@@ -13,6 +13,7 @@ use synapsedb_cluster::postgres::{self, settings};
 use synapsedb_pg::client;
 use utoipa::{OpenApi, ToSchema};
 
+/// The route that runs a step.
 pub const PATH: &str = "/large-objects/step";
 /// Clients queue behind a step that waits for a lock.
 const LOCK_TIMEOUT: &str = "10s";
@@ -23,7 +24,9 @@ const LOCK_TIMEOUT: &str = "10s";
 pub struct LargeObjectRequest {
     /// By default, the database in the agent's configuration.
     pub database: Option<String>,
+    /// The step to run.
     pub step: LargeObjectStep,
+    /// The parameter of the step's query.
     #[schema(value_type = Object)]
     pub argument: Value,
 }
@@ -32,12 +35,19 @@ pub struct LargeObjectRequest {
 #[derive(Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum LargeObjectStep {
+    /// Checks whether replication is in the given state.
     IsEnabled,
+    /// Enables or disables replication on all nodes.
     Switch,
+    /// Returns the digests of a batch of unreplicated objects.
     Digests,
+    /// Compares digests with those of the local objects.
     Compare,
+    /// Publishes a batch of objects.
     Publish,
+    /// Updates this node's probe row, and returns it.
     Mark,
+    /// Checks whether this node has applied a probe row.
     HasMark,
 }
 

@@ -37,12 +37,14 @@ pub struct Sequences {
 }
 
 impl Sequences {
+    /// Creates the state. Handovers run on the current runtime.
     pub fn new(recent: Arc<RecentWrites>) -> Arc<Self> {
         let overruns = Arc::<Overruns>::default();
         let allocator = Mutex::new(Allocator::new(recent.node.clone(), overruns.clone()));
         Arc::new(Self { recent, allocator, overruns, runtime: tokio::runtime::Handle::current() })
     }
 
+    /// The warnings about recent range overruns.
     pub fn warnings(&self) -> Vec<String> {
         self.overruns.warnings()
     }

@@ -25,6 +25,7 @@ pub struct SchemaComparison {
     pub is_identical: bool,
 }
 
+/// Responds to the members that query which relations this node has dropped.
 pub fn serve(node: &Arc<ThisNode>) {
     node.peers.serve_json(DROPPED_RELATIONS, node, async |node, _, relations: Vec<u32>| {
         dropped_relations(&node, &relations).await.map_err(|error| format!("{error:#}"))

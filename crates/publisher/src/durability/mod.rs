@@ -103,6 +103,7 @@ pub struct Durability {
 }
 
 impl Durability {
+    /// Creates the state and registers its metrics. No class is enforced until the publisher runs.
     pub fn new(node: Arc<ThisNode>, registry: &mut prometheus_client::registry::Registry) -> Self {
         let starting = "the local WAL is not being read yet".to_owned();
         Self {

@@ -24,7 +24,12 @@ pub enum DecodingMode {
     #[default]
     Streaming,
     /// Transactions are sent at their commit, until both the position and the time have passed.
-    AtCommit { through: Lsn, until: Instant },
+    AtCommit {
+        /// The position that the stream must pass.
+        through: Lsn,
+        /// The earliest time at which streaming resumes.
+        until: Instant,
+    },
     /// Values are sent in binary form, until a row has arrived that is too long for its text form.
     Binary,
 }

@@ -29,6 +29,7 @@ pub enum RelationKind {
 }
 
 impl RelationKind {
+    /// Classifies a relation by its schema and name.
     pub fn of(relation: &change::Relation) -> Self {
         match (relation.schema.as_str(), relation.name.as_str()) {
             ("synapsedb", "ddl") => Self::Ddl,

@@ -43,12 +43,14 @@ pub struct BranchState {
 pub enum Finish {
     /// Commit it with this timestamp, and publish it.
     Publish(Timestamp),
+    /// Roll it back.
     RollBack,
 }
 
 /// Controls a vote that is running.
 #[derive(Clone, Default)]
 pub struct VoteControl {
+    /// Cancels the vote.
     pub cancel: CancellationToken,
     progress: Arc<AtomicU64>,
 }
@@ -59,6 +61,7 @@ impl VoteControl {
         self.progress.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// A counter that rises while the vote makes progress.
     pub fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
     }
@@ -138,14 +141,17 @@ impl Branches {
         last_ms != 0 && lease_clock_ms() < last_ms + IN_USE_MS
     }
 
+    /// Whether no global transaction has a branch.
     pub fn is_empty(&self) -> bool {
         self.entries.lock().is_empty()
     }
 
+    /// Whether the transaction has a branch.
     pub fn contains(&self, gid: &Gid) -> bool {
         self.entries.lock().contains_key(gid)
     }
 
+    /// The current activity of each branch that has one.
     pub fn reports(&self) -> Vec<BranchReport> {
         let report = |(gid, entry): (&Gid, &Entry)| {
             Some(BranchReport { gid: gid.clone(), activity: entry.activity.clone()? })
@@ -406,6 +412,7 @@ pub struct CopyClaim {
 }
 
 impl CopyClaim {
+    /// The claimed transaction.
     pub fn gid(&self) -> &Gid {
         &self.gid
     }
@@ -420,10 +427,12 @@ impl CopyClaim {
         self.branches.released.send_if_modified(|released| released.insert(self.gid.clone()));
     }
 
+    /// Whether its prepared state was rolled back so that it can be applied.
     pub fn is_released(&self) -> bool {
         self.branches.released.borrow().contains(&self.gid)
     }
 
+    /// Ends the claim after the transaction has committed.
     pub fn committed(mut self) {
         self.is_committed = true;
     }

@@ -31,12 +31,15 @@ pub struct LocalShards {
 /// What this node does with a change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Disposition {
+    /// It is applied as usual.
     Apply,
+    /// It is ignored, because this node does not store the shard.
     Skip,
     /// Only the WAL archive needs it.
     Archive,
     /// The shard is moving, so the old row may be missing. The new row is kept unless the shard is leaving.
     Replace {
+        /// Whether the new row is kept.
         keeps: bool,
     },
 }
@@ -56,6 +59,7 @@ impl RowFilter {
         shards.map(|shards| Self::new(shards.clone(), relation)).transpose()
     }
 
+    /// Creates the filter. Fails if the relation lacks the shard key.
     pub fn new(shards: LocalShards, relation: &Relation) -> Result<Arc<Self>> {
         let table = quote::qualified(&relation.schema, &relation.name);
         let columns: Vec<_> = relation.columns.iter().map(|column| column.name.clone()).collect();
@@ -64,6 +68,7 @@ impl RowFilter {
         Ok(Arc::new(Self { shards, key, table, columns }))
     }
 
+    /// Decides on a change by the shard of its row.
     pub fn disposition(&self, change: &Change<'_>) -> Disposition {
         let ((Some(OldTuple::Full(row)), _) | (None, Some(row))) = change.rows() else {
             return Disposition::Apply;
@@ -133,6 +138,7 @@ impl Replacements {
         Ok(())
     }
 
+    /// Adds a row that is to be written if it `exists`, and otherwise deleted.
     pub fn push(
         &mut self,
         filter: &Arc<RowFilter>,
@@ -162,6 +168,7 @@ impl Replacements {
         batch.archived.push((exists, row));
     }
 
+    /// Whether the collected rows should be written now.
     pub fn is_full(&self) -> bool {
         self.bytes >= BATCH_BYTES
     }

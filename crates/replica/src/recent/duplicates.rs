@@ -16,7 +16,9 @@ use super::RecentWrites;
 /// Two copies of one transaction, each as its publisher and its commit LSN there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Duplicate {
+    /// The copy that this node skipped.
     pub skipped: (NodeId, Lsn),
+    /// The copy that this node applied.
     pub applied: (NodeId, Lsn),
 }
 
@@ -37,6 +39,7 @@ impl Duplicate {
 pub struct Duplicates(Mutex<Vec<Duplicate>>);
 
 impl Duplicates {
+    /// Records a duplicate. Idempotent.
     pub fn add(&self, duplicate: Duplicate) {
         let mut duplicates = self.0.lock();
         if !duplicates.contains(&duplicate) {

@@ -26,9 +26,13 @@ pub(crate) type QualifiedName = (String, String);
 /// A foreign key as it was declared.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub struct ForeignKey {
+    /// The name of the constraint.
     pub name: String,
+    /// The referencing table.
     pub child: QualifiedName,
+    /// The referenced table.
     pub parent: QualifiedName,
+    /// The referencing and referenced columns.
     pub columns: Vec<ColumnPair>,
     /// The child's primary key, if it has one.
     pub child_key: Vec<String>,
@@ -37,7 +41,9 @@ pub struct ForeignKey {
 /// A referencing column and the column that it references.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub struct ColumnPair {
+    /// The name of the referencing column.
     pub child: String,
+    /// The name of the referenced column.
     pub parent: String,
     /// The condition that the child `c` refers to the parent `p`.
     pub has_parent: String,

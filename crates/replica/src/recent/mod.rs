@@ -58,7 +58,9 @@ const HISTORY_ENTRY_BYTES: usize = 384;
 
 /// This node's conflict history, with the checks that are pending on it.
 pub struct RecentWrites {
+    /// The local node.
     pub node: Arc<ThisNode>,
+    /// The spools of all origins.
     pub spools: Arc<Spools>,
     /// The index of recent writes.
     history: Mutex<History>,
@@ -67,17 +69,26 @@ pub struct RecentWrites {
     undecoded: Mutex<UndecodedVisibility>,
     /// The origins, including this node, whose spools have been read at startup.
     rebuilt: watch::Sender<BTreeSet<NodeId>>,
+    /// The local commits that may not be visible yet.
     pub own_commits: OwnCommits,
+    /// The routers' recent commit markers.
     pub outcomes: Outcomes,
+    /// The table rewrites that hide the writers of rows.
     pub rewrites: Rewrites,
     /// Shared with the routers.
     pub marking: Arc<marking::MarkingRules>,
     pub(crate) truncated: TruncatedRowWriters,
+    /// The pending foreign key checks.
     pub orphans: OrphanChecks,
+    /// The pending rechecks of local writes that were decoded late.
     pub rechecks: Rechecks,
+    /// The retries that wait for an apply worker.
     pub retries: Retries,
+    /// The primary terms and their orphans.
     pub terms: TermTracker,
+    /// The unfinished global transactions.
     pub branches: Arc<Branches>,
+    /// The global transactions that arrived twice.
     pub duplicates: Duplicates,
     /// See [`RecentWrites::catalog`].
     catalog: AtomicU64,

@@ -13,6 +13,7 @@ use super::foreign_keys::{ForeignKey, OrphanCandidates};
 #[derive(Default)]
 pub struct OrphanChecks {
     pending: Mutex<BTreeMap<Arc<ForeignKey>, PendingOrphanCheck>>,
+    /// Notified when checks are queued.
     pub asked: Notify,
 }
 
@@ -23,6 +24,7 @@ pub struct PendingOrphanCheck {
     pub values: BTreeMap<Vec<String>, Option<RowVersion>>,
     /// All children must be checked, because too many parents were removed or their values are unknown.
     pub all: bool,
+    /// The transactions that must be visible before the check runs.
     pub awaits: VersionVector,
 }
 

@@ -47,6 +47,7 @@ pub struct Recheck {
 }
 
 impl Recheck {
+    /// Creates a recheck that has not been attempted.
     pub fn new(
         (relation, change): (Bytes, Bytes),
         version: RowVersion,
@@ -62,6 +63,7 @@ impl Recheck {
 #[derive(Default)]
 pub struct Rechecks {
     pending: Mutex<Vec<Recheck>>,
+    /// Wakes the task that runs the rechecks.
     pub asked: Notify,
     /// Whether all rechecks are done, including those found at startup. Until then, the history is not pruned.
     are_done: AtomicBool,

@@ -37,6 +37,7 @@ pub struct RepeatedResolution {
 pub struct Retry {
     /// The origin of the change.
     pub origin: NodeId,
+    /// The change to retry.
     pub asked: RetryTarget,
     /// Receives the result: success, or the reason for the failure.
     pub answer: oneshot::Sender<Result<(), String>>,
@@ -58,6 +59,7 @@ impl Retries {
         !self.too_much.swap(too_much, Ordering::Relaxed) && too_much
     }
 
+    /// Whether the history of the quarantined changes has exceeded its limit.
     pub fn is_too_much(&self) -> bool {
         self.too_much.load(Ordering::Relaxed)
     }

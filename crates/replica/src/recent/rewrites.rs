@@ -27,8 +27,11 @@ pub struct Rewrites {
 /// A table, and the `xmin` with which its rows were rewritten.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RewrittenTable {
+    /// The ID of the rewriting transaction.
     pub xmin: String,
+    /// The table's schema.
     pub schema: String,
+    /// The table's name.
     pub table: String,
 }
 

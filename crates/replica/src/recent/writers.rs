@@ -23,7 +23,9 @@ const READS_MAX: u32 = 5;
 
 /// The table whose writers are searched for.
 pub struct Table {
+    /// The table's schema.
     pub schema: String,
+    /// The table's name.
     pub name: String,
     /// The unique indexes of the local table.
     pub keys: LocalKeys,

@@ -19,8 +19,11 @@ use crate::global::copy;
 /// A transaction that no other node applies.
 #[derive(Clone, Copy, Debug)]
 pub struct Orphan {
+    /// The ended term to which it belongs.
     pub term: Epoch,
+    /// Whether its client may have received a success.
     pub acknowledgment: Acknowledgment,
+    /// Whether it contains DDL, which cannot be replayed or reverted.
     pub has_ddl: bool,
     /// It may have read the orphans that committed before this position: its commit, or its PREPARE.
     pub read_before: Lsn,

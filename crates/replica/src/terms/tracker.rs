@@ -43,6 +43,7 @@ pub enum OwnState {
     /// The agent has started, and has not yet learned whether a failover took place while it was down.
     #[default]
     Unknown,
+    /// It contains no orphans.
     Clean,
     /// It does; the text explains what is being done about them.
     Orphaned(String),
@@ -56,7 +57,9 @@ pub struct TermTracker {
     /// The position up to which a majority has acknowledged this node's own stream.
     replicated: AtomicU64,
     scans: Mutex<BTreeMap<(NodeId, Incarnation), SharedScan>>,
+    /// Pauses the apply workers during a revert.
     pub limit: ApplyLimit,
+    /// Whether this node's own data contains orphans.
     pub own: watch::Sender<OwnState>,
     /// The GIDs of users' transactions that were prepared here in a term that has ended.
     pub stranded: watch::Sender<Vec<String>>,

@@ -54,16 +54,22 @@ pub enum LaneState {
 pub struct LockWait {
     /// Describes the lock's holder and the remedy.
     pub holder: String,
+    /// The worker's applied position when the wait was observed.
     pub applied: Lsn,
+    /// When the observation expires.
     pub until: Instant,
 }
 
 /// The most recently recorded activity of one origin's apply worker.
 #[derive(Default)]
 pub struct LaneActivity {
+    /// The state of the apply worker.
     pub state: LaneState,
+    /// Its last observed lock wait.
     pub lock_wait: Option<LockWait>,
+    /// The node from which the origin's transactions are fetched.
     pub source: Option<NodeId>,
+    /// Why fetching has failed, if it has.
     pub fetch_error: Option<String>,
     /// The transactions that are being applied, with their commit times.
     pub sent: VecDeque<(Lsn, Timestamp)>,
@@ -82,19 +88,25 @@ pub struct LaneActivity {
 pub struct NodeActivity {
     /// Whether the internal schema, the triggers and the publication exist.
     pub(crate) installed: bool,
+    /// Whether the publisher is reading the local WAL.
     pub publishing: bool,
+    /// The position up to which it has read.
     pub read: Lsn,
+    /// The position up to which the local spool is durable.
     pub confirmed: Lsn,
+    /// Why the publisher is not running.
     pub publish_error: Option<String>,
     /// The slot or its WAL is lost, so the remaining commits can never be spooled.
     pub(crate) slot_lost: bool,
     /// The end of the spool at the last decoding error, and the number of errors there.
     decoding_errors: Option<(Lsn, u32)>,
+    /// The objects that exist only on this node.
     pub not_replicated: UnreplicatedObjects,
     /// The roles and other global objects that are not synchronized yet, with the reasons.
     pub unsettled: Vec<String>,
     /// Changes that wait in quarantine, at most [`QUARANTINED_COUNTED_MAX`].
     pub quarantined: u64,
+    /// The activity of each origin's fetcher and apply worker.
     pub lanes: BTreeMap<NodeId, LaneActivity>,
     pub(crate) probes: BTreeMap<NodeId, (Probe, Instant)>,
 }
@@ -129,6 +141,7 @@ pub struct ActivityTracker {
     inner: Mutex<NodeActivity>,
     /// The slot exists and the startup safety check has passed, so all later writes are replicated.
     prepared: watch::Sender<bool>,
+    /// When this instance of replication started.
     pub started: Instant,
 }
 
@@ -148,26 +161,32 @@ impl ActivityTracker {
         self.inner.lock()
     }
 
+    /// Records that the internal schema, the triggers and the publication exist.
     pub fn installed(&self) {
         self.lock().installed = true;
     }
 
+    /// Whether the internal schema, the triggers and the publication exist.
     pub fn is_installed(&self) -> bool {
         self.lock().installed
     }
 
+    /// Records that the slot exists and the startup safety check has passed.
     pub fn slot_is_there(&self) {
         self.prepared.send_if_modified(|prepared| !std::mem::replace(prepared, true));
     }
 
+    /// Whether the slot exists and the startup safety check has passed.
     pub fn is_prepared(&self) -> bool {
         *self.prepared.borrow()
     }
 
+    /// Follows [`Self::is_prepared`].
     pub fn prepared(&self) -> watch::Receiver<bool> {
         self.prepared.subscribe()
     }
 
+    /// Records the positions of the running publisher.
     pub fn published(&self, read: Lsn, confirmed: Lsn) {
         let mut inner = self.lock();
         (inner.publishing, inner.read, inner.confirmed) = (true, read, confirmed);
@@ -200,34 +219,42 @@ impl ActivityTracker {
         ))
     }
 
+    /// The objects that exist only on this node.
     pub fn not_replicated(&self) -> UnreplicatedObjects {
         self.lock().not_replicated.clone()
     }
 
+    /// Records the global objects that are not synchronized yet.
     pub fn set_unsettled(&self, unsettled: Vec<String>) {
         self.lock().unsettled = unsettled;
     }
 
+    /// Records the objects that exist only on this node.
     pub fn set_not_replicated(&self, found: UnreplicatedObjects) {
         self.lock().not_replicated = found;
     }
 
+    /// Records the number of quarantined changes.
     pub fn set_quarantined(&self, count: u64) {
         self.lock().quarantined = count;
     }
 
+    /// Records that the slot or its WAL is lost.
     pub fn slot_is_lost(&self) {
         self.lock().slot_lost = true;
     }
 
+    /// Whether the slot or its WAL is lost.
     pub fn has_lost_slot(&self) -> bool {
         self.lock().slot_lost
     }
 
+    /// Whether the publisher is reading the local WAL.
     pub fn is_publishing(&self) -> bool {
         self.lock().publishing
     }
 
+    /// Records that the publisher has failed, and logs the error if it is new.
     pub fn publish_failed(&self, error: &anyhow::Error) {
         let text = format!("{error:#}");
         let mut inner = self.lock();
@@ -248,12 +275,14 @@ impl ActivityTracker {
         inner.publish_error = Some(text.to_owned());
     }
 
+    /// Records that the transactions of `origin` are being fetched from `source`.
     pub fn fetching(&self, origin: NodeId, source: NodeId) {
         let mut inner = self.lock();
         let lane = inner.lanes.entry(origin).or_default();
         (lane.source, lane.fetch_error) = (Some(source), None);
     }
 
+    /// Records that fetching has failed, and logs the error if it is new.
     pub fn fetch_failed(&self, origin: NodeId, source: NodeId, error: &anyhow::Error) {
         let text = format!("from node {source}: {error:#}");
         let mut inner = self.lock();
@@ -274,10 +303,12 @@ impl ActivityTracker {
         changed
     }
 
+    /// Records that an apply worker waits for a statement that runs in the background.
     pub fn waiting_for_ddl(&self, origin: NodeId, statement: &str) {
         self.set(origin, LaneState::WaitingForDdl(statement.to_owned()));
     }
 
+    /// Records that an apply worker is no longer waiting.
     pub fn flowing(&self, origin: NodeId) {
         // A worker remains blocked until its transaction has been applied.
         let mut inner = self.lock();
@@ -287,6 +318,7 @@ impl ActivityTracker {
         }
     }
 
+    /// Records that an apply worker has committed through `lsn`, which clears its failures.
     pub fn applied(&self, origin: NodeId, lsn: Lsn) {
         let mut inner = self.lock();
         let lane = inner.lanes.entry(origin).or_default();
@@ -345,10 +377,12 @@ impl ActivityTracker {
         self.lock().read
     }
 
+    /// Records that an apply worker waits for the transaction `lsn` of node `cause`.
     pub fn waiting_for(&self, origin: NodeId, cause: NodeId, lsn: Lsn) {
         self.set(origin, LaneState::Waiting(cause, lsn));
     }
 
+    /// Records that the next commit time of `origin` is `us` microseconds too far ahead, and logs that once.
     pub fn clock_skew(&self, origin: NodeId, us: i64) {
         let known = matches!(
             self.lock().lanes.get(&origin).map(|lane| &lane.state),
@@ -362,6 +396,7 @@ impl ActivityTracker {
         }
     }
 
+    /// Records that a transaction cannot be applied, and logs the reason if it is new.
     pub fn blocked(&self, origin: NodeId, lsn: Lsn, reason: &str) {
         if self.set(origin, LaneState::Blocked(lsn, reason.to_owned())) {
             tracing::error!(%origin, %lsn, "could not apply the transaction; replication from its origin is \
@@ -369,6 +404,7 @@ impl ActivityTracker {
         }
     }
 
+    /// Records the newest probe row of each node.
     pub fn probes(&self, probes: BTreeMap<NodeId, Probe>) {
         let now = Instant::now();
         self.lock().probes = probes.into_iter().map(|(node, probe)| (node, (probe, now))).collect();

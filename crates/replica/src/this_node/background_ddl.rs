@@ -14,7 +14,9 @@ const WAIT_ENDS_AFTER: Duration = Duration::from_secs(30);
 /// A row of `synapsedb.pending_ddl`.
 #[derive(Clone, Debug)]
 pub struct PendingStatement {
+    /// The ID of the row.
     pub id: i64,
+    /// The node on which the statement was issued.
     pub origin: i32,
     /// The command and the name of its index.
     pub summary: String,
@@ -23,6 +25,7 @@ pub struct PendingStatement {
 /// Identifies a statement in the stream of an origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatementKey {
+    /// The commit LSN of its transaction.
     pub commit_lsn: Lsn,
     /// Distinguishes the statements of one transaction.
     pub number: usize,
@@ -41,6 +44,7 @@ pub struct BackgroundDdl {
     pub recorded: Notify,
     /// Changes when a pending statement has completed or failed.
     pub ended: watch::Sender<()>,
+    /// The statements that have not completed, in order.
     pub pending: Mutex<Vec<PendingStatement>>,
     /// Kept here because an apply worker is restarted when its transaction times out.
     lock_waits: Mutex<BTreeMap<NodeId, LockWait>>,

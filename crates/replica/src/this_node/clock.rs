@@ -46,6 +46,7 @@ pub struct OwnClock {
 }
 
 impl OwnClock {
+    /// Creates the clock and registers its metric.
     pub fn new(registry: &mut Registry) -> Self {
         let behind_ms = Gauge::default();
         registry.register(

@@ -31,14 +31,19 @@ pub type Table = (String, String);
 pub struct TableGap {
     /// `None` if any table can be affected.
     pub table: Option<Table>,
+    /// A description of the first gap.
     pub cause: String,
+    /// Whether verification found the first gap.
     pub is_difference: bool,
+    /// The ID of the last gap.
     pub last_id: i64,
+    /// Whether the table may be repaired automatically.
     pub may_repair: bool,
     /// Whether the table existed on this node when the gaps were recorded.
     pub existed: bool,
 }
 
+/// The gaps that have committed, and those that are about to.
 #[derive(Default)]
 pub struct KnownGaps {
     /// `None` until the server has been queried.
@@ -58,10 +63,12 @@ pub struct GapTracker {
 }
 
 impl GapTracker {
+    /// Follows the known gaps.
     pub fn watch(&self) -> watch::Receiver<KnownGaps> {
         self.known.subscribe()
     }
 
+    /// The committed gaps by table; empty until the server has been queried.
     pub fn stored(&self) -> Vec<TableGap> {
         self.known.borrow().stored.clone().unwrap_or_default()
     }
@@ -101,6 +108,7 @@ pub fn cause(kind: &str, table: Option<&Table>, sqlstate: Option<&str>) -> Strin
     }
 }
 
+/// Responds to the members that wait until this node knows of their gaps.
 pub fn serve(node: &Arc<ThisNode>) {
     node.peers.serve_json(AWAIT_REPORT, node, async |node, from, (): ()| {
         let mut states = node.raft.watch();

@@ -19,6 +19,7 @@ struct ConflictLabels {
 
 /// The counters of this component.
 #[derive(Clone, Default)]
+#[expect(missing_docs, reason = "the help texts in `register` describe the fields")]
 pub struct Metrics {
     pub published_transactions: Counter,
     pub spool_syncs: Counter,
@@ -47,6 +48,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
+    /// Creates and registers the metrics.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let mut add = |name: &str, help: &str, counter: &Counter| {
@@ -164,20 +166,24 @@ impl Metrics {
         }
     }
 
+    /// Sets the gauges of unreplicated objects.
     pub fn not_replicated(&self, found: &UnreplicatedObjects) {
         let value = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         self.large_objects.set(value(found.large_objects));
         self.unlogged_tables.set(value(found.unlogged_tables));
     }
 
+    /// Sets the number of quarantined changes.
     pub fn quarantined(&self, count: i64) {
         self.quarantined_changes.set(count);
     }
 
+    /// Counts one conflict.
     pub fn conflict(&self, kind: &'static str, table: &str) {
         self.conflicts(kind, table, 1);
     }
 
+    /// Counts the conflicts of several rows.
     pub fn conflicts(&self, kind: &'static str, table: &str, rows: u64) {
         self.conflicts
             .get_or_create(&ConflictLabels { kind, table: table.to_owned() })
@@ -188,6 +194,7 @@ impl Metrics {
         self.remembered_writes.set(i64::try_from(entries).unwrap_or(i64::MAX));
     }
 
+    /// Counts applied transactions, and their rows that had no effect.
     pub fn applied(&self, transactions: u64, ineffective: u64) {
         self.applied_transactions.inc_by(transactions);
         self.ineffective_rows.inc_by(ineffective);

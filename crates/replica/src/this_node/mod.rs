@@ -41,23 +41,39 @@ use progress::AppliedPositions;
 
 /// The state of the local node that all replication tasks share.
 pub struct ThisNode {
+    /// The section `[replication]` of the configuration.
     pub config: Config,
     /// The SQL that is installed in the database.
     pub schema: &'static InternalSchema,
+    /// The cluster, node and incarnation of the local data.
     pub identity: Identity,
+    /// The database that this instance replicates.
     pub scope: scope::Scope,
+    /// Calls and streams to other agents.
     pub peers: peers::Handle,
+    /// Failure detection and heartbeats.
     pub gossip: gossip::Handle,
+    /// The cluster state.
     pub raft: raft::Handle,
+    /// The local server.
     pub postgres: postgres::Handle,
+    /// The applied position of every origin.
     pub applied: AppliedPositions,
+    /// The parts of endpoint and global transactions that this node lacks.
     pub gaps: gaps::GapTracker,
+    /// The tables that local clients have written since their last verification.
     pub table_writes: table_writes::TableWrites,
+    /// Wakes the polling loops after users have written.
     pub writes: user_writes::UserWrites,
+    /// Detects that the clock was set back.
     pub clock: OwnClock,
+    /// The free disk space.
     pub space: DiskSpace,
+    /// The activity of the replication tasks.
     pub activity: ActivityTracker,
+    /// The concurrent DDL of other nodes that has not completed here.
     pub background_ddl: BackgroundDdl,
+    /// The metrics of replication.
     pub metrics: Metrics,
     /// Changes at every start of the agent, and is written into the probe row.
     pub boot: uuid::Uuid,

@@ -25,6 +25,7 @@ pub struct AppliedPositions {
     visible: Arc<watch::Sender<VersionVector>>,
     durable: Arc<watch::Sender<Option<VersionVector>>>,
     partial: Arc<Mutex<BTreeMap<NodeId, FramePosition>>>,
+    /// The position of each origin's last DDL.
     pub last_ddl: Arc<LastDdl>,
 }
 

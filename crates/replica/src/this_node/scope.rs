@@ -22,6 +22,7 @@ pub const RESTORED: &str = "restored";
 /// The state that all databases of the server share.
 #[derive(Default)]
 pub struct SharedServer {
+    /// The commits of additional databases that have not been released.
     pub ledger: Mutex<CommitLedger>,
     /// Notifies the main database's publisher when the ledger's limit or `awaited` has changed.
     pub changed: Notify,
@@ -39,6 +40,7 @@ pub struct SharedServer {
 pub struct Recovering;
 
 impl SharedServer {
+    /// Fails while a restore has left transactions to apply in any database.
     pub fn check_recovered(&self) -> Result<(), Recovering> {
         let mut restored = self.restored.lock();
         restored.retain(|dir| dir.exists());
@@ -52,9 +54,11 @@ pub type RoleBarrier = Box<dyn Fn(NodeId, Lsn) -> BoxFuture<'static, ()> + Send 
 /// See the [module](self).
 #[derive(Default)]
 pub struct Scope {
+    /// The replicated database.
     pub database: DatabaseId,
     /// The OID of an additional database.
     pub oid: u32,
+    /// The state that it shares with the server's other databases.
     pub server: Arc<SharedServer>,
     /// Only the stream of the main database carries roles.
     pub roles: Option<RoleBarrier>,
@@ -69,6 +73,7 @@ pub struct Scope {
 }
 
 impl Scope {
+    /// The scope of the main database.
     pub fn main(spool_dir: &Path) -> Self {
         let scope = Self { previous_stop_ms: lease_clock_ms(), ..Self::default() };
         // Sessions in additional databases may have been waiting since before the agent started.

@@ -38,12 +38,14 @@ impl UserWrites {
         other
     }
 
+    /// Whether the write detector also serves other databases.
     pub fn has_other_databases(&self) -> bool {
         let mut others = self.others.lock();
         others.retain(|_, last| last.strong_count() > 0);
         !others.is_empty()
     }
 
+    /// Reports a write, which wakes the polling loops.
     pub fn report(&self) {
         self.last.send_replace(Instant::now());
     }
@@ -57,6 +59,7 @@ impl UserWrites {
         }
     }
 
+    /// Whether no write was reported recently.
     pub fn is_idle(&self) -> bool {
         self.last.borrow().elapsed() >= IDLE_AFTER
     }

@@ -48,6 +48,7 @@ pub struct TwoPhase {
 }
 
 impl TwoPhase {
+    /// Creates the parts and registers their metrics.
     pub fn new(recent: Arc<RecentWrites>, registry: &mut Registry) -> Self {
         let commit_seconds = Histogram::new(exponential_buckets(0.000_5, 2.0, 16));
         let help = "Time from the PREPARE of a global transaction to its commit";

@@ -117,6 +117,7 @@ type SessionSlot = Arc<tokio::sync::Mutex<Option<local::VerifySession>>>;
 pub struct Comparisons {
     pub(crate) node: Arc<ThisNode>,
     pub(crate) recent: Arc<RecentWrites>,
+    /// The persistent state of background verification.
     pub journal: journal::Journal,
     /// Notified when a table with a gap has been found equal on all nodes, or a change has been retried.
     pub(crate) repair_due: Notify,
@@ -133,6 +134,7 @@ pub struct Comparisons {
 }
 
 impl Comparisons {
+    /// Opens the journal and registers the metrics.
     pub fn new(recent: Arc<RecentWrites>, registry: &mut Registry) -> Self {
         Self {
             node: recent.node.clone(),
