@@ -1,134 +1,97 @@
 //! The errors of an apply worker: which transaction could not be applied, and whether the error is transient.
 
-use anyhow::anyhow;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::wire::backend::ServerError;
 use synapsedb_replica::server_errors::{AWAITS_DDL, is_transient};
 
-use super::worker::{ApplyWorker, UNMET};
+/// The SQLSTATE with which a statement aborts its transaction if it does not find the expected row.
+pub(crate) const UNMET: &str = "SY001";
 
-/// Why an apply worker stopped: the transaction that could not be applied. Nothing of it, and nothing after it, was.
+/// The SQLSTATE of a statement that timed out or was canceled.
+pub(crate) const CANCELED: &str = "57014";
+
+/// A transaction that could not be applied. No part of it, and no later transaction, was committed.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) commit_lsn: Lsn,
-    /// What the server said.
-    pub(crate) error: Option<ServerError>,
-    /// What we said, if it was not the server.
-    pub(crate) reason: String,
-    /// Tag and place in its transaction, if a DDL statement failed.
-    pub(crate) ddl: Option<(String, usize)>,
-    /// It was one of a run: which one, the next apply worker finds out by applying them one by one.
+    cause: Cause,
+    /// The command tag, if a DDL statement failed.
+    pub(crate) ddl: Option<String>,
+    /// Whether the failure is that of an unknown transaction in the run that ends at `commit_lsn`.
     pub(crate) run: bool,
-    /// What it holds is not understood, so that nothing may be done without it.
-    pub(crate) unreadable: bool,
+}
+
+/// Why a transaction failed.
+#[derive(Debug)]
+pub(crate) enum Cause {
+    Server(ServerError),
+    /// The agent cannot apply the transaction in the way that it attempted.
+    Refused(String),
+    /// A message cannot be decoded, so it can be neither applied nor quarantined.
+    Unreadable(String),
 }
 
 impl Failure {
-    /// Whether it passes by itself: a serialization failure, a deadlock, a lock that was waited for too long, a server
-    /// that stops, or one without space.
-    pub(crate) fn is_transient(&self) -> bool {
-        // A library that a statement names and that is not here does not come by itself.
-        let is_missing = |code: &str| self.ddl.is_some() && code == "58P01";
-        self.error
-            .as_ref()
-            .is_some_and(|error| is_transient(&error.sqlstate) && !is_missing(&error.sqlstate))
+    pub(crate) fn new(commit_lsn: Lsn, cause: Cause) -> Self {
+        Self { commit_lsn, cause, ddl: None, run: false }
     }
 
-    /// Whether a row was not as its writer had seen it, or a key was in use.
+    pub(crate) fn sqlstate(&self) -> Option<&str> {
+        match &self.cause {
+            Cause::Server(error) => Some(&error.sqlstate),
+            Cause::Refused(_) | Cause::Unreadable(_) => None,
+        }
+    }
+
+    /// Whether the transaction must be retried later, because applying it in another way would not help.
+    pub(crate) fn must_wait(&self) -> bool {
+        self.is_transient() || matches!(self.cause, Cause::Unreadable(_))
+    }
+
+    /// Whether a retry can succeed, as after a deadlock, a lock timeout, a server shutdown or a full disk.
+    pub(crate) fn is_transient(&self) -> bool {
+        // A missing library must be installed by the operator.
+        let is_missing = |code: &str| self.ddl.is_some() && code == "58P01";
+        self.sqlstate().is_some_and(|code| is_transient(code) && !is_missing(code))
+    }
+
+    /// Whether a row differed from the version that its writer had seen, or a key was in use.
     pub(crate) fn is_conflict(&self) -> bool {
-        self.error
-            .as_ref()
-            .is_some_and(|error| matches!(error.sqlstate.as_str(), UNMET | "23505" | "23P01"))
+        matches!(self.sqlstate(), Some(UNMET | "23505" | "23P01"))
     }
 
     /// The background statement that must end before the transaction can be applied.
     pub(crate) fn awaited_ddl(&self) -> Option<&str> {
-        let error = self.error.as_ref().filter(|error| error.sqlstate == AWAITS_DDL)?;
-        Some(&error.message)
+        let Cause::Server(error) = &self.cause else { return None };
+        (error.sqlstate == AWAITS_DDL).then_some(&error.message)
     }
 
-    /// Whether the transactions of its group may have failed with it for the sake of one, or the group for what single
-    /// transactions do not meet: a lock that it waited for while it held others.
-    pub(crate) fn may_be_of_others(&self) -> bool {
-        let code = self.error.as_ref().map(|error| error.sqlstate.as_str());
-        let waited = matches!(code, Some("55P03" | "40P01"));
-        !self.unreadable && (waited || !self.is_transient())
+    /// Whether grouping may be the cause: only one transaction of the group is at fault, or the group waited for a lock
+    /// while it held other locks.
+    pub(crate) fn may_be_due_to_grouping(&self) -> bool {
+        matches!(self.sqlstate(), Some("55P03" | "40P01")) || !self.must_wait()
     }
 
     /// One line for the status and the log.
     pub(crate) fn text(&self) -> String {
-        let statement = self.ddl.as_ref().map_or(String::new(), |(tag, _)| format!("{tag}: "));
-        match &self.error {
-            Some(error) => format!("{statement}{error}"),
-            None => format!("{statement}{}", self.reason),
-        }
-    }
-}
-
-impl ApplyWorker<'_> {
-    pub(super) fn failed(
-        &self,
-        commit_lsn: Lsn,
-        error: ServerError,
-        failed_ddl: Option<usize>,
-        run: bool,
-    ) -> ApplyError {
-        // Only the open transaction's tags are known; an earlier one's DDL was waited for before it ended.
-        let ddl = failed_ddl.and_then(|index| Some((self.ddl.tag(index)?, index)));
-        ApplyError::Failed(Box::new(Failure {
-            commit_lsn,
-            error: Some(error),
-            reason: String::new(),
-            ddl,
-            run,
-            unreadable: false,
-        }))
-    }
-
-    pub(super) fn refuse(&self, reason: String) -> ApplyError {
-        ApplyError::Failed(Box::new(self.refused(reason)))
-    }
-
-    fn refused(&self, reason: String) -> Failure {
-        let commit_lsn = self.cursor.current();
-        Failure { commit_lsn, error: None, reason, ddl: None, run: false, unreadable: false }
-    }
-
-    /// A message that no version of the stream known here has. The worker stands still before its transaction: what
-    /// it means is not known, so nothing can be done without it.
-    pub(super) fn unreadable(&self, error: &anyhow::Error) -> ApplyError {
-        let spool = self.recent.spools.path(self.source.origin, self.source.incarnation);
-        let reason = format!(
-            "the transaction contains a message that cannot be read here: {error:#}. Neither this transaction nor \
-             later ones are applied. If this agent is older than the origin's, upgrade it. Otherwise, stop the \
-             agent, move {} elsewhere and start the agent, which then fetches the spool again",
-            spool.display()
-        );
-        ApplyError::Failed(Box::new(Failure { unreadable: true, ..self.refused(reason) }))
-    }
-
-    /// Which transaction failed: the first whose outcome says so, else the open one.
-    pub(super) async fn failure(&mut self) -> ApplyError {
-        while let Some(outcome) = self.session.known_outcome() {
-            if let Err(stop) = self.handle_outcome(outcome) {
-                return stop;
-            }
-        }
-        match self.session.take_open_failure() {
-            Some((error, failed_ddl)) => {
-                self.failed(self.cursor.current(), error, failed_ddl, false)
-            }
-            None => ApplyError::Broken(anyhow!(
-                "a transaction failed, but the server reported no error"
-            )),
+        let statement = self.ddl.as_ref().map_or(String::new(), |tag| format!("{tag}: "));
+        match &self.cause {
+            Cause::Server(error) => format!("{statement}{error}"),
+            Cause::Refused(reason) | Cause::Unreadable(reason) => format!("{statement}{reason}"),
         }
     }
 }
 
 /// Why a step of an apply worker failed: either a transaction failed, or the connection or the spool did.
-pub(super) enum ApplyError {
+pub(crate) enum ApplyError {
     Failed(Box<Failure>),
     Broken(anyhow::Error),
+}
+
+impl ApplyError {
+    pub(crate) fn failed(commit_lsn: Lsn, cause: Cause) -> Self {
+        Self::Failed(Box::new(Failure::new(commit_lsn, cause)))
+    }
 }
 
 impl<E: Into<anyhow::Error>> From<E> for ApplyError {
@@ -138,4 +101,44 @@ impl<E: Into<anyhow::Error>> From<E> for ApplyError {
 }
 
 /// The result of a step of an apply worker.
-pub(super) type ApplyResult<T> = Result<T, ApplyError>;
+pub(crate) type ApplyResult<T> = Result<T, ApplyError>;
+
+/// Why a change could not be applied.
+pub(crate) enum ChangeError {
+    /// The server rejects the change, or it does not match the local table. The change is quarantined.
+    Row { reason: String, sqlstate: Option<String> },
+    /// The whole transaction cannot continue now.
+    Transaction(ApplyError),
+}
+
+impl ChangeError {
+    pub(crate) fn row(reason: impl Into<String>) -> Self {
+        Self::Row { reason: reason.into(), sqlstate: None }
+    }
+
+    /// The local row has changed since the conflict was resolved, so the transaction must restart.
+    pub(crate) fn unmet(reason: impl Into<String>) -> Self {
+        Self::Row { reason: reason.into(), sqlstate: Some(UNMET.to_owned()) }
+    }
+}
+
+impl From<ApplyError> for ChangeError {
+    fn from(error: ApplyError) -> Self {
+        match error {
+            ApplyError::Failed(failure) if !failure.must_wait() => Self::Row {
+                reason: failure.text(),
+                sqlstate: failure.sqlstate().map(str::to_owned),
+            },
+            ApplyError::Failed(_) | ApplyError::Broken(_) => Self::Transaction(error),
+        }
+    }
+}
+
+impl From<anyhow::Error> for ChangeError {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Transaction(ApplyError::Broken(error))
+    }
+}
+
+/// The result of applying one change on the slow path.
+pub(crate) type ChangeResult<T> = Result<T, ChangeError>;

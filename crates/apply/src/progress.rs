@@ -20,62 +20,66 @@ use synapsedb_replica::this_node::clock::sql_time;
 use synapsedb_replica::this_node::origin::{self, origin_name};
 use synapsedb_spool::{Header, SpoolError};
 
-use super::Source;
+use crate::source::Source;
 
-/// The first major version that counts what failed, as `server_version_num`.
+/// The first `server_version_num` in which an aborted transaction advances the progress.
 const VERSION_MIN: u32 = 160_000;
-/// How often the origin is asked for while a session from before still has it.
+/// How many attempts are made to acquire a replication origin that an earlier session still holds.
 const TRIES_MAX: u32 = 250;
-/// Transaction ids that are looked at first; each next look is at so many times as many.
-const LOOK_FIRST: i64 = 1_000;
-const LOOK_FACTOR: i64 = 8;
-/// Of so many transactions in a row some were committed: when the server knows of none, it has forgotten them.
-const FORGOTTEN_MIN: i64 = 100_000;
+/// How many transaction IDs the first search covers, and the factor by which each further search grows.
+const WINDOW_FIRST: i64 = 1_000;
+const WINDOW_FACTOR: i64 = 8;
+/// If this many consecutive transactions have no commit timestamp, the server has truncated their timestamps.
+const TRUNCATED_MIN: i64 = 100_000;
 
-/// Makes the progress of the worker's origin what has been applied. Answers whether any was taken back that the server
-/// had told.
+/// Corrects the progress of the worker's replication origin. Returns whether the progress was rewound.
 ///
 /// # Errors
-/// The server or the spool cannot be read, or a session that was given up does not let go of the origin.
+/// The server or the spool cannot be read, or an abandoned session does not release the replication origin.
 pub async fn settle_progress(recent: &RecentWrites, source: &Source) -> Result<bool> {
     let client = recent.node.sql("progress").await?;
     let name = origin_name(recent.node.database(), source.origin, source.incarnation);
     origin::await_workers(&client, &name, TRIES_MAX).await?;
-    // Held, so that nobody is in the middle of a commit.
+    // Holding the replication origin ensures that no commit is in progress.
     origin::take(&client, &name, TRIES_MAX).await?;
-    let told = client.query_one(include_str!("sql/incarnation_progress.sql"), &[&name]).await?;
-    let (told, by_lane): (String, String) = (told.get(0), told.get(1));
-    let (told, by_lane): (Lsn, Lsn) = (told.parse()?, by_lane.parse()?);
-    let true_progress = match counts_what_failed(recent) {
-        true => last_committed(&client, source, &name, told).await?,
-        false => told,
+    let reported = client.query_one(include_str!("sql/incarnation_progress.sql"), &[&name]).await?;
+    let (reported, own_progress): (String, String) = (reported.get(0), reported.get(1));
+    let (reported, own_progress): (Lsn, Lsn) = (reported.parse()?, own_progress.parse()?);
+    let true_progress = match aborts_advance_progress(recent) {
+        true => last_committed(&client, source, &name, reported).await?,
+        false => reported,
     };
-    if by_lane < true_progress {
-        tracing::info!(origin = %source.origin, %by_lane, %true_progress,
+    if own_progress < true_progress {
+        tracing::info!(origin = %source.origin, %own_progress, %true_progress,
             "adopting the progress of the parallel workers of an earlier release");
         client.batch_execute("set synchronous_commit = local").await?;
         let through = true_progress.to_string();
         client.query(include_str!("sql/take_over_progress.sql"), &[&through]).await?;
     }
     client.batch_execute("select pg_catalog.pg_replication_origin_session_reset()").await?;
-    if true_progress == told {
+    if true_progress == reported {
         return Ok(false);
     }
-    tracing::warn!(origin = %source.origin, %told, %true_progress,
+    tracing::warn!(origin = %source.origin, %reported, %true_progress,
         "the origin's progress includes a transaction that was never committed; applying it now");
     let lsn = true_progress.to_string();
     client.query(include_str!("sql/rewind_origins.sql"), &[&name, &lsn]).await?;
     Ok(true)
 }
 
-fn counts_what_failed(recent: &RecentWrites) -> bool {
+fn aborts_advance_progress(recent: &RecentWrites) -> bool {
     let version = recent.node.postgres.health().borrow().version;
     version == 0 || version >= VERSION_MIN
 }
 
-/// The last transaction of an origin through `told` that was committed here.
-async fn last_committed(client: &Client, source: &Source, name: &str, told: Lsn) -> Result<Lsn> {
-    let mut last = told;
+/// The last transaction of an origin, up to `reported`, that was committed here.
+async fn last_committed(
+    client: &Client,
+    source: &Source,
+    name: &str,
+    reported: Lsn,
+) -> Result<Lsn> {
+    let mut last = reported;
     while let Some((header, before)) = transaction_at(source, last)? {
         if is_committed(client, name, &header).await? {
             break;
@@ -89,8 +93,8 @@ async fn one_text(client: &Client, sql: &str) -> Result<String> {
     Ok(client.query_one(sql, &[]).await?.get(0))
 }
 
-/// The transaction at a position, and the position before it; `None` when the spool does not hold it: then it has been
-/// applied by all members, or came with a copy of the data.
+/// The transaction at a position, and the preceding position. `None` if the spool lacks the transaction, in which case
+/// all members have applied it, or it was part of the copy that seeded this node.
 fn transaction_at(source: &Source, lsn: Lsn) -> Result<Option<(Header, Lsn)>> {
     if lsn == Lsn::ZERO {
         return Ok(None);
@@ -110,29 +114,29 @@ fn transaction_at(source: &Source, lsn: Lsn) -> Result<Option<(Header, Lsn)>> {
     }
 }
 
-/// Looks for the transaction's commit, from the newest local transaction backwards.
+/// Searches for the transaction's commit, from the newest local transaction backwards.
 async fn is_committed(client: &Client, origin: &str, header: &Header) -> Result<bool> {
     let newest = "select pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text";
     let mut end: i64 = one_text(client, newest).await?.parse()?;
     let time = sql_time(header.commit_time);
-    let mut look = LOOK_FIRST;
+    let mut window = WINDOW_FIRST;
     while end > 3 {
         let row = client
-            .query_one(include_str!("sql/is_committed.sql"), &[&origin, &time, &end, &look])
+            .query_one(include_str!("sql/is_committed.sql"), &[&origin, &time, &end, &window])
             .await
             .with_context(|| {
                 format!("could not search for commit {} of origin {origin}", header.commit_lsn)
             })?;
         let (found, older, known): (bool, bool, bool) = (row.get(0), row.get(1), row.get(2));
-        let forgotten = !known && look >= FORGOTTEN_MIN;
-        if found || forgotten {
+        let pruned = !known && window >= TRUNCATED_MIN;
+        if found || pruned {
             return Ok(true);
         }
         if older {
             return Ok(false);
         }
-        end -= look;
-        look = look.saturating_mul(LOOK_FACTOR);
+        end -= window;
+        window = window.saturating_mul(WINDOW_FACTOR);
     }
     Ok(false)
 }

@@ -9,12 +9,14 @@ use synapsedb_replica::recent::RecentWrites;
 use synapsedb_replica::this_node::scope::RESTORED;
 use synapsedb_spool::{self as spool, SpoolId};
 
-use super::{Source, run, settle_progress};
+use crate::progress::settle_progress;
+use crate::source::Source;
+use crate::task::run;
 
-/// Applies it, before anything of the new lives of the nodes.
+/// Applies the pending transactions. Must precede any transaction of the nodes' new incarnations.
 ///
 /// # Errors
-/// As [`run`]; it is done to its end the next time then.
+/// As for [`crate::run`]. The next call resumes the work.
 pub async fn apply(recent: &Arc<RecentWrites>) -> Result<()> {
     let dir = recent.node.config.spool_dir.join(RESTORED);
     if !dir.exists() {
@@ -36,7 +38,7 @@ pub async fn apply(recent: &Arc<RecentWrites>) -> Result<()> {
             }
         }
     }
-    // On disk, before nothing of it is left here.
+    // The transactions must be durable before their spools are removed.
     let client = recent.node.sql("restored").await?;
     client.query(synapsedb_cluster::postgres::FLUSH_WAL, &[]).await?;
     std::fs::remove_dir_all(&dir)

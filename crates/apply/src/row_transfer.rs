@@ -19,7 +19,7 @@ use synapsedb_spool::LARGE_BYTES;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-/// The service under which a node answers.
+/// The name of the peer service.
 const SERVICE: &str = "replication.row";
 
 /// The stream for rows of [`LARGE_BYTES`] or more. It carries the request, the name and length of each value, and the
@@ -29,7 +29,7 @@ const LARGE_SERVICE: &str = "replication.large_row";
 /// How long the transfer of a large row may take.
 const LARGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often a node is asked, and the pause in between.
+/// How often a request is attempted, and the pause between attempts.
 const TRIES_MAX: u32 = 3;
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -60,12 +60,12 @@ impl TableRow {
     }
 }
 
-/// Answers the peers from now on.
+/// Registers the peer services.
 pub fn serve(this: &Arc<ThisNode>) {
     let serving = this.clone();
     this.peers.serve(SERVICE, move |_, body| {
         let this = serving.clone();
-        Box::pin(async move { answer(&this, &body).await.map_err(|error| format!("{error:#}")) })
+        Box::pin(async move { response(&this, &body).await.map_err(|error| format!("{error:#}")) })
     });
     let serving = this.clone();
     this.peers.serve_stream(LARGE_SERVICE, move |mut stream| {
@@ -79,11 +79,14 @@ pub fn serve(this: &Arc<ThisNode>) {
     });
 }
 
-async fn answer(this: &ThisNode, request: &[u8]) -> Result<Bytes> {
-    let asked: RowKey = serde_json::from_slice(request)?;
-    let found = read(this, &asked, asked.can_stream.then_some(LARGE_BYTES)).await?;
+async fn response(this: &ThisNode, request: &[u8]) -> Result<Bytes> {
+    let row_key: RowKey = serde_json::from_slice(request)?;
+    let found = read(this, &row_key, row_key.can_stream.then_some(LARGE_BYTES)).await?;
     // The stream also distinguishes a missing row from a large one.
-    ensure!(!asked.can_stream || found.is_some(), "the row must be requested from {LARGE_SERVICE}");
+    ensure!(
+        !row_key.can_stream || found.is_some(),
+        "the row must be requested from {LARGE_SERVICE}"
+    );
     let values = found.as_ref().map(TableRow::values);
     Ok(serde_json::to_vec(&values)?.into())
 }
@@ -105,12 +108,12 @@ async fn send_large(this: &ThisNode, stream: &mut PeerStream) -> Result<()> {
 /// The row as node `node` has it now.
 ///
 /// # Errors
-/// The node cannot be asked, or has no such row.
-pub(crate) async fn fetch(this: &ThisNode, node: NodeId, asked: &RowKey) -> Result<Values> {
+/// The node is unreachable, or has no such row.
+pub(crate) async fn fetch(this: &ThisNode, node: NodeId, row_key: &RowKey) -> Result<Values> {
     let mut tries = 0;
     let values = loop {
         tries += 1;
-        match request(this, node, asked).await {
+        match request(this, node, row_key).await {
             Ok(values) => break values,
             Err(error) if tries >= TRIES_MAX => return Err(error),
             Err(_) => tokio::time::sleep(PAUSE).await,
@@ -119,30 +122,30 @@ pub(crate) async fn fetch(this: &ThisNode, node: NodeId, asked: &RowKey) -> Resu
     values.ok_or_else(|| anyhow!("the row no longer exists on node {node}"))
 }
 
-async fn request(this: &ThisNode, node: NodeId, asked: &RowKey) -> Result<Option<Values>> {
-    match this.peers.call(node, SERVICE, serde_json::to_vec(asked)?.into()).await {
-        Ok(answer) => parse(&answer),
+async fn request(this: &ThisNode, node: NodeId, row_key: &RowKey) -> Result<Option<Values>> {
+    match this.peers.call(node, SERVICE, serde_json::to_vec(row_key)?.into()).await {
+        Ok(response) => parse(&response),
         // Reading a large row can take longer than a call may.
         Err(error @ (CallError::Remote { .. } | CallError::Timeout { .. })) => {
             let Ok(stream) = this.peers.open(node, LARGE_SERVICE).await else {
                 return Err(error.into());
             };
-            let received = timeout(LARGE_TIMEOUT, receive_large(stream, asked)).await;
+            let received = timeout(LARGE_TIMEOUT, receive_large(stream, row_key)).await;
             received.context("the transfer of the row timed out")?
         }
         Err(error) => Err(error.into()),
     }
 }
 
-fn parse(answer: &[u8]) -> Result<Option<Values>> {
+fn parse(response: &[u8]) -> Result<Option<Values>> {
     let texts: Option<BTreeMap<String, Option<String>>> =
-        serde_json::from_slice(answer).context("read a peer's row")?;
+        serde_json::from_slice(response).context("read a peer's row")?;
     let value = |(name, text): (String, Option<String>)| (name, text.map(Bytes::from));
     Ok(texts.map(|texts| texts.into_iter().map(value).collect()))
 }
 
-async fn receive_large(mut stream: PeerStream, asked: &RowKey) -> Result<Option<Values>> {
-    stream.send_json(asked).await?;
+async fn receive_large(mut stream: PeerStream, row_key: &RowKey) -> Result<Option<Values>> {
+    stream.send_json(row_key).await?;
     let lengths: Option<Vec<(String, Option<u32>)>> = stream.response().await?;
     let Some(lengths) = lengths else { return Ok(None) };
     let mut values = Values::new();
@@ -157,18 +160,19 @@ async fn receive_large(mut stream: PeerStream, asked: &RowKey) -> Result<Option<
 }
 
 /// Reads the row, unless its values have `limit` bytes or more.
-async fn read(this: &ThisNode, asked: &RowKey, limit: Option<usize>) -> Result<Option<TableRow>> {
+async fn read(this: &ThisNode, row_key: &RowKey, limit: Option<usize>) -> Result<Option<TableRow>> {
     let client = this.sql_with("row of a peer", &[("statement_timeout", "30s")]).await?;
-    let mut columns =
-        client.query(include_str!("sql/replica_table.sql"), &[&asked.schema, &asked.table]).await?;
+    let mut columns = client
+        .query(include_str!("sql/replica_table.sql"), &[&row_key.schema, &row_key.table])
+        .await?;
     columns.retain(|column| column.get::<_, Option<&str>>(1).is_some());
     let mut selected = Vec::with_capacity(columns.len());
-    let mut found = Vec::with_capacity(asked.key.len());
-    let mut values = Vec::with_capacity(asked.key.len());
+    let mut found = Vec::with_capacity(row_key.key.len());
+    let mut values = Vec::with_capacity(row_key.key.len());
     for column in &columns {
         let (name, type_name): (&str, &str) = (column.get(1), column.get(2));
         selected.push(keys::text_sql("t", name));
-        if let Some(value) = asked.key.get(name) {
+        if let Some(value) = row_key.key.get(name) {
             values.push(Some(value.as_str()));
             let equality: Option<Equality> =
                 column.get::<_, Option<&str>>(15).map(serde_json::from_str).transpose()?;
@@ -176,8 +180,8 @@ async fn read(this: &ThisNode, asked: &RowKey, limit: Option<usize>) -> Result<O
             found.push(equal(equality.as_ref(), &name, &value, type_name));
         }
     }
-    if found.is_empty() || found.len() != asked.key.len() {
-        bail!("table {}.{} has other key columns here", asked.schema, asked.table);
+    if found.is_empty() || found.len() != row_key.key.len() {
+        bail!("table {}.{} has other key columns here", row_key.schema, row_key.table);
     }
     if let Some(limit) = limit {
         let texts = selected.join(", ");
@@ -185,7 +189,7 @@ async fn read(this: &ThisNode, asked: &RowKey, limit: Option<usize>) -> Result<O
             "pg_catalog.octet_length(pg_catalog.array_to_string(array[{texts}], '')) < {limit}"
         ));
     }
-    let table = quote::qualified(&asked.schema, &asked.table);
+    let table = quote::qualified(&row_key.schema, &row_key.table);
     let sql = format!(
         "select {} from only {table} as t where {}",
         selected.join(", "),

@@ -17,7 +17,7 @@ use synapsedb_replica::this_node::ThisNode;
 use synapsedb_replica::this_node::background_ddl::PendingStatement;
 
 /// The `application_name` of the session that runs a statement.
-pub(super) const BUILD_SESSION: &str = "synapsedb index build";
+pub(crate) const BUILD_SESSION: &str = "synapsedb index build";
 
 /// How often a statement is attempted that fails for lack of resources, or on a duplicate which a change in transit may
 /// remove.

@@ -6,11 +6,16 @@ use bytes::Bytes;
 use synapsedb_pg::pgoutput::Message;
 use synapsedb_replica::recent::relation_id;
 
-use super::{ChangeError, ChangeResult, PlanAge};
-use crate::keyless::{ChangeSet, PENDING_BYTES_MAX, pending_bytes, sql};
+use super::quarantine::undo_change;
+use super::target::Target;
+use super::{PlanAge, Resolver};
+use crate::catalog::Catalog;
+use crate::failure::{ApplyResult, ChangeError, ChangeResult};
+use crate::pipeline::Pipeline;
 use crate::plan::Plan;
-use crate::session::Parameter;
-use crate::worker::{ApplyResult, ApplyWorker};
+use crate::plan::keyless::set::ChangeSet;
+use crate::plan::keyless::{PENDING_BYTES_MAX, pending_bytes, sql};
+use crate::session::{Parameter, text};
 
 /// Fewer changes than this are applied individually, and a missing row is then logged as a conflict.
 const SET_ROWS_MIN: usize = 16;
@@ -62,43 +67,57 @@ impl KeylessSets {
     }
 }
 
-impl ApplyWorker<'_> {
-    /// Like [`Self::apply_or_quarantine`], but may collect a keyless update or delete until [`Self::flush_sets`].
+impl Resolver {
+    /// Like [`Resolver::apply_or_quarantine`], but may collect a keyless update or delete until [`Self::flush_sets`].
     pub(super) async fn collect_or_apply(
         &mut self,
+        pipeline: &mut Pipeline<'_>,
+        catalog: &mut Catalog,
         raw: &Bytes,
         position: u32,
         plans: PlanAge,
     ) -> ApplyResult<bool> {
-        let is_row = matches!(raw.first(), Some(b'I' | b'U' | b'D')) && !self.has_name_clash();
-        let plan = self.plans.named(relation_id(raw)).and_then(|(_, plan)| plan).filter(|_| is_row);
-        let joins = plan.filter(|plan| match self.decode(raw) {
-            Ok(Message::Change(change)) => self.plans[*plan].takes_sets(&change),
+        let is_row =
+            matches!(raw.first(), Some(b'I' | b'U' | b'D')) && !self.clashes.has_name_clash();
+        let plan =
+            pipeline.plans.named(relation_id(raw)).and_then(|(_, plan)| plan).filter(|_| is_row);
+        let joins = plan.filter(|plan| match pipeline.input.decode(raw) {
+            Ok(Message::Change(change)) => pipeline.plans[*plan].takes_sets(&change),
             _ => false,
         });
-        if self.row_by_row.sets.must_flush(&self.plans, raw, plan, joins)
-            && !self.flush_sets(plans).await?
+        if self.sets.must_flush(&pipeline.plans, raw, plan, joins)
+            && !self.flush_sets(pipeline, catalog, plans).await?
         {
             return Ok(false);
         }
-        let Some(plan) = joins else { return self.apply_or_quarantine(raw, position, plans).await };
-        self.row_by_row.sets.push(&self.plans, plan, raw, position);
+        let Some(plan) = joins else {
+            return self.apply_or_quarantine(pipeline, catalog, raw, position, plans).await;
+        };
+        self.sets.push(&pipeline.plans, plan, raw, position);
         Ok(true)
     }
 
     /// Applies the collected changes. A set that fails is halved until the failing change is found. Returns false as
-    /// [`ApplyWorker::apply_or_quarantine`] does.
-    pub(super) async fn flush_sets(&mut self, plans: PlanAge) -> ApplyResult<bool> {
-        for (plan, CollectedChanges { messages, positions }) in self.row_by_row.sets.take() {
+    /// [`Resolver::apply_or_quarantine`] does.
+    pub(super) async fn flush_sets(
+        &mut self,
+        pipeline: &mut Pipeline<'_>,
+        catalog: &mut Catalog,
+        plans: PlanAge,
+    ) -> ApplyResult<bool> {
+        for (plan, CollectedChanges { messages, positions }) in self.sets.take() {
             let mut parts = vec![(&messages[..], &positions[..])];
             while let Some((messages, positions)) = parts.pop() {
                 if messages.len() < SET_ROWS_MIN {
                     for (raw, position) in messages.iter().zip(positions) {
-                        if !self.apply_or_quarantine(raw, *position, plans).await? {
+                        if !self
+                            .apply_or_quarantine(pipeline, catalog, raw, *position, plans)
+                            .await?
+                        {
                             return Ok(false);
                         }
                     }
-                } else if !self.try_set(plan, messages).await? {
+                } else if !self.try_set(pipeline, plan, messages).await? {
                     let half = messages.len() / 2;
                     parts.push((&messages[half..], &positions[half..]));
                     parts.push((&messages[..half], &positions[..half]));
@@ -109,38 +128,49 @@ impl ApplyWorker<'_> {
     }
 
     /// Applies a set within a savepoint, and returns whether that succeeded.
-    async fn try_set(&mut self, plan: usize, messages: &[Bytes]) -> ApplyResult<bool> {
-        let Some(set) = ChangeSet::new(&self.plans[plan], messages) else { return Ok(false) };
-        self.session.queue("savepoint change", &[])?;
-        let is_applied = match self.run_set(plan, &set).await {
+    async fn try_set(
+        &mut self,
+        pipeline: &mut Pipeline<'_>,
+        plan: usize,
+        messages: &[Bytes],
+    ) -> ApplyResult<bool> {
+        let Some(set) = ChangeSet::new(&pipeline.plans[plan], messages) else { return Ok(false) };
+        pipeline.session.queue("savepoint change", &[])?;
+        let is_applied = match self.run_set(pipeline, plan, &set).await {
             Ok(()) => true,
-            Err(ChangeError::Transaction(stop)) => return Err(stop),
+            Err(ChangeError::Transaction(error)) => return Err(error),
             Err(ChangeError::Row { .. }) => false,
         };
         if is_applied {
             for raw in messages {
-                self.record_in_history(plan, &self.decode_change(raw)?);
+                self.record_in_history(pipeline, plan, &pipeline.input.decode_change(raw)?);
             }
         } else {
-            self.undo_change().await?;
+            undo_change(pipeline).await?;
         }
-        self.session.queue("release savepoint change", &[])?;
+        pipeline.session.queue("release savepoint change", &[])?;
         Ok(is_applied)
     }
 
-    async fn run_set(&mut self, plan: usize, set: &ChangeSet) -> ChangeResult<()> {
-        let sql = sql::apply_set(&self.plans[plan], set);
-        if self.plans[plan].has_user_code() {
-            return self.query_table(plan, &sql, &set.parameters(), 0).await.map(drop);
+    async fn run_set(
+        &mut self,
+        pipeline: &mut Pipeline<'_>,
+        plan: usize,
+        set: &ChangeSet,
+    ) -> ChangeResult<()> {
+        let sql = sql::apply_set(&pipeline.plans[plan], set);
+        if pipeline.plans[plan].has_user_code() {
+            let target = &mut Target::new(pipeline, plan, self.replay, &mut self.streak)?;
+            return target.query_table(&sql, &set.parameters(), 0).await.map(drop);
         }
-        // The scan takes as long as the table is large, which says nothing about any row.
+        // The duration of the scan depends on the table's size, so the row timeout does not apply.
         let limit = include_str!("../sql/limit_statements.sql");
-        self.query(limit, &[Parameter::Text(b"0")]).await?;
-        let answer = self.query(&sql, &set.parameters()).await?;
-        let row_timeout = self.recent.node.config.row_timeout_ms.to_string();
-        self.query(limit, &[Parameter::Text(row_timeout.as_bytes())]).await?;
-        let missing = answer.rows.first().and_then(|row| super::column(row, 0).ok()?.parse().ok());
-        self.recent.node.metrics.applied(0, missing.unwrap_or(0));
+        pipeline.query(limit, &[Parameter::Text(b"0")]).await?;
+        let result = pipeline.query(&sql, &set.parameters()).await?;
+        let row_timeout = pipeline.recent.node.config.row_timeout_ms.to_string();
+        pipeline.query(limit, &[Parameter::Text(row_timeout.as_bytes())]).await?;
+        let missing = result.rows.first().and_then(|row| text(row, 0).ok()?.parse().ok());
+        pipeline.recent.node.metrics.applied(0, missing.unwrap_or(0));
         Ok(())
     }
 }

@@ -5,9 +5,9 @@ use synapsedb_core::change::Value;
 use synapsedb_pg::quote;
 
 use super::statement;
-use crate::bind::SHARED_BYTES_MIN;
 use crate::plan::Plan;
 use crate::session::Parameter;
+use crate::session::bind::SHARED_BYTES_MIN;
 
 /// The total size of a row's large values in the log. A `jsonb` value is limited to 256 MiB, and the server needs
 /// several times its size to build it.

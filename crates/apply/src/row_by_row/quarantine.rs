@@ -17,9 +17,11 @@ use synapsedb_replica::this_node::clock::sql_time;
 use synapsedb_replica::this_node::gaps;
 use synapsedb_spool::LARGE_BYTES;
 
-use super::ChangeResult;
+use super::replay::Replay;
+use super::target::Target;
+use crate::failure::{ApplyResult, ChangeResult};
+use crate::pipeline::Pipeline;
 use crate::session::{Parameter, text};
-use crate::worker::{ApplyError, ApplyResult, ApplyWorker};
 
 /// A change in human-readable form.
 #[derive(Default)]
@@ -48,154 +50,141 @@ impl ChangeDescription {
     }
 }
 
-impl ApplyWorker<'_> {
-    /// Puts a change into `synapsedb.quarantine`, within the transaction that goes on without it.
-    pub(super) async fn quarantine(
-        &mut self,
-        raw: &Bytes,
-        position: u32,
-        reason: &str,
-        sqlstate: Option<&str>,
-    ) -> ApplyResult<()> {
-        let described = self.describe(raw)?;
-        if let Some(table) = &described.table {
-            self.wait_for_index_drop(table, None).await?;
-        }
-        let is_gap = Box::pin(self.announce_gap(&described, sqlstate)).await?;
-        let header = self.cursor.header().context("no transaction is open")?;
-        let (lsn, time) = (header.commit_lsn.to_string(), sql_time(header.commit_time));
-        let spool = self.recent.spools.get(self.writer());
-        let life = spool.map_or(self.source.incarnation, |(life, _)| life);
-        let (origin, incarnation) = (self.writer().to_string(), life.to_string());
-        let position = position.to_string();
-        let table = described.table.as_ref();
-        let mut parameters: Vec<Parameter<'_>> = [
-            Some(origin.as_str()),
-            Some(&incarnation),
-            Some(&lsn),
-            Some(&time),
-            Some(&position),
-            table.map(|(schema, _)| schema.as_str()),
-            table.map(|(_, name)| name.as_str()),
-            Some(described.kind),
-            described.old.as_deref(),
-            described.new.as_deref(),
-            described.statement.as_deref(),
-            Some(reason),
-            sqlstate,
-        ]
-        .map(Parameter::optional)
-        .into();
-        parameters.push(described.relation.as_deref().map_or(Parameter::Null, Parameter::Binary));
-        parameters.push(Parameter::Binary(raw));
-        parameters.push(Parameter::Text(if is_gap { b"t" } else { b"f" }));
-        let answer = self.session.run(include_str!("sql/insert_quarantine.sql"), &parameters);
-        if let Err(error) = answer.await? {
-            let reason = format!("{reason}; could not quarantine the change: {error}");
-            return Err(ApplyError::Failed(Box::new(super::super::worker::Failure {
-                reason,
-                ..self.failure_of(error)
-            })));
-        }
-        let name = table.map_or("?".to_owned(), |(schema, name)| format!("{schema}.{name}"));
-        tracing::error!(origin = %self.writer(), lsn = %lsn, table = %name,
-            "could not apply a change ({}): {reason}. The change was quarantined and replication continues. \
-             Inspect it with `synapsedb repl quarantine`, fix the cause, then run `synapsedb repl retry`",
-            described.kind);
-        self.recent.node.metrics.quarantined_rows.inc();
-        Ok(())
-    }
+pub(super) async fn undo_change(pipeline: &mut Pipeline<'_>) -> ApplyResult<()> {
+    let unprepared = pipeline.session.reset().await?;
+    pipeline.plans.evict_statements(&unprepared);
+    pipeline.run_required("rollback to savepoint change", &[]).await.map(drop)
+}
 
-    /// Returns whether the node is incomplete without this change. If so, its readers are moved elsewhere first.
-    async fn announce_gap(
-        &mut self,
-        change: &ChangeDescription,
-        sqlstate: Option<&str>,
-    ) -> ApplyResult<bool> {
-        if self.source.is_restored
-            || self.row_by_row.replay.is_active()
-            || !change.affects_results()
-        {
-            return Ok(false);
+/// The transactions whose writes to a row are quarantined.
+pub(super) async fn quarantined_writes(
+    target: &mut Target<'_>,
+    row: Digest,
+) -> ChangeResult<BTreeSet<(NodeId, Lsn)>> {
+    target.session.request_binary_results();
+    let result = target.query_table_metadata(include_str!("sql/quarantined_for_table.sql")).await?;
+    let mut quarantined = BTreeSet::new();
+    for entry in &result.rows {
+        let [_, _, Some(relation), Some(message)] = entry.as_slice() else { continue };
+        let decoded = (pgoutput::decode(relation), pgoutput::decode(message));
+        let (Ok(Message::Relation(relation)), Ok(Message::Change(change))) = decoded else {
+            continue;
+        };
+        let indexes = target.plan.indexes.clone();
+        let keys = RowKeys::new(&relation, &LocalKeys { indexes, policy: None });
+        if keys.is_some_and(|keys| concerns(&keys, &change, row)) {
+            let origin = text(entry, 0)?.parse().map_err(anyhow::Error::from)?;
+            quarantined.insert((origin, text(entry, 1)?.parse().map_err(anyhow::Error::from)?));
         }
-        let (node, origin, lsn) = (&self.recent.node, self.source.origin, self.cursor.current());
-        if let Some(is_gap) = node.gaps.classified(origin, lsn) {
-            return Ok(is_gap);
-        }
-        if self.feed.is_open()? {
-            self.feed.whole().await?;
-        }
-        let is_gap = self.copy.as_ref().is_some_and(|(copy, _)| *copy == lsn)
-            || TermTracker::is_from_endpoint(&self.source.spool, lsn).await?;
-        let cause = is_gap.then(|| gaps::cause(change.kind, change.table.as_ref(), sqlstate));
-        gaps::announce(node, origin, lsn, cause).await;
-        Ok(is_gap)
     }
+    Ok(quarantined)
+}
 
-    /// Makes the transaction wait if the index, or any index of the table, is still being dropped in the background.
-    /// The origin has dropped it already, so it must not reject a row.
-    pub(super) async fn wait_for_index_drop(
-        &mut self,
-        (schema, table): &(String, String),
-        index: Option<&str>,
-    ) -> ApplyResult<()> {
-        let parameters = [Some(schema.as_str()), Some(table), index].map(Parameter::optional);
-        self.run_required(include_str!("sql/wait_for_index_drop.sql"), &parameters).await.map(drop)
+/// Rolls a failed change back to its savepoint and quarantines it, within the transaction that continues without it.
+pub(super) async fn quarantine(
+    pipeline: &mut Pipeline<'_>,
+    replay: Replay,
+    raw: &Bytes,
+    position: u32,
+    reason: &str,
+    sqlstate: Option<&str>,
+) -> ApplyResult<()> {
+    undo_change(pipeline).await?;
+    let described = describe(pipeline, raw)?;
+    if let Some((schema, table)) = &described.table {
+        let names = [Some(schema.as_str()), Some(table), None].map(Parameter::optional);
+        pipeline.run_required(include_str!("sql/wait_for_index_drop.sql"), &names).await?;
     }
+    let is_gap = Box::pin(announce_gap(pipeline, replay, &described, sqlstate)).await?;
+    let header = pipeline.input.header().context("no transaction is open")?;
+    let (lsn, time) = (header.commit_lsn.to_string(), sql_time(header.commit_time));
+    let spool = pipeline.recent.spools.get(replay.origin(pipeline.source));
+    let incarnation = spool.map_or(pipeline.source.incarnation, |(incarnation, _)| incarnation);
+    let (origin, incarnation) =
+        (replay.origin(pipeline.source).to_string(), incarnation.to_string());
+    let position = position.to_string();
+    let table = described.table.as_ref();
+    let mut parameters: Vec<Parameter<'_>> = [
+        Some(origin.as_str()),
+        Some(&incarnation),
+        Some(&lsn),
+        Some(&time),
+        Some(&position),
+        table.map(|(schema, _)| schema.as_str()),
+        table.map(|(_, name)| name.as_str()),
+        Some(described.kind),
+        described.old.as_deref(),
+        described.new.as_deref(),
+        described.statement.as_deref(),
+        Some(reason),
+        sqlstate,
+    ]
+    .map(Parameter::optional)
+    .into();
+    parameters.push(described.relation.as_deref().map_or(Parameter::Null, Parameter::Binary));
+    parameters.push(Parameter::Binary(raw));
+    parameters.push(Parameter::Text(if is_gap { b"t" } else { b"f" }));
+    pipeline.run_required(include_str!("sql/insert_quarantine.sql"), &parameters).await?;
+    let name = table.map_or("?".to_owned(), |(schema, name)| format!("{schema}.{name}"));
+    tracing::error!(origin = %replay.origin(pipeline.source), lsn = %lsn, table = %name,
+        "could not apply a change ({}): {reason}. The change was quarantined and replication continues. \
+         Inspect it with `synapsedb repl quarantine`, fix the cause, then run `synapsedb repl retry`",
+        described.kind);
+    pipeline.recent.node.metrics.quarantined_rows.inc();
+    Ok(())
+}
 
-    /// The transactions whose writes on a row wait in the quarantine.
-    pub(super) async fn quarantined_writes(
-        &mut self,
-        plan: usize,
-        row: Digest,
-    ) -> ChangeResult<BTreeSet<(NodeId, Lsn)>> {
-        self.session.request_binary_results();
-        let answer =
-            self.query_table_metadata(plan, include_str!("sql/quarantined_for_table.sql")).await?;
-        let mut aside = BTreeSet::new();
-        for told in &answer.rows {
-            let [_, _, Some(relation), Some(message)] = told.as_slice() else { continue };
-            let decoded = (pgoutput::decode(relation), pgoutput::decode(message));
-            let (Ok(Message::Relation(relation)), Ok(Message::Change(change))) = decoded else {
-                continue;
+/// Returns whether the node is incomplete without this change. If so, its readers are moved elsewhere first.
+async fn announce_gap(
+    pipeline: &mut Pipeline<'_>,
+    replay: Replay,
+    change: &ChangeDescription,
+    sqlstate: Option<&str>,
+) -> ApplyResult<bool> {
+    if pipeline.source.is_restored || replay.is_active() || !change.affects_results() {
+        return Ok(false);
+    }
+    let (node, origin, lsn) =
+        (&pipeline.recent.node, pipeline.source.origin, pipeline.input.current());
+    if let Some(is_gap) = node.gaps.classified(origin, lsn) {
+        return Ok(is_gap);
+    }
+    if pipeline.input.feed().is_open()? {
+        pipeline.input.feed().whole().await?;
+    }
+    let is_gap =
+        pipeline.is_copy(lsn) || TermTracker::is_from_endpoint(&pipeline.source.spool, lsn).await?;
+    let cause = is_gap.then(|| gaps::cause(change.kind, change.table.as_ref(), sqlstate));
+    gaps::announce(node, origin, lsn, cause).await;
+    Ok(is_gap)
+}
+
+fn describe(pipeline: &Pipeline<'_>, raw: &Bytes) -> ApplyResult<ChangeDescription> {
+    let mut described = ChangeDescription::default();
+    match pgoutput::decode(raw).context("could not decode a spooled message")? {
+        Message::Change(change) => {
+            let known = pipeline.plans.named(change.relation()).map(|(raw, _)| raw.clone());
+            let relation = match known.as_ref().map(|raw| pgoutput::decode(raw)).transpose() {
+                Ok(Some(Message::Relation(relation))) => Some(relation),
+                Ok(_) => None,
+                Err(error) => return Err(anyhow!(error).into()),
             };
-            let indexes = self.plans[plan].indexes.clone();
-            let keys = RowKeys::new(&relation, &LocalKeys { indexes, policy: None });
-            if keys.is_some_and(|keys| concerns(&keys, &change, row)) {
-                let origin = text(told, 0)?.parse().map_err(anyhow::Error::from)?;
-                aside.insert((origin, text(told, 1)?.parse().map_err(anyhow::Error::from)?));
-            }
+            describe_change(&change, relation.as_ref(), &mut described);
+            described.relation = known;
         }
-        Ok(aside)
-    }
-
-    fn describe(&self, raw: &Bytes) -> ApplyResult<ChangeDescription> {
-        let mut described = ChangeDescription::default();
-        match pgoutput::decode(raw).context("could not decode a spooled message")? {
-            Message::Change(change) => {
-                let known = self.plans.named(change.relation()).map(|(raw, _)| raw.clone());
-                let relation = match known.as_ref().map(|raw| pgoutput::decode(raw)).transpose() {
-                    Ok(Some(Message::Relation(relation))) => Some(relation),
-                    Ok(_) => None,
-                    Err(error) => return Err(anyhow!(error).into()),
-                };
-                describe_change(&change, relation.as_ref(), &mut described);
-                described.relation = known;
-            }
-            Message::LogicalMessage { prefix: DDL_PREFIX, content, .. } => {
-                let ddl = Ddl::parse(content)?;
-                described.kind = "ddl";
-                described.statement = Some(ddl.statement().ok().flatten().unwrap_or(ddl.query));
-            }
-            Message::LogicalMessage { .. }
-            | Message::Begin { .. }
-            | Message::Commit { .. }
-            | Message::Origin { .. }
-            | Message::Relation(_)
-            | Message::Type { .. } => described.kind = "other",
+        Message::LogicalMessage { prefix: DDL_PREFIX, content, .. } => {
+            let ddl = Ddl::parse(content)?;
+            described.kind = "ddl";
+            described.statement = Some(ddl.statement().ok().flatten().unwrap_or(ddl.query));
         }
-        Ok(described)
+        Message::LogicalMessage { .. }
+        | Message::Begin { .. }
+        | Message::Commit { .. }
+        | Message::Origin { .. }
+        | Message::Relation(_)
+        | Message::Type { .. } => described.kind = "other",
     }
+    Ok(described)
 }
 
 /// Whether a change writes a row, or moves it away.

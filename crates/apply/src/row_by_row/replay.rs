@@ -2,58 +2,55 @@
 //! its origin were applied, to retry a quarantined change or to repeat conflict resolution for a change.
 
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::version::RowVersion;
+use synapsedb_replica::recent;
 
-/// The replay in progress, if any.
-#[derive(Default)]
-pub(super) struct ReplayState(Option<Replay>);
+use crate::failure::{ChangeError, ChangeResult};
+use crate::pipeline::Pipeline;
+use crate::source::Source;
 
-#[derive(Clone, Copy)]
-struct Replay {
-    /// The origin of the transaction, which can differ from the origin of the apply worker.
-    origin: NodeId,
-    /// Whether the conflict history may have been pruned of writes that are concurrent with the change.
-    is_pruned: bool,
-    /// Whether conflict resolution is repeated for a change that was already applied.
-    is_recheck: bool,
+/// The kind of replay, with the origin of its transaction, which can differ from the origin of the apply worker.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Replay {
+    #[default]
+    None,
+    /// The retry of a quarantined change.
+    Retry(NodeId),
+    /// A retry whose concurrent writes may have been pruned from the conflict history.
+    PrunedRetry(NodeId),
+    /// Conflict resolution is repeated for a change that was already applied.
+    Recheck(NodeId),
 }
 
-impl ReplayState {
-    /// Starts the retry of a quarantined change.
-    pub(super) fn begin_retry(&mut self, origin: NodeId, is_pruned: bool) {
-        self.0 = Some(Replay { origin, is_pruned, is_recheck: false });
+impl Replay {
+    pub(super) fn is_active(self) -> bool {
+        !matches!(self, Self::None)
     }
 
-    /// Starts to repeat conflict resolution for a change that is still in the conflict history.
-    pub(super) fn begin_recheck(&mut self, origin: NodeId) {
-        self.0 = Some(Replay { origin, is_pruned: false, is_recheck: true });
+    /// The origin of the open transaction.
+    pub(super) fn origin(self, source: &Source) -> NodeId {
+        match self {
+            Self::None => source.origin,
+            Self::Retry(origin) | Self::PrunedRetry(origin) | Self::Recheck(origin) => origin,
+        }
     }
 
-    pub(super) fn end(&mut self) {
-        self.0 = None;
-    }
-
-    /// Whether the open transaction is a replay.
-    pub(super) fn is_active(&self) -> bool {
-        self.0.is_some()
-    }
-
-    /// The origin of the replayed transaction.
-    pub(super) fn origin(&self) -> Option<NodeId> {
-        self.0.map(|replay| replay.origin)
-    }
-
-    /// Whether this is a replay that repeats conflict resolution.
-    pub(super) fn is_recheck(&self) -> bool {
-        self.0.is_some_and(|replay| replay.is_recheck)
-    }
-
-    /// Whether this is a replay whose concurrent writes may have been pruned from the conflict history.
-    pub(super) fn is_pruned(&self) -> bool {
-        self.0.is_some_and(|replay| replay.is_pruned)
+    pub(super) fn is_pruned(self) -> bool {
+        matches!(self, Self::PrunedRetry(_))
     }
 
     /// Whether this is a replay whose concurrent writes are all still in the conflict history.
-    pub(super) fn has_history(&self) -> bool {
-        self.0.is_some_and(|replay| !replay.is_pruned)
+    pub(super) fn has_history(self) -> bool {
+        matches!(self, Self::Retry(_) | Self::Recheck(_))
     }
+}
+
+/// The version of every row that the open transaction writes.
+pub(super) fn incoming_version(
+    pipeline: &Pipeline<'_>,
+    replay: Replay,
+) -> ChangeResult<RowVersion> {
+    let header =
+        pipeline.input.header().ok_or_else(|| ChangeError::row("no transaction is open"))?;
+    Ok(recent::version(replay.origin(pipeline.source), header))
 }

@@ -2,14 +2,16 @@
 
 use std::fmt::Write as _;
 
+use bytes::Bytes;
 use synapsedb_core::change::Value;
 use synapsedb_pg::quote;
 use synapsedb_replica::recent::equality::equal;
 use synapsedb_replica::recent::keys::UniqueIndex;
 use synapsedb_spool::LARGE_BYTES;
 
+use super::target::Target;
 use crate::plan::{Plan, parameter};
-use crate::session::Parameter;
+use crate::session::{ApplySession, Parameter};
 
 /// Columns of a row that [`read`] puts before its values: `xmin`, the number of the writer's origin, its commit time in
 /// microseconds since 1970, the row as JSON unless it is large, the node that wrote it if it has no origin, whether
@@ -23,9 +25,9 @@ pub(super) const HAS_WRAPPED: &str =
 /// Reads and locks the rows that `condition` finds. The values are those of the plan's columns in the type's own text
 /// form, as the stream has them.
 ///
-/// The writer is told in the select list, since that is computed again when the row has changed while its lock was
-/// waited for. The lock does not conflict with the foreign key check of a prepared vote, which may commit only later in
-/// the same stream.
+/// The writer is computed in the select list, which the server evaluates again if the row changes during the lock wait.
+/// The lock does not conflict with the foreign key check of a prepared vote, which may commit only later in the same
+/// stream.
 pub(super) fn read(plan: &Plan, condition: &str) -> String {
     let mut values = String::new();
     for column in &plan.columns {
@@ -64,7 +66,7 @@ pub(super) fn holder<'v>(
             .columns
             .iter()
             .zip(new)
-            .find(|(column, _)| column.local.name == *name && !column.gone)?;
+            .find(|(column, _)| column.local.name == *name && !column.dropped)?;
         let held = format!("t.{}", quote::ident(name));
         conditions.push(match value {
             // Unlike IS NULL, this is false for a composite value whose fields are null.
@@ -82,7 +84,7 @@ pub(super) fn holder<'v>(
     Some((conditions.join(" and "), parameters))
 }
 
-/// A row of the stream as a JSON object of texts; what an update did not send is left out.
+/// A row of the stream as a JSON object of strings, without the values that an update has omitted.
 pub(super) fn json(plan: &Plan, row: &[Value<'_>], keys_only: bool) -> String {
     let columns = plan.columns.iter().zip(row).filter(|(column, _)| column.key || !keys_only);
     let entries = columns.filter_map(|(column, value)| {
@@ -94,4 +96,45 @@ pub(super) fn json(plan: &Plan, row: &[Value<'_>], keys_only: bool) -> String {
         Some((column.local.name.clone(), value))
     });
     serde_json::Value::Object(entries.collect()).to_string()
+}
+
+/// A statement that owns its parameters.
+pub(super) struct StoredStatement {
+    pub(super) sql: String,
+    /// The values, and whether each is in binary format.
+    pub(super) parameters: Vec<Option<(Bytes, bool)>>,
+}
+
+impl StoredStatement {
+    /// Keeps the parameters, without copying the large values that the session shares.
+    pub(super) fn new(session: &ApplySession, sql: String, parameters: &[Parameter<'_>]) -> Self {
+        let owned = |parameter: &Parameter<'_>| match parameter {
+            Parameter::Null => None,
+            Parameter::Text(bytes) => Some((session.retain(bytes), false)),
+            Parameter::Binary(bytes) => Some((session.retain(bytes), true)),
+        };
+        Self { sql, parameters: parameters.iter().map(owned).collect() }
+    }
+
+    /// A statement that writes to a plan's table.
+    pub(super) fn on_table(target: &Target<'_>, sql: &str, parameters: &[Parameter<'_>]) -> Self {
+        let Target { session, plan, .. } = target;
+        if !plan.resolves_as_owner() {
+            return Self::new(session, sql.to_owned(), parameters);
+        }
+        match plan.for_owner(sql, parameters) {
+            Ok((statement, large)) => Self::new(session, statement.count(), &large),
+            // The server would refuse such a value too.
+            Err(_) => Self::new(session, "select synapsedb.unmet()".to_owned(), &[]),
+        }
+    }
+
+    pub(super) fn parameters(&self) -> Vec<Parameter<'_>> {
+        let all = self.parameters.iter().map(|parameter| match parameter {
+            None => Parameter::Null,
+            Some((bytes, false)) => Parameter::Text(bytes),
+            Some((bytes, true)) => Parameter::Binary(bytes),
+        });
+        all.collect()
+    }
 }

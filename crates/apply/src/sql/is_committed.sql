@@ -1,5 +1,5 @@
--- Whether one of the $4 transactions before $3 is the one of origin $1, by its lane or a worker (or of nobody: it came with a copy),
--- that committed at $2; whether some of them are so old that it cannot be before them; whether they are known at all.
+-- Searches the $4 transactions before $3. Returns whether one committed at $2 under origin $1, that of a parallel
+-- worker, or no origin (after a seed); whether some are too old for the search to continue; and whether any is known.
 select coalesce(bool_or(c."timestamp" = $2::text::timestamptz and (o.roident is not null or c.roident = 0)), false),
     coalesce(min(c."timestamp") filter (where c.roident = 0) < $2::text::timestamptz - interval '1 minute', false),
     count(c."timestamp") > 0

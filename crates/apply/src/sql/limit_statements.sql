@@ -1,2 +1,2 @@
--- How long a statement of this transaction may take from now on, in milliseconds; 0 for as long as it needs.
+-- Sets the statement timeout for the rest of the transaction, in milliseconds. 0 disables it.
 select pg_catalog.set_config('statement_timeout', $1, true)

@@ -1,13 +1,12 @@
--- What the applier must know of a local table: its columns, which of them are the primary key, and what those that were
--- added later are in the rows from before; how many columns it has ever had; whether its rows are in each other's way by more
--- than the primary key; whether something of the user's runs when a change of another node is applied; and its signature
--- if it has no user code at all.
+-- Describes a local table for an apply worker: its columns, its primary key, the values of added columns in older rows,
+-- the column count including dropped columns, whether it has other unique or exclusion indexes, whether triggers or
+-- rules fire for replicated changes, and its signature if it has no user code.
 select c.oid::text,
     a.attname,
     pg_catalog.format_type(a.atttypid, a.atttypmod),
     a.attidentity = 'a' as always_identity,
     a.attgenerated <> '' as generated,
-    -- Not those that the index only includes.
+    -- Excludes the INCLUDE columns.
     coalesce(a.attnum = any ((k.indkey::int2[])[0:k.indnkeyatts - 1]), false) as in_primary_key,
     case when a.atthasmissing then (a.attmissingval::text::text[])[1] end as missing,
     c.relnatts::text,
@@ -39,7 +38,7 @@ from pg_catalog.pg_class c
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace
 -- A table without columns has one row here, without a name.
 left join pg_catalog.pg_attribute a on a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped
--- A generated column is not in the stream of every version: a key with one names no rows.
+-- Not every version replicates generated columns, so a key that contains one cannot identify rows.
 left join pg_catalog.pg_index k on k.indrelid = c.oid and k.indisprimary and not exists (
     select from pg_catalog.pg_attribute g
     where g.attrelid = c.oid and g.attnum = any (k.indkey) and g.attgenerated <> '')

@@ -1,4 +1,4 @@
--- Writes down a settled conflict. Rows come as objects of texts and are kept as objects of the table's types.
+-- Logs a resolved conflict. Rows are passed as JSON objects of strings, and stored with the table's types.
 insert into synapsedb.conflict (schema_name, table_name, type, resolution, policy, key, local_row, remote_row, local_node,
     local_lsn, local_time, remote_node, remote_lsn, remote_time, remote_vector, detail, settled)
 values ($1, $2, $3, $4, $5, synapsedb.typed_as_owner($1, $2, $6), {local_row}, {remote_row},

@@ -1,4 +1,4 @@
--- A change in quarantine as it came.
+-- The original messages of a quarantined change.
 select coalesce(relation, ''),
     message,
     commit_lsn::text,

@@ -1,2 +1,2 @@
--- A change in quarantine was tried again in vain.
+-- Records a failed retry of a quarantined change.
 update synapsedb.quarantine set attempts = attempts + 1, reason = $2 where id = $1::bigint

@@ -1,0 +1,76 @@
+//! Reads the frames of an apply worker from the spool, with one frame of lookahead.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::lsn::Lsn;
+use synapsedb_replica::this_node::progress::{AppliedPositions, FramePosition};
+use synapsedb_spool::{Frame, Reader};
+
+/// The frames of one origin, in order.
+pub(crate) struct FrameFeed {
+    /// The next frame, if it has been read ahead.
+    lookahead: Option<Frame>,
+    reader: Reader,
+    origin: NodeId,
+    applied: AppliedPositions,
+    /// The frame that was returned last.
+    position: FramePosition,
+}
+
+impl FrameFeed {
+    pub(crate) fn new(reader: Reader, origin: NodeId, applied: AppliedPositions) -> Self {
+        Self { lookahead: None, reader, origin, applied, position: (Lsn::ZERO, 0) }
+    }
+
+    /// Enables reading large transactions while they are still arriving; see [`Reader::read_open`].
+    pub(super) fn read_open(&mut self, pause_max: Duration) {
+        self.reader.read_open(pause_max);
+    }
+
+    /// Whether the transaction of the last returned frame is still arriving.
+    pub(crate) fn is_open(&mut self) -> Result<bool> {
+        // A transaction that precedes the lookahead frame is complete.
+        Ok(self.lookahead.is_none() && self.reader.is_open()?)
+    }
+
+    /// Waits until the current transaction is complete. Cancel safe.
+    pub(crate) async fn whole(&mut self) -> Result<()> {
+        Ok(self.reader.whole().await?)
+    }
+
+    /// Whether the next frame is available.
+    pub(crate) fn has_next(&mut self) -> Result<bool> {
+        if self.lookahead.is_none() {
+            self.lookahead = self.reader.try_next()?;
+        }
+        Ok(self.lookahead.is_some())
+    }
+
+    /// The next frame; waits until there is one. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Frame> {
+        let frame = match self.lookahead.take() {
+            Some(frame) => frame,
+            None => self.reader.next().await?,
+        };
+        self.report(&frame);
+        Ok(frame)
+    }
+
+    /// The next frame, if it is available.
+    pub(crate) fn try_next(&mut self) -> Result<Option<Frame>> {
+        self.has_next()?;
+        Ok(self.lookahead.take().inspect(|frame| self.report(frame)))
+    }
+
+    /// Reports the progress within a large transaction, for which votes may be waiting.
+    fn report(&mut self, frame: &Frame) {
+        if let Some(lsn) = frame.commit_lsn() {
+            self.position = (lsn, 0);
+        } else {
+            self.position.1 += 1;
+            self.applied.advance_partial(self.origin, self.position);
+        }
+    }
+}

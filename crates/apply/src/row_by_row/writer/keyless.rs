@@ -1,0 +1,74 @@
+//! Applies individual changes to tables without a primary key.
+
+use synapsedb_core::change::Change;
+use synapsedb_replica::recent::old_values;
+
+use crate::failure::{ChangeError, ChangeResult};
+use crate::plan::Plan;
+use crate::plan::shape::{RowChange, Shape};
+use crate::row_by_row::conflict_log::{Conflict, log_conflict};
+use crate::row_by_row::target::Target;
+use crate::row_by_row::toast::completed;
+use crate::session::Parameter;
+
+/// A statement and its parameters.
+type Statement<'v> = (String, Vec<Parameter<'v>>);
+
+impl Plan {
+    /// The statement for a change that has the whole old row, and its parameters.
+    pub(super) fn by_old_row<'v>(&self, change: &RowChange<'_, 'v>) -> Statement<'v> {
+        let statement = |change: &RowChange<'_, 'v>| {
+            (self.unchecked(&change.shape()), self.parameters(change, None))
+        };
+        match change {
+            RowChange::Update(old, new) => {
+                statement(&RowChange::Update(old, &self.assigned(old, new)))
+            }
+            RowChange::Insert(_) | RowChange::Delete(_) => statement(change),
+        }
+    }
+
+    /// Like [`Self::by_old_row`], but an update of an identity column becomes a delete and an insert.
+    pub(super) fn statements_by_old_row<'v>(&self, change: &Change<'v>) -> Vec<Statement<'v>> {
+        match change {
+            Change::Update { old: Some(old), new, .. } if self.renumbers(change) => vec![
+                self.by_old_row(&RowChange::Delete(old_values(old))),
+                self.by_old_row(&RowChange::Insert(&completed(Some(old), new))),
+            ],
+            _ => RowChange::of(change).iter().map(|change| self.by_old_row(change)).collect(),
+        }
+    }
+}
+
+/// Changes one of the equal rows, or logs that none exists.
+pub(crate) async fn apply_keyless(
+    target: &mut Target<'_>,
+    change: &Change<'_>,
+) -> ChangeResult<()> {
+    let width = target.plan.width();
+    let Some(row_change) = RowChange::of(change) else { return Ok(()) };
+    let (RowChange::Insert(row) | RowChange::Update(_, row) | RowChange::Delete(row)) = row_change;
+    let shape = row_change.shape();
+    if row.len() != width {
+        return Err(ChangeError::row(format!("a row has {} columns, not {width}", row.len())));
+    }
+    let statements = target.plan.statements_by_old_row(change);
+    if !write_found(target, &statements).await? && shape != Shape::Insert {
+        let conflict = Conflict::new("missing", "skipped").remote(row);
+        log_conflict(target, conflict).await?;
+    }
+    Ok(())
+}
+
+/// Runs statements until one finds no row. Returns whether all have found one.
+pub(super) async fn write_found(
+    target: &mut Target<'_>,
+    statements: &[Statement<'_>],
+) -> ChangeResult<bool> {
+    for (sql, parameters) in statements {
+        if target.query_table(sql, parameters, 0).await?.affected == 0 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

@@ -1,5 +1,0 @@
--- The end of a transaction that began with nothing under way before it: guards the chain too, and makes it a writing one.
--- Who it is comes last of all, as in the other end.
-select pg_catalog.pg_replication_origin_xact_setup($1::pg_lsn, $2::timestamptz)
-where 1 / (coalesce(pg_catalog.pg_replication_origin_session_progress(false), '0/0'::pg_lsn) = $3::pg_lsn)::int = 1
-  and pg_catalog.pg_current_xact_id() is not null
