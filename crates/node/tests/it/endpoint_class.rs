@@ -85,6 +85,19 @@ async fn a_cancelled_wait_for_the_quorum_is_an_error() {
         assert!(response[0].contains("C=08007") && response[1..] == ["Z I"], "{response:?}");
         assert_eq!(wire.query("show client_min_messages").await[1], format!("D {level}"));
     }
+    // Without a warning, the client keeps waiting until the router's own commit is canceled too.
+    let routine = "do $$ begin insert into t values (1); commit; end $$";
+    let quiet = "begin; set local client_min_messages = error; insert into t values (1); commit";
+    for (level, sql) in [("error", routine), ("error", bracketed), ("notice", quiet)] {
+        let settings = [("synchronous_commit", "on"), ("client_min_messages", level)];
+        let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &settings).await;
+        let response = tokio::select! {
+            response = wire.query(sql) => response,
+            never = async { loop { cancel_the_wait(node).await } } => never,
+        };
+        assert!(response[response.len() - 2].contains("C=08007"), "{sql}: {response:?}");
+        assert_eq!(wire.query("show client_min_messages").await[1], format!("D {level}"));
+    }
     let session = cluster.write_endpoint().session().await;
     session
         .batch_execute("set synchronous_commit = on; set client_min_messages = error")

@@ -242,6 +242,15 @@ impl ResponseForwarder<'_> {
 
     fn ready(&mut self, server: &mut Connection, status: u8) -> Action {
         let is_hidden = server.expected.is_hidden();
+        let is_complete = !is_hidden
+            && status == b'I'
+            && !self.commit.wrapper.is_active()
+            && !self.commit.scope.has_responded()
+            && self.client.pacing.holds_back(server)
+            && !self.client.pacing.must_rerun();
+        if is_complete && self.commit.confirms_request(server) {
+            return Action::Drop;
+        }
         let resubmits = !is_hidden && self.commit.wrapper.resubmits_after(status);
         if !is_hidden && !resubmits && self.commit.wrapper.continues_after(status) {
             return Action::Drop;
@@ -380,7 +389,10 @@ impl ResponseForwarder<'_> {
         }
         self.commit.note_error(hidden);
         if let Some(error) = self
-            .deadlock(server, body)
+            .commit
+            .warnings
+            .unconfirmed()
+            .or_else(|| self.deadlock(server, body))
             .or_else(|| self.commit.explain(self.context, self.shards, server, body))
         {
             return Action::Replace(error);

@@ -13,7 +13,7 @@ use synapsedb_core::state::Level;
 use synapsedb_pg::sql::commits::{Commits, Shape};
 use synapsedb_pg::sql::traits::Flags;
 
-use super::marker_sql::{ENDPOINT_MARKER, GUARD};
+use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD};
 use super::outcome_marker::WROTE;
 use crate::config::WithoutMajority;
 use crate::servers::baseline::Baseline;
@@ -27,7 +27,6 @@ use crate::wire::messages::Failure;
 
 const PREPARE_MARKER: &str = without_comments!(include_str!("prepare_marker.sql"));
 const OPEN_BRACKET: &str = without_comments!(include_str!("bracket_open.sql"));
-const CLOSE_BRACKET: &str = without_comments!(include_str!("bracket_close.sql"));
 const CONTROL: Flags = Flags::BEGIN.with(Flags::END);
 /// How many portals for transaction control or COPY are tracked at a time.
 const PORTALS_MAX: usize = 64;

@@ -1,4 +1,4 @@
-//! The statements that the router inserts before a commit. Each of them contains the *scope guard*, which fails if the
+//! The statements that the router inserts around a commit. Each marker contains the *scope guard*, which fails if the
 //! transaction would commit changes without the vote that its commit scope requires.
 
 use crate::session::sql_text::without_comments;
@@ -12,3 +12,7 @@ pub(super) const ENDPOINT_MARKER: &str = without_comments!(concat!(
 /// For a transaction that needs no marker.
 pub(super) const GUARD: &str =
     without_comments!(concat!("select\n", include_str!("scope_guard.sql")));
+
+/// The statements that follow a request in which no marker could be inserted.
+pub(super) const CLOSE_BRACKET: &str = without_comments!(include_str!("bracket_close.sql"));
+pub(super) const CONFIRM: &str = without_comments!(include_str!("confirm.sql"));

@@ -46,6 +46,7 @@ pub(crate) struct CommitState {
 impl CommitState {
     /// Records a statement that the client sends or executes.
     pub(super) fn note_statement(&mut self, text: &[u8], seen: Flags) {
+        self.warnings.note_text(text, seen);
         self.scope.note_text(text, seen);
         self.may_hide_scope |= scope_setters::hides_setter(text, seen);
     }

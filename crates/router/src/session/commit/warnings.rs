@@ -1,11 +1,15 @@
 //! Reports a commit whose wait for other members was cancelled as an error. PostgreSQL reports a warning and success,
 //! but the transaction may still be discarded in a failover. If the agent itself canceled the wait, it is asked to
 //! confirm the commit, and the client sees an ordinary success.
+//!
+//! `client_min_messages = error` suppresses that warning, so a marker lowers the setting for its commit. A request
+//! without a marker is instead followed by a commit of the router, which waits for the same members.
 
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
 use super::CommitState;
@@ -21,6 +25,10 @@ const ROUTINE: &str = "SyncRepWaitForLSN";
 pub(crate) struct CommitWarnings {
     /// A marker has lowered `client_min_messages` for the commit: the client did not ask for warnings.
     are_unwanted: bool,
+    /// A statement names `client_min_messages`, so its value after the request proves nothing.
+    may_be_suppressed: bool,
+    /// The request is complete, and the router's own commit is in progress.
+    is_confirming: bool,
     /// The client has received the error, so the rest of the response is dropped.
     has_failed: bool,
     /// The request to the agent. The server's response waits for it, beginning with the warning.
@@ -30,6 +38,18 @@ pub(crate) struct CommitWarnings {
 }
 
 impl CommitState {
+    /// Takes the ReadyForQuery of a request that leaves no transaction open. Returns whether it is withheld because the
+    /// request's commits must be confirmed first.
+    pub(crate) fn confirms_request(&mut self, server: &Connection) -> bool {
+        let is_due =
+            server.is_bracketed && server.expected.readies() == 1 && !self.warnings.has_failed;
+        if is_due {
+            self.warnings.is_confirming = true;
+            self.wrapper.confirm(self.warnings.may_be_suppressed);
+        }
+        is_due
+    }
+
     /// Whether this NoticeResponse must be processed again after [`CommitWarnings::poll_confirmation`].
     pub(crate) fn awaits_confirmation(
         &mut self,
@@ -52,6 +72,18 @@ impl CommitState {
 }
 
 impl CommitWarnings {
+    pub(super) fn note_text(&mut self, text: &[u8], seen: Flags) {
+        const NAME: &[u8] = b"client_min_messages";
+        self.may_be_suppressed |= seen
+            .has(Flags::UTILITY.with(Flags::MAY_SET).with(Flags::SETS_LOCALLY))
+            && text.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME));
+    }
+
+    /// The error that replaces any error of the router's own commit, because the request has not been rolled back.
+    pub(crate) fn unconfirmed(&self) -> Option<Bytes> {
+        self.is_confirming.then(canceled_wait)
+    }
+
     /// Takes the DataRow of a marker, whose last column shows whether it has lowered `client_min_messages`.
     pub(crate) fn note_marker(&mut self, row: &[u8]) {
         self.are_unwanted |= row.ends_with(b"warning");
@@ -87,14 +119,7 @@ impl CommitWarnings {
             return None;
         }
         self.has_failed = true;
-        let failure = Failure {
-            sqlstate: "08007",
-            message: "the wait for other members to confirm the commit was cancelled; the transaction is committed \
-                      on the primary, but may be discarded in a failover"
-                .to_owned(),
-            hint: "Check whether the transaction took effect before retrying it.".to_owned(),
-        };
-        Some(failure.error())
+        Some(canceled_wait())
     }
 
     /// Whether the server sent this NoticeResponse only because of the marker.
@@ -113,6 +138,17 @@ impl CommitWarnings {
                     | backend::COPY_IN_RESPONSE
             )
     }
+}
+
+fn canceled_wait() -> Bytes {
+    let failure = Failure {
+        sqlstate: "08007",
+        message: "the wait for other members to confirm the commit was cancelled; the transaction is committed \
+                  on the primary, but may be discarded in a failover"
+            .to_owned(),
+        hint: "Check whether the transaction took effect before retrying it.".to_owned(),
+    };
+    failure.error()
 }
 
 fn is_canceled_wait(notice: &[u8]) -> bool {

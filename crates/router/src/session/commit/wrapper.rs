@@ -6,10 +6,12 @@
 //!
 //! If the commit scope may be global, the wrapper does not commit by itself. It *resubmits* the COMMIT as the client's
 //! next request, which is then intercepted like any other.
+//!
+//! A request that commits by itself has no block, only an end, which confirms its commits (see `warnings`).
 
 use synapsedb_pg::wire::backend;
 
-use super::marker_sql::{ENDPOINT_MARKER, GUARD};
+use super::marker_sql::{CLOSE_BRACKET, CONFIRM, ENDPOINT_MARKER, GUARD};
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::StatementId;
 use crate::session::client::input_buffer::InputBuffer;
@@ -23,6 +25,10 @@ enum End {
     MarkAndCommit,
     GuardAndCommit,
     Rollback,
+    /// Closes the bracket. Unless `is_forced`, the confirmation depends on the current `client_min_messages`.
+    Confirm {
+        is_forced: bool,
+    },
 }
 
 /// The hidden transaction block around the request in progress.
@@ -83,6 +89,11 @@ impl Wrapper {
         let withholds = is_query && resubmission.statement.is_none();
         self.phase = if withholds { Phase::Running } else { Phase::Passing };
         self.resubmission = Some(resubmission);
+    }
+
+    /// Continues a bracketed request, whose ReadyForQuery has arrived, with the confirmation of its commits.
+    pub(super) fn confirm(&mut self, is_forced: bool) {
+        (self.phase, self.unsent_end) = (Phase::Ending, Some(End::Confirm { is_forced }));
     }
 
     /// Whether the request in progress will be followed by a resubmitted commit.
@@ -186,12 +197,18 @@ impl Wrapper {
         let Some(end) = self.unsent_end.take() else { return };
         let prepared = self.prepared_marker.take().filter(|id| server.prepared.is_known(*id));
         let execute = prepared.map(|id| format!("execute {NAME_PREFIX}{id}"));
-        let (check, sql) = match end {
-            End::MarkAndCommit => (execute.as_deref().unwrap_or(ENDPOINT_MARKER), ";commit"),
-            End::GuardAndCommit => (GUARD, ";commit"),
-            End::Rollback => ("", "rollback"),
+        let parts = match end {
+            End::MarkAndCommit => [execute.as_deref().unwrap_or(ENDPOINT_MARKER), "commit", ""],
+            End::GuardAndCommit => [GUARD, "commit", ""],
+            End::Rollback => ["", "rollback", ""],
+            End::Confirm { is_forced } => {
+                server.is_bracketed = false;
+                [CLOSE_BRACKET, CONFIRM, if is_forced { " or true" } else { "" }]
+            }
         };
-        put_message(out, b'Q', &[check.as_bytes(), sql.as_bytes(), b"\0"]);
+        let [check, sql, condition] = parts.map(str::as_bytes);
+        let separator: &[u8] = if check.is_empty() { b"" } else { b";" };
+        put_message(out, b'Q', &[check, separator, sql, condition, b"\0"]);
         server.unnamed = None;
     }
 }

@@ -152,6 +152,9 @@ impl<'a> Forwarder<'a, '_> {
         let ends = tag == b'S' || matches!(tag, b'Q' | b'F') && !in_batch;
         if ends && matches!(step, Step::Next) {
             self.follow_request();
+            if self.server.is_bracketed {
+                self.client.pacing.pause_after_request();
+            }
             self.client.request_sent(self.context);
         } else if matches!((tag, &step), (b'Q' | b'F', Step::Next)) {
             // An earlier wait for a probe must not hold back that Sync.
@@ -171,6 +174,7 @@ impl<'a> Forwarder<'a, '_> {
             self.commit.wrapper.put_end(server, splice.output_at(*at));
         }
         if self.sequences.is_pending()
+            && !server.is_bracketed
             && (is_wrapped || self.commit.requests.ends_transaction())
             && !self.statements.preamble.precedes_query()
             && server.expected.cycles() == 1
