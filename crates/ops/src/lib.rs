@@ -1,7 +1,7 @@
 //! Operations on whole nodes and clusters: configuration, cluster directories, supervision of agents, seeding, restore
 //! and major version upgrade.
 //!
-//! **Layers:** `installed` ·
+//! **Layers:** `installed` ←
 //! `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `workspace` ←
 //! `omitted_shards` · `supervisor` ← `cluster_config` ← `doctor` · `remote_seed` · `restore` · `upgrade` · `voter` ←
 //! `seed` ← `seed_source` ← `operations` · `activity` · `large_objects` ← `join` · `part`

@@ -1,6 +1,5 @@
 //! The sharding manager: keeps the server's view of shard ownership current, moves shards, and lets the owners catch up
-//! with each other. The rules are in [`synapsedb_core::shard`], and the server's side is in the files `shard_*.sql`,
-//! `distribute.sql` and `row_locks.sql` of replication's schema.
+//! with each other. The rules are in [`synapsedb_core::shard`], and the server's side is in [`installed`].
 //!
 //! **Runs on:** every node; only the primary starts moves. **Invariant:** a node commits to a shard without a vote only
 //! after it has applied every earlier write to that shard.
