@@ -194,7 +194,7 @@ begin
 end
 $refuse$;
 
--- Applies a concurrent statement of another node: immediately if that delays nobody, otherwise by recording it.
+-- Applies a concurrent statement of another node: immediately if that delays no session, otherwise by recording it.
 create or replace function synapsedb.run_concurrent_ddl(as_role text, with_path text, statement text, settings json,
     details jsonb, origin integer, incarnation bigint, commit_lsn pg_lsn, commit_time timestamptz, message bytea) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $run$

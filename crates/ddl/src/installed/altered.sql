@@ -1,6 +1,6 @@
--- What ALTER TABLE has done here that peers may not have seen when they wrote: columns that are gone, and rewrites.
--- Every row of a rewritten table has the rewriting transaction as its xmin, though that wrote none of them: the
--- appliers look for the writer from before. Not replicated.
+-- Records the dropped columns and table rewrites that other nodes may not have seen when they wrote. Every row of a
+-- rewritten table has the rewriting transaction as its xmin, so apply workers must look up the previous writer. Not
+-- replicated.
 
 -- The xmin of an entry of a rewrite (without a column) is the xmin of the rows that it has stored.
 create table if not exists synapsedb.altered (
@@ -23,7 +23,7 @@ begin
 end
 $note$;
 
--- Only what all nodes drop: a user's statement, or a repeated one. What somebody drops on this node alone is missing.
+-- Records only the columns that all nodes drop. A column that was dropped on this node alone counts as missing.
 create or replace function synapsedb.note_dropped_columns() returns event_trigger
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $note$
 begin
@@ -55,8 +55,8 @@ begin
 end
 $refresh$;
 
--- The transactions that have rewritten a table or what inherits from it, as of now. Called when a statement is planned,
--- whose snapshot may be older than the lock for which it has waited: a volatile function takes its own.
+-- The transactions that have rewritten a table or its descendants. It is called while a statement is planned, whose
+-- snapshot may be older than the lock for which it has waited. A volatile function takes a new snapshot.
 create or replace function synapsedb.rewriters_now(relation oid) returns xid[]
 language plpgsql volatile set search_path = pg_catalog, pg_temp as $now$
 begin
@@ -67,8 +67,8 @@ begin
 end
 $now$;
 
--- The same, declared immutable so that it is computed when a statement on the table is planned, and costs nothing
--- afterwards: a rewrite, as every change of a table, makes PostgreSQL plan all statements on it anew.
+-- Declared immutable, so that the planner evaluates it and execution costs nothing. Like every change of a table, a
+-- rewrite invalidates the cached plans on it.
 create or replace function synapsedb.rewriters(relation oid) returns xid[]
 language plpgsql immutable set search_path = pg_catalog, pg_temp as $rewriters$
 begin
@@ -89,13 +89,13 @@ language sql stable strict set search_path = pg_catalog, pg_temp as $null$
     where (a.attrelid, a.attnum) = (relation, number)
 $null$;
 
--- How many columns a table has ever had, as of now.
+-- The current number of a table's columns, including dropped ones.
 create or replace function synapsedb.columns_now(relation oid) returns integer
 language sql volatile set search_path = pg_catalog, pg_temp
 as 'select relnatts::integer from pg_class where oid = columns_now.relation';
 
--- True, or the end of the statement that was made for the table as it was: a column has come since then. It is computed
--- when the statement is planned, as above: so it is told before anybody else has heard of the change.
+-- Raises an error if a column was added since the statement was built. The planner evaluates this function too, so the
+-- statement fails even before the agent has learned of the change.
 create or replace function synapsedb.shaped(relation oid, columns integer) returns boolean
 language plpgsql immutable set search_path = pg_catalog, pg_temp as $shaped$
 begin

@@ -1,12 +1,14 @@
--- The capture of DDL: which statement ran, and under what it has its meaning. Three triggers note it: before those statements
--- that need it (client_note_start), when one drops something (client_note_drop), and at the end of each (client_capture_ddl). A
--- rollback also undoes what they note in settings of the class synapsedb.
+-- Captures each DDL statement and the settings that determine its meaning. Three event triggers take part:
+-- client_note_start before certain statements, client_note_drop when objects are dropped, and client_capture_ddl at the
+-- end of every statement. They keep their state in synapsedb.* parameters, which a rollback restores.
 --
--- It runs with every statement of a migration. PL/pgSQL computes an assignment without a query itself; a PERFORM, or an
--- expression with a SELECT, costs ten times as much. So does a trigger, even an empty one, beside a function.
+-- This code runs for every statement of a migration. PL/pgSQL evaluates a simple assignment without the executor;
+-- PERFORM or a subquery costs ten times as much. Likewise, even an empty trigger costs ten times as much as a function
+-- call.
 
--- The statements of an extension's script come with CREATE EXTENSION, which the other nodes repeat. What has changed outside
--- of DDL is told before the rows that a query puts into its new table, and before DROP OWNED changes whose objects are.
+-- The statements of an extension's script are not captured, because the other nodes repeat CREATE EXTENSION. Changes
+-- that fire no event trigger are published before a query fills its new table, and before DROP OWNED selects objects by
+-- owner.
 create or replace function synapsedb.client_note_start() returns event_trigger language plpgsql
 set search_path = pg_catalog, pg_temp as $start$
 begin
@@ -33,8 +35,8 @@ create or replace function synapsedb.drop_note() returns text language sql stabl
     return pg_catalog.concat('synapsedb.dropped',
         nullif(pg_catalog.length(pg_catalog.substr(pg_catalog.current_setting('synapsedb.ddl_depth', true), 2)), 0));
 
--- Notes what a DROP has met: only temporary objects or this product's own (it stays local), or also others, which are then
--- told by their names.
+-- Records which objects a DROP has removed. A statement that drops only temporary or internal objects stays local. If
+-- it drops both temporary and permanent objects, the permanent ones are published by name.
 create or replace function synapsedb.client_note_drop() returns event_trigger language plpgsql
 set search_path = pg_catalog, pg_temp as $note$
 declare
@@ -87,12 +89,12 @@ language plpgsql set search_path = pg_catalog, pg_temp set quote_all_identifiers
 declare
     recorded boolean;
 begin
-    -- Whoever has just been given objects may now do more with them; a superuser always could.
+    -- The statement may rely on objects that were just reassigned to this role. A superuser needs no ownership.
     if current_setting('is_superuser') = 'off' and current_setting('synapsedb.owner', true) is distinct from current_user::text then
         perform synapsedb.tell_given();
         perform set_config('synapsedb.owner', current_user::text, false);
     end if;
-    -- An assignment and not PERFORM: then the caller's name stands alone in the second line of the callee's context.
+    -- With an assignment, unlike PERFORM, the second line of the callee's context contains only this function's name.
     recorded := synapsedb.record_ddl(tag, current_user, path);
     return recorded;
 end
@@ -127,8 +129,8 @@ create or replace function synapsedb.meaning(creator integer, role text) returns
         'maintenance_work_mem', pg_catalog.current_setting('maintenance_work_mem'),
         'xmloption', pg_catalog.current_setting('xmloption'));
 
--- A table as the catalogs describe it, for a statement that nobody can repeat: one that names a temporary table, or a query.
--- Of the latter only the columns and how they are stored.
+-- Builds a table's definition from the catalogs, for a statement that other nodes cannot repeat because it uses a
+-- temporary table or a query. For a query, the definition has only the columns and the storage options.
 create or replace function synapsedb.described(relation oid, is_query boolean) returns text
 language sql stable set search_path = pg_catalog, pg_temp as $described$
     select 'CREATE ' || case c.relpersistence when 'u' then 'UNLOGGED ' else '' end || 'TABLE ' || c.oid::regclass || ' ('
@@ -183,8 +185,9 @@ language sql stable set search_path = pg_catalog, pg_temp as $described$
     where c.oid = described.relation
 $described$;
 
--- Tells the stream which statement has run. Refuses everybody but hand_ddl(), which tells the truth about the role:
--- PostgreSQL quotes a name such as "synapsedb.hand_ddl", and nobody else can create in this schema.
+-- Publishes the statement that has run. Only hand_ddl(), which passes the true role, may call this function. The caller
+-- cannot be forged: PostgreSQL quotes a name such as "synapsedb.hand_ddl", and users cannot create objects in this
+-- schema.
 drop function if exists synapsedb.record_ddl(text);
 drop function if exists synapsedb.record_ddl(text, text);
 create or replace function synapsedb.record_ddl(tag text, role text, path text) returns boolean
@@ -193,21 +196,22 @@ declare
     stack text;
     language text;
     noted text;
-    -- What called the statement, if it was no client.
+    -- The call stack of the statement; empty if a client sent it.
     caller text;
-    -- The text in which the statement stands, and where.
+    -- The query string that contains the statement, and the statement's position in it.
     source text;
     seen text;
     counter text;
     fired integer := 1;
     number integer;
-    -- It makes a table or an index that lasts, and nothing else has to be asked: a migration has most of these.
+    -- The statement creates a permanent table or index and needs no further checks, like most statements of a
+    -- migration.
     is_plain boolean;
     folded text;
     this_node integer;
     roles text;
     temporary json;
-    -- The statement itself, where the text is not repeated.
+    -- The statement to publish instead of the query string.
     statement text;
     creates json;
     fills json;
@@ -254,7 +258,8 @@ begin
         return false;
     end if;
 
-    -- How many with this tag the text has met so far, also of those that stay here.
+    -- Counts the statements with this tag that the query string has run so far, including those that are not
+    -- replicated.
     if caller = '' then
         source := current_query();
         seen := case when strpos(rtrim(source, E'; \n\t'), ';') > 0 then extract(epoch from statement_timestamp())::text end;
@@ -290,12 +295,12 @@ begin
             is_plain := synapsedb.local_state() is null;
         end if;
     end if;
-    -- A long text is not looked through for each of its statements.
+    -- A long query string is not searched again for each of its statements.
     names_owner := not is_plain and (octet_length(source) > 100000 or source ~* E'\\m(owner|tablespace)\\M');
     if tag like 'DROP %' then
         dropped := coalesce(current_setting(synapsedb.drop_note(), true), '');
         perform set_config(synapsedb.drop_note(), '', false);
-        -- DROP OWNED also takes rights away, which nobody is told of.
+        -- DROP OWNED also revokes privileges, which no event trigger reports.
         if dropped in ('', 'nothing') and tag <> 'DROP OWNED' then
             return false;
         end if;
@@ -308,13 +313,13 @@ begin
             kind := command.object_type;
             object := command.objid;
             large_objects := large_objects and lower(command.object_type) = 'large object';
-            -- What belongs to a temporary table, such as a rule, tells only in its identity that it does.
+            -- For a part of a temporary table, such as a rule, only the identity shows that it is temporary.
             is_local := is_local and coalesce(command.schema_name in ('pg_temp', 'synapsedb') or command.in_extension
                 or strpos(command.object_identity, 'pg_temp.') > 0, false);
-            -- Nothing more is asked of a plain one that a function has run.
+            -- A simple statement inside a function needs no further checks.
             exit when not is_local and not names_owner and pg_my_temp_schema() = 0
                 and (tag = 'CREATE INDEX' or tag = 'CREATE TABLE' and source !~* E'\\mpartition\\M');
-            -- So does what is of a temporary table's type.
+            -- An object that uses the type of a temporary table is local too.
             if pg_my_temp_schema() <> 0 and not is_local then
                 is_local := exists (select from pg_depend d join pg_type t on t.oid = d.refobjid
                     where d.refclassid = 'pg_type'::regclass and (d.classid, d.objid) = (command.classid, command.objid)
@@ -346,7 +351,7 @@ begin
             perform synapsedb.reject_temporary_dependencies(tag, changes, source)
                 where exists (select from pg_event_trigger_ddl_commands() where schema_name is distinct from 'pg_temp');
         end if;
-        -- IF NOT EXISTS, and there was one.
+        -- There is no command if IF NOT EXISTS has found an existing object.
         if kind is null or is_local then
             return false;
         end if;
@@ -368,7 +373,7 @@ begin
         return false;
     end if;
     if source is null and statement is null and caller like 'SQL function "%' then
-        -- PostgreSQL tells the function's name and the number of the statement in it.
+        -- The context contains the function's name and the number of the statement in its body.
         number := substring(caller from E'^SQL function "[^\\n]*" statement (\\d+)');
         source := synapsedb.sql_function_source(substring(caller from E'^SQL function "([^\\n]*)" statement '), number, tag);
     elsif caller = '' and not is_plain and statement is null and octet_length(source) < 10000
@@ -408,13 +413,13 @@ begin
     end if;
 
     select n.node, n.roles into this_node, roles from synapsedb.node_and_roles n;
-    -- No statement arrives before the role that it names.
+    -- A role must reach the other nodes before a statement that names it.
     if names_owner or tag in ('GRANT', 'REVOKE', 'DROP FUNCTION', 'DROP SCHEMA', 'DROP EXTENSION', 'DROP OWNED') then
         perform synapsedb.settle_globals_if_changed(true, false, false);
     elsif current_setting('synapsedb.roles', true) is distinct from roles then
         perform synapsedb.settle_globals_if_changed(true, false, true);
     end if;
-    -- What the statement has computed, it would compute otherwise elsewhere.
+    -- Other nodes could compute different values, so the results are published.
     if tag = 'CREATE TABLE' and not is_plain then
         select synapsedb.partition_bound(objid) into bound from pg_event_trigger_ddl_commands() where command_tag = tag;
         perform synapsedb.reject_hashed_oids(objid) from pg_event_trigger_ddl_commands()
@@ -448,7 +453,7 @@ begin
             perform synapsedb.warn_of_unstable_expressions();
         end if;
     end if;
-    -- A GRANT does not tell what it names.
+    -- Event triggers do not report the objects of GRANT and REVOKE.
     if tag in ('GRANT', 'REVOKE') and pg_my_temp_schema() <> 0 then
         select json_agg(relname) into temporary from pg_class where relnamespace = pg_my_temp_schema();
     end if;
@@ -484,7 +489,7 @@ begin
     if tag in ('ALTER TABLE', 'ALTER SEQUENCE', 'ALTER DOMAIN', 'CREATE INDEX') then
         told := jsonb_set_lax(told, '{settings, synapsedb.local_state}', to_jsonb(synapsedb.local_state()::text), true, 'return_target');
     end if;
-    -- A long text goes into a transaction once, however many statements it has.
+    -- A long query string is published once per transaction, however many statements it has.
     is_long := caller = '' and statement is null and octet_length(source) > 1000;
     if is_long then
         seen := concat_ws(' ', pg_current_xact_id(), extract(epoch from statement_timestamp()));

@@ -1,8 +1,8 @@
--- What PostgreSQL keeps outside of DDL's event triggers: roles, memberships, their settings, tablespaces, the rights on the
--- database and on parameters, users' event triggers. Each node compares its catalogs with what the cluster has agreed on:
--- what was changed here is told to the others, what they have changed is done here.
+-- Replicates the objects that fire no event trigger: roles, memberships, role settings, tablespaces, privileges on the
+-- database and on parameters, and users' event triggers. Each node compares its catalogs with the cluster's
+-- definitions, publishes its local changes, and applies those of other nodes.
 
--- As the cluster has it: replicated, the later change wins.
+-- The cluster's definitions. Replicated; the last write wins.
 create table if not exists synapsedb.global_object (
     kind text not null,
     name text not null,
@@ -11,7 +11,7 @@ create table if not exists synapsedb.global_object (
     primary key (kind, name)
 );
 
--- What this node had, and what the cluster had, when they last agreed. Not replicated.
+-- The local definition and the cluster's definition at their last reconciliation. Not replicated.
 create table if not exists synapsedb.global_agreed (
     kind text not null,
     name text not null,
@@ -38,8 +38,8 @@ end
 $location$;
 revoke all on function synapsedb.tablespace_location(oid, text) from public;
 
--- An additional database covers only its own properties, settings and event triggers.
--- As the catalogs have it now. A node's own superuser is its own affair, and so is the one with which a server was made.
+-- The current definitions in the catalogs, except the agent's role and the bootstrap superuser, which are local to each
+-- node. An additional database covers only its own properties, settings and event triggers.
 create or replace function synapsedb.globals_now()
 returns table (kind text, name text, definition jsonb, object oid)
 language sql stable set search_path = pg_catalog, pg_temp set datestyle = iso set timezone = utc
@@ -92,8 +92,7 @@ set standard_conforming_strings = on as $now$
             select from pg_depend d where d.classid = 'pg_event_trigger'::regclass and d.objid = e.oid and d.deptype = 'e')
 $now$;
 
--- Changes whenever any of it does.
--- In PL/pgSQL, which keeps its plan: it is asked four times a second.
+-- A string that changes whenever a global object does. It is polled four times a second, and PL/pgSQL caches the plan.
 create or replace function synapsedb.globals_mark() returns text language plpgsql volatile set search_path = pg_catalog, pg_temp as $mark$
 begin
     return (select concat_ws(' ',
@@ -109,7 +108,7 @@ begin
 end
 $mark$;
 
--- Gives and takes rights until they are the wanted ones.
+-- The REVOKE and GRANT statements that turn the privileges `was` into `wanted`.
 create or replace function synapsedb.grants(target text, was jsonb, wanted jsonb) returns setof text
 language sql stable set search_path = pg_catalog, pg_temp as $grants$
     with old as (select value from jsonb_array_elements(case when jsonb_typeof(was) = 'array' then was else '[]' end)),
@@ -143,7 +142,7 @@ begin
 end
 $setting$;
 
--- What makes an object that is here as it was into the wanted one.
+-- The statements that change an object's definition from `was` to `wanted`.
 create or replace function synapsedb.global_statements(kind text, name text, was jsonb, wanted jsonb) returns setof text
 language plpgsql stable set search_path = pg_catalog, pg_temp as $statements$
 declare
@@ -211,8 +210,8 @@ begin
 end
 $statements$;
 
--- A role's name stands in what is known of others. Replaces it in all of that, as this node has agreed on it and, where the
--- role was renamed here, as the cluster has it.
+-- A role's name also occurs in the definitions of other objects. Replaces it in global_agreed and, if the role was
+-- renamed on this node, in global_object.
 create or replace function synapsedb.rename_role(former text, new_name text, is_told boolean) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $rename$
 declare
@@ -236,8 +235,8 @@ begin
 end
 $rename$;
 
--- Brings the catalogs and the cluster together: tells what was changed here, and does what was changed elsewhere. Answers
--- what only the agent can do, since PostgreSQL allows it in no function, and what has failed and is tried again.
+-- Reconciles the catalogs with the cluster: publishes local changes and applies remote ones. Returns the statements
+-- that the agent must run because PostgreSQL forbids them in functions, and the failures, which are retried.
 create or replace function synapsedb.settle_globals(tells boolean, does boolean)
 returns table (kind text, name text, statement text, problem text)
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $settle$
@@ -253,7 +252,8 @@ begin
         where tells and n.definition is distinct from a.here or does and g.definition is distinct from a.cluster) then
         return;
     end if;
-    -- One at a time: sessions that have seen different changes would note them in different orders, and deadlock.
+    -- Calls are serialized: sessions that have seen different changes would record them in different orders, and
+    -- deadlock.
     perform pg_advisory_xact_lock(7305802114);
     if does then
         for it in
@@ -290,7 +290,7 @@ begin
         if it.now is not distinct from it.wanted then
             perform synapsedb.agree_global(it.kind, it.name, it.now, it.now, it.object);
         elsif it.kind = 'tablespace' and it.now is not null and it.here is null and it.wanted is not null then
-            -- The agent has made it just now, and is about to note that.
+            -- The agent has just created the tablespace, and has not recorded it yet.
             perform synapsedb.note_tablespace(it.name);
         elsif it.now is distinct from it.here then
             continue when not tells;
@@ -329,7 +329,8 @@ begin
 end
 $settle$;
 
--- Notes what was seen here and of the cluster when they agreed. Whoever changes it meanwhile is told of next time.
+-- Records the local definition and the cluster's as reconciled. The next reconciliation publishes any concurrent
+-- change.
 create or replace function synapsedb.agree_global(kind text, name text, here jsonb, cluster jsonb, object oid) returns void
 language sql set search_path = pg_catalog, pg_temp as $agree$
     delete from synapsedb.global_agreed a
@@ -341,8 +342,8 @@ language sql set search_path = pg_catalog, pg_temp as $agree$
         set here = excluded.here, cluster = excluded.cluster, object = excluded.object;
 $agree$;
 
--- The same for what has just been made so here: this transaction holds it until its end. It comes with what was wanted then,
--- since the cluster may want something else by now.
+-- Records the objects that this transaction has just changed, and therefore keeps locked. Each entry contains the
+-- definition that was applied, because the cluster's definition may have changed since.
 drop function if exists synapsedb.agree_globals(text[]);
 create or replace function synapsedb.agree_globals(settled jsonb[]) returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $agree$
@@ -357,14 +358,14 @@ begin
 end
 $agree$;
 
--- Notes a tablespace that the agent has made: who owns it and what else it has is done next.
+-- Records a tablespace that the agent has created. The next reconciliation sets its owner and other properties.
 create or replace function synapsedb.note_tablespace(name text) returns void language sql set search_path = pg_catalog, pg_temp as $note$
     select synapsedb.agree_global(n.kind, n.name, n.definition, '{}', n.object) from synapsedb.globals_now() n
         where n.kind = 'tablespace' and n.name = note_tablespace.name
 $note$;
 
--- The same before DDL, if anything has changed since this session asked last. Most DDL depends on roles and memberships only,
--- which are looked at quickly.
+-- Reconciles before DDL, if anything has changed since this session's last check. Most DDL depends only on roles and
+-- memberships, which are cheap to check.
 create or replace function synapsedb.settle_globals_if_changed(tells boolean, does boolean, roles_only boolean) returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $changed$
 declare
@@ -373,14 +374,14 @@ declare
 begin
     if current_setting(seen, true) is distinct from mark then
         perform synapsedb.settle_globals(tells, does);
-        -- What has changed since is looked at the next time.
+        -- The next call detects any change since the mark was read.
         perform set_config(seen, mark, false);
     end if;
 end
 $changed$;
 
--- This node, and a text that changes whenever a role or a membership does: asked with every DDL statement, and so in one
--- query.
+-- The node ID, and a string that changes whenever a role or a membership does. Every DDL statement needs both, so one
+-- query returns them.
 call synapsedb.ensure_view('synapsedb.node_and_roles', $query$
     select node, pg_catalog.concat(
         (select pg_catalog.sum(xmin::text::bigint + 10000000000) from pg_catalog.pg_authid), ' ',
@@ -399,7 +400,7 @@ begin
 end
 $mark$;
 
--- What was changed here, for whoever runs a statement whose rows come before it.
+-- Publishes local changes of roles, for a statement whose rows precede it in the stream.
 create or replace function synapsedb.tell_globals() returns void language sql security definer set search_path = pg_catalog, pg_temp
 as 'select synapsedb.settle_globals_if_changed(true, false, true)';
 
@@ -410,21 +411,21 @@ revoke all on function synapsedb.globals_now(), synapsedb.globals_mark(), synaps
     synapsedb.roles_mark(boolean)
     from public;
 
--- REASSIGN OWNED changes owners, and no event trigger tells of it: whose objects are is compared with what was known.
--- Who makes an object, and ALTER ... OWNER, is noted when that is told (record_ddl). What was made unseen, and given to its
--- owner at once, is as old as its first column or as its dependency on its schema.
+-- REASSIGN OWNED fires no event trigger, so the owners in the catalogs are compared with this table. record_ddl()
+-- records the owner when it publishes CREATE or ALTER ... OWNER. An unrecorded object still has its first owner if the
+-- ownership entry has the same xmin as the object's first column or its dependency on its schema.
 create table if not exists synapsedb.owned (
     class oid not null,
     object oid not null,
     owner oid not null,
     primary key (class, object)
 );
--- Whoever owns something before that has nothing to tell.
+-- Ownership that predates the installation is not published.
 insert into synapsedb.owned select d.classid, d.objid, d.refobjid from pg_catalog.pg_shdepend d
     where d.deptype = 'o' and d.dbid = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
         and d.classid <> 'pg_catalog.pg_largeobject'::pg_catalog.regclass and not exists (select from synapsedb.owned);
 
--- In PL/pgSQL, which keeps its plan: it is asked four times a second.
+-- This is polled four times a second, and PL/pgSQL caches the plan.
 create or replace function synapsedb.owners_mark() returns text language plpgsql volatile set search_path = pg_catalog, pg_temp as $mark$
 begin
     return (select concat(count(*), ':', sum(xmin::text::bigint)) from pg_shdepend
@@ -446,7 +447,7 @@ begin
 end
 $note$;
 
--- The objects that somebody here has given to another owner, which nobody has been told yet.
+-- The objects that were reassigned on this node, and whose new owner has not been published yet.
 call synapsedb.ensure_view('synapsedb.given', $query$
     select d.classid as class, d.objid as object, i.type, i.identity, pg_catalog.pg_get_userbyid(d.refobjid) as owner
     from pg_catalog.pg_shdepend d left join synapsedb.owned k on (k.class, k.object) = (d.classid, d.objid)
@@ -454,7 +455,8 @@ call synapsedb.ensure_view('synapsedb.given', $query$
     where d.deptype = 'o' and d.dbid = (select oid from pg_catalog.pg_database where datname = pg_catalog.current_database())
         and d.classid <> 'pg_catalog.pg_largeobject'::pg_catalog.regclass
         and k.owner is distinct from d.refobjid and coalesce(i.schema, '') not in ('synapsedb', 'pg_synapsedb')
-        -- What was made here is known: who has only now become the owner of something unknown got it from somebody.
+        -- Only local changes count. An unrecorded object was reassigned if its ownership entry is newer than the
+        -- object.
         and (pg_catalog.pg_xact_commit_timestamp_origin(d.xmin)).roident
             in (select 0 union all select roident from pg_catalog.pg_replication_origin where roname like 'synapsedb\_global%')
         and d.xmin is distinct from (
@@ -462,7 +464,7 @@ call synapsedb.ensure_view('synapsedb.given', $query$
             where d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass and a.attrelid = d.objid order by a.attnum limit 1)
         and not exists (select from pg_catalog.pg_depend s where (s.classid, s.objid) = (d.classid, d.objid)
             and s.refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass and s.xmin = d.xmin)
-        -- Nor what goes with an extension, or a sequence with its table.
+        -- The members of an extension and the sequences of a table are not published separately.
         and not exists (select from pg_catalog.pg_depend e where (e.classid, e.objid) = (d.classid, d.objid)
             and (e.deptype = 'e' or i.type = 'sequence' and e.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass
                 and e.deptype in ('a', 'i')))
@@ -472,7 +474,7 @@ call synapsedb.ensure_view('synapsedb.given', $query$
             'language', 'server', 'foreign-data wrapper', 'publication')
 $query$);
 
--- Tells of them. Answers how many.
+-- Publishes the new owners, and returns the number of objects.
 create or replace function synapsedb.tell_owners() returns bigint language plpgsql set search_path = pg_catalog, pg_temp as $tell$
 declare
     given record;
@@ -480,7 +482,7 @@ declare
     told bigint := 0;
 begin
     for given in
-        -- What is noted and what is told must come from one statement: an owner who changed between two would be noted only.
+        -- One statement both records and selects the owners. A change between two statements would never be published.
         with noted as (
             insert into synapsedb.owned as o select d.classid, d.objid, d.refobjid
                 from pg_shdepend d left join synapsedb.owned k on (k.class, k.object) = (d.classid, d.objid)
@@ -510,8 +512,8 @@ begin
 end
 $tell$;
 
--- Tells of them at once, before a statement that another node would refuse, or do to other objects, without knowing it.
--- What is merely new is left to the agent: a transaction that noted it would hold up all others.
+-- Publishes the new owners immediately, before a statement that other nodes would otherwise reject or apply to
+-- different objects. Recording new objects is left to the agent, because a client's transaction would block all others.
 create or replace function synapsedb.tell_given() returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $given$
 begin

@@ -1,6 +1,6 @@
--- CREATE INDEX CONCURRENTLY that fails leaves an invalid index behind, on its node alone. REINDEX can make it a valid one, and no
--- event trigger tells of that: here it is noticed, so that the other nodes get the index too, and what it forbids.
--- By its name: REINDEX CONCURRENTLY puts another index in its place.
+-- A failed CREATE INDEX CONCURRENTLY leaves an invalid index on its node only. REINDEX can make that index valid
+-- without firing an event trigger. This script detects that, so that the other nodes also build and enforce the index.
+-- Indexes are tracked by name, because REINDEX CONCURRENTLY changes the OID.
 create table if not exists synapsedb.invalid_index (name text primary key);
 
 -- A concurrent build commits its invalid index before it starts. A row in this table defers a trigger to that commit, so the index

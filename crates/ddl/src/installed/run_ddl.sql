@@ -1,8 +1,8 @@
 -- Repeats a statement as the role that ran it at its origin. An ordinary role's statement runs in its owner function
--- (as_owner.sql), so nothing in it can become the applier.
+-- (as_owner.sql), so nothing in it can gain the agent's privileges.
 drop function if exists synapsedb.ddl_runner(), synapsedb.give_runner(text, text), synapsedb.rest_ddl();
 
--- A superuser may do anything, so its statements run directly: inside of such a function some are refused.
+-- A superuser may do anything, so its statements run directly: PostgreSQL rejects some of them inside such a function.
 create or replace function synapsedb.run_as(as_role text, with_path text, statement text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $run$
 declare
@@ -28,7 +28,7 @@ begin
 end
 $run$;
 
--- Puts the sequence that a statement alters back to its beginning.
+-- Restarts the sequence that a statement alters.
 create or replace function synapsedb.rewind(with_path text, statement text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $rewind$
 declare

@@ -11,7 +11,7 @@ language sql stable set search_path = pg_catalog, pg_temp set standard_conformin
             where c.relkind in ('r', 'p', 'v', 'm', 'f') and source ~* '\m(select|perform)\M')
 $contradicts$;
 
--- What makes a stored expression unstable; null if nothing does.
+-- The reason why a stored expression is unstable; null if it is stable.
 create or replace function synapsedb.instability(expression text) returns text
 language plpgsql stable set search_path = pg_catalog, pg_temp as $instability$
 declare

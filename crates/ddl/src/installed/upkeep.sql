@@ -1,4 +1,4 @@
--- Keeps tables identifiable, and sequences of other nodes apart. Fires for the users' DDL and for DDL that arrives from other nodes.
+-- Maintains the replica identities of tables and the ranges of sequences, after both local and replicated DDL.
 
 -- The replica role keeps users' event triggers from firing for a statement that no client has sent.
 create or replace function synapsedb.set_replica_identity(relation regclass, identity text) returns void
@@ -14,10 +14,10 @@ begin
 end
 $set$;
 
--- A table whose primary key names no rows, or without one, replicates updates and deletes by its whole rows (REPLICA
--- IDENTITY FULL). So does one with a key for which the user has named another index: the peers look for the key.
--- Without a key, another index is not enough if the table has generated or identity columns, whose updates need the old row.
--- Its plan is kept from when the catalogs were small: a migration of thousands of tables must not look through all of them.
+-- Sets REPLICA IDENTITY FULL on a table without a usable primary key. It does the same if the table has a key but the
+-- user has chosen another index, because the other nodes find rows by the key. Without a key, another index is not
+-- enough if the table has generated or identity columns, whose updates need the old row. The cached plans date from
+-- when the catalogs were small, and must not scan them in a migration of thousands of tables.
 create or replace function synapsedb.identify_table(relation oid) returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off as $identify$
 declare
@@ -25,11 +25,11 @@ declare
     key record;
     names_rows boolean;
 begin
-    -- Small queries, since this runs with every table that is made: together they cost a third of one that joins them.
+    -- This runs for every new table. The separate queries together cost a third of a join.
     select relreplident, relkind, relpersistence into described from pg_class where oid = relation;
     select indimmediate, indkey into key from pg_index where indrelid = relation and indisprimary;
-    -- PostgreSQL tells by the key which row was changed only if it is checked at once; one with a generated column names no
-    -- rows in the stream of every version.
+    -- PostgreSQL does not use a deferrable key as the replica identity, and not every version publishes the generated
+    -- columns of a key.
     names_rows := coalesce(key.indimmediate, false);
     if names_rows and exists (select from pg_attribute where attrelid = relation and attgenerated <> '') then
         names_rows := not exists (select from pg_attribute
@@ -72,7 +72,7 @@ declare
         current_setting('session_replication_role') = 'replica' and pg_replication_origin_session_is_setup();
     stack text;
     source text;
-    -- A client makes a table that is not unlogged and has no generated column: then a key names its rows if PostgreSQL says so.
+    -- A client creates a logged table without generated columns. Any replica identity index that it has is usable.
     is_plain boolean := false;
     command record;
     met oid[] := '{}';
@@ -126,5 +126,5 @@ begin
 end
 $upkeep$;
 
--- The trigger runs as its owner; nobody else needs it.
+-- The event trigger runs as its owner, and no other role needs these functions.
 revoke all on function synapsedb.identify_table(oid), synapsedb.set_replica_identity(regclass, text) from public;

@@ -1,14 +1,14 @@
 -- Exchanges the values of a table rewrite with nodes of earlier releases, during a rolling update. Those nodes run the statement
 -- first, and then replace the values of one table at a time. computed_rows.sql has the current method.
 
--- What was told of the rows of a table, until all has come.
+-- The received values of a table's rows, until all batches have arrived.
 create unlogged table if not exists synapsedb.told_value (
     number bigint not null,
     known_by text[],
     given text[]
 );
 
--- A column in the text form of its type, of which a cast would keep less.
+-- The text output of a column's type. A cast to text could lose information.
 create or replace function synapsedb.texts_of(columns name[]) returns text language sql immutable set search_path = pg_catalog, pg_temp as $texts$
     select 'array[' || string_agg(format('case when %1$I is not null then format(''%%s'', %1$I) end', name), ', ' order by place) || ']::text[]'
     from unnest(columns) with ordinality c (name, place)
@@ -58,7 +58,7 @@ begin
 end
 $hear$;
 
--- Gives the rows that the other node had the values that it has given. Rows that it had not seen keep those of this node.
+-- Stores the origin's values in the rows that the origin had. Other rows keep the values that this node has computed.
 create or replace function synapsedb.take_values(relation regclass, known_by name[], given name[]) returns void language plpgsql
 set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set timezone = utc set extra_float_digits = 3
 set bytea_output = hex set enable_hashjoin = on set enable_seqscan = on as $take$
@@ -88,9 +88,9 @@ begin
                 row_number() over (partition by %s order by ctid) as synapsedb_number from only %s t) m
             join pg_temp.synapsedb_given v on v.known_by = m.synapsedb_known and v.number = m.synapsedb_number',
             taken, synapsedb.texts_of(known_by), synapsedb.texts_of(known_by), relation),
-        -- Gone and come again: while they are exchanged, two rows would have the same value.
+        -- Rows are deleted and inserted again, because an update could temporarily give two rows the same value.
         format('delete from only %s t using pg_temp.synapsedb_taken n where t.ctid = n.synapsedb_place', relation),
-        -- Numbers that were drawn here may be those that were given there.
+        -- Sequence values that this node has generated may collide with those of the origin.
         format('update only %s set ', relation) || defaults,
         format('insert into %s (%s) overriding system value select %s from pg_temp.synapsedb_taken', relation, columns, columns)]
     loop
@@ -101,7 +101,7 @@ begin
     end loop;
     drop table pg_temp.synapsedb_given, pg_temp.synapsedb_taken;
     perform synapsedb.finish_owner_code();
-    -- Other lanes may have theirs in it: a TRUNCATE would wait for them.
+    -- The table may contain the rows of other apply workers, for which TRUNCATE would wait.
     delete from synapsedb.told_value;
 end
 $take$;

@@ -1,6 +1,6 @@
--- Durability classes for people and programs: what a session's commits wait for, and how that stands.
+-- The SQL interface of the durability classes: sets a session's class, and reports the state of the quorum.
 
--- Written by the agent when it changes; what it says is lost with a crash, and written again.
+-- The agent writes this row whenever the state changes, and again after a crash has emptied the table.
 create unlogged table if not exists synapsedb.durability_state (
     only_row boolean primary key default true check (only_row),
     class text not null,
@@ -37,8 +37,8 @@ set search_path = pg_catalog, pg_temp as $session$
         when 'off' then 'off' when 'local' then 'local' when 'remote_apply' then 'applied' else 'quorum' end
 $session$;
 
--- One row per member: what it has acknowledged of this node's commits, with the class and whether it is kept. Where it
--- is not, a WARNING says so.
+-- One row per member, with the positions that it has acknowledged, the class and its state. Raises a warning if the
+-- class cannot be guaranteed.
 create or replace function synapsedb.durability() returns table (
     member integer, connected boolean, acknowledged boolean, durable_lsn pg_lsn, visible_lsn pg_lsn,
     class text, session_class text, state text, since timestamptz, members_needed integer, sessions_waiting integer

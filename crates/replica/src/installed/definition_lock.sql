@@ -76,7 +76,7 @@ begin
 end
 $types$;
 
--- Rows are deleted at once, and only queue the trigger. Locking earlier would stop the apply workers for the rest of the
+-- Rows are deleted immediately, and only queue the trigger. Locking earlier would stop the apply workers for the rest of the
 -- transaction, which may wait for them to drain a table.
 create unlogged table if not exists synapsedb.pending_type_lock ();
 
@@ -97,7 +97,7 @@ begin
 end
 $trigger$;
 
--- Suffices for changes that no other transaction can see before the commit. The agent's own DDL takes the lock at once.
+-- Suffices for changes that no other transaction can see before the commit. The agent's own DDL takes the lock immediately.
 create or replace function synapsedb.lock_definitions_at_commit() returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $lock$
 declare

@@ -1,4 +1,4 @@
--- What this node lacks of endpoint and global transactions. Not replicated, so a physical copy inherits it.
+-- The parts of endpoint and global transactions that this node lacks. Not replicated, so a physical copy inherits it.
 
 -- Both are null in the entries of earlier releases. The OID identifies the table after a rename.
 call synapsedb.ensure_column('synapsedb.quarantine', 'is_gap', 'boolean');

@@ -1,5 +1,5 @@
--- What settles concurrent writes on a table: set and shown by these functions, replicated like rows. A new replica identity
--- invalidates no write, so the table is not drained.
+-- Sets and shows the conflict policies of tables, which are replicated like rows. A new replica identity invalidates no
+-- write, so the table is not drained.
 create or replace function synapsedb.set_policy(relation regclass, policy text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 declare
@@ -16,7 +16,7 @@ declare
     caller constant name := synapsedb.verified_caller(claimed);
     described record;
     wanted text := btrim(policy);
-    -- Any write may decide a row again, later: then it has to tell all of it.
+    -- Any write may take part in a later conflict resolution, which needs the complete row.
     full_rows boolean := wanted <> 'last_write_wins';
 begin
     select n.nspname, c.relname, c.relkind, c.relreplident into strict described
@@ -40,13 +40,13 @@ begin
     elsif not full_rows and described.relreplident = 'f' then
         execute format('alter table %s replica identity default', relation);
     end if;
-    -- Also the default: so a table whose policy was taken back tells that it had one.
+    -- The default is stored too, to show that the table has had a policy.
     insert into synapsedb.policy values (described.nspname, described.relname, wanted)
         on conflict on constraint policy_pkey do update set policy = excluded.policy;
 end
 $policy$;
 
--- The column adds up: every concurrent update counts.
+-- Declares a delta column, in which concurrent updates are added together.
 create or replace function synapsedb.set_delta(relation regclass, column_name text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp
 set standard_conforming_strings = on as $delta$
@@ -75,7 +75,7 @@ begin
 end
 $delta$;
 
--- Every table with what settles concurrent writes on it.
+-- The conflict policy of every table.
 create or replace function synapsedb.policies() returns table (relation regclass, policy text)
 language sql stable set search_path = pg_catalog, pg_temp as $policies$
     select c.oid::regclass, coalesce(p.policy, 'last_write_wins')

@@ -1,4 +1,4 @@
--- The internal schema: what the event triggers need to know of this node. Idempotent.
+-- The internal schema and its basic tables. The script is idempotent.
 create schema if not exists synapsedb;
 
 -- ADD COLUMN IF NOT EXISTS and CREATE OR REPLACE VIEW take an exclusive lock even if they change nothing, and would wait for
@@ -52,39 +52,39 @@ create table if not exists synapsedb.node (
     sequence_stride integer not null
 );
 
--- The anchor and step that the user gave a sequence; on each node it steps by stride times as much.
+-- The start value and increment that the user declared for each sequence.
 create table if not exists synapsedb.sequence (
     sequence oid primary key,
     anchor bigint not null,
     increment bigint not null
 );
 
--- Tables without a primary key whose replica identity was set to FULL here, to be set back when they get one.
+-- Tables without a primary key whose replica identity was set to FULL automatically. It is reset when they get a key.
 create table if not exists synapsedb.keyless (
     relation oid primary key
 );
 
--- A number for a row that a user's statement puts into a table here. That of a sequence would become the session's lastval().
--- No two sessions have one process id, and each row of one session moves the WAL on.
+-- A unique number for a row that a user's statement inserts into an internal table. A sequence would change the
+-- session's lastval(). Sessions have distinct process IDs, and each row of one session advances the WAL position.
 create or replace function synapsedb.entry_number() returns bigint language sql volatile
     return ((pg_catalog.pg_current_wal_insert_lsn() - '0/0') % 2199023255552)::bigint * 4194304 + pg_catalog.pg_backend_pid();
 revoke all on function synapsedb.entry_number() from public;
 
--- A DDL statement passes through here on its way into the stream: inserted and deleted at once, always empty. A table
--- and not a logical message, since only this schema's functions can write it.
+-- Carries DDL statements into the stream. Rows are deleted immediately, so the table is always empty. Any role could
+-- forge a logical message, but only this schema's functions can write to this table.
 create table if not exists synapsedb.ddl (
     id bigint generated always as identity primary key,
     payload text not null
 );
 
--- A copied server: rows without a replication origin that are older than the transaction are those of the node. See
--- the decision record on join.
+-- On a copied server, the rows without a replication origin that precede `before_xid` were written by `node`. See the
+-- decision record on join.
 create table if not exists synapsedb.inherited (
     before_xid xid8 primary key,
     node integer not null
 );
 
--- One row per node, written by its agent: the only table of this schema that is replicated. Its age is the lag.
+-- One replicated row per node, which the node's agent updates. The age of the row is the replication lag.
 create table if not exists synapsedb.probe (
     node integer primary key,
     boot uuid not null,
@@ -104,7 +104,7 @@ $options$;
 grant usage on schema synapsedb to public;
 grant select on synapsedb.probe, synapsedb.node, synapsedb.inherited to public;
 
--- What settles concurrent writes on a table, where it is not last_write_wins. Replicated like a user's table.
+-- The conflict policies of tables; the default is last_write_wins. Replicated like a user's table.
 create table if not exists synapsedb.policy (
     schema_name text not null,
     table_name text not null,
@@ -112,7 +112,7 @@ create table if not exists synapsedb.policy (
     primary key (schema_name, table_name)
 );
 grant select on synapsedb.policy to public;
--- A change tells what it was before.
+-- A replicated change must include the previous policy.
 do $identity$
 begin
     if (select relreplident from pg_catalog.pg_class where oid = 'synapsedb.policy'::pg_catalog.regclass) <> 'f' then
@@ -121,7 +121,7 @@ begin
 end
 $identity$;
 
--- What was settled between concurrent writes on this node: both rows, both writers. Not replicated.
+-- The conflicts that this node has resolved, with both rows and both writers. Not replicated.
 create table if not exists synapsedb.conflict (
     id bigint generated always as identity primary key,
     at timestamptz not null default clock_timestamp(),
@@ -142,7 +142,7 @@ create table if not exists synapsedb.conflict (
     remote_vector jsonb,
     detail text
 );
--- Which writes on which row were settled together by a policy: after a start nobody does it again.
+-- Identifies the row and the writes that a policy has resolved together, so that a restart does not resolve them again.
 call synapsedb.ensure_column('synapsedb.conflict', 'settled', 'text');
 do $index$
 begin
@@ -175,7 +175,7 @@ create table if not exists synapsedb.quarantine (
     attempts integer not null default 1
 );
 
--- An object of texts as an object of the table's types, for people; as it is where that cannot be.
+-- Converts a JSON object of strings to the table's column types, for display. Returns it unchanged if that fails.
 create or replace function synapsedb.typed(schema_name text, table_name text, content text) returns jsonb
 language plpgsql set search_path = pg_catalog, pg_temp as $typed$
 declare
@@ -190,7 +190,7 @@ exception when others then
 end
 $typed$;
 
--- Ends the transaction of an applier whose statement did not meet the row that it expects.
+-- Aborts the transaction of an apply worker whose statement did not find the expected row.
 create or replace function synapsedb.unmet() returns void language plpgsql set search_path = pg_catalog, pg_temp as $unmet$
 begin
     raise exception 'the row is not as its writer saw it' using errcode = 'SY001';
@@ -198,5 +198,5 @@ end
 $unmet$;
 grant execute on function synapsedb.unmet() to public;
 
--- The owner of the database may look at what was settled and at what is kept back.
+-- The database owner may read the conflict log and the quarantine.
 grant select on synapsedb.conflict, synapsedb.quarantine to pg_database_owner;

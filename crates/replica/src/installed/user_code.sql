@@ -153,7 +153,7 @@ begin
 end
 $check$;
 
--- The schema for objects that the agent creates at run time. Nobody has privileges on it, and pg_dump skips schemas whose
+-- The schema for objects that the agent creates at run time. No role has privileges on it, and pg_dump skips schemas whose
 -- names begin with pg_.
 --
 -- The apply worker's statements on tables without user code contain an array literal of the domain. The server checks such a

@@ -1,4 +1,4 @@
--- Distances between vectors without pgvector, by its names: of arrays of numbers, and of JSON arrays.
+-- Distance functions with pgvector's names for servers without pgvector. They accept numeric arrays and JSON arrays.
 create or replace function synapsedb.inner_product(a double precision[], b double precision[]) returns double precision
 language plpgsql immutable strict parallel safe set search_path = pg_catalog, pg_temp as $product$
 begin

@@ -1,4 +1,4 @@
--- What comes here from the other nodes, for whoever asks as one asks pglogical. One row for each of them.
+-- The replication status of each other node, in the format of pglogical.
 call synapsedb.ensure_view('synapsedb.subscription', $query$
     select 'node_' || p.node as subscription_name,
         case when clock_timestamp() - p.written_at < interval '15 seconds' then 'replicating' else 'down' end as status,
@@ -9,7 +9,7 @@ call synapsedb.ensure_view('synapsedb.subscription', $query$
 $query$);
 grant select on synapsedb.subscription to public;
 
--- Under pglogical's own name where that extension is installed and nobody has created it.
+-- The view also gets pglogical's name if that extension is available but not installed.
 do $name$
 begin
     if exists (select from pg_catalog.pg_available_extensions where name = 'pglogical' and installed_version is null)
@@ -22,7 +22,7 @@ begin
 end
 $name$;
 
--- Whoever creates the extension after all gets the name.
+-- Drops that alias before a statement creates the extension.
 create or replace function synapsedb.make_room(statement text) returns void language plpgsql security definer
 set search_path = pg_catalog, pg_temp set session_replication_role = replica as $room$
 begin

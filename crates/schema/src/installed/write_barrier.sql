@@ -3,7 +3,7 @@
 -- run just before the DDL.
 
 -- Whether the agent waits for a lock of this session, directly or behind other sessions. The removal of lifted barriers does
--- not count, because it gives up at once.
+-- not count, because it times out immediately.
 create or replace function synapsedb.blocks_agent() returns boolean language sql set search_path = pg_catalog, pg_temp as $blocks$
     with recursive agent as (select * from synapsedb.agent_sessions()), waiting (pid) as (
         select pid from agent where waits_for_lock

@@ -1,7 +1,8 @@
--- Sequences stay as they were declared, on every node. Their numbers are dealt out in blocks: core::sequence says how, and
--- decides when a sequence moves to others; here is what must be known when one is made.
+-- A sequence keeps its declared definition on every node, and its values are divided among the nodes in blocks.
+-- core::sequence defines the blocks and decides when a sequence moves to another run of them. This script places new
+-- sequences.
 
--- Who made the sequence, the run of blocks in which it was left, and the number from which on it is looked at again.
+-- The node that created the sequence, its current run of blocks, and the value at which the agent checks it again.
 call synapsedb.ensure_column('synapsedb.sequence', 'creator', 'integer');
 call synapsedb.ensure_column('synapsedb.sequence', 'low', 'bigint');
 call synapsedb.ensure_column('synapsedb.sequence', 'high', 'bigint');
@@ -21,11 +22,11 @@ create table if not exists synapsedb.sequence_taken (
     primary key (schema_name, sequence_name, node)
 );
 
--- How many numbers a block has; null where a sequence is not dealt out, since it cycles or is too short.
+-- The number of values in a block; null if the sequence is not divided, because it cycles or is too short.
 create or replace function synapsedb.block_length(s pg_catalog.pg_sequence, shares integer) returns numeric
 language plpgsql immutable set search_path = pg_catalog, pg_temp as $length$
 declare
-    -- In PL/pgSQL, which keeps its plans: this runs with every sequence that is made.
+    -- This runs for every new sequence, and PL/pgSQL caches the plans.
     length constant numeric := pg_catalog.div(pg_catalog.div(
         pg_catalog.abs(case when s.seqincrement > 0 then s.seqmax else s.seqmin end - s.seqstart::numeric),
         pg_catalog.abs(s.seqincrement)) + 1, shares * 4);
@@ -34,7 +35,7 @@ begin
 end
 $length$;
 
--- The first number of the first block of this node above a number; null beyond the end of the sequence.
+-- The start of this node's first block above a value; null if it lies beyond the end of the sequence.
 create or replace function synapsedb.own_block_above(s pg_catalog.pg_sequence, creator integer, above numeric, length numeric)
 returns bigint language plpgsql stable set search_path = pg_catalog, pg_temp as $above$
 declare
@@ -53,7 +54,7 @@ begin
 end
 $above$;
 
--- Notes the run in which a sequence stands.
+-- Records the current run of a sequence.
 create or replace function synapsedb.note_run(sequence oid, creator integer, low bigint, high bigint, watch bigint) returns void
 language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $run$
 begin
@@ -65,7 +66,7 @@ begin
 end
 $run$;
 
--- Lets a sequence go on at the beginning of a block.
+-- Moves a sequence to the start of a block.
 create or replace function synapsedb.begin_block(s pg_catalog.pg_sequence, creator integer, first bigint, length numeric) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $begin$
 begin
@@ -75,7 +76,7 @@ begin
 end
 $begin$;
 
--- Puts a sequence that another node has made or altered to numbers of this one.
+-- Moves a sequence that another node has created or altered into a block of this node.
 create or replace function synapsedb.place_sequence_of(sequence oid, maker integer) returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $place$
 declare
@@ -98,7 +99,7 @@ begin
     end if;
     above := case when known.creator is null and not at.is_called and at.last_value = s.seqstart
         then s.seqstart::numeric - s.seqincrement else at.last_value end;
-    -- What this node may have given already it does not give again, unless the sequence has become too short for more.
+    -- Skips the values that this node may have used, unless the sequence has become too short for that.
     first := coalesce(
         synapsedb.own_block_above(s, coalesce(known.creator, maker),
             case when (known.high - above) * sign(s.seqincrement) > 0 then known.high else above end, length),
@@ -280,9 +281,9 @@ begin
 end
 $track$;
 
--- Up to 111f9a1's successors, sequences stepped by the number of nodes times their increment. They get back what was
--- declared, and go on above all numbers that were given: two rounds of blocks higher, since a node that is not yet updated
--- goes on as before.
+-- Early releases multiplied the increment of a sequence by the number of nodes. This restores the declared definition,
+-- and moves the sequence above all used values. It skips two rounds of blocks, because nodes that are not yet updated
+-- keep using the old increment.
 do $declared$
 declare
     k record;
@@ -298,7 +299,7 @@ begin
         select * into s from pg_catalog.pg_sequence p where p.seqrelid = k.sequence;
         continue when not found;
         execute pg_catalog.format('select last_value from %s', k.sequence::pg_catalog.regclass) into top;
-        -- What others have given stands in the columns, where an index tells it quickly.
+        -- The values that other nodes have used are in the columns, where an index finds the last one quickly.
         for drawn in
             select a.attrelid::pg_catalog.regclass as relation, a.attname
             from pg_catalog.pg_depend d

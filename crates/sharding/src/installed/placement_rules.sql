@@ -1,4 +1,4 @@
--- What a partially stored table cannot have, and the triggers that it needs.
+-- The restrictions on a partially stored table, and the triggers that it needs.
 
 -- The properties of a table's columns and of their types that only a scan of all rows can establish, or on which the text of the rows
 -- depends. Each starts with its subject, which is also listed alone.

@@ -36,7 +36,7 @@ create or replace function synapsedb.owns_shard(shard integer) returns boolean l
         then (pg_catalog.pg_sequence_last_value('synapsedb.shard_gate'::regclass) >> shard & 1) is not distinct from 1
         else false end;
 
--- Rows are deleted at once, and only queue the trigger that guards the commit.
+-- Rows are deleted immediately, and only queue the trigger that guards the commit.
 create unlogged table if not exists synapsedb.pending_vote (is_probe boolean not null);
 
 create or replace function synapsedb.queue_vote_check(is_probe boolean) returns void language plpgsql
@@ -123,7 +123,7 @@ begin
     elsif nullif(current_setting('synapsedb.requested_votes', true), '') = current_setting('synapsedb.required_votes') then
         perform set_config('synapsedb.requested_votes', 'checked', true);
     else
-        -- After SET CONSTRAINTS ALL IMMEDIATE, this is not the commit, and a probe fires at once.
+        -- After SET CONSTRAINTS ALL IMMEDIATE, this is not the commit, and a probe fires immediately.
         perform set_config('synapsedb.is_immediate', 'off', true), synapsedb.queue_vote_check(true);
         if current_setting('synapsedb.is_immediate') = 'off' then
             raise exception 'cannot commit because the transaction needs the votes of other nodes'

@@ -21,7 +21,7 @@ begin
 end
 $index$;
 
--- Instructions for the agent that decodes the WAL; see placement/control.rs. Rows are deleted at once.
+-- Instructions for the agent that decodes the WAL; see placement/control.rs. Rows are deleted immediately.
 create table if not exists synapsedb.stream_control (instruction text not null, id bigint primary key);
 
 create or replace function synapsedb.control_stream(instruction text) returns void language plpgsql
@@ -53,7 +53,7 @@ begin
 end
 $complete$;
 
--- Rows are deleted at once, and only queue the trigger that locks commit_gate.
+-- Rows are deleted immediately, and only queue the trigger that locks commit_gate.
 create unlogged table if not exists synapsedb.pending_gate ();
 
 create or replace function synapsedb.pass_commit_gate() returns trigger language plpgsql security definer
