@@ -5,10 +5,9 @@ use synapsedb_pg::client::{Client, connect};
 use synapsedb_pg::{Error, ErrorKind};
 
 use super::Config;
+use super::binaries::{MAJOR_MAX, MAJOR_MIN};
 use super::probe::{Probe, ServerInfo, probe};
 
-/// `server_version_num` of the oldest server that is supported.
-const VERSION_MIN: i32 = 150_000;
 /// The replication origins of a node in addition to one per peer: for global transactions, rechecks, repairs and the
 /// revert of orphans.
 const INTERNAL_ORIGINS: u32 = 4;
@@ -39,7 +38,7 @@ pub(super) async fn check(
     let client = connect(target).await.map_err(|error| vec![explain(config, target, &error)])?;
     // Nothing else is asked of a server that may not know the answer.
     let version = number(&client).await.map_err(|error| vec![error.to_string()])?;
-    if let Some(why) = too_old(version) {
+    if let Some(why) = unsupported(version.unsigned_abs()) {
         return Err(vec![why]);
     }
     let problems =
@@ -57,15 +56,20 @@ pub(super) async fn check(
     }
 }
 
-/// What is said of a server with this `server_version_num` when it cannot be used.
-fn too_old(version: i32) -> Option<String> {
+/// The reason for refusing a server with this `server_version_num`. A newer major version is refused too, because the
+/// agent's catalog writes have not been tested on it.
+fn unsupported(version: u32) -> Option<String> {
     // Since version 10 the last four digits are the minor version.
     let (major, minor) = (version / 10_000, version % 10_000);
-    (version < VERSION_MIN).then(|| {
-        format!(
-            "the server is PostgreSQL {major}.{minor}, but PostgreSQL 15 to 18 is required: upgrade the server"
-        )
-    })
+    let outdated = match major {
+        ..MAJOR_MIN => "the server",
+        MAJOR_MIN..=MAJOR_MAX => return None,
+        _ => "SynapseDB",
+    };
+    Some(format!(
+        "the server is PostgreSQL {major}.{minor}, but PostgreSQL {MAJOR_MIN} to {MAJOR_MAX} is required: \
+         upgrade {outdated}"
+    ))
 }
 
 async fn number(client: &Client) -> Result<i32, Error> {
@@ -159,13 +163,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_server_is_told_from_a_good_one() {
-        let told = too_old(140_011).unwrap_or_default();
+    fn only_tested_major_versions_are_accepted() {
+        let reason = unsupported(140_011).unwrap_or_default();
         assert_eq!(
-            told,
+            reason,
             "the server is PostgreSQL 14.11, but PostgreSQL 15 to 18 is required: upgrade the server"
         );
-        assert_eq!(too_old(150_000), None);
-        assert_eq!(too_old(180_001), None);
+        assert_eq!(unsupported(150_000), None);
+        assert_eq!(unsupported(180_001), None);
+        assert!(unsupported(190_000).is_some_and(|reason| reason.ends_with("upgrade SynapseDB")));
     }
 }

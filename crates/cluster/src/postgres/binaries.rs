@@ -6,9 +6,9 @@ use std::process::Command;
 use anyhow::{Result, bail};
 
 /// The oldest major version that is supported.
-const MAJOR_MIN: u32 = 15;
+pub(super) const MAJOR_MIN: u32 = 15;
 /// The newest major version that is supported.
-const MAJOR_MAX: u32 = 18;
+pub(super) const MAJOR_MAX: u32 = 18;
 
 /// The programs of one installation.
 #[derive(Clone, Debug, PartialEq, Eq)]
