@@ -9,6 +9,7 @@ use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::base_backup::{self, Wal};
 use synapsedb_pg::{Config as PgConfig, client, replication};
+use synapsedb_replication::removal;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::context::{BackupContext, written};
@@ -32,6 +33,8 @@ pub(super) async fn run(context: Arc<BackupContext>, stop: Shutdown) -> Result<(
         let local = context.postgres.local().named("synapsedb archive");
         let done = tokio::select! {
             () = stop.cancelled() => break,
+            // The removal drops the slot, which must be neither in use nor created again.
+            () = removal::removed(&context.raft, context.identity.node) => break,
             changed = wanted.changed() => changed.context("the agent is stopping"),
             done = async {
                 match is_wanted {
@@ -49,6 +52,7 @@ pub(super) async fn run(context: Arc<BackupContext>, stop: Shutdown) -> Result<(
             stop.run_until_cancelled(tokio::time::sleep(PAUSE)).await;
         }
     }
+    stop.cancelled().await;
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use synapsedb_pg::client::{self, Client};
 
 use super::context::BackupContext;
 
-pub(super) const NAME: &str = "synapsedb_archive";
+pub(super) const NAME: &str = synapsedb_replication::removal::ARCHIVE_SLOT;
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Discarding less than this frees no disk space.
 const RETAINED_ANYWAY_BYTES: u64 = 32 << 20;

@@ -7,13 +7,14 @@ use anyhow::{Context as _, Result};
 use synapsedb_cluster::postgres::Script;
 use synapsedb_pg::client::Client;
 
+use crate::catalog_writes::RECORD_VERSION;
+
 /// Clients keep running while an agent restarts. An installation can take exclusive locks: it fails and is retried
 /// before a client's `deadlock_timeout` expires. The replica role hides it from the capture of DDL.
 const SETTINGS: &str = "set session_replication_role = replica; set client_min_messages = warning;
     set lock_timeout = '100ms'";
 
 const VERSIONS: &str = include_str!("sql/schema_version.sql");
-const RECORD_VERSION: &str = include_str!("sql/record_schema_version.sql");
 
 /// The scripts of schema `synapsedb`.
 pub struct InternalSchema {

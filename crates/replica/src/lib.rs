@@ -2,10 +2,11 @@
 //! two-phase commit share: positions, terms, the conflict history and unfinished global transactions. This crate also
 //! prepares the database for replication.
 //!
-//! **Layers:** `installed` · `installation` · `queries` · `server_errors` · `placement` · `user_message` ·
-//! `writer_settings` · `config` ← `this_node` ← `global` ← `terms` ← `recent` ← `guard` ← `bootstrap`
+//! **Layers:** `catalog_writes` ← `installed` · `installation` · `queries` · `server_errors` · `placement` ·
+//! `user_message` · `writer_settings` · `config` ← `this_node` ← `global` ← `terms` ← `recent` ← `guard` ← `bootstrap`
 
 pub mod bootstrap;
+pub mod catalog_writes;
 pub mod config;
 pub mod global;
 pub mod guard;

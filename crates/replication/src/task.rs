@@ -86,7 +86,8 @@ impl Task {
                         return Err(anyhow!("a replication task exited unexpectedly"));
                     }
                 }
-                () = removal::removed(&node), if !stop.is_cancelled() && node.database().is_main() => {
+                () = removal::removed(&node.raft, node.identity.node),
+                    if !stop.is_cancelled() && node.database().is_main() => {
                     halt.cancel();
                     let ended = async { while loops.join_next().await.is_some() {} };
                     let _ = tokio::time::timeout(HALT_WITHIN, ended).await;

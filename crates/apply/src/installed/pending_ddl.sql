@@ -255,7 +255,8 @@ begin
             -- See raise_barrier().
             case when exists (select from synapsedb.generated_inputs(relation)) then 'after' else 'before' end, relation, details ->> 'index'));
         -- Hides the trigger from pg_dump.
-        update pg_trigger set tgisinternal = true where tgrelid = relation and tgname = 'synapsedb_build_' || entry;
+        perform synapsedb.update_trigger(oid, is_internal => true)
+            from pg_trigger where tgrelid = relation and tgname = 'synapsedb_build_' || entry;
     end if;
 end
 $run$;
@@ -332,11 +333,9 @@ declare
     guard record;
 begin
     for guard in select oid, tgrelid from pg_trigger where tgname = ('synapsedb_build_' || entry)::name and tgisinternal loop
-        -- DROP TRIGGER would block the table's readers. The update of pg_class invalidates the cached triggers.
         execute format('lock table only %s in share update exclusive mode', guard.tgrelid::regclass);
-        delete from pg_depend where (classid, objid) = ('pg_trigger'::regclass, guard.oid);
-        delete from pg_trigger where oid = guard.oid;
-        update pg_class set relnatts = relnatts where oid = guard.tgrelid;
+        perform synapsedb.delete_trigger(guard.oid);
+        perform synapsedb.invalidate_relations(array[guard.tgrelid]);
     end loop;
     with ended as (delete from synapsedb.pending_ddl p where p.id = entry returning p.*)
     insert into synapsedb.quarantine (origin, incarnation, commit_lsn, commit_time, position, kind, statement, reason, sqlstate, message)

@@ -63,23 +63,12 @@ begin
 end
 $has$;
 
--- Replaces the expression of a check. An update of pg_constraint invalidates cached domains, but not cached tables. Unlike
--- pg_class, the row of a system column is never updated by VACUUM.
-create or replace function synapsedb.put_check_expression(id oid, expression pg_node_tree) returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $put$
-declare
-    relation oid;
-begin
-    update pg_constraint set conbin = expression where oid = id returning conrelid into relation;
-    update pg_attribute set attnum = attnum where attrelid = relation and attname = 'cmax';
-end
-$put$;
-
 -- Skips the checks of a table that the caller has locked. A statement of as_role() must follow.
 create or replace function synapsedb.skip_checks(target oid) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $skip$
 declare
     skipped oid;
+    number integer;
 begin
     if exists (select from synapsedb.skipped_check where relation = target) then
         return;
@@ -92,10 +81,12 @@ begin
             (select conbin from pg_constraint where conrelid = 'synapsedb.skipped_check'::regclass and contype = 'c'));
     end loop;
     -- Otherwise only an insert could change the column, and it would compute the generated columns again.
-    with assignable as (
-        update pg_attribute set attidentity = 'd'
-        where attrelid = target and attidentity = 'a' and exists (select from synapsedb.generated_inputs(target)) returning attnum)
-    insert into synapsedb.skipped_check select attnum, target from assignable;
+    for number in insert into synapsedb.skipped_check select attnum, target from pg_attribute
+        where attrelid = target and attidentity = 'a' and exists (select from synapsedb.generated_inputs(target))
+        returning id::integer
+    loop
+        perform synapsedb.override_columns(target, array[number], identity => 'd');
+    end loop;
 end
 $skip$;
 
@@ -104,12 +95,12 @@ language plpgsql set search_path = pg_catalog, pg_temp as $restore$
 begin
     if exists (select from synapsedb.skipped_check) then
         perform synapsedb.put_check_expression(id, expression) from synapsedb.skipped_check where expression is not null;
-        update pg_attribute set attidentity = 'a' from synapsedb.skipped_check
-            where attrelid = relation and attnum::oid = id and expression is null;
+        perform synapsedb.override_columns(relation, array[id::integer], identity => 'a')
+            from synapsedb.skipped_check where expression is null;
         delete from synapsedb.skipped_check;
     end if;
 end
 $restore$;
 
-revoke all on function synapsedb.domain_checks(oid), synapsedb.skippable_checks(oid), synapsedb.has_skippable_checks(oid),
-    synapsedb.put_check_expression(oid, pg_node_tree), synapsedb.skip_checks(oid), synapsedb.restore_checks() from public;
+revoke all on function synapsedb.domain_checks(oid), synapsedb.skippable_checks(oid),
+    synapsedb.has_skippable_checks(oid), synapsedb.skip_checks(oid), synapsedb.restore_checks() from public;

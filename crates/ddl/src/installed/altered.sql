@@ -42,7 +42,7 @@ end
 $note$;
 
 -- The stream names a table by its schema, but renaming a schema neither waits for the writers of its tables nor invalidates
--- them, so that logical decoding would keep sending the old name. An update of a table's catalog row invalidates it.
+-- them, so that logical decoding would keep sending the old name.
 create or replace function synapsedb.refresh_schema_tables() returns event_trigger
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $refresh$
 declare
@@ -51,7 +51,7 @@ declare
         where c.relkind in ('r', 'p') and c.relpersistence = 'p');
 begin
     perform synapsedb.await_local_writers(tables);
-    update pg_class set relnatts = relnatts where oid = any (tables);
+    perform synapsedb.invalidate_relations(tables);
 end
 $refresh$;
 

@@ -122,16 +122,15 @@ declare
 begin
     perform synapsedb.skip_checks(relation) where checks_domains;
     select relchecks, relhastriggers, relhasrules into saved from pg_class where oid = relation;
-    update pg_class set relchecks = 0, relhastriggers = false, relhasrules = false where oid = relation;
-    update pg_attribute set attgenerated = '' where attrelid = relation and attnum = any (generated);
-    update pg_attribute set attnotnull = false where attrelid = relation and attnum = any (unvalidated);
+    perform synapsedb.override_relation(relation, checks => 0, has_triggers => false, has_rules => false);
+    perform synapsedb.override_columns(relation, generated, generated => '');
+    perform synapsedb.override_columns(relation, unvalidated, is_not_null => false);
     -- A default is user code even in a table that has no other.
     perform from synapsedb.as_owner(array[relation::text], statement, null, checks_domains or statement like 'update %', false, path)
         as r (n bigint);
-    update pg_attribute set attnotnull = true where attrelid = relation and attnum = any (unvalidated);
-    update pg_attribute set attgenerated = 's' where attrelid = relation and attnum = any (generated);
-    update pg_class set relchecks = saved.relchecks, relhastriggers = saved.relhastriggers, relhasrules = saved.relhasrules
-        where oid = relation;
+    perform synapsedb.override_columns(relation, unvalidated, is_not_null => true);
+    perform synapsedb.override_columns(relation, generated, generated => 's');
+    perform synapsedb.override_relation(relation, saved.relchecks, saved.relhastriggers, saved.relhasrules);
 end
 $move$;
 

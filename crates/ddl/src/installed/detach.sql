@@ -28,24 +28,17 @@ begin
             'begin if not exists (select from pg_constraint where (conrelid, conname) = (%L::regclass, %L)) then execute %L; end if; end',
             k.relation, k.conname, format('alter table %s add constraint %I %s not valid', k.relation, k.conname, k.definition))),
             k.owner);
-        perform synapsedb.tell_statement('ALTER TABLE', format(
-            'update pg_constraint set convalidated = true where contype = ''c'' and conname = %2$L and not convalidated
-                and conrelid = any (%1$L::regclass || array(select relid from pg_partition_tree(%1$L)))', k.relation, k.conname),
-            current_user);
+        perform synapsedb.tell_statement('ALTER TABLE', synapsedb.validation_statement(k.relation, k.conname), current_user);
     end loop;
 end
 $publish$;
 
--- Has the other nodes mark the partition of `parent` that is pending here, and no other. No command does only that. The mark is
--- removed before they detach, because FINALIZE would wait for every older snapshot. The update of pg_class invalidates caches.
+-- Has the other nodes mark the partition of `parent` that is pending here, and no other. The mark is removed before they
+-- detach, because FINALIZE would wait for every older snapshot.
 create or replace function synapsedb.publish_pending_detach(parent regclass) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $pending$
 begin
-    perform synapsedb.tell_statement('ALTER TABLE', format('lock table only %1$s in share update exclusive mode;
-        update pg_inherits set inhdetachpending = not inhdetachpending
-            where inhparent = %1$L::regclass and inhdetachpending <> (inhrelid is not distinct from %2$L::regclass);
-        update pg_class set relnatts = relnatts where oid = %1$L::regclass',
-        parent, (select inhrelid::regclass from pg_inherits where inhparent = parent and inhdetachpending)), current_user)
+    perform synapsedb.tell_statement('ALTER TABLE', synapsedb.pending_detach_statement(parent), current_user)
     from pg_class where oid = parent and relkind = 'p';
 end
 $pending$;

@@ -121,27 +121,6 @@ language sql stable set search_path = pg_catalog, pg_temp as $grants$
         from (select * from new except select * from old) given
 $grants$;
 
-create or replace function synapsedb.put_setting(role text, in_database boolean, config jsonb) returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $setting$
-declare
-    of_role oid := coalesce((select r.oid from pg_roles r where r.rolname = put_setting.role), 0);
-    of_database oid := case when in_database then (select oid from pg_database where datname = current_database()) else 0 end;
-begin
-    if of_role = 0 and put_setting.role is not null then
-        if config is not null then
-            raise exception 'role "%" does not exist', put_setting.role using errcode = 'undefined_object';
-        end if;
-        return;
-    end if;
-    -- As the catalog has it: ALTER ROLE ... SET would quote a list anew.
-    delete from pg_db_role_setting where setrole = of_role and setdatabase = of_database;
-    if config is not null then
-        insert into pg_db_role_setting (setdatabase, setrole, setconfig)
-            values (of_database, of_role, array(select jsonb_array_elements_text(config)));
-    end if;
-end
-$setting$;
-
 -- The statements that change an object's definition from `was` to `wanted`.
 create or replace function synapsedb.global_statements(kind text, name text, was jsonb, wanted jsonb) returns setof text
 language plpgsql stable set search_path = pg_catalog, pg_temp as $statements$
@@ -405,11 +384,10 @@ create or replace function synapsedb.tell_globals() returns void language sql se
 as 'select synapsedb.settle_globals_if_changed(true, false, true)';
 
 revoke all on function synapsedb.globals_now(), synapsedb.globals_mark(), synapsedb.grants(text, jsonb, jsonb),
-    synapsedb.put_setting(text, boolean, jsonb), synapsedb.global_statements(text, text, jsonb, jsonb),
-    synapsedb.settle_globals(boolean, boolean), synapsedb.agree_globals(jsonb[]), synapsedb.agree_global(text, text, jsonb, jsonb, oid),
-    synapsedb.note_tablespace(text), synapsedb.settle_globals_if_changed(boolean, boolean, boolean), synapsedb.rename_role(text, text, boolean),
-    synapsedb.roles_mark(boolean)
-    from public;
+    synapsedb.global_statements(text, text, jsonb, jsonb), synapsedb.settle_globals(boolean, boolean),
+    synapsedb.agree_globals(jsonb[]), synapsedb.agree_global(text, text, jsonb, jsonb, oid),
+    synapsedb.note_tablespace(text), synapsedb.settle_globals_if_changed(boolean, boolean, boolean),
+    synapsedb.rename_role(text, text, boolean), synapsedb.roles_mark(boolean) from public;
 
 -- REASSIGN OWNED fires no event trigger, so the owners in the catalogs are compared with this table. record_ddl()
 -- records the owner when it publishes CREATE or ALTER ... OWNER. An unrecorded object still has its first owner if the

@@ -33,18 +33,6 @@ begin
 end
 $publish$;
 
--- Replaces the query of a view, and returns the previous one. The second update invalidates the cached view.
-create or replace function synapsedb.swap_view_query(relation oid, query pg_node_tree) returns pg_node_tree
-language plpgsql set search_path = pg_catalog, pg_temp as $swap$
-declare
-    previous constant pg_node_tree := ev_action from pg_rewrite where ev_class = relation;
-begin
-    update pg_rewrite set ev_action = query where ev_class = relation;
-    update pg_attribute set attnum = attnum where attrelid = relation and attname = 'cmax';
-    return previous;
-end
-$swap$;
-
 -- Applies CREATE or REFRESH. Only a refresh can write to the view, so its query reads the received rows for the duration of one
 -- statement. No other transaction sees that.
 create or replace function synapsedb.run_with_view_rows(role text, path text, statement text, settings jsonb, entry jsonb)
@@ -96,4 +84,4 @@ end
 $run$;
 
 revoke all on function synapsedb.is_deterministic_query(text), synapsedb.publish_view_rows(regclass, text),
-    synapsedb.swap_view_query(oid, pg_node_tree), synapsedb.run_with_view_rows(text, text, text, jsonb, jsonb) from public;
+    synapsedb.run_with_view_rows(text, text, text, jsonb, jsonb) from public;

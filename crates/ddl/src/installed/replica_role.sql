@@ -14,6 +14,15 @@ begin
 end
 $internal$;
 
+-- Runs DDL without replicating it.
+create or replace function synapsedb.run_locally(statement text) returns void language plpgsql
+set search_path = pg_catalog, pg_temp set session_replication_role = replica as $run$
+begin
+    execute statement;
+end
+$run$;
+revoke all on function synapsedb.run_locally(text) from public;
+
 -- Uses the login role and the startup packet, which code that runs in the session cannot change.
 create or replace function synapsedb.is_agent_login() returns boolean
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $agent$

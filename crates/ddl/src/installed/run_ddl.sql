@@ -95,31 +95,6 @@ begin
 end
 $prepare$;
 
--- From PostgreSQL 17 on, a transaction can use a value that it has added to its own enum type, unless it did so in a
--- subtransaction, as every replicated statement does. The server remembers the OIDs of such values, and nothing can have stored
--- them yet, so each gets another OID. An odd one makes comparisons consult the sort order.
-create or replace function synapsedb.permit_added_enum_values() returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $permit$
-declare
-    added record;
-    unused oid;
-begin
-    for added in select e.oid, e.enumtypid, e.enumlabel from pg_type t join pg_enum e on e.enumtypid = t.oid
-        where case when age(t.xmin) <= 0 then synapsedb.is_own_xid(t.xmin) end
-    loop
-        begin
-            execute format('select %L::%s', added.enumlabel, added.enumtypid::regtype);
-        exception when unsafe_new_enum_value_usage then
-            loop
-                unused := pg_nextoid('pg_enum', 'oid', 'pg_enum_oid_index');
-                exit when unused::bigint % 2 = 1;
-            end loop;
-            update pg_enum set oid = unused where oid = added.oid;
-        end;
-    end loop;
-end
-$permit$;
-
 -- `settings` are those of the user's session; the agent's are restored afterwards.
 create or replace function synapsedb.run_with_settings(as_role text, with_path text, statement text, settings jsonb) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $with$
@@ -172,6 +147,6 @@ begin
 end
 $run$;
 
-revoke all on function synapsedb.run_ddl(text, text, text, json), synapsedb.run_as(text, text, text), synapsedb.rewind(text, text),
-    synapsedb.run_with_lock_retries(text, text, text), synapsedb.prepare_for_ddl(text), synapsedb.permit_added_enum_values(),
+revoke all on function synapsedb.run_ddl(text, text, text, json), synapsedb.run_as(text, text, text),
+    synapsedb.rewind(text, text), synapsedb.run_with_lock_retries(text, text, text), synapsedb.prepare_for_ddl(text),
     synapsedb.run_with_settings(text, text, text, jsonb) from public;

@@ -4,6 +4,7 @@
 //! cannot see is left to the reviewer, and STYLE.md says which rules those are.
 
 mod architecture;
+mod catalog_writes;
 mod documents;
 mod layers;
 mod lexer;
@@ -85,6 +86,7 @@ pub fn judge(files: &[Source]) -> Vec<Finding> {
             findings.extend(rust::check(file));
             findings.extend(architecture::check(file));
         }
+        findings.extend(catalog_writes::check(file));
         findings.extend(documents::no_machine_paths(file));
     }
     findings.extend(architecture::components(files));

@@ -76,8 +76,8 @@ begin
             before_row_insert | on_update);
         perform synapsedb.put_internal_trigger('cron.job', 'synapsedb_cron', 'synapsedb.guard_cron_job', before_row_insert);
         -- The launcher must also learn of the jobs that other nodes schedule.
-        update pg_trigger set tgenabled = 'A'
-        where (tgrelid, tgname, tgenabled) = ('cron.job'::regclass, 'cron_job_cache_invalidate', 'O');
+        perform synapsedb.run_locally('alter table cron.job enable always trigger cron_job_cache_invalidate')
+        from pg_trigger where (tgrelid, tgname, tgenabled) = ('cron.job'::regclass, 'cron_job_cache_invalidate', 'O');
     end if;
 end
 $cron$;

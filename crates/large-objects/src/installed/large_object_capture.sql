@@ -261,7 +261,7 @@ begin
     perform synapsedb.publish_altered_large_object(loid) from synapsedb.altered_large_object;
     for object in delete from synapsedb.large_object_duplicate returning loid loop
         continue when synapsedb.lock_large_object(object) is not null;
-        delete from pg_largeobject where loid = object;
+        perform synapsedb.store_large_object_pages(object, null);
         perform synapsedb.store_large_object_metadata(object, null, null, null);
     end loop;
 end

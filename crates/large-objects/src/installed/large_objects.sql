@@ -84,31 +84,6 @@ call synapsedb.ensure_view('synapsedb.large_object_metadata', $query$
     from pg_catalog.pg_largeobject_metadata m
 $query$);
 
--- Replaces an object's metadata in the catalogs; a null owner removes it. lo_unlink() and ALTER LARGE OBJECT would take a lock
--- for each object, and GRANT cannot name a grantor.
-create or replace function synapsedb.store_large_object_metadata(object oid, owner text, privileges jsonb, comment text)
-returns void language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $store$
-declare
-    class constant oid := 'pg_largeobject'::regclass;
-    database constant oid := (select oid from pg_database where datname = current_database());
-    role constant oid := synapsedb.local_role(owner);
-    acl constant aclitem[] := synapsedb.local_acl(privileges);
-begin
-    delete from pg_largeobject_metadata where oid = object;
-    delete from pg_shdepend where (dbid, classid, objid) = (database, class, object);
-    delete from pg_description where (objoid, classoid) = (object, class);
-    if role is not null then
-        insert into pg_largeobject_metadata values (object, role, acl);
-        insert into pg_description select object, class, 0, comment where comment is not null;
-        -- PostgreSQL records no dependencies on predefined roles.
-        insert into pg_shdepend
-            select database, class, object, 0, 'pg_authid'::regclass, member, case member when role then 'o' else 'a' end::"char"
-            from (select role union select unnest(array[grantee, grantor]) from aclexplode(acl)) roles (member)
-            where member >= 12000;
-    end if;
-end
-$store$;
-
 create or replace function synapsedb.repair_large_object_metadata() returns trigger
 language plpgsql set search_path = pg_catalog, pg_temp as $repair$
 begin
@@ -135,9 +110,7 @@ begin
     if new is not distinct from old or not synapsedb.replicates_large_objects() then
         return null;
     elsif tg_table_name = 'large_object' then
-        delete from pg_largeobject where loid = object;
-        insert into pg_largeobject
-            select loid, pageno, data from synapsedb.large_object_page where (loid, generation) = (object, latest);
+        perform synapsedb.store_large_object_pages(object, latest);
     elsif coalesce(new.generation, old.generation) is distinct from latest then
         return null;
     end if;
@@ -153,8 +126,7 @@ declare
     page constant synapsedb.large_object_page := case tg_op when 'DELETE' then old else new end;
 begin
     if page.generation = synapsedb.lock_large_object(page.loid) then
-        delete from pg_largeobject where (loid, pageno) = (page.loid, page.pageno);
-        insert into pg_largeobject select page.loid, page.pageno, page.data where tg_op <> 'DELETE';
+        perform synapsedb.store_large_object_page(page.loid, page.pageno, new.data);
     end if;
     return null;
 end
@@ -184,9 +156,9 @@ end
 $triggers$;
 
 -- ALTER TABLE cannot enable the trigger of a view for replica sessions.
-update pg_catalog.pg_trigger set tgenabled = 'A'
+select synapsedb.update_trigger(oid, mode => 'A') from pg_catalog.pg_trigger
     where tgrelid = 'synapsedb.large_object_metadata'::pg_catalog.regclass and tgenabled <> 'A';
 
 revoke all on function synapsedb.local_role(text), synapsedb.local_acl(jsonb), synapsedb.lock_large_object(oid),
-    synapsedb.store_large_object_metadata(oid, text, jsonb, text), synapsedb.repair_large_object_metadata(),
-    synapsedb.apply_large_object(), synapsedb.apply_large_object_page() from public;
+    synapsedb.repair_large_object_metadata(), synapsedb.apply_large_object(), synapsedb.apply_large_object_page()
+    from public;

@@ -1,9 +1,9 @@
-//! The internal schema is installed atomically, and only when it has changed.
+//! The installation of the internal schema, and its direct writes to system catalogs.
 
 use synapsedb_dev::{Cluster, Node, eventually};
 
 use crate::bad_input::only_here;
-use crate::{NOTICED, cluster};
+use crate::{NOTICED, cluster, dumps};
 
 /// Changes whenever a row of these catalogs is written.
 const CATALOG_VERSIONS: &str = "select count(*), sum(xmin::text::bigint) from (
@@ -11,6 +11,17 @@ const CATALOG_VERSIONS: &str = "select count(*), sum(xmin::text::bigint) from (
     union all select xmin from pg_event_trigger union all select xmin from pg_db_role_setting) r";
 const HAS_COLUMN: &str = "select count(*) from pg_attribute
     where attrelid = 'synapsedb.shard_map'::regclass and attname = 'stored'";
+/// Stalls an installation after its first changes, while another session holds the advisory lock.
+const STALL: &str = "
+    create function stall() returns event_trigger language plpgsql set lock_timeout = 0
+        as 'begin perform pg_advisory_xact_lock(4242); end';
+    create event trigger stall on ddl_command_end when tag in ('GRANT') execute function stall();
+    alter event trigger stall enable replica";
+
+const UNPROTECTED_WRITERS: &str = r"select proname from pg_proc
+    where pronamespace = 'synapsedb'::regnamespace
+        and prosrc ~ '(update|insert into|delete from)\s+pg_(?!temp)'
+        and (prosecdef or has_function_privilege('public', oid, 'execute'))";
 
 async fn restart_agent(cluster: &Cluster, node: &Node) {
     node.kill_agent();
@@ -25,7 +36,16 @@ async fn the_schema_is_installed_atomically_and_only_after_a_change() {
     let server = node.agent_server();
     node.sql("create table t (id serial primary key)").await;
     let before = server.rows(CATALOG_VERSIONS).await;
+    let (owner, dump) = (node.server().clone(), dumps::schema(node.server()));
+    let (restarting, restarted) = tokio::sync::oneshot::channel::<()>();
+    let dumping = tokio::task::spawn_blocking(move || {
+        while !restarting.is_closed() {
+            assert_eq!(dumps::schema(&owner), dump);
+        }
+    });
     restart_agent(&cluster, node).await;
+    drop(restarted);
+    dumping.await.unwrap();
     assert_eq!(server.rows(CATALOG_VERSIONS).await, before);
     assert!(!node.log().contains("installed schema"), "the fixture's template is not current");
 
@@ -58,4 +78,60 @@ async fn the_schema_is_installed_atomically_and_only_after_a_change() {
     client.rows("commit").await.unwrap();
     cluster.wait_ready().await;
     assert_eq!(server.rows(HAS_COLUMN).await, ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_installation_changes_nothing_and_the_next_one_restores_ddl_capture() {
+    let cluster = cluster(2).await;
+    let node = cluster.node(2);
+    let (server, dump) = (node.agent_server(), dumps::schema(node.server()));
+    node.kill_agent();
+    let damage = r#"alter extension synapsedb drop event trigger "!synapsedb_capture";
+        drop event trigger "!synapsedb_capture";
+        update pg_extension set extversion = '1' where extname = 'synapsedb'"#;
+    only_here(node, &format!("{damage}; {STALL}")).await;
+    let client = server.session().await;
+    client.rows("select pg_advisory_lock(4242)").await.unwrap();
+    let before = server.rows(CATALOG_VERSIONS).await;
+    node.start();
+    let waiting = "select count(*) from pg_locks where objid = 4242 and not granted";
+    eventually("the installation waits", NOTICED, async || server.shows(waiting, &["1"]).await)
+        .await;
+    node.kill_agent();
+    // The lock returns when the installation's transaction has ended.
+    client.rows("select pg_advisory_unlock(4242); select pg_advisory_lock(4242)").await.unwrap();
+    assert_eq!(server.rows(CATALOG_VERSIONS).await, before);
+
+    only_here(node, "drop function stall cascade").await;
+    node.start();
+    cluster.wait_ready().await;
+    assert_eq!(dumps::schema(node.server()), dump);
+    node.sql("create table later (id int primary key)").await;
+    cluster.all_show("select count(*) from later", &["0"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn catalog_writes_work_on_this_major_version() {
+    let cluster = cluster(1).await;
+    let node = cluster.node(1);
+    let server = node.agent_server();
+    node.kill_agent();
+    assert_eq!(server.rows(UNPROTECTED_WRITERS).await, Vec::<String>::new());
+    // Owner functions reset the session's settings.
+    server.sql("alter role session_user set session_replication_role = replica").await;
+    server.sql(&format!("begin; {} rollback", include_str!("catalog_writes.sql"))).await;
+
+    let number = server.value("select pg_replication_origin_create('former')").await;
+    let rename = include_str!("../../../replica/src/catalog_writes/rename_origin.sql");
+    server.sql(&format!("prepare origin as {rename}; execute origin('latter', 'former')")).await;
+    let origins =
+        server.value(include_str!("../../../replica/src/catalog_writes/export_origins.sql")).await;
+    server.sql("select pg_replication_origin_drop(roname) from pg_replication_origin").await;
+    server.sql(&origins).await;
+    assert_eq!(server.value("select pg_replication_origin_oid('latter')").await, number);
+
+    let is_dumped = || dumps::schema(&server).iter().any(|line| line.contains("synapsedb."));
+    assert!(!is_dumped());
+    server.sql(include_str!("../../../replica/src/catalog_writes/reveal.sql")).await;
+    assert!(is_dumped());
 }

@@ -65,16 +65,18 @@ async fn the_documented_procedure_leaves_a_standalone_server() {
     for database in DATABASES {
         fill(&cluster, node, database).await;
     }
+    cluster.command(&["backup", "now", "--node", &node.number().to_string()]);
+    let is_archiving =
+        "select active from pg_replication_slots where slot_name = 'synapsedb_archive'";
+    await_rows(node.server(), is_archiving, &["t"]).await;
     cluster.command(&["node", "part", &node.number().to_string(), "--timeout", "120"]);
     start_without_agent(node).await;
+    assert_eq!(node.value("select count(*) from pg_replication_slots").await, "0");
 
     let superuser = |database| node.agent_server().in_database(database);
     refuses_to_drop_dependents(&superuser("shop")).await;
-    // What a node that has archived WAL and applied rows under row-level security leaves behind.
+    // A node that has applied rows under row-level security has such a role.
     superuser("shop").sql("create role synapsedb_rls_1_1").await;
-    let slot = "select pg_create_physical_replication_slot('synapsedb_archive', true)
-        where not exists (select from pg_replication_slots where slot_name = 'synapsedb_archive')";
-    superuser("shop").sql(slot).await;
     for database in DATABASES {
         succeeded(&run_script(&superuser(database), "Database script"));
     }

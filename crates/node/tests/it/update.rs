@@ -251,6 +251,8 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
     let written = supervised.beside(&one, client).await;
     assert_eq!(first.value(&is_newer).await, "t");
     assert_eq!(first.rows(writers).await, before);
+    let dump = Command::new(format!("{newer}/pg_dump")).arg(first.agent_server().url()).output();
+    assert!(!crate::cli::succeeded(&dump.unwrap()).contains("SCHEMA synapsedb"));
     first.sql("alter table kept add column w int; update kept set w = 1 where v = 0").await;
     cluster.all_show("select sum(v) || ' ' || sum(w) from kept", &[&format!("{written} 3")]).await;
 

@@ -5,6 +5,7 @@ use synapsedb_ddl::installed as ddl;
 use synapsedb_ha::installed as ha;
 use synapsedb_large_objects::installed as large_objects;
 use synapsedb_publisher::installed as publisher;
+use synapsedb_replica::catalog_writes;
 use synapsedb_replica::installation::InternalSchema;
 use synapsedb_replica::installed as replica;
 use synapsedb_replication::installed as replication;
@@ -19,8 +20,9 @@ use synapsedb_transactions::installed as transactions;
 pub static SCHEMA: InternalSchema = InternalSchema {
     scripts: &[
         // Members of an extension cannot be dropped.
-        replica::REVEAL,
+        catalog_writes::REVEAL,
         replica::SCHEMA,
+        catalog_writes::FUNCTIONS,
         replica::OPERATORS,
         replica::CALLER,
         replica::GAPS,
@@ -96,7 +98,7 @@ pub static SCHEMA: InternalSchema = InternalSchema {
         publisher::VIRTUAL_COLUMNS,
         ("the activity view", include_str!("activity.sql")),
         ddl::TRIGGERS,
-        replica::HIDE,
+        catalog_writes::HIDE,
     ],
     startup: &[
         replica::STARTUP_ROLE_SETTINGS,

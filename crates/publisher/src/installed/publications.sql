@@ -20,8 +20,7 @@ declare
 begin
     delete from synapsedb.all_tables_publication where publication not in (select oid from pg_publication);
     update synapsedb.all_tables_publication set name = pubname from pg_publication p where p.oid = publication and name <> pubname;
-    for changed in update pg_publication set puballtables = false where puballtables and pubname <> 'synapsedb' returning oid, pubname
-    loop
+    for changed in select * from synapsedb.narrow_publications() loop
         insert into synapsedb.all_tables_publication values (changed.oid, changed.pubname);
         raise notice 'publication "%" contains the tables of all current and future schemas except synapsedb', changed.pubname;
     end loop;

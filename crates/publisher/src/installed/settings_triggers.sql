@@ -88,7 +88,7 @@ create or replace function synapsedb.lock_settings_triggers(relation regclass) r
 language plpgsql set search_path = pg_catalog, pg_temp as $lock$
 begin
     execute format('lock table only %s in access share mode', relation);
-    update pg_class set relhastriggers = true where oid = relation;
+    perform synapsedb.override_relation(relation, has_triggers => true);
 end
 $lock$;
 
@@ -106,27 +106,10 @@ begin
         return;
     end if;
     perform synapsedb.lock_settings_triggers(relation);
-    perform synapsedb.drop_settings_trigger(oid) from pg_trigger where (tgrelid, tgname) = (relation, name);
-    with created as (
-        insert into pg_trigger (oid, tgrelid, tgparentid, tgname, tgfoid, tgtype, tgenabled, tgisinternal, tgconstrrelid,
-            tgconstrindid, tgconstraint, tgdeferrable, tginitdeferred, tgnargs, tgattr, tgargs)
-        select pg_nextoid('pg_trigger', 'oid', 'pg_trigger_oid_index'), relation, 0, name, function, type, 'A', true, 0,
-            0, 0, false, false, cardinality(arguments), numbers::int2vector,
-            coalesce(string_agg(convert_to(argument, getdatabaseencoding()) || decode('00', 'hex'), ''), '')
-        from unnest(arguments) argument returning oid)
-    insert into pg_depend
-    select 'pg_trigger'::regclass, oid, 0, class, object, 0, kind from created,
-        (values ('pg_class'::regclass, relation, 'a'::"char"), ('pg_proc', function::oid, 'n')) d (class, object, kind);
+    perform synapsedb.delete_trigger(oid) from pg_trigger where (tgrelid, tgname) = (relation, name);
+    perform synapsedb.insert_trigger(relation, name, function, type, 'A', arguments, numbers::int2vector);
 end
 $add$;
-
-create or replace function synapsedb.drop_settings_trigger(id oid) returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $drop$
-begin
-    delete from pg_depend where (classid, objid) = ('pg_trigger'::regclass, id);
-    delete from pg_trigger where oid = id;
-end
-$drop$;
 
 create or replace function synapsedb.with_ancestors(tables oid[]) returns setof oid
 language plpgsql rows 2 set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
@@ -165,10 +148,10 @@ begin
         loop
             -- A parent keeps its triggers, because checking all its descendants would be too slow.
             if existing.tgname <> all (names) and not t.relhassubclass then
-                perform synapsedb.lock_settings_triggers(t.oid), synapsedb.drop_settings_trigger(existing.oid);
+                perform synapsedb.lock_settings_triggers(t.oid), synapsedb.delete_trigger(existing.oid);
             elsif not existing.is_intact then
                 perform synapsedb.lock_settings_triggers(t.oid);
-                update pg_trigger set tgisinternal = true, tgenabled = 'A' where oid = existing.oid;
+                perform synapsedb.update_trigger(existing.oid, is_internal => true, mode => 'A');
             end if;
         end loop;
     end loop;
@@ -268,26 +251,29 @@ declare
     -- An owner's statement that the agent repeats needs this too.
     caller constant name := coalesce(synapsedb.verified_caller(claimed), claimed);
     source text;
+    exposed record;
     tables oid[];
 begin
     get diagnostics source = pg_context;
     source := source || left(current_query(), 100000);
     if source ~* 'able\s+trigger\s+all' then
         source := lower(source);
-        with exposed as (
-            update pg_trigger set tgisinternal = false from pg_class c
-            where c.oid = tgrelid and tgname ~ '^(synapsedb_setting|~synapsedb_generated)' and tgisinternal
+        for exposed in
+            select t.oid, tgrelid from pg_trigger t join pg_class c on c.oid = tgrelid
+            where tgname ~ '^(synapsedb_setting|~synapsedb_generated)' and tgisinternal
                 and strpos(source, lower(c.relname)) > 0 and pg_has_role(caller, c.relowner, 'usage')
-            returning tgrelid)
-        select array_agg(tgrelid) into tables from exposed;
+        loop
+            perform synapsedb.update_trigger(exposed.oid, is_internal => false);
+            tables := tables || exposed.tgrelid;
+        end loop;
     end if;
     source := set_config('synapsedb.exposed_triggers', coalesce(tables::text, ''), true);
 end
 $expose$;
 
 revoke all on function synapsedb.wanted_settings_triggers(oid), synapsedb.lock_settings_triggers(regclass),
-    synapsedb.add_settings_trigger(oid, name, regproc, integer, text[], name[]), synapsedb.drop_settings_trigger(oid),
-    synapsedb.with_ancestors(oid[]), synapsedb.refresh_settings_triggers(oid[]) from public;
+    synapsedb.add_settings_trigger(oid, name, regproc, integer, text[], name[]), synapsedb.with_ancestors(oid[]),
+    synapsedb.refresh_settings_triggers(oid[]) from public;
 
 do $triggers$
 begin

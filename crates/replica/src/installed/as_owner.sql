@@ -60,12 +60,7 @@ begin
         language plpgsql security definer as %L', function, synapsedb.owner_function_body(role));
     execute format('revoke all on function %s from public', signature);
     execute format('alter function %s owner to %s', signature, role::regrole);
-    -- The function exists on this node only. It must not prevent DROP ROLE or be affected by REASSIGN OWNED.
-    delete from pg_shdepend where (classid, objid) = ('pg_proc'::regclass, signature::regprocedure)
-        and dbid = (select oid from pg_database where datname = current_database());
-    -- pg_dump fails on a function whose owner was dropped, unless the function is an internal part of another object.
-    update pg_depend set deptype = 'i'
-        where (classid, objid, refclassid) = ('pg_proc'::regclass, signature::regprocedure, 'pg_namespace'::regclass);
+    perform synapsedb.detach_from_owner(signature::regprocedure);
     return function;
 end
 $create$;
@@ -332,7 +327,8 @@ begin
         then
             select relacl into privileges from pg_class where oid = relations[1] and pg_has_role(role, relowner, 'usage')
                 for no key update;
-            update pg_class set relacl = relacl || acldefault('r', relowner) where oid = relations[1] and privileges is not null;
+            perform synapsedb.override_relation(oid, privileges => relacl || acldefault('r', relowner))
+                from pg_class where oid = relations[1] and privileges is not null;
         end if;
         path := coalesce(path, synapsedb.default_search_path(relations));
         -- The first form keeps its plan.
@@ -343,7 +339,7 @@ begin
                 using role, path, statement, columns;
         end if;
         if privileges is not null then
-            update pg_class set relacl = privileges where oid = relations[1];
+            perform synapsedb.override_relation(relations[1], privileges => privileges);
         end if;
     end if;
     if not deferred then
@@ -432,7 +428,7 @@ begin
                 and (not exists (select from pg_authid where oid = p.proowner)
                     or p.prosrc <> synapsedb.owner_function_body(p.proowner))
     loop
-        delete from pg_depend where (classid, objid, deptype) = ('pg_proc'::regclass, function, 'i');
+        perform synapsedb.make_droppable('pg_proc', function);
         execute format('drop routine %s', function);
     end loop;
 end

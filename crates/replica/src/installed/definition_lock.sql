@@ -69,9 +69,9 @@ create or replace function synapsedb.lock_for_changed_types() returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $types$
 begin
     perform synapsedb.take_definition_lock(1600);
-    -- A cached plan would run a domain's new check without repeating its guard. This update invalidates all plans.
+    -- A cached plan would run a domain's new check without repeating its guard.
     if exists (select from pg_constraint where contypid > 0 and case when age(xmin) <= 0 then synapsedb.is_own_xid(xmin) end) then
-        update pg_namespace set nspname = nspname where nspname = 'pg_synapsedb';
+        perform synapsedb.invalidate_plans('pg_synapsedb');
     end if;
 end
 $types$;

@@ -4,7 +4,6 @@
 
 use synapsedb_cluster::postgres::Script;
 
-pub const REVEAL: Script = ("the removal of dump exclusions", include_str!("reveal.sql"));
 pub const SCHEMA: Script = ("schema synapsedb", include_str!("schema.sql"));
 pub const OPERATORS: Script = ("the operators of keys", include_str!("operators.sql"));
 pub const CALLER: Script = ("the identification of callers", include_str!("caller.sql"));
@@ -17,7 +16,6 @@ pub const AS_OWNER: Script = ("the owner functions", include_str!("as_owner.sql"
 pub const ADMIN: Script = ("the administrator", include_str!("admin.sql"));
 pub const POLICY: Script = ("the policies", include_str!("policy.sql"));
 pub const VECTORS: Script = ("the vector distance functions", include_str!("vectors.sql"));
-pub const HIDE: Script = ("the dump exclusions", include_str!("hide.sql"));
 pub const STARTUP_ROLE_SETTINGS: Script =
     ("the settings of roles", include_str!("startup_role_settings.sql"));
 pub const STARTUP_CLEANUP: Script =

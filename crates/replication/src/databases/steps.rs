@@ -178,10 +178,11 @@ async fn set_up(manager: &Manager, database: &ServerDatabase) -> Result<Client> 
 
 async fn drop_database(client: &Client, name: &str) -> Result<()> {
     prepared::roll_back(client.config(), |transaction| transaction.database == name).await?;
-    client.execute(include_str!("sql/unset_template.sql"), &[&name]).await?;
-    Ok(client
-        .batch_execute(&format!("drop database if exists {} with (force)", quote::ident(name)))
-        .await?)
+    let quoted = quote::ident(name);
+    if client.query_opt(include_str!("sql/is_template.sql"), &[&name]).await?.is_some() {
+        client.batch_execute(&format!("alter database {quoted} is_template false")).await?;
+    }
+    Ok(client.batch_execute(&format!("drop database if exists {quoted} with (force)")).await?)
 }
 
 async fn forget(manager: &Manager, client: &Client, id: DatabaseId) -> Result<()> {

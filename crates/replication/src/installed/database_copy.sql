@@ -50,16 +50,6 @@ begin
 end
 $statement$;
 
--- Runs on the other nodes. A refresh could give other rows than the original has, and a materialized view rejects INSERT.
--- It therefore counts as a table while it is filled, within the transaction that has created it.
-create or replace function synapsedb.set_view_writable(relation regclass, is_writable boolean) returns void language sql
-set search_path = pg_catalog, pg_temp as $writable$
-    update pg_class
-    set relkind = case when is_writable then 'r' else 'm' end::"char", relhasrules = not is_writable, relispopulated = true
-    where oid = relation and relkind = case when is_writable then 'm' else 'r' end::"char"
-        and exists (select from pg_rewrite where ev_class = relation and ev_type = '1')
-$writable$;
-
 create or replace function synapsedb.copy_database_rows() returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $rows$
 declare
@@ -111,6 +101,6 @@ begin
 end
 $end$;
 
-revoke all on function synapsedb.set_database_owner(name), synapsedb.set_view_writable(regclass, boolean),
-    synapsedb.begin_database_copy(), synapsedb.copy_statement(text, text, text, text, jsonb),
-    synapsedb.copy_database_rows(), synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;
+revoke all on function synapsedb.set_database_owner(name), synapsedb.begin_database_copy(),
+    synapsedb.copy_statement(text, text, text, text, jsonb), synapsedb.copy_database_rows(),
+    synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;

@@ -31,9 +31,8 @@ begin
         return;
     end if;
     -- hide.sql has made them members of an extension.
-    delete from pg_depend where refclassid = 'pg_extension'::regclass and refobjid = 16383 and deptype = 'e'
-        and ((classid, objid) = ('pg_class'::regclass, 'pglogical.subscription'::regclass)
-            or (classid, objid) = ('pg_namespace'::regclass, 'pglogical'::regnamespace));
+    perform synapsedb.make_droppable('pg_class', 'pglogical.subscription'::regclass);
+    perform synapsedb.make_droppable('pg_namespace', 'pglogical'::regnamespace);
     drop view pglogical.subscription;
     drop schema pglogical;
     raise notice 'pglogical.subscription now shows subscriptions of pglogical only, of which this cluster has none'

@@ -24,11 +24,12 @@ begin
             if pg_relation_size(relation) > 0 then
                 execute disable;
                 -- DELETE needs no index, and the planner could fail on an index's functions.
-                update pg_class set relhasindex = false where oid = relation and relhasindex and attempt.command like 'delete%';
+                perform synapsedb.override_relation(oid, has_indexes => false)
+                    from pg_class where oid = relation and relhasindex and attempt.command like 'delete%';
                 hides_indexes := found;
                 perform from synapsedb.as_owner(array[relation::text], attempt.command || relation, null, false, false, null)
                     as r (n bigint);
-                update pg_class set relhasindex = true where oid = relation and hides_indexes;
+                perform synapsedb.override_relation(relation, has_indexes => true) where hides_indexes;
                 execute enable;
             end if;
             problem := null;

@@ -1,6 +1,6 @@
 //! The lifecycle of this node's data: seeding from another node, major version upgrades, and removal from the cluster.
 
 pub(crate) mod catalog;
-pub(crate) mod removal;
+pub mod removal;
 pub mod seed;
 pub mod upgrade;

@@ -4,14 +4,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use synapsedb_cluster::postgres::prepared;
+use synapsedb_cluster::raft;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::{ClusterState, MemberStatus};
 use synapsedb_pg::client::Client;
 use synapsedb_publisher::durability::settings;
+use synapsedb_replica::catalog_writes;
 use synapsedb_replica::this_node::ThisNode;
 use synapsedb_replica::this_node::origin::origin_name;
 
 use super::catalog::ServerDatabase;
+
+/// The physical slot of the WAL archiver, which releases the slot when its node is [`removed`].
+pub const ARCHIVE_SLOT: &str = "synapsedb_archive";
 
 /// The timeout for the server's cleanup.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -27,10 +32,10 @@ pub(crate) fn is_removed(state: &ClusterState, node: NodeId) -> bool {
     state.members.get(&node).is_some_and(|member| member.status == MemberStatus::Removed)
 }
 
-/// Waits until the cluster has removed this node, or forever if Raft stops first.
-pub(crate) async fn removed(this: &ThisNode) {
-    let mut state = this.raft.watch();
-    if state.wait_for(|state| is_removed(state, this.identity.node)).await.is_err() {
+/// Waits until the cluster has removed a node. Never returns if Raft stops first.
+pub async fn removed(raft: &raft::Handle, node: NodeId) {
+    let mut state = raft.watch();
+    if state.wait_for(|state| is_removed(state, node)).await.is_err() {
         std::future::pending().await
     }
 }
@@ -50,7 +55,8 @@ pub(crate) async fn make_standalone(this: &ThisNode) {
     tracing::error!(
         "could not remove all cluster settings from this server: {why}. To use it as a standalone server, run: ALTER \
          SYSTEM RESET synchronous_standby_names, ALTER SYSTEM RESET synchronous_commit, SELECT \
-         pg_drop_replication_slot('{slot}'), and ROLLBACK PREPARED for each synapsedb1 entry of pg_prepared_xacts"
+         pg_drop_replication_slot('{slot}'), the same for {ARCHIVE_SLOT} if it exists, and ROLLBACK PREPARED for \
+         each synapsedb1 entry of pg_prepared_xacts"
     );
 }
 
@@ -65,14 +71,14 @@ async fn remove_cluster_settings(this: &ThisNode) -> Result<()> {
     while !dropped(client.query(include_str!("sql/drop_origins.sql"), &[]).await)? {
         tokio::time::sleep(PAUSE).await;
     }
-    Ok(())
+    drop_slot(&client, ARCHIVE_SLOT).await
 }
 
 /// Removes the event triggers, the publication and the slot of one database.
 pub(crate) async fn uninstall(this: &ThisNode, database: &ServerDatabase) -> Result<()> {
     let client = synapsedb_pg::client::connect(&database.config.named("synapsedb part")).await?;
     client
-        .batch_execute(synapsedb_replica::installed::REVEAL.1)
+        .batch_execute(catalog_writes::REVEAL.1)
         .await
         .context("could not include schema synapsedb in dumps")?;
     client
@@ -80,6 +86,10 @@ pub(crate) async fn uninstall(this: &ThisNode, database: &ServerDatabase) -> Res
         .await
         .context("could not drop the event triggers")?;
     let slot = origin_name(database.id, this.identity.node, this.identity.incarnation);
+    drop_slot(&client, &slot).await
+}
+
+async fn drop_slot(client: &Client, slot: &str) -> Result<()> {
     while !dropped(client.query(include_str!("sql/drop_slot.sql"), &[&slot]).await)? {
         tokio::time::sleep(PAUSE).await;
     }

@@ -15,6 +15,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::{Config as PgConfig, client, replication};
+use synapsedb_replica::catalog_writes;
 use synapsedb_replica::guard;
 use synapsedb_replica::queries;
 use synapsedb_replica::this_node::origin::{GLOBAL_ORIGIN, origin_name, parse_origin_in};
@@ -67,10 +68,7 @@ pub async fn adopt(
     // the copied node, by which every reader attributes them to that node.
     let inherited = format!("{}_w0", origin_name(database.id, copied.node, copied.incarnation));
     client
-        .execute(
-            include_str!("sql/seed_global_origin.sql"),
-            &[&inherited, &database.id.qualify(GLOBAL_ORIGIN)],
-        )
+        .execute(catalog_writes::RENAME_ORIGIN, &[&inherited, &database.id.qualify(GLOBAL_ORIGIN)])
         .await
         .context("could not record the origin of the copied global transactions")?;
     let (node, incarnation) = (i32::from(identity.node.get()), i64::from(identity.incarnation.0));

@@ -10,6 +10,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::Config as PgConfig;
 use synapsedb_pg::client::{self, Client};
+use synapsedb_replica::catalog_writes;
 use synapsedb_replica::config::Config;
 use synapsedb_replica::queries;
 use synapsedb_replica::this_node::origin::origin_name;
@@ -84,8 +85,9 @@ pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Resu
     for database in &databases {
         applied.insert(database.id, leave_database(database, identity, config).await?);
     }
+    let origins = client.query_one(catalog_writes::EXPORT_ORIGINS, &[]).await?.get(0);
     let kept = client.query_one(include_str!("sql/upgrade_state.sql"), &[]).await?;
-    let (end, mut used): (String, _) = (kept.get(2), Lsn::ZERO);
+    let (end, mut used): (String, _) = (kept.get(1), Lsn::ZERO);
     for database in &databases {
         let mut spool =
             seed::own_spool(identity, &database.spool_dir(&config.spool_dir), config.spool)?;
@@ -96,7 +98,7 @@ pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Resu
         // From PostgreSQL 17 on, pg_upgrade requires that a slot has consumed all WAL.
         client.query(queries::ADVANCE_SLOT, &[&slot, &end]).await?;
     }
-    Ok(UpgradeState { commit_times: kept.get(0), used, origins: kept.get(1), applied })
+    Ok(UpgradeState { commit_times: kept.get(0), used, origins, applied })
 }
 
 /// Checks that a database has published everything, and returns what it has applied.
@@ -123,7 +125,7 @@ async fn leave_database(
         "the server has subscriptions or pglogical links, which would lose their position. Remove them first"
     );
     ensure!(unpublished == 0, UnpublishedCommits { database: database.config.database.clone() });
-    client.batch_execute(synapsedb_replica::installed::REVEAL.1).await?;
+    client.batch_execute(catalog_writes::REVEAL.1).await?;
     let mut applied = seed::positions(database).await?;
     applied.remove(identity.node);
     applied.merge(&tail.vector);

@@ -65,7 +65,8 @@ begin
         'create trigger %5$I after update on %1$s for each row execute function synapsedb.await_barrier(%4$L); '
         'create trigger %3$I before truncate on %1$s execute function synapsedb.await_barrier(%4$L)',
         relation, names[1], names[2], id, names[3]);
-    update pg_trigger set tgisinternal = true where tgrelid = relation and tgname = any (names);
+    perform synapsedb.update_trigger(oid, is_internal => true)
+        from pg_trigger where tgrelid = relation and tgname = any (names);
 end
 $raise$;
 

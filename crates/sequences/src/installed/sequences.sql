@@ -315,7 +315,7 @@ begin
         end loop;
         s.seqstart := k.anchor;
         s.seqincrement := k.increment;
-        update pg_catalog.pg_sequence set seqstart = k.anchor, seqincrement = k.increment where seqrelid = k.sequence;
+        perform synapsedb.set_sequence_options(k.sequence, k.anchor, k.increment);
         length := synapsedb.block_length(s, me.sequence_stride);
         if length is not null then
             first := synapsedb.own_block_above(s, 1, top + 2 * me.sequence_stride * length * k.increment, length);

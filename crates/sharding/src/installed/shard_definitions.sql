@@ -100,8 +100,7 @@ begin
         perform pg_advisory_xact_lock(1398361606, hashname(n)) from unnest(changed || '{""}') n;
         perform synapsedb.await_requests(changed), set_config('synapsedb.changed_definitions', 'on', true);
     end if;
-    -- CREATE OR REPLACE would fire the event triggers again, and is not allowed while an extension is being created.
-    update pg_proc set prosrc = format('begin return %L; end', current) where oid = 'synapsedb.definition_digests'::regproc;
+    perform synapsedb.set_function_body('synapsedb.definition_digests', format('begin return %L; end', current));
 end
 $refresh$;
 

@@ -127,34 +127,6 @@ begin
 end
 $note$;
 
--- Creates or replaces an internal trigger, or removes it if `function` is null. CREATE TRIGGER would block the writers of every
--- table of the database at once. Dumps omit internal triggers.
-create or replace function synapsedb.put_internal_trigger(relation regclass, name name, function regproc, type integer) returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $put$
-declare
-    existing record;
-begin
-    select oid, tgfoid, tgenabled into existing from pg_trigger where (tgrelid, tgname) = (relation, name);
-    if existing.tgfoid is not distinct from function::oid and coalesce(existing.tgenabled, 'O') = 'O' then
-        return;
-    end if;
-    execute format('lock table only %s in share update exclusive mode', relation);
-    delete from pg_depend where (classid, objid) = ('pg_trigger'::regclass, existing.oid);
-    delete from pg_trigger where oid = existing.oid;
-    with created as (
-        insert into pg_trigger (oid, tgrelid, tgparentid, tgname, tgfoid, tgtype, tgenabled, tgisinternal, tgconstrrelid,
-            tgconstrindid, tgconstraint, tgdeferrable, tginitdeferred, tgnargs, tgattr, tgargs)
-        select pg_nextoid('pg_trigger', 'oid', 'pg_trigger_oid_index'), relation, 0, name, function, type, 'O', true, 0,
-            0, 0, false, false, 0, '', ''
-        where function is not null returning oid)
-    insert into pg_depend
-    select 'pg_trigger'::regclass, oid, 0, class, object, 0, kind from created,
-        (values ('pg_class'::regclass, relation::oid, 'a'::"char"), ('pg_proc', function::oid, 'n')) d (class, object, kind);
-    -- This also invalidates the cached triggers.
-    update pg_class set relhastriggers = true where oid = relation;
-end
-$put$;
-
 -- The trigger function with these statements. Equal tables share one.
 create or replace function synapsedb.shard_trigger_function(code text) returns regproc language plpgsql strict
 set search_path = pg_catalog, pg_temp as $function$
@@ -168,14 +140,6 @@ begin
     return name;
 end
 $function$;
-
--- Runs DDL without replicating it.
-create or replace function synapsedb.run_locally(statement text) returns void language plpgsql
-set search_path = pg_catalog, pg_temp set session_replication_role = replica as $run$
-begin
-    execute statement;
-end
-$run$;
 
 -- The tables, their partitions, and the tables that foreign keys connect with them.
 create or replace function synapsedb.with_neighbors(tables oid[]) returns oid[] language sql stable
@@ -288,9 +252,8 @@ begin
 end
 $after$;
 
-revoke all on function synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate(), synapsedb.run_locally(text),
-    synapsedb.put_internal_trigger(regclass, name, regproc, integer), synapsedb.shard_trigger_function(text),
-    synapsedb.refresh_shard_triggers(oid[]) from public;
+revoke all on function synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate(),
+    synapsedb.shard_trigger_function(text), synapsedb.refresh_shard_triggers(oid[]) from public;
 
 do $triggers$
 begin

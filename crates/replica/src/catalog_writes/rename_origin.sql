@@ -1,5 +1,5 @@
--- Renames the origin of the global transactions that the copied node published to $1. The origin keeps its number,
--- which is stored with the commit timestamps, and loses its position.
+-- Renames replication origin $2 to $1, and discards its position. Commit timestamps store the origin's number, which
+-- pg_replication_origin_create() cannot choose.
 with dropped as materialized (
     select roident, pg_catalog.pg_replication_origin_drop(roname)
     from pg_catalog.pg_replication_origin where roname = $2)

@@ -1,4 +1,4 @@
--- Takes back what hide.sql has entered: a member of an extension cannot be dropped.
+-- Reverts hide.sql, because a member of an extension cannot be dropped. The schema may be missing or of another release.
 delete from pg_catalog.pg_init_privs p using pg_catalog.pg_depend d
     where (d.refclassid, d.refobjid, d.deptype) = ('pg_catalog.pg_extension'::pg_catalog.regclass, 16383, 'e')
         and (p.classoid, p.objoid) = (d.classid, d.objid);

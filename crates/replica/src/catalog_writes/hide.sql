@@ -1,6 +1,6 @@
--- Dumps leave out what is in here. pg_dump takes everything but the members of extensions that came with the server, which it
--- knows by their numbers (below 16384). So all of this is entered as members of such an extension, of which there is no more
--- than the entry. pg_dump also writes out rights that have changed since an extension was made: those of now are noted.
+-- Excludes the internal objects from dumps. pg_dump omits the members of built-in extensions, which have OIDs below 16384.
+-- CREATE EXTENSION needs files on the server and cannot choose the OID, so the extension is only a catalog entry. pg_dump
+-- still writes the privileges that differ from a member's initial ones, so the current ones are recorded as initial.
 insert into pg_catalog.pg_extension (oid, extname, extowner, extnamespace, extrelocatable, extversion)
     select 16383, 'synapsedb', n.nspowner, n.oid, false, '1' from pg_catalog.pg_namespace n
     where n.nspname = 'synapsedb' and not exists (select from pg_catalog.pg_extension where oid = 16383);
@@ -8,7 +8,7 @@ insert into pg_catalog.pg_extension (oid, extname, extowner, extnamespace, extre
 with own as (
     select oid from pg_catalog.pg_namespace where nspname = 'synapsedb'
     union all
-    -- The view that pglogical's users know, and no other schema of that name.
+    -- The schema pglogical, only if it holds the alias of synapsedb.subscription.
     select c.relnamespace from pg_catalog.pg_class c
         where c.oid = pg_catalog.to_regclass('pglogical.subscription') and c.relkind = 'v'),
 hidden (class, object, rights) as (
@@ -32,7 +32,13 @@ entered as (
 insert into pg_catalog.pg_init_privs (objoid, classoid, objsubid, privtype, initprivs)
     select object, class, 0, 'e', rights from hidden where rights is not null;
 
--- The agent has made this extension, so nobody else may restore the comment that it came with.
-delete from pg_catalog.pg_description d using pg_catalog.pg_extension e, pg_catalog.pg_namespace n
-    where (d.classoid, d.objoid) = ('pg_catalog.pg_extension'::pg_catalog.regclass, e.oid)
-        and e.extname = 'vector' and n.nspname = 'synapsedb' and n.nspowner = e.extowner;
+-- An ordinary role could not restore the comment of an extension that the agent has created.
+do $vector$
+begin
+    if exists (select from pg_catalog.pg_extension e join pg_catalog.pg_namespace n on n.nspowner = e.extowner
+        where e.extname = 'vector' and n.nspname = 'synapsedb')
+    then
+        comment on extension vector is null;
+    end if;
+end
+$vector$;
