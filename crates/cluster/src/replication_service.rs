@@ -48,14 +48,8 @@ pub trait ReplicationService: Send + Sync {
     /// Whether all roles may write transaction markers.
     fn may_write_markers(&self) -> bool;
 
-    /// Whether a query may write although it names no function.
-    fn may_queries_write(&self) -> bool;
-
-    /// Whether a routine or the server's configuration may set the commit scope.
-    fn may_set_scope_indirectly(&self) -> bool;
-
-    /// Whether a routine or the server's configuration mentions the commit scope.
-    fn is_scope_mentioned(&self) -> bool;
+    /// Whether the server's configuration sets the commit scope.
+    fn is_scope_configured(&self) -> bool;
 }
 
 /// The replication position of a node.

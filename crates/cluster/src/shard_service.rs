@@ -10,7 +10,7 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::key::KeyType;
 use synapsedb_core::shard::schema::Schema;
-use synapsedb_pg::sql::effects::Objects;
+use synapsedb_pg::sql::effects;
 
 /// What the router needs in a database with distributed tables. The methods may be called from any executor.
 pub trait ShardService: Send + Sync {
@@ -69,7 +69,7 @@ pub struct Catalog {
     /// The keys of the distributed tables, by unqualified table name.
     pub keys: HashMap<String, Key>,
     /// The tables, views and routines.
-    pub objects: Objects,
+    pub objects: effects::Catalog,
     /// Whether a user's trigger can write during a commit.
     pub has_deferred_triggers: bool,
     /// Present if some table is partially stored.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::schema::{Schema, Use};
+use synapsedb_pg::sql::tree::{self, lacks, list, open, text};
 use synapsedb_pg::sql::{TEXT_BYTES_MAX, effects};
 
 use crate::parameters::{Key, Parameters};
@@ -12,7 +13,6 @@ use crate::pushdown::Pushdown;
 use crate::references::{self, Access, Finder, Reference, References};
 use crate::refusal::Refusal;
 use crate::system_columns;
-use crate::tree::{self, lacks, list, open, text};
 
 /// How deeply views are expanded.
 const DEPTH_MAX: usize = 32;
@@ -196,9 +196,7 @@ impl Analysis {
         let tree = match (sql.len() <= TEXT_BYTES_MAX && depth < DEPTH_MAX)
             .then(|| pg_query::parse(sql, 0))
         {
-            Some(Ok(parsed)) => {
-                serde_json::to_value(parsed.protobuf.stmts).map_err(|_| Refusal::unreadable())?
-            }
+            Some(Ok(parsed)) => tree::of(&parsed.protobuf),
             Some(Err(pg_query::Error::Parse(message))) => {
                 return Err(Refusal { sqlstate: "42601", message, hint: "" });
             }

@@ -6,8 +6,7 @@
 use pg_query::protobuf::{AExprKind, BoolExprType, NullTestType, SqlValueFunctionOp};
 use serde_json::Value;
 use synapsedb_pg::quote;
-
-use crate::tree::{built_in, fields, lacks, list, names, open, text, variant};
+use synapsedb_pg::sql::tree::{built_in, fields, lacks, list, names, open, text, variant};
 
 /// No SQL text contains this character.
 pub(crate) const LOCAL: char = '\0';

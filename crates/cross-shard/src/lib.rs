@@ -4,7 +4,7 @@
 //!
 //! What is not understood widens the selection of rows or is refused; it never narrows a result.
 //!
-//! **Layers:** `tree` · `parameters` · `refusal` ← `expression` ← `scope` · `system_columns` ← `references` ·
+//! **Layers:** `parameters` · `refusal` ← `expression` ← `scope` · `system_columns` ← `references` ·
 //! `pushdown` ← `analysis` ← `connections` · `definitions` · `rewrite`
 
 mod analysis;
@@ -20,7 +20,6 @@ mod scope;
 mod system_columns;
 #[cfg(test)]
 mod tests;
-mod tree;
 
 pub use analysis::{Analysis, Needs, is_definition};
 pub use connections::{check_fast_path, check_replication};

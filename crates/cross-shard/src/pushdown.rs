@@ -9,10 +9,10 @@ use pg_query::protobuf::{LimitOption, SortByDir, SortByNulls};
 use serde_json::Value;
 use synapsedb_core::shard::schema::Schema;
 use synapsedb_pg::quote;
+use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
 
 use crate::expression::{self, local, remote};
 use crate::scope::Scope;
-use crate::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
 
 #[derive(Debug)]
 pub(crate) struct Pushdown {

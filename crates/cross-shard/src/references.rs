@@ -3,13 +3,13 @@
 use serde_json::Value;
 use synapsedb_core::shard::schema::{Need, Schema, Table, Use};
 use synapsedb_pg::quote;
+use synapsedb_pg::sql::tree::{self, fields, lacks, list, names, open, text};
 
 use crate::expression;
 use crate::parameters::Key;
 use crate::refusal::Refusal;
 use crate::scope::{self, Item, Scope};
 use crate::system_columns::{self, SystemColumn};
-use crate::tree::{self, fields, lacks, list, names, open, text};
 
 /// What a statement does with the rows of a relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

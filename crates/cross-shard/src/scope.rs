@@ -9,10 +9,10 @@ use serde_json::Value;
 use synapsedb_core::shard::key::KeyType;
 use synapsedb_core::shard::schema::{Schema, Table};
 use synapsedb_pg::quote;
+use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
 
 use crate::expression;
 use crate::parameters::Key;
-use crate::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
 
 /// A table, subquery or function.
 pub(crate) struct Item<'a> {

@@ -2,8 +2,7 @@
 //! column of an enclosing query, and borrowed rows have those of their temporary copies.
 
 use serde_json::Value;
-
-use crate::tree::{self, fields, list, names, open, text};
+use synapsedb_pg::sql::tree::{self, fields, list, names, open, text};
 
 const NAMES: [&str; 6] = ["ctid", "xmin", "xmax", "cmin", "cmax", "tableoid"];
 

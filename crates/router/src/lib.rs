@@ -216,6 +216,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
         permit,
         postgres: environment.postgres,
         schema: Arc::default(),
+        effects: Default::default(),
         handover: Handover::default(),
     };
     let (workers, commands) = Workers::new(count);

@@ -10,7 +10,8 @@ use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_cluster::shard_service::{Catalog, Key};
 use synapsedb_core::shard::placement::Placements;
 use synapsedb_core::shard::schema::Schema;
-use synapsedb_pg::sql::effects::Objects;
+use synapsedb_pg::sql::effects::{Analyzer, DEFINITIONS_SQL};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::agent::{ATTEMPT, Agent, CatalogText};
@@ -23,7 +24,7 @@ pub(crate) async fn run(agent: &Agent) {
         states.mark_unchanged();
         ddl.mark_unchanged();
         if let Ok(Ok(text)) = timeout(10 * ATTEMPT, load(agent)).await
-            && adopt(&agent.routing, &text).is_ok()
+            && adopt(&agent.routing, text.clone()).await.is_ok()
         {
             let is_sharded = text.json.is_some() || agent.state().shards.has_owners();
             agent.routing.is_sharded.store(is_sharded, Ordering::Release);
@@ -45,12 +46,8 @@ pub(crate) async fn load(agent: &Agent) -> Result<Arc<CatalogText>> {
     // A local commit is published before its quorum makes it visible.
     let own = [(agent.node, ddl.get(agent.node))].into_iter().collect();
     agent.replication.wait_for_position(agent.node, own, ATTEMPT).await?;
-    let rows = agent
-        .replication
-        .shared_sql()
-        .await?
-        .query_again(include_str!("sql/catalog.sql"), &[])
-        .await?;
+    let sql = format!(include_str!("sql/catalog.sql"), definitions = DEFINITIONS_SQL);
+    let rows = agent.replication.shared_sql().await?.query(&sql, &[]).await?;
     let (json, mut digest) =
         (rows.first().map(|row| row.get::<_, String>(0)), DefaultHasher::new());
     json.hash(&mut digest);
@@ -59,19 +56,25 @@ pub(crate) async fn load(agent: &Agent) -> Result<Arc<CatalogText>> {
 
 /// The placements in the local catalog.
 pub(crate) async fn placements(agent: &Agent) -> Result<Placements> {
-    let catalog = adopt(&agent.routing, &*load(agent).await?)?;
+    let catalog = adopt(&agent.routing, load(agent).await?).await?;
     Ok(catalog.partial.as_ref().map(|schema| schema.placements.clone()).unwrap_or_default())
 }
 
 /// Makes a catalog that of the router.
-pub(crate) fn adopt(routing: &Routing, text: &CatalogText) -> Result<Arc<Catalog>> {
-    let (digest, known) = routing.analyzed.lock().clone();
-    let catalog = if digest == text.digest { known } else { Arc::new(parse(text)?) };
-    *routing.analyzed.lock() = (text.digest, catalog.clone());
+pub(crate) async fn adopt(routing: &Routing, text: Arc<CatalogText>) -> Result<Arc<Catalog>> {
+    let (mut analyzer, digest) = (routing.analyzer.clone().lock_owned().await, text.digest);
+    let (known_digest, known) = routing.analyzed.lock().clone();
+    if known_digest == digest {
+        return Ok(known);
+    }
+    let (catalog, _analyzer) =
+        spawn_blocking(move || (parse(&text, &mut analyzer), analyzer)).await?;
+    let catalog = Arc::new(catalog?);
+    *routing.analyzed.lock() = (digest, catalog.clone());
     Ok(catalog)
 }
 
-fn parse(text: &CatalogText) -> Result<Catalog> {
+fn parse(text: &CatalogText, analyzer: &mut Analyzer) -> Result<Catalog> {
     let Some(json) = &text.json else { return Ok(Catalog::default()) };
     let (keys, definitions, has_deferred_triggers, partial): (
         HashMap<String, Key>,
@@ -81,7 +84,7 @@ fn parse(text: &CatalogText) -> Result<Catalog> {
     ) = serde_json::from_str(json)?;
     Ok(Catalog {
         keys,
-        objects: Objects::new(&definitions),
+        objects: analyzer.analyze(&definitions),
         has_deferred_triggers,
         partial: partial.map(Arc::new),
     })

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use synapsedb_cluster::shard_service::Catalog;
+use synapsedb_pg::sql::effects::Analyzer;
 
 #[derive(Default)]
 pub(crate) struct Routing {
@@ -14,6 +15,8 @@ pub(crate) struct Routing {
     pub(crate) is_sharded: AtomicBool,
     /// The catalog with its digest: the local one, or that which another node has returned since.
     pub(crate) analyzed: Mutex<(u64, Arc<Catalog>)>,
+    /// Locked while a catalog is analyzed.
+    pub(crate) analyzer: Arc<tokio::sync::Mutex<Analyzer>>,
     /// The channels of the router's clients, each of which holds a reference.
     pub(crate) channels: Mutex<BTreeSet<Arc<str>>>,
     /// Whether the channels have yet to be announced.

@@ -152,7 +152,8 @@ impl Handle {
                 .call_json(node, CATCH_UP, &(version, digest), 6 * ATTEMPT)
                 .await?
         };
-        changed.map_or(Ok(known), |text| catalog::adopt(&routing, &text))
+        let Some(text) = changed else { return Ok(known) };
+        catalog::adopt(&routing, Arc::new(text)).await
     }
 }
 

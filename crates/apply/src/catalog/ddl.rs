@@ -107,7 +107,6 @@ async fn run_ddl(
         .context("could not serialize the settings of a DDL statement")?;
     let run = [&ddl.role, &ddl.search_path, statement, &settings];
     let run = run.map(|text| Parameter::Text(text.as_bytes()));
-    pipeline.recent.marking.note_ddl(&ddl.tag, &ddl.query);
     pipeline.recent.node.applied.last_ddl.started(
         pipeline.source.origin,
         pipeline.input.current(),

@@ -17,8 +17,9 @@ pub enum SchemaChange {
 impl SchemaChange {
     /// Classifies a statement by its command tag.
     pub fn of(tag: &[u8]) -> Self {
-        let calls =
-            [" POLICY", " RULE", " TRIGGER"].iter().any(|kind| tag.ends_with(kind.as_bytes()));
+        let calls = [" CAST", " DOMAIN", " POLICY", " RULE", " TRIGGER"]
+            .iter()
+            .any(|kind| tag.ends_with(kind.as_bytes()));
         if calls || Traits::of(tag).flags.has(Flags::DEFINES) {
             Self::Routines
         } else {

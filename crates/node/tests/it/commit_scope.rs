@@ -343,6 +343,9 @@ const ROUTINES: &str = "create function add_next() returns int language sql as
     create procedure transfer() language plpgsql as $$ begin perform add_globally(); end $$;
     create procedure transfer_twice() language plpgsql as $$ begin call transfer(); commit; call transfer(); end $$;
     create procedure archive() language plpgsql as $$ begin perform add_next(); commit; end $$;
+    create table parameter (name text primary key); insert into parameter values ('synapsedb.commit_scope');
+    create procedure add_by_table() language plpgsql as
+        $$ begin perform set_config(name, 'all', true), add_next() from parameter; commit; end $$;
     create function add_by_name(name text) returns int language plpgsql as
         $$ begin perform set_config(name || '_scope', 'all', true); return add_next(); end $$";
 
@@ -381,6 +384,7 @@ async fn hidden_setters(cluster: &Fixture, server: &Server, startup: &[(&str, &s
         format!("{by_name}; commit; select 1"),
         format!("{COMPUTED}; {ADD}; commit; select 1"),
         in_block,
+        "call add_by_table()".to_owned(),
     ] {
         client.query(&sql, "E 0A000, Z I", 0).await;
     }

@@ -5,13 +5,11 @@
 //! reserves are quoted. Statements whose expressions nest too deeply for the serialized parse tree (about 50 levels,
 //! such as a long chain of `||`) are analyzed by their tokens instead ([`fallback`]).
 
-pub mod advisory;
 pub mod commits;
 mod computed_values;
 mod conditional;
 mod created_object;
 mod dialect;
-mod dynamic;
 pub mod effects;
 mod event_trigger;
 mod fallback;
@@ -34,6 +32,7 @@ mod temporary;
 mod tokens;
 pub mod traits;
 pub mod traits_cache;
+pub mod tree;
 
 use std::panic::catch_unwind;
 
@@ -47,9 +46,6 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{
     AlterTableStmt, CreateTableAsStmt, IntoClause, Node, ObjectType, ParseResult, SelectStmt,
 };
-
-/// Asks a server what changes settings of its session when a statement names it.
-pub const SETTERS_SQL: &str = include_str!("setters.sql");
 
 /// The longest text that is parsed, in bytes.
 pub const TEXT_BYTES_MAX: usize = 1 << 20;

@@ -13,11 +13,6 @@ use super::keyword::{self, Keyword};
 use super::lexer::{Kind, Lexer, Token};
 use super::traits::{Flags, Traits};
 
-/// Gives the rows for [`Names::add_function`].
-pub const FUNCTIONS_SQL: &str = include_str!("functions.sql");
-/// Gives the rows for [`Names::add_views`].
-pub const VIEWS_SQL: &str = include_str!("views.sql");
-
 /// A text with more words and symbols is not given to the parser: what goes through its tree goes down level by level,
 /// and not everywhere with an eye on the stack. Values and commas make no level.
 const PARSED_TOKENS_MAX: usize = 10_000;
@@ -85,28 +80,18 @@ impl Names {
         names.insert(name.into());
     }
 
+    pub(super) fn may_write(&self, name: &str) -> bool {
+        self.writing.contains(name)
+    }
+
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.reading.contains(name) || self.may_write(name)
+    }
+
     /// The first name in a text that is one of what writes, or may.
     pub fn writing_in(&self, text: &str) -> Option<String> {
         let mut names = Lexer::new(text.as_bytes()).filter_map(|token| name(text, token));
         names.find(|name| self.writing.contains(&**name)).map(std::borrow::Cow::into_owned)
-    }
-
-    /// Adds views with their definitions, after all functions.
-    pub fn add_views(&mut self, mut views: Vec<(String, String)>) {
-        // A view may stand on another: until no more is found.
-        loop {
-            let count = self.writing.len();
-            views.retain(|(name, definition)| {
-                let is_read = decide(definition, self) == Verdict::Read;
-                if !is_read {
-                    self.writing.insert(name.as_str().into());
-                }
-                is_read
-            });
-            if self.writing.len() == count {
-                return;
-            }
-        }
     }
 }
 

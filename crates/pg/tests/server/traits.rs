@@ -1,6 +1,7 @@
 //! Compares the token-based traits of statements with their actual effects on the server.
 
 use synapsedb_pg::client::{self, Client};
+use synapsedb_pg::sql::effects::{Analyzer, DEFINITIONS_SQL};
 use synapsedb_pg::sql::reads::{self, Names, Verdict};
 use synapsedb_pg::sql::traits::{Flags, Traits};
 use synapsedb_pg::{Config, Error};
@@ -102,13 +103,9 @@ async fn run(client: &Client, text: &str) -> Result<(), Option<String>> {
 
 /// The functions and views of a database, as they are loaded.
 async fn names(client: &Client) -> Names {
-    let mut names = Names::default();
-    for row in client.query(reads::FUNCTIONS_SQL, &[]).await.unwrap() {
-        names.add_function(row.get(0), row.get(1), row.get(2));
-    }
-    let views = client.query(reads::VIEWS_SQL, &[]).await.unwrap();
-    names.add_views(views.iter().map(|row| (row.get(0), row.get(1))).collect());
-    names
+    let rows = client.query(DEFINITIONS_SQL, &[]).await.unwrap();
+    let definitions = Vec::from_iter(rows.iter().map(|row| (row.get(0), row.get(1), row.get(2))));
+    Analyzer::default().analyze(&definitions).names().clone()
 }
 
 #[tokio::test]

@@ -562,7 +562,6 @@ impl<'a> Publisher<'a> {
         let row = std::str::from_utf8(row)?.parse()?;
         let Some(told) = self.ddl_texts.tell(row, payload)? else { return Ok(()) };
         let statement = ddl::Ddl::parse(&told)?;
-        self.recent.marking.note_ddl(&statement.tag, &statement.query);
         let change = SchemaChange::of(statement.tag.as_bytes());
         self.recent.node.postgres.schema_changes().report(change);
         let message = ddl::message(&told);

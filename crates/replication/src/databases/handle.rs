@@ -285,15 +285,7 @@ impl ReplicationService for Database {
         self.rule(ReplicationService::may_write_markers)
     }
 
-    fn may_queries_write(&self) -> bool {
-        self.rule(ReplicationService::may_queries_write)
-    }
-
-    fn may_set_scope_indirectly(&self) -> bool {
-        self.rule(ReplicationService::may_set_scope_indirectly)
-    }
-
-    fn is_scope_mentioned(&self) -> bool {
-        self.rule(ReplicationService::is_scope_mentioned)
+    fn is_scope_configured(&self) -> bool {
+        self.rule(ReplicationService::is_scope_configured)
     }
 }

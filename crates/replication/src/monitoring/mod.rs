@@ -280,15 +280,7 @@ impl ReplicationService for Handle {
         self.parts.recent.marking.is_allowed()
     }
 
-    fn may_queries_write(&self) -> bool {
-        self.parts.recent.marking.may_queries_write()
-    }
-
-    fn is_scope_mentioned(&self) -> bool {
-        self.parts.recent.marking.is_scope_mentioned()
-    }
-
-    fn may_set_scope_indirectly(&self) -> bool {
-        self.parts.recent.marking.may_set_scope_indirectly()
+    fn is_scope_configured(&self) -> bool {
+        self.parts.recent.marking.is_scope_configured()
     }
 }

@@ -28,8 +28,7 @@ pub struct Config {
     /// no such endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub split_listen: Option<SocketAddr>,
-    /// What is known of the functions of a database, by which the split endpoint tells reads from writes, is asked
-    /// anew when it is so old; it is at once when a statement that may have changed it passes.
+    /// The interval at which a database's catalog of effects is validated if no DDL is announced.
     pub split_names_max_age_ms: u64,
     /// Texts whose verdict the split endpoint keeps, of one database on one worker.
     pub split_texts_max: usize,

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::choose::RouteError;
+use super::effect_catalogs::EffectCatalogs;
 use super::permit::Permit;
 use super::schema_version::SchemaVersion;
 use super::write_pause::WritePause;
@@ -76,6 +77,7 @@ pub(crate) struct Cluster {
     pub(crate) permit: Permit,
     pub(crate) postgres: Option<postgres::Handle>,
     pub(crate) schema: Arc<SchemaVersion>,
+    pub(crate) effects: EffectCatalogs,
     pub(crate) handover: Handover,
 }
 

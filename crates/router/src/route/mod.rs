@@ -27,6 +27,7 @@ pub(crate) mod choose;
 pub(crate) mod cluster;
 pub(crate) mod connect;
 pub(crate) mod default_scopes;
+pub(crate) mod effect_catalogs;
 pub(crate) mod permit;
 pub(crate) mod positions;
 pub(crate) mod schema_version;

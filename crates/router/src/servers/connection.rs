@@ -23,7 +23,7 @@ use super::connect_error::ConnectError;
 use super::dial::Address;
 use super::pending_responses::PendingResponses;
 use super::prepared::PreparedStatements;
-use super::sequence_state::{Residue, SequenceFunctions};
+use super::sequence_state::Residue;
 use super::settings::{Settings, is_local_scope};
 use super::trailing_call::TrailingCall;
 use super::trusted_login::Login;
@@ -38,7 +38,7 @@ const FAILED_ASKED_FOR: Duration = Duration::from_millis(750);
 /// How long a login through the server's agent may take. The agent admits one connection at a time.
 const TRUSTED_LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const INITIAL_STATE: &str =
-    concat!(include_str!("initial_scope.sql"), include_str!("sequence_functions.sql"));
+    concat!(include_str!("initial_scope.sql"), include_str!("sequence_function.sql"));
 pub(super) const FUNCTION_CALL_RESPONSE: u8 = b'V';
 
 /// An open session on a server.
@@ -67,7 +67,7 @@ pub(crate) struct Connection {
     pub(crate) starts_global: bool,
     /// Its initial `default_transaction_isolation` is `serializable`.
     pub(crate) starts_serializable: bool,
-    pub(crate) sequence_functions: Option<SequenceFunctions>,
+    pub(crate) sequence_function: Option<u32>,
     pub(crate) residue: Option<Residue>,
     /// Exempts the connection from the size of its pool while a pinned session has it.
     pub(crate) exemption: Option<Rc<()>>,
@@ -153,7 +153,7 @@ impl Connection {
     }
 
     /// Runs an exchange of the router's own, and cuts the connection if the node fails before it has responded.
-    pub(super) async fn unless_failed<T>(
+    pub(crate) async fn unless_failed<T>(
         &mut self,
         exchange: impl AsyncFnOnce(&mut Self) -> T,
     ) -> io::Result<T> {
@@ -184,7 +184,7 @@ impl Connection {
             Ok(rows) => {
                 let column = |at: usize| rows.first()?.get(at)?.as_deref();
                 self.starts_serializable = column(1) == Some("serializable");
-                self.sequence_functions = SequenceFunctions::parse(column(2));
+                self.sequence_function = column(2).and_then(|oid| oid.parse().ok());
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
             // The scope is then checked at every commit.
@@ -462,7 +462,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         is_bracketed: false,
         starts_global: false,
         starts_serializable: false,
-        sequence_functions: None,
+        sequence_function: None,
         residue: None,
         exemption: None,
         status: b'I',

@@ -9,13 +9,6 @@ use super::connection::{Connection, QueryError};
 pub(crate) type Values = BTreeMap<String, i64>;
 pub(crate) const LAST: &str = "last";
 
-/// The OIDs of the functions of the same names in schema `synapsedb`.
-#[derive(Clone, Copy)]
-pub(crate) struct SequenceFunctions {
-    pub(crate) reachable_sequences: u32,
-    pub(crate) take_sequence_values: u32,
-}
-
 /// Values that were not discarded at the end of a transaction.
 #[derive(Default)]
 pub(crate) struct Residue {
@@ -26,26 +19,15 @@ pub(crate) struct Residue {
     pub(crate) has_cache: bool,
 }
 
-impl SequenceFunctions {
-    /// Parses the result of `sequence_functions.sql`.
-    pub(super) fn parse(oids: Option<&str>) -> Option<Self> {
-        let (first, second) = oids?.split_once(' ')?;
-        Some(Self {
-            reachable_sequences: first.parse().ok()?,
-            take_sequence_values: second.parse().ok()?,
-        })
-    }
-}
-
 impl Connection {
-    /// Returns the functions, which an agent may have installed since the connection was opened.
-    pub(crate) async fn find_sequence_functions(&mut self) -> Option<SequenceFunctions> {
-        if self.sequence_functions.is_none() {
+    /// Returns the OID of `synapsedb.take_sequence_values()`, which an agent may have installed after the login.
+    pub(crate) async fn find_sequence_function(&mut self) -> Option<u32> {
+        if self.sequence_function.is_none() {
             let rows =
-                self.ask(concat!("select ", include_str!("sequence_functions.sql"))).await.ok()?;
-            self.sequence_functions = SequenceFunctions::parse(rows.first()?.first()?.as_deref());
+                self.ask(concat!("select ", include_str!("sequence_function.sql"))).await.ok()?;
+            self.sequence_function = rows.first()?.first()?.as_ref()?.parse().ok();
         }
-        self.sequence_functions
+        self.sequence_function
     }
 
     /// Discards the values.

@@ -4,56 +4,66 @@
 //! A backend's values cannot be set, so later calls are rewritten to functions that fall back on the saved values. A
 //! value that the router could not read is undefined; it is never an older value or that of another client.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::time::Instant;
 
 use synapsedb_pg::quote;
+use synapsedb_pg::sql::effects::{Effect, Effects, Item};
 use synapsedb_pg::sql::sequence_use::{self, Use};
 use synapsedb_pg::sql::traits::Flags;
 
 use super::client::ClientStream;
 use super::context::SessionContext;
-use super::sequence_reach::{Draws, ReachCache};
 use super::settings::ClientSettings;
 use crate::servers::connection::{Connection, put_call};
 use crate::servers::pool::Pool;
 use crate::servers::sequence_state::{LAST, Residue, Values};
 use crate::servers::trailing_call::TrailingCall;
-use crate::wire::messages::error_field;
 
 /// How many values a session keeps.
 const SAVED_MAX: usize = 10_000;
 
 /// A session's sequence values.
+#[derive(Default)]
 pub(crate) struct SequenceValues {
     pub(super) saved: Values,
     /// The version of the schema in which the sequence of `lastval` is known to exist.
     last_version: Option<u64>,
     draws: Option<Box<Draws>>,
-    cache: Rc<ReachCache>,
     /// Shared with the connection on which the session's latest values remain, if any.
     owner: Rc<()>,
 }
 
-impl SequenceValues {
-    pub(super) fn new(cache: Rc<ReachCache>) -> Self {
-        Self { saved: Values::new(), last_version: None, draws: None, cache, owner: Rc::default() }
-    }
+/// The sequences that may have been advanced since the values were last read from the server.
+#[derive(Default)]
+struct Draws {
+    sequences: BTreeSet<u32>,
+    /// `sequences` may be incomplete.
+    is_dynamic: bool,
+    /// The server's statistics and `lastval` may not reveal every sequence that was used.
+    needs_full_search: bool,
+    /// A transaction has ended.
+    has_ended: bool,
+}
 
+impl SequenceValues {
     /// Whether the server connection may have values that are not saved.
     pub(super) fn is_pending(&self) -> bool {
         self.draws.is_some()
     }
 
-    /// Records a statement whose text is unknown.
-    pub(super) fn note_unknown(&mut self) {
-        self.draws.get_or_insert_default().reach.add_all();
-    }
-
-    pub(super) fn note_error(&mut self, body: &[u8]) {
-        if let Some(draws) = &mut self.draws {
-            draws.lacks_object |=
-                matches!(error_field(body, b'C'), Some("42883" | "42P01" | "3F000"));
+    /// Records the sequences that a statement may advance.
+    pub(super) fn note_effects(&mut self, effects: &Effects) {
+        for item in effects.items() {
+            if let Item::Sequence(oid) = item {
+                self.draws.get_or_insert_default().sequences.insert(*oid);
+            }
+        }
+        let is_dynamic = effects.has(&[Effect::DrawsAny, Effect::Unknown]);
+        if is_dynamic || effects.has(&[Effect::Draws]) {
+            let draws = self.draws.get_or_insert_default();
+            draws.is_dynamic |= is_dynamic;
+            draws.needs_full_search |= effects.has(&[Effect::SetsAnySequence]);
         }
     }
 
@@ -111,49 +121,33 @@ impl SequenceValues {
         residue.values.extend(pairs().filter_map(|(key, value)| Some((key.to_owned(), value?))));
     }
 
-    /// Whether a statement with these traits may use a sequence on a pooled connection.
-    fn may_use_sequences(
+    /// Returns the string to execute instead of the current statement, if that reads saved values.
+    pub(super) fn rewrite(
         &self,
-        context: &SessionContext,
-        settings: &ClientSettings,
-        traits: Flags,
-    ) -> bool {
-        context.baseline.dedicated.is_none()
-            && (traits.has(Flags::WRITES.with(Flags::CALLS))
-                || settings.custom.may_views_draw()
-                || context.worker.markers.may_queries_write(&context.account.database))
-    }
-
-    /// Records the execution of a query string. Returns the string to execute instead, if it reads saved values.
-    pub(super) fn note_statement(
-        &mut self,
         context: &SessionContext,
         settings: &ClientSettings,
         text: &[u8],
         traits: Flags,
         server: &Connection,
     ) -> Option<Vec<u8>> {
-        if !self.may_use_sequences(context, settings, traits) {
-            return None;
-        }
-        let (mut draws, mut calls) = (self.draws.take().unwrap_or_default(), Vec::new());
-        self.cache.with(server.node(), context.worker.schema.relations(), |resolved| {
+        let mut calls = Vec::new();
+        if settings.effects.current().effects.has(&[Effect::ReadsSequence])
+            && context.baseline.dedicated.is_none()
+        {
             sequence_use::scan(text, &mut |found| {
-                draws.note(&found, traits.has(Flags::WRITES), resolved);
-                if let Use::Currval(range) | Use::Lastval(range) = &found {
-                    calls.push((range.clone(), matches!(found, Use::Lastval(_))));
-                }
+                calls.push(match found {
+                    Use::Currval(range) => (range, false),
+                    Use::Lastval(range) => (range, true),
+                })
             });
-        });
-        self.draws =
-            Some(draws).filter(|draws| draws.reach.may_draw || !draws.unresolved.is_empty());
+        }
         if calls.is_empty() {
             return None;
         }
         context.account.reads_sequence_values.set(true);
         let inherited = self.inherited(server).map(|residue| &residue.values);
         if self.saved.is_empty() && inherited.is_none()
-            || server.sequence_functions.is_none()
+            || server.sequence_function.is_none()
             || settings.reads_differently(traits)
         {
             return None;
@@ -217,32 +211,8 @@ impl SequenceValues {
         self.inherited(server).is_some_and(|residue| {
             !residue.has_cache
                 || context.account.reads_sequence_values.get()
-                || settings.custom.has_value_readers()
+                || settings.effects.total_on(server.node()).has(&[Effect::ReadsSequence])
         })
-    }
-
-    /// Resolves the new names in the transaction's statements. Returns those that belong to routines.
-    pub(super) async fn resolve_names(
-        &mut self,
-        context: &SessionContext,
-        server: &mut Connection,
-    ) -> Vec<String> {
-        let SequenceValues { draws: Some(draws), cache, .. } = self else {
-            return Vec::new();
-        };
-        let (version, functions) =
-            (context.worker.schema.relations(), server.find_sequence_functions().await);
-        if draws.unresolved.is_empty() {
-            return Vec::new();
-        }
-        if let Some(functions) = functions
-            && let Ok(routines) =
-                draws.resolve(server, functions.reachable_sequences, cache, version).await
-        {
-            return routines;
-        }
-        draws.reach.add_all();
-        Vec::new()
     }
 
     /// Appends the call that reads the values to a request that ends the transaction, if the result cannot depend on
@@ -255,21 +225,18 @@ impl SequenceValues {
         readies: usize,
         out: &mut Vec<u8>,
     ) {
-        let (Some(draws), Some(functions)) = (&self.draws, server.sequence_functions) else {
+        let (Some(draws), Some(function)) = (&self.draws, server.sequence_function) else {
             return;
         };
-        let is_plain = draws.reach.may_draw
-            && draws.unresolved.is_empty()
-            && !draws.has_ended
+        let is_plain = !draws.has_ended
             && server.residue.is_none()
             && !context.keeps_server()
             && !settings.traits().has(Flags::MAY_HOLD)
-            && !settings.custom.has_value_readers()
-            && !settings.custom.may_views_draw()
-            && !settings.custom.must_load_setters(&context.worker, Instant::now());
+            && !settings.effects.exist(&[Effect::ReadsSequence])
+            && !settings.effects.is_pending();
         if is_plain {
             let arguments = Arguments::new(draws, None, false);
-            put_call(out, functions.take_sequence_values, &arguments.values());
+            put_call(out, function, &arguments.values());
             server.trailing_call = Some(TrailingCall::after(readies));
         }
     }
@@ -296,12 +263,13 @@ impl SequenceValues {
         settings: &ClientSettings,
         server: &mut Connection,
     ) {
-        let Some(draws) = self.draws.take().filter(|draws| draws.reach.may_draw) else {
+        let Some(draws) = self.draws.take() else {
             return;
         };
         let (version, residue) = (context.worker.schema.relations(), server.residue.as_ref());
         // Calls in stored code are not rewritten, and succeed only on this connection.
-        let keeps = residue.is_some_and(|it| it.has_cache) || settings.custom.has_value_readers();
+        let keeps = residue.is_some_and(|it| it.has_cache)
+            || settings.effects.exist(&[Effect::ReadsSequence]);
         let arguments = Arguments::new(&draws, residue.and_then(|it| it.values.get(LAST)), keeps);
         let words = take_values(server, &arguments).await;
         self.save_result(server, words.as_deref(), keeps, version);
@@ -322,7 +290,7 @@ impl SequenceValues {
             self.last_version = words.starts_with(LAST).then_some(version);
         } else {
             self.saved.clear();
-            (server.sequence_functions, residue.has_cache, keeps) = (None, false, true);
+            (server.sequence_function, residue.has_cache, keeps) = (None, false, true);
         }
         self.owner = Rc::default();
         if keeps || residue.has_cache {
@@ -337,11 +305,11 @@ struct Arguments([Option<String>; 5]);
 
 impl Arguments {
     fn new(draws: &Draws, last: Option<&i64>, keeps: bool) -> Self {
-        let oids: Vec<_> = draws.reach.sequences.iter().map(u32::to_string).collect();
+        let oids: Vec<_> = draws.sequences.iter().map(u32::to_string).collect();
         let flag = |value| Some(if value { "t" } else { "f" }.to_owned());
         Self([
             Some(format!("{{{}}}", oids.join(","))),
-            flag(draws.reach.is_dynamic),
+            flag(draws.is_dynamic),
             flag(!draws.needs_full_search),
             last.map(i64::to_string),
             flag(keeps),
@@ -355,7 +323,7 @@ impl Arguments {
 
 /// Calls `synapsedb.take_sequence_values()`; `None` if the database lacks the function or the call fails.
 async fn take_values(server: &mut Connection, arguments: &Arguments) -> Option<String> {
-    let function = server.sequence_functions?.take_sequence_values;
+    let function = server.find_sequence_function().await?;
     let words = server.call(function, &arguments.values()).await;
     words.inspect_err(|error| tracing::debug!("could not read sequence values: {error}")).ok()
 }

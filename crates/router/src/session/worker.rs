@@ -12,11 +12,7 @@ use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::traits_cache::TraitsCache;
 
 use super::commit::outcome::Markers;
-use super::custom_settings::SetterCache;
-use super::lock_functions::LockFunctions;
-use super::per_database::PerDatabase;
 use super::pid;
-use super::sequence_reach::ReachCache;
 use super::split::catalog::Catalogs;
 use super::statements::shared::Statements;
 use crate::config::Config;
@@ -50,14 +46,10 @@ pub(crate) struct Worker {
     pub(super) scratch: RefCell<Box<[u8]>>,
     /// Where bytes are put together that do not go on as they came.
     pub(super) spliced: RefCell<Vec<u8>>,
-    pub(super) lock_functions: PerDatabase<LockFunctions>,
     /// The digests of statements whose transactions later needed the primary.
     pub(super) on_primary: RefCell<std::collections::HashSet<u64>>,
-    /// What is known of the databases' functions.
+    /// The split endpoint's classifications of statements.
     pub(super) catalogs: Catalogs,
-    /// Those that change settings.
-    pub(super) setters: PerDatabase<SetterCache>,
-    pub(super) reach: PerDatabase<ReachCache>,
     pub(super) schema: Arc<SchemaVersion>,
     next_session: Cell<u32>,
 }
@@ -77,11 +69,8 @@ impl Worker {
             traffic: Traffic::default(),
             scratch: RefCell::new(vec![0; READ_BYTES].into()),
             spliced: RefCell::default(),
-            lock_functions: PerDatabase::default(),
             on_primary: RefCell::default(),
             catalogs: Catalogs::default(),
-            setters: PerDatabase::default(),
-            reach: PerDatabase::default(),
             // Not where those of the agent before began, which may be handed over.
             next_session: Cell::new(rand::random()),
         }
@@ -95,6 +84,11 @@ impl Worker {
     /// A request up to this size is looked at as a whole.
     pub(super) fn query_bytes_max(&self) -> usize {
         self.config.borrow_mut().load().query_bytes_max
+    }
+
+    /// How long a change of the schema can stay unknown if it was not announced.
+    pub(super) fn catalog_age_max(&self) -> Duration {
+        Duration::from_millis(self.config.borrow_mut().load().split_names_max_age_ms)
     }
 
     /// What a text may do.

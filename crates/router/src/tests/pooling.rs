@@ -270,7 +270,7 @@ async fn a_text_that_is_prepared_after_a_change_fits_the_schema() {
     running.end().await;
 }
 
-/// Functions set what the words of a statement do not tell: it goes with its client, or is gone.
+/// Functions set what the words of a statement do not tell: it goes with its client.
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_made_by_functions_are_nobody_elses() {
     let server = Server::start();
@@ -312,10 +312,11 @@ async fn settings_made_by_functions_are_nobody_elses() {
     ann.batch_execute("select move_to('Asia/Tokyo')").await.unwrap();
     assert_ne!(value(&bob, "show timezone").await, "Asia/Tokyo");
     assert_eq!(value(&ann, "show timezone").await, "Asia/Tokyo");
-    // Nobody knows which setting that is.
+    // The name is computed, which pins the session.
     ann.batch_execute("select keep('app.secret', 'ann')").await.unwrap();
     assert_eq!(value(&bob, "select coalesce(current_setting('app.secret', true), '')").await, "");
     assert_eq!(value(&ann, "show timezone").await, "Asia/Tokyo");
+    assert_eq!(value(&ann, "show app.secret").await, "ann");
     running.end().await;
 }
 

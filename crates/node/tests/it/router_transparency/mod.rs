@@ -3,6 +3,7 @@
 
 mod applications;
 mod catalog;
+mod effects;
 mod endpoint_markers;
 mod login;
 mod markers;

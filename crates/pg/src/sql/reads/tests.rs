@@ -201,14 +201,15 @@ fn names_of_all() -> Names {
 
 #[test]
 fn views_that_write() {
-    let mut names = names();
-    let views = [
-        ("top", "SELECT * FROM middle"),
-        ("plain", "SELECT lower(a) FROM t"),
-        ("middle", "SELECT * FROM bottom WHERE a > 1"),
-        ("bottom", "SELECT audit() AS a"),
+    let definitions = [
+        ("volatile", "audit", "public"),
+        ("view", "top", "select from middle"),
+        ("view", "plain", "lower()"),
+        ("view", "middle", "select from bottom"),
+        ("view", "bottom", "audit()"),
     ];
-    names.add_views(views.map(|(name, sql)| (name.to_owned(), sql.to_owned())).to_vec());
+    let definitions = definitions.map(|(a, b, c)| (a.into(), b.into(), c.into()));
+    let names = crate::sql::effects::Analyzer::default().analyze(&definitions).names().clone();
     assert_eq!(decide("SELECT * FROM plain", &names), Verdict::Read);
     for view in ["top", "middle", "bottom"] {
         assert_eq!(decide(&format!("SELECT * FROM {view}"), &names), name(view));

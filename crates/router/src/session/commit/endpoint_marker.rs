@@ -370,9 +370,7 @@ impl Forwarder<'_, '_> {
 
     /// Whether a statement with these traits may write.
     pub(crate) fn may_write(&self, traits: Flags) -> bool {
-        traits.has(WROTE)
-            || self.split.hides_write()
-            || self.context.worker.markers.may_queries_write(&self.context.account.database)
+        traits.has(WROTE) || self.split.hides_write() || self.settings.effects.current().may_write()
     }
 
     /// Whether the commit of a wrapped endpoint transaction may be sent with its statement. The write permit can expire

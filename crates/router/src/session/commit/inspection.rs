@@ -1,18 +1,22 @@
 //! Determines the commit scope before a request that can commit where no scope guard fits: a procedure or DO block that
 //! may end transactions, a query string that contains a COMMIT, or a Query in an open batch.
 //!
-//! The inspection reads the current scope and the routines that set it, both from the request's own server connection.
-//! If either is relevant, the transaction's commits are intercepted (see `interception`).
+//! The inspection reads the current scope from the request's own server connection. If that is global, or the request
+//! may set it, the transaction's commits are intercepted (see `interception`).
 
 use synapsedb_pg::sql::commits::{CommitPoint, Commits, Shape};
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::effects::Effect;
+use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
-use super::scope::{Inspection, Probe};
-use crate::session::scope_setters::hides_setter;
+use super::scope::Probe;
+use crate::session::effects::SCOPE;
 use crate::session::upstream::{Forwarder, Step};
 
-const VERSION: &str = include_str!("../routines_version.sql");
-const SETTERS: &str = include_str!("../scope_setters.sql");
+/// Whether a query string may set the scope by a computed name, or through a routine that it creates.
+pub(super) fn hides_setter(text: &[u8], seen: Flags) -> bool {
+    seen.has(Flags::SETS_UNNAMED) && contains(text, b"set_config")
+        || seen.has(Flags::DEFINES) && mentions_commit_scope(text)
+}
 
 impl Forwarder<'_, '_> {
     /// Handles a Query or FunctionCall. Returns `None` if the message continues.
@@ -61,7 +65,9 @@ impl Forwarder<'_, '_> {
         if is_impossible {
             // Applications that never mention the scope keep such query strings.
             let is_mentioned = self.commit.has_spelled_scope
-                || self.context.worker.markers.is_scope_mentioned(&self.context.account.database);
+                || self.settings.effects.exist(&[Effect::SetsScope])
+                || self.settings.effects.current().effects.has(SCOPE)
+                || self.context.worker.markers.is_scope_configured(&self.context.account.database);
             let is_refused = is_mentioned && point == CommitPoint::Elsewhere;
             return is_refused.then(|| self.refuse_unless_local(true, length)).flatten();
         }
@@ -101,37 +107,30 @@ impl Forwarder<'_, '_> {
         if self.server.expected.is_skipping() || self.server.expected.is_copying() {
             return true;
         }
-        let (scope, node) = (&mut self.commit.scope, self.server.node());
-        if scope.probe == Some(Probe::Failed) {
-            return true;
+        let (effects, commit) = (&self.settings.effects, &mut *self.commit);
+        match &commit.scope.probe {
+            None => return self.send_inspection(),
+            Some(Probe::Failed) => {}
+            Some(probe) => {
+                commit.scope.has_setter = effects.current().effects.has(SCOPE)
+                    || effects.current().is_stale && commit.has_spelled_scope
+                    || text.is_empty() && effects.exist(SCOPE);
+                commit.scope.is_suspect |= *probe != Probe::Local || commit.scope.has_setter;
+            }
         }
-        let (cache, row) = (self.settings.custom.scope_setters(), std::mem::take(&mut scope.row));
-        let setters = match std::mem::take(&mut scope.inspection) {
-            Inspection::NotStarted => return self.ask(VERSION, Inspection::ReadsVersion),
-            Inspection::ReadsVersion => match cache.get(node, &row) {
-                Some(setters) => setters,
-                None => return self.ask(SETTERS, Inspection::ReadsSetters { version: row }),
-            },
-            Inspection::ReadsSetters { version } => cache.insert(node, version, &row),
-            Inspection::Done(setters) => setters,
-        };
-        scope.is_suspect |=
-            matches!(scope.probe, Some(Probe::Global { .. })) || setters.are_reached_by(text);
-        scope.inspection = Inspection::Done(setters);
         true
     }
 
-    /// Sends a query and a probe. Returns false, because the current message must wait for them.
-    fn ask(&mut self, sql: &str, next: Inspection) -> bool {
+    /// Sends a probe. Returns false, because the current message must wait for it.
+    fn send_inspection(&mut self) -> bool {
         // A routine can end transactions only as the first statement of its own.
         let is_separate = self.client.inbox.is_batch_open()
             && !self.commit.marking.batch.bound
             && self.is_in_block() == Some(false);
         match is_separate {
-            true => self.send_probe_between(&["begin", sql], &["commit"]),
-            false => self.send_probe_between(&[sql], &[]),
+            true => self.send_probe_between(&["begin"], &["commit"]),
+            false => self.send_probe_between(&[], &[]),
         }
-        self.commit.scope.inspection = next;
         false
     }
 }

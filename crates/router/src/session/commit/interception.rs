@@ -337,8 +337,8 @@ impl Forwarder<'_, '_> {
     /// Whether a text may itself select a global scope.
     fn sets_scope(&self, text: &[u8], seen: Flags) -> bool {
         let resets = || text.windows(5).any(|word| word.eq_ignore_ascii_case(b"reset"));
-        seen.with(self.settings.custom.scope_calls(text)).has(Flags::SETS_SCOPE)
-            || self.commit.scope.inspection.finds_setter_in(text)
+        seen.with(self.settings.effects.current().indirect_traits()).has(Flags::SETS_SCOPE)
+            || self.commit.scope.has_setter
             || self.commit.scope.resets_to_global && seen.has(Flags::MAY_SET) && resets()
     }
 

@@ -13,10 +13,10 @@ pub(super) mod unknown_gid;
 pub(super) mod warnings;
 mod wrapper;
 
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::effects::{Effect, Effects};
+use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
 use super::context::SessionContext;
-use super::scope_setters;
 use crate::config::PoolMode;
 use crate::servers::connection::Connection;
 use endpoint_marker::MarkerState;
@@ -37,7 +37,7 @@ pub(crate) struct CommitState {
     has_hidden_scope: bool,
     /// A statement of the session may have set the scope without naming it.
     may_hide_scope: bool,
-    /// A statement of the session has passed a part of the name of the scope's parameter to a function.
+    /// A statement of the session has a part of the name of the scope's parameter in an argument or a routine.
     has_spelled_scope: bool,
     /// The next CommandComplete belongs to an inserted statement, so the client must not see it.
     hides_next_tag: bool,
@@ -48,13 +48,18 @@ impl CommitState {
     pub(super) fn note_statement(&mut self, text: &[u8], seen: Flags) {
         self.warnings.note_text(text, seen);
         self.scope.note_text(text, seen);
-        self.may_hide_scope |= scope_setters::hides_setter(text, seen);
+        self.may_hide_scope |= inspection::hides_setter(text, seen);
+    }
+
+    pub(super) fn note_effects(&mut self, effects: &Effects) {
+        self.may_hide_scope |= effects.has(&[Effect::MaySetScope, Effect::Unknown]);
     }
 
     /// Records the string constants of a new query string.
     pub(super) fn note_constants(&mut self, text: &[u8], seen: Flags) {
-        self.has_spelled_scope |=
-            seen.has(Flags::CALLS.with(Flags::SETS_UNNAMED)) && scope_setters::spells_scope(text);
+        self.has_spelled_scope |= seen.has(Flags::CALLS.with(Flags::SETS_UNNAMED))
+            && (contains(text, b"'synapsedb.'") || contains(text, b"'synapsedb.commit"))
+            || seen.has(Flags::DEFINES) && mentions_commit_scope(text);
     }
 
     /// Records an error. If a marker fails, the client's COMMIT returns that error and no ROLLBACK tag.

@@ -75,17 +75,8 @@ impl Markers {
         self.rule(database, |_| true)
     }
 
-    /// Whether any query in this database may write.
-    pub(crate) fn may_queries_write(&self, database: &str) -> bool {
-        self.rule(database, ReplicationService::may_queries_write)
-    }
-
-    pub(super) fn may_set_scope_indirectly(&self, database: &str) -> bool {
-        self.rule(database, ReplicationService::may_set_scope_indirectly)
-    }
-
-    pub(super) fn is_scope_mentioned(&self, database: &str) -> bool {
-        self.rule(database, ReplicationService::is_scope_mentioned)
+    pub(super) fn is_scope_configured(&self, database: &str) -> bool {
+        self.rule(database, ReplicationService::is_scope_configured)
     }
 
     pub(crate) fn commit_delay(&self, database: &str) -> Duration {

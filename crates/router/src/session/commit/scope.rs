@@ -16,8 +16,8 @@ use crate::route::default_scopes;
 use crate::servers::connection::{self, Connection};
 use crate::servers::settings::{COMMIT_SCOPE, is_local_scope};
 use crate::session::context::SessionContext;
+use crate::session::effects::SCOPE;
 use crate::session::routing::router_settings::SettingError;
-use crate::session::scope_setters::ScopeSetters;
 use crate::session::settings::ClientSettings;
 use crate::session::shards::ShardState;
 use crate::wire::messages::{self, error_field};
@@ -56,25 +56,6 @@ pub(crate) enum Probe {
     },
 }
 
-/// The progress of the inspection that precedes the client's next message.
-#[derive(Debug, Default)]
-pub(crate) enum Inspection {
-    #[default]
-    NotStarted,
-    ReadsVersion,
-    ReadsSetters {
-        version: String,
-    },
-    Done(ScopeSetters),
-}
-
-impl Inspection {
-    /// Whether the message, which has this text, was found to reach a routine that sets the scope.
-    pub(super) fn finds_setter_in(&self, text: &[u8]) -> bool {
-        matches!(self, Self::Done(setters) if setters.are_reached_by(text))
-    }
-}
-
 /// An intercepted statement that ends a write transaction in a global scope. It is the first message of the input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Commit {
@@ -97,9 +78,8 @@ pub(crate) struct ScopeState {
     pub(super) is_read_only: bool,
     /// The transaction may change the scope of a role or a database.
     changes_default: bool,
-    pub(super) inspection: Inspection,
-    /// The result of the inspection's last query.
-    pub(super) row: String,
+    /// The client's next message has been inspected, and may set the scope.
+    pub(super) has_setter: bool,
     is_probing: bool,
     /// The result of the probe that precedes the client's next message.
     pub(super) probe: Option<Probe>,
@@ -135,7 +115,7 @@ impl ScopeState {
 
     /// Discards the results that applied to the client message that has just been handled.
     pub(crate) fn message_done(&mut self) {
-        (self.probe, self.inspection) = (None, Inspection::NotStarted);
+        (self.probe, self.has_setter) = (None, false);
     }
 
     /// The last outstanding ReadyForQuery has arrived.
@@ -155,9 +135,6 @@ impl ScopeState {
     /// Takes the DataRow of a hidden statement. The probe's row is the last.
     pub(crate) fn note_row(&mut self, body: &[u8]) {
         let row = connection::row(&Bytes::copy_from_slice(body)).unwrap_or_default();
-        if let [Some(value)] = &row[..] {
-            self.row.clone_from(value);
-        }
         let [value, Some(has_written), Some(holds_cursor)] = &row[..] else { return };
         let (has_written, holds_cursor) = (has_written == "t", holds_cursor == "t");
         self.probe = Some(match value.clone().filter(|value| !is_local_scope(value)) {
@@ -237,7 +214,10 @@ impl CommitState {
     ) -> bool {
         self.may_hide_scope
             || self.may_be_global(context, settings)
-            || context.worker.markers.may_set_scope_indirectly(&context.account.database)
+            || settings.effects.exist(SCOPE)
+            || settings.effects.current().effects.has(SCOPE)
+            || settings.effects.is_pending()
+            || context.worker.markers.is_scope_configured(&context.account.database)
     }
 
     /// Whether a commit on the current server connection may have a scope other than `local`.

@@ -152,7 +152,8 @@ impl Session {
         pool.lent.set(pool.lent.get() + 1);
         self.routing.stay_at(&self.context, server.node());
         self.split.note_node(server.node());
-        self.settings.custom.assign(server.node());
+        self.settings.custom.assign();
+        self.settings.effects.expire_validation();
         self.commit.scope = ScopeState::of(&server);
         *self.context.entry.current.borrow_mut() = Some(server.cancel.clone());
         let (flow, since) = self.begin_flow(&server);

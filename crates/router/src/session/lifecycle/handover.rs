@@ -84,7 +84,7 @@ impl Session {
             settings: Settings::clone(self.settings.wanted()),
             reported: self.settings.reported.values().clone(),
             own: own.into_iter().chain(route).map(named).collect(),
-            custom: self.settings.custom.into_names(),
+            custom: self.settings.custom.names,
             home: self.routing.reading.home,
             roams: self.routing.reading.roams,
             prepared: self
@@ -138,7 +138,7 @@ impl Session {
         session.settings.reported =
             ReportedParameters::new(servers.settings.intern(packed.reported));
         session.sequences.saved = packed.sequence_values;
-        session.settings.custom.set_names(packed.custom);
+        session.settings.custom.names = packed.custom;
         (session.routing.reading.home, session.routing.reading.roams) = (packed.home, packed.roams);
         for (name, body) in &packed.prepared {
             let statement = session.settings.parse_state.statement(

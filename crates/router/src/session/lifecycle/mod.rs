@@ -104,16 +104,15 @@ impl Session {
             *entry.current.borrow_mut() = Some(server.cancel.clone());
         }
         let context = SessionContext { worker, account, baseline, entry };
-        let (worker, database) = (&context.worker, &context.account.database);
         Self {
             phase: Phase::Starting(greeting),
             client: ClientStream::new(io),
             settings: ClientSettings::new(&context),
             statements: SessionStatements::new(context.entry.client.pid),
-            sequences: SequenceValues::new(worker.reach.of(database)),
+            sequences: SequenceValues::default(),
             routing: Routing::new(&context),
             split: SplitRouting::new(&context),
-            moves: MoveState::new(worker.lock_functions.of(database)),
+            moves: MoveState::default(),
             shards: ShardState::default(),
             commit: CommitState::default(),
             completion: Completion::default(),
@@ -177,7 +176,7 @@ impl Session {
             };
             self.context.entry.activity.set(Activity::Active);
             if listen::must_take_channels(&self.context, &self.statements, &self.client.inbox)
-                || self.settings.custom.is_verification_deferred()
+                || self.settings.effects.is_deferred()
             {
                 checkout = match Box::pin(self.resume_state(checkout)).await {
                     Ok(checkout) => checkout,
@@ -200,7 +199,7 @@ impl Session {
                     listen::forward_notifications(&self.context, out, &mut checkout.server);
                     Some(checkout)
                 }
-                StopReason::Quiet if self.needs_no_inspection(checkout.since) => {
+                StopReason::Quiet if self.needs_no_inspection() => {
                     self.release(checkout);
                     None
                 }
@@ -222,10 +221,10 @@ impl Session {
     /// Checks that the session has lost no settings, and transfers its channels to the connection.
     async fn resume_state(&mut self, mut checkout: Checkout) -> Result<Checkout, Termination> {
         let Self { context, settings, .. } = self;
-        if settings.custom.is_verification_deferred()
+        if settings.effects.is_deferred()
             && self.client.is_between_requests(&checkout.server)
             && checkout.server.is_quiet()
-            && settings.custom.has_lost_settings(&context.worker, &mut checkout.server).await
+            && settings.effects.has_lost_state(&context.worker, &mut checkout.server).await
         {
             self.close_checkout(checkout);
             return Err(Termination::telling(
@@ -258,7 +257,6 @@ impl Session {
         self.context.entry.pin.set(self.context.baseline.dedicated);
         Ok(greeting.server.map(|(server, _)| {
             self.commit.scope = ScopeState::of(&server);
-            self.settings.custom.assign(server.node());
             let (flow, since) = self.begin_flow(&server);
             Checkout { server, pool: None, flow, since, generation: None }
         }))

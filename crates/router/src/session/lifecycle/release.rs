@@ -1,8 +1,8 @@
 //! Releases a server connection after a transaction, once the session state that the transaction has left is saved.
 
 use std::rc::Rc;
-use std::time::Instant;
 
+use synapsedb_pg::sql::effects::Effects;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::{Checkout, Session};
@@ -12,14 +12,12 @@ use crate::session::client::pacing::Pacing;
 use crate::session::commit::endpoint_marker;
 use crate::session::commit::scope::ScopeState;
 use crate::session::completion::ready::Hold;
-use crate::session::listen;
+use crate::session::{effects, listen};
 
 impl Session {
     /// Whether the connection can be released without any query of the router.
-    pub(super) fn needs_no_inspection(&self, now: Instant) -> bool {
-        self.leaves_nothing()
-            && !self.needs_position()
-            && !self.settings.custom.must_load_setters(&self.context.worker, now)
+    pub(super) fn needs_no_inspection(&self) -> bool {
+        self.leaves_nothing() && !self.needs_position()
     }
 
     /// Releases a connection on which the session has left no state.
@@ -44,9 +42,9 @@ impl Session {
         if self.needs_position() {
             Box::pin(self.complete_write(server)).await;
         }
-        let routines = self.sequences.resolve_names(&self.context, server).await;
-        let traits = self.settings.custom.verify(&self.context.worker, server, &routines).await;
-        self.settings.add_traits(traits);
+        if self.settings.effects.is_pending() {
+            Box::pin(self.verify_effects(server)).await;
+        }
         if !self.settings.saves_custom_settings(&self.context, server).await {
             checkout = Box::pin(self.inspect_session(checkout)).await?;
         }
@@ -57,6 +55,18 @@ impl Session {
         // If the connection was lost meanwhile, the pool discards it, and the session continues.
         self.release(checkout);
         None
+    }
+
+    /// Records the effects of the statements for which the catalog may have been outdated.
+    async fn verify_effects(&mut self, server: &mut Connection) {
+        let Ok(found) = self.settings.effects.verify(&self.context.worker, server).await else {
+            // The inspection handles the lost connection.
+            self.sequences.note_effects(&Effects::unknown());
+            return self.settings.add_traits(Flags::MAY_SET.with(Flags::SETS_UNNAMED));
+        };
+        self.settings.add_traits(effects::traits_of(&found));
+        self.settings.custom.note_effects(&found);
+        self.sequences.note_effects(&found);
     }
 
     /// Queries the entire session state, and pins the session if necessary. Returns `None` if the connection is closed.
@@ -76,7 +86,10 @@ impl Session {
                     &found.session,
                     &mut self.client.unsent,
                 );
-                if self.settings.custom.take_has_unknown() && checkout.pool.is_some() {
+                if found.pin.is_none()
+                    && checkout.pool.is_some()
+                    && self.settings.custom.take_has_unknown()
+                {
                     // Settings with unknown names cannot be saved, and must not leak to other clients.
                     let interner = &self.context.worker.servers.settings;
                     let _ = session_state::reset(&mut checkout.server, interner).await;
@@ -97,7 +110,7 @@ impl Session {
                 }
             }
             Err(QueryError::Broken(_)) if !may_have_state => {
-                self.settings.custom.defer_verification();
+                self.settings.effects.defer();
                 self.close_checkout(checkout);
                 return None;
             }
@@ -192,6 +205,7 @@ impl Session {
         !self.context.keeps_server()
             && !self.settings.traits().has(Flags::MAY_SET.with(Flags::MAY_HOLD))
             && !self.sequences.is_pending()
+            && !self.settings.effects.is_pending()
             && !self.is_ending()
     }
 }

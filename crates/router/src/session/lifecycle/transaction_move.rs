@@ -10,7 +10,6 @@ use synapsedb_pg::sql::traits::{Flags, Traits};
 use super::{Checkout, Continuation, Session};
 use crate::config::Endpoint;
 use crate::route;
-use crate::servers::connection::QueryError;
 use crate::servers::session_entry::Route;
 use crate::session::commit::scope::ScopeState;
 use crate::session::listen;
@@ -68,7 +67,7 @@ impl Session {
             Ok(setup) => setup,
             Err(error) => return self.lose(checkout, &error).await,
         };
-        if self.leaves_nothing() && !self.needs_position() {
+        if self.needs_no_inspection() {
             self.release(checkout);
         } else if let Some(pinned) = self.save_and_release(checkout).await {
             self.moves.set_obstacle(self.context.entry.pin.get().map(Obstacle::State));
@@ -164,6 +163,10 @@ impl Session {
         if has_moved || setup.is_some() {
             self.settings.reported.synchronize(&checkout.server, &mut self.client.unsent);
         }
+        Ok(Some(self.continue_request(checkout)))
+    }
+
+    fn continue_request(&mut self, mut checkout: Checkout) -> Checkout {
         if self.context.keeps_server() {
             listen::forward_notifications(
                 &self.context,
@@ -172,7 +175,7 @@ impl Session {
             );
         }
         self.client.inbox.set_fresh(true);
-        Ok(Some(checkout))
+        checkout
     }
 
     /// Moves the transaction to the slot node. If none can be recorded now, the primary records itself later.
@@ -238,18 +241,23 @@ impl Session {
                 };
             }
             MoveAction::MoveToSlots => return Box::pin(self.move_to_slots(checkout)).await,
-            MoveAction::LoadFunctions | MoveAction::MoveToPrimary => {}
+            MoveAction::ValidateCatalog => {
+                return match self
+                    .settings
+                    .effects
+                    .prepare(&self.context.worker, &mut checkout.server)
+                    .await
+                {
+                    Ok(()) => Ok(Some(self.continue_request(checkout))),
+                    Err(error) => self.lose(checkout, &error).await,
+                };
+            }
+            MoveAction::MoveToPrimary => {}
         }
-        let (moves, server) = (matches!(action, MoveAction::MoveToPrimary), &mut checkout.server);
-        let found = if moves {
-            self.moves.find_obstacle(&self.context, &self.settings, &self.split, server).await
-        } else {
-            let loaded = self.moves.load_functions(&self.context.worker, server).await;
-            loaded.map(|()| None).map_err(QueryError::Broken)
-        };
-        match found {
-            Ok(None) if moves && checkout.pool.is_some() => self.move_pooled(checkout, None).await,
-            Ok(None) if moves => self.move_dedicated(checkout, None).await,
+        let server = &mut checkout.server;
+        match self.moves.find_obstacle(&self.context, &self.settings, &self.split, server).await {
+            Ok(None) if checkout.pool.is_some() => self.move_pooled(checkout, None).await,
+            Ok(None) => self.move_dedicated(checkout, None).await,
             Ok(obstacle) => {
                 self.moves.set_obstacle(obstacle);
                 self.resume_on(checkout, None).await

@@ -1,7 +1,7 @@
 //! Records whether an open transaction can be started again on another node, and with which statements.
 
 use synapsedb_pg::sql::traits::{Flags, Traits};
-use synapsedb_pg::sql::{advisory, commits};
+use synapsedb_pg::sql::{commits, effects};
 
 use super::MoveState;
 use crate::config::Endpoint;
@@ -56,7 +56,7 @@ impl History {
             self.note_query(traits);
         } else {
             for statement in commits::texts(text) {
-                if advisory::is_transaction_setup(statement) {
+                if effects::is_transaction_setup(statement) {
                     self.has_effects |= self.setup.len() + statement.len() > SETUP_BYTES_MAX;
                     if !self.has_effects {
                         self.setup.extend(statement.iter().chain(b";"));

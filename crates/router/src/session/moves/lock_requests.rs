@@ -1,15 +1,18 @@
 //! Finds requests for advisory locks among the messages that are not routed to the primary. Such a request waits until
-//! the session has moved to the primary (see `transaction_move`), or is replaced with an error.
+//! the session has moved to the primary (see `transaction_move`), or is replaced with an error. A request with unknown
+//! effects moves too if it can.
 
+use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::traits::Flags;
-use synapsedb_pg::sql::{advisory, prepared_names};
 
+use super::MoveAction;
 use super::history::Obstacle;
-use super::{MoveAction, MoveState};
 use crate::config::Endpoint;
 use crate::servers::session_entry::Route;
+use crate::session::effects::Examination;
 use crate::session::routing::router_settings::raise;
-use crate::session::statements::{self, SessionStatements};
+use crate::session::statements;
+
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::{Forwarder, Step};
 use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
@@ -17,36 +20,15 @@ use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
 /// A request with one of these traits may call a function, or starts a transaction that may.
 const MAY_CALL: Flags = Flags::CALLS.with(Flags::MAY_HOLD).with(Flags::BEGIN);
 
-impl MoveState {
-    /// Whether a query string may acquire an advisory lock, also by EXECUTE of a statement that Parse has prepared.
-    pub(crate) fn takes_lock(
-        &self,
-        statements: &SessionStatements,
-        text: &[u8],
-        traits: Flags,
-    ) -> bool {
-        let functions = &self.functions;
-        let may_execute =
-            traits.has(Flags::UTILITY) && traits.has(Flags::WRITES) && !statements.named.is_empty();
-        functions.takes_lock(text, traits)
-            || may_execute
-                && prepared_names::executed(text).iter().any(|name| {
-                    let known = statements.prepared_text(name.as_bytes());
-                    known.is_some_and(|(text, traits)| functions.takes_lock(text, traits))
-                })
-    }
-}
-
 impl Forwarder<'_, '_> {
     /// Handles a Query, of which `text` may be only the beginning. Returns `None` if it continues as usual.
     pub(crate) fn route_query(&mut self, text: &[u8], seen: Flags, length: usize) -> Option<Step> {
         if !self.may_be_off_primary() {
             return None;
         }
-        let locks = self.moves.takes_lock(self.statements, text, seen);
         match text.len() + 1 < length {
-            true => self.route_call(locks, seen, None, length),
-            false => self.route_call(locks, seen, Some(text), length),
+            true => self.route_call(seen, None, length),
+            false => self.route_call(seen, Some(text), length),
         }
     }
 
@@ -57,19 +39,18 @@ impl Forwarder<'_, '_> {
         }
         let head = self.received(self.at, length);
         if tag == b'F' {
-            let Some(oid) = head.first_chunk().filter(|_| length >= 4) else {
+            if head.len() < 4 {
                 return (length >= 4).then_some(Step::More);
-            };
-            let locks = advisory::is_lock_function(u32::from_be_bytes(*oid));
-            return self.route_call(locks, Flags::default(), None, length);
+            }
+            return self.route_call(Flags::default(), None, length);
         }
         if !self.client.inbox.is_batch_open() {
             if tag == b'P' && head.len() < length && length <= self.context.worker.query_bytes_max()
             {
                 return Some(Step::More);
             }
-            let (locks, traits) = self.scan_batch();
-            if let Some(step) = self.start_request(locks, traits) {
+            let (needs_primary, traits) = self.scan_batch();
+            if let Some(step) = self.start_request(needs_primary, traits) {
                 return Some(step);
             }
         }
@@ -79,24 +60,37 @@ impl Forwarder<'_, '_> {
         None
     }
 
-    fn may_be_off_primary(&self) -> bool {
+    pub(crate) fn may_be_off_primary(&self) -> bool {
         self.context.route().to == Endpoint::Read && !self.context.is_replication()
     }
 
+    fn takes_lock(&self) -> bool {
+        self.settings.effects.current().effects.has(&[Effect::AdvisoryLock])
+    }
+
+    /// Whether a statement takes an advisory lock, may do so, or would pin a read-only connection.
+    fn needs_primary(&self, statement: &Examination) -> bool {
+        let Examination { effects, traits, .. } = statement;
+        let is_unknown = effects.has(&[Effect::Unknown]) && effects.has(&[Effect::Volatile]);
+        let prefers = match self.client.pacing.is_on_reader() {
+            true => {
+                (is_unknown || statement.may_pin())
+                    && !traits.has(Flags::MAY_HOLD.with(Flags::SETS_UNNAMED))
+            }
+            false => is_unknown,
+        };
+        effects.has(&[Effect::AdvisoryLock]) || prefers && self.routing.reading.only.is_none()
+    }
+
     /// Handles a Query or FunctionCall.
-    fn route_call(
-        &mut self,
-        locks: bool,
-        traits: Flags,
-        text: Option<&[u8]>,
-        length: usize,
-    ) -> Option<Step> {
+    fn route_call(&mut self, traits: Flags, text: Option<&[u8]>, length: usize) -> Option<Step> {
         if !self.client.inbox.is_batch_open()
-            && let Some(step) = self.start_request(locks, traits)
+            && let Some(step) =
+                self.start_request(self.needs_primary(self.settings.effects.current()), traits)
         {
             return Some(step);
         }
-        if !locks || self.stays_on_primary() {
+        if !self.takes_lock() || self.stays_on_primary() {
             match text {
                 Some(text) => self.moves.history.note(text, traits),
                 None => self.moves.history.note_unknown(),
@@ -113,16 +107,14 @@ impl Forwarder<'_, '_> {
             Some((text, traits)) => self.moves.history.note(text, traits),
             None => self.moves.history.note_unknown(),
         }
-        let locks = known
-            .is_some_and(|(text, traits)| self.moves.takes_lock(self.statements, text, traits));
-        if locks && !self.stays_on_primary() {
+        if self.takes_lock() && !self.stays_on_primary() {
             // After this error, the server skips the Bind.
             let sql = self.lock_refusal();
             self.run_once(&sql);
         }
     }
 
-    /// Whether the batch that starts here prepares or binds a lock request, and its traits, as far as it has arrived.
+    /// Whether the batch that starts here needs the primary, and its traits, as far as it has arrived.
     fn scan_batch(&self) -> (bool, Flags) {
         let (mut at, mut all, mut replaces_unnamed) = (self.at, Flags::default(), false);
         while let Some(Ok(Some((tag, length)))) = self.data.get(at..).map(header) {
@@ -140,7 +132,18 @@ impl Forwarder<'_, '_> {
                 _ => None,
             };
             if let Some((text, traits)) = found {
-                if self.moves.takes_lock(self.statements, text, traits) {
+                let worker = &self.context.worker;
+                let is_too_long = tag == b'P'
+                    && length > worker.query_bytes_max()
+                    && !self.client.pacing.is_on_reader();
+                if is_too_long
+                    || self.needs_primary(&self.settings.effects.examine(
+                        worker,
+                        self.statements,
+                        text,
+                        traits,
+                    ))
+                {
                     return (true, traits);
                 }
                 all |= traits;
@@ -150,8 +153,8 @@ impl Forwarder<'_, '_> {
         (false, all)
     }
 
-    /// Holds back the first message of a request if the session must move, or load the functions, first.
-    fn start_request(&mut self, locks: bool, traits: Flags) -> Option<Step> {
+    /// Holds back the first message of a request if the session must move first.
+    fn start_request(&mut self, needs_primary: bool, traits: Flags) -> Option<Step> {
         let (state, is_idle) = (&*self.moves, self.server.status == b'I');
         if state.obstacle.is_some() || self.server.expected.is_copying() {
             return None;
@@ -159,18 +162,10 @@ impl Forwarder<'_, '_> {
         // A connection pool's check or reset is not the retry.
         let is_retry =
             state.retries_on_primary && is_idle && traits.has(MAY_CALL.with(Flags::WRITES));
-        let action = if locks || is_retry {
-            MoveAction::MoveToPrimary
-        } else if is_idle
-            && traits.has(MAY_CALL)
-            && !state.has_loaded
-            && state.functions.is_stale(&self.context.worker)
-        {
-            MoveAction::LoadFunctions
-        } else {
+        if !needs_primary && !is_retry {
             return None;
-        };
-        if matches!(action, MoveAction::MoveToPrimary) && self.stays_on_primary() {
+        }
+        if self.stays_on_primary() {
             self.moves.retries_on_primary = false;
             return None;
         }
@@ -178,7 +173,7 @@ impl Forwarder<'_, '_> {
             return Some(self.wait());
         }
         self.moves.retries_on_primary &= !is_retry;
-        Some(self.stop_for(StopReason::Move(action)))
+        Some(self.stop_for(StopReason::Move(MoveAction::MoveToPrimary)))
     }
 
     /// The statement that raises the error for a lock request that cannot move.

@@ -6,22 +6,14 @@ mod lock_requests;
 mod slot_requests;
 mod snapshot_imports;
 
-use std::io;
-use std::rc::Rc;
-
-use super::lock_functions::LockFunctions;
-use super::worker::Worker;
-use crate::servers::connection::Connection;
 use history::{History, Obstacle};
 
 /// Whether a session can move to another node, and what has been tried for the current request.
+#[derive(Default)]
 pub(crate) struct MoveState {
-    functions: Rc<LockFunctions>,
     pub(super) history: History,
     /// Why the current request could not be moved.
     obstacle: Option<Obstacle>,
-    /// The functions were loaded for the current request.
-    has_loaded: bool,
     /// A lock was refused, so the next transaction starts on the primary.
     retries_on_primary: bool,
     /// The session has tried to move to the slot node for the current request.
@@ -39,28 +31,16 @@ struct SnapshotImport {
 /// Work that needs a server connection without a request in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum MoveAction {
-    LoadFunctions,
+    ValidateCatalog,
     MoveToPrimary,
     MoveToSlots,
     MoveToSnapshot,
 }
 
 impl MoveState {
-    pub(super) fn new(functions: Rc<LockFunctions>) -> Self {
-        Self {
-            functions,
-            history: History::default(),
-            obstacle: None,
-            has_loaded: false,
-            retries_on_primary: false,
-            has_sought_slots: false,
-            snapshot: None,
-        }
-    }
-
     /// A request has ended. If the session `is_idle`, no transaction is open and no other request is in progress.
     pub(super) fn responded(&mut self, is_idle: bool) {
-        (self.obstacle, self.has_loaded, self.snapshot) = (None, false, None);
+        (self.obstacle, self.snapshot) = (None, None);
         self.has_sought_slots = false;
         if is_idle {
             self.history = History::default();
@@ -69,14 +49,5 @@ impl MoveState {
 
     pub(super) fn set_obstacle(&mut self, obstacle: Option<Obstacle>) {
         self.obstacle = obstacle;
-    }
-
-    pub(super) async fn load_functions(
-        &mut self,
-        worker: &Worker,
-        server: &mut Connection,
-    ) -> io::Result<()> {
-        self.has_loaded = true;
-        self.functions.load(worker, server).await
     }
 }

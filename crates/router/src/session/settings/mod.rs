@@ -1,5 +1,6 @@
 //! The settings that follow a client between server connections, and the record of what may have changed them.
 
+mod custom;
 pub(super) mod parameters;
 mod parse_context;
 
@@ -9,11 +10,12 @@ use std::rc::Rc;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::context::SessionContext;
-use super::custom_settings::CustomSettings;
+use super::effects::SessionEffects;
 use super::worker::Worker;
 use crate::servers::connection::{Connection, QueryError};
 use crate::servers::session_state::{self, SessionState};
 use crate::servers::settings::{COMMIT_SCOPE, Settings};
+use custom::CustomSettings;
 use parameters::ReportedParameters;
 use parse_context::ParseState;
 
@@ -23,18 +25,20 @@ pub(crate) struct ClientSettings {
     pub(super) parse_state: ParseState,
     pub(super) reported: ReportedParameters,
     pub(super) custom: CustomSettings,
+    pub(super) effects: SessionEffects,
     traits: Flags,
     is_used: bool,
 }
 
 impl ClientSettings {
     pub(super) fn new(context: &SessionContext) -> Self {
-        let SessionContext { worker, account, baseline, .. } = context;
+        let SessionContext { worker, baseline, .. } = context;
         Self {
             wanted: Rc::clone(&baseline.settings),
             parse_state: ParseState::new(&worker.statements, &baseline.settings),
             reported: ReportedParameters::new(Rc::clone(&baseline.reported)),
-            custom: CustomSettings::new(worker.setters.of(&account.database)),
+            custom: CustomSettings::default(),
+            effects: SessionEffects::new(context),
             traits: Flags::default(),
             is_used: false,
         }
@@ -83,7 +87,11 @@ impl ClientSettings {
         server: &mut Connection,
     ) -> Result<SessionState, QueryError> {
         let (names, interner) = (self.custom_names(server), &context.worker.servers.settings);
-        session_state::look(server, &context.account.user, &names, interner).await
+        let mut state =
+            session_state::look(server, &context.account.user, &names, interner).await?;
+        state.pin =
+            state.pin.or(self.custom.has_computed.then_some("a parameter with a computed name"));
+        Ok(state)
     }
 
     /// Gives a new connection the settings of the old one.
@@ -119,11 +127,11 @@ impl ClientSettings {
         if !self.traits().has(Flags::MAY_SET) {
             return true;
         }
-        let is_saved = !self.custom.has_general()
-            && !self.traits().has(Flags::SETS_SCOPE)
+        let is_saved = !self.custom.has_general
+            && !self.traits().has(Flags::SETS_SCOPE.with(Flags::SETS_UNNAMED))
             && session_state::read_custom(
                 server,
-                self.custom.names(),
+                &self.custom.names,
                 &context.worker.servers.settings,
             )
             .await;
@@ -139,7 +147,10 @@ impl ClientSettings {
         let known = self.wanted().keys().chain(server.applied.keys()).filter(of_two);
         let may_set_scope = self.traits().has(Flags::SETS_SCOPE.with(Flags::SETS_UNNAMED));
         let scope = may_set_scope.then(|| COMMIT_SCOPE.to_owned());
-        self.custom.names().union(&self.custom.guessed).chain(known).cloned().chain(scope).collect()
+        // Unknown code can call any routine.
+        let reachable = self.custom.has_unknown.then(|| self.effects.total_on(server.node()));
+        let names = self.custom.names.union(&self.custom.guessed).chain(known).cloned();
+        names.chain(scope).chain(reachable.iter().flat_map(custom::settings)).collect()
     }
 
     /// Whether the server may read a text with these traits differently, because backslashes escape in plain strings.
@@ -154,5 +165,6 @@ impl ClientSettings {
 
     pub(super) fn may_have_changed(&self) -> bool {
         self.traits().has(Flags::MAY_SET.with(Flags::MAY_HOLD).with(Flags::MAY_RELEASE))
+            || self.effects.is_pending()
     }
 }

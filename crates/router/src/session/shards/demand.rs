@@ -6,9 +6,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use synapsedb_cluster::shard_service::Catalog;
 use synapsedb_core::shard::Shard;
 use synapsedb_core::shard::key::KeyType;
+use synapsedb_pg::sql::effects::{Effect, Item};
 use synapsedb_pg::sql::targets::{self, Target, Value};
 use synapsedb_pg::sql::traits::{Flags, Traits};
-use synapsedb_pg::sql::{advisory, commits, effects};
+use synapsedb_pg::sql::{commits, effects};
 
 use super::bind::{Datum, Parameters};
 
@@ -82,7 +83,7 @@ impl Demand {
         for statement in commits::texts(text) {
             let names = effects::names(statement);
             let verb = names.first().map_or("", String::as_str);
-            if advisory::is_transaction_setup(statement) {
+            if effects::is_transaction_setup(statement) {
                 self.needs_primary |=
                     statement.windows(12).any(|word| word.eq_ignore_ascii_case(b"serializable"));
                 self.key = targets::shard_key(statement).or(self.key.take());
@@ -92,7 +93,7 @@ impl Demand {
                     || verb != "call" && traits.has(Flags::MAY_HOLD.with(Flags::CREATES));
                 self.uses_start_time |=
                     names.iter().any(|name| START_TIME.contains(&name.as_str()));
-                let shard = self.add_statement(catalog, statement, parameters);
+                let shard = self.add_statement(catalog, statement, traits, parameters);
                 if !self.writes && self.shard.is_none() {
                     let mut digest = DefaultHasher::new();
                     names.hash(&mut digest);
@@ -109,23 +110,32 @@ impl Demand {
         &mut self,
         catalog: &Catalog,
         statement: &[u8],
+        traits: Flags,
         parameters: &Parameters<'_>,
     ) -> Option<Shard> {
         let (effects, locked) =
-            (catalog.objects.of_statement(statement), targets::locked(statement));
-        self.needs_primary |= effects.is_node_local;
-        self.may_take_advisory_lock |= effects.is_node_local;
-        self.commits |= effects.commits;
-        self.table_lock = effects
-            .table_locks
-            .into_iter()
-            .find(|table| catalog.keys.contains_key(table))
-            .or(self.table_lock.take());
-        self.row_locks
-            .extend(effects.row_locks.iter().map(|table| claim(table.as_deref(), &[], parameters)));
+            (catalog.objects.effects_of(statement, traits), targets::locked(statement));
+        let is_node_local = effects.has(&[Effect::NodeLocal, Effect::Unknown]);
+        self.needs_primary |= is_node_local;
+        self.may_take_advisory_lock |= is_node_local;
+        self.commits |= effects.has(&[Effect::Commits]);
+        if effects.has(&[Effect::LocksAny, Effect::Unknown]) {
+            self.row_locks.insert(claim(None, &[], parameters));
+        }
+        for item in effects.items() {
+            match item {
+                Item::RowLock(table) => {
+                    _ = self.row_locks.insert(claim(Some(table), &[], parameters))
+                }
+                Item::TableLock(table) if catalog.keys.contains_key(&**table) => {
+                    self.table_lock = Some(table.to_string())
+                }
+                Item::TableLock(_) | Item::Setting(_) | Item::Sequence(_) | Item::Missing(_) => {}
+            }
+        }
         for target in &locked {
             for table in catalog.objects.tables_of(&target.table) {
-                let columns = if *table == target.table { &target.columns[..] } else { &[] };
+                let columns = if table == target.table { &target.columns[..] } else { &[] };
                 self.row_locks.insert(claim(Some(table), columns, parameters));
             }
         }

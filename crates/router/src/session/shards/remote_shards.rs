@@ -12,7 +12,7 @@ use synapsedb_cross_shard::{
 };
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::traits::Flags;
-use synapsedb_pg::sql::{advisory, commits, effects, schema_lock};
+use synapsedb_pg::sql::{commits, effects, schema_lock};
 
 use super::ShardWait;
 use super::bind::Parameters;
@@ -351,7 +351,7 @@ impl Forwarder<'_, '_> {
         let statements =
             commits::texts(self.moves.history.statements()).chain(commits::texts(text));
         for word in statements
-            .filter(|statement| advisory::is_transaction_setup(statement))
+            .filter(|statement| effects::is_transaction_setup(statement))
             .flat_map(effects::names)
         {
             match word.as_str() {

@@ -1,25 +1,26 @@
-//! Caches the functions and views of each database, and the statement classifications based on them. Each worker loads
-//! its own copy, preferably from the primary. An expired copy remains in use while it is reloaded.
+//! Caches each worker's classifications of statements. They are based on the catalog of effects, preferably the
+//! primary's, and remain in use while that is validated unless routines have changed.
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use hashlink::LruCache;
-use synapsedb_pg::sql::reads::{self, FUNCTIONS_SQL, VIEWS_SQL};
 use tokio::sync::Mutex;
 
 use super::classify::Classification;
 use crate::config::Endpoint;
+use crate::route::effect_catalogs::{Snapshot, Staleness};
 use crate::route::token::ReadState;
 use crate::servers::account::Account;
 use crate::servers::baseline::Baseline;
-use crate::servers::connection::{Connection, QueryError};
+use crate::servers::connection::QueryError;
 use crate::servers::pool::CheckoutError;
 use crate::servers::settings::Settings;
-use crate::session::per_database::PerDatabase;
 use crate::session::worker::Worker;
 
 /// Longer texts are judged each time, in bytes.
@@ -30,13 +31,17 @@ const WROTE_MAX: usize = 4_096;
 /// All databases whose clients have come to the split endpoint.
 #[derive(Default)]
 pub(crate) struct Catalogs {
-    databases: PerDatabase<Catalog>,
+    databases: RefCell<HashMap<String, Rc<Catalog>>>,
     stamps: Cell<u64>,
 }
 
 impl Catalogs {
     pub(crate) fn of(&self, database: &str) -> Rc<Catalog> {
-        self.databases.of(database)
+        let mut databases = self.databases.borrow_mut();
+        if !databases.contains_key(database) {
+            databases.retain(|_, known| Rc::strong_count(known) > 1);
+        }
+        Rc::clone(databases.entry(database.to_owned()).or_default())
     }
 
     fn stamp(&self) -> u64 {
@@ -71,12 +76,9 @@ impl Default for Catalog {
 pub(crate) struct CatalogSnapshot {
     /// Another one whenever it is asked.
     pub(crate) stamp: u64,
-    names: reads::Names,
+    source: Snapshot,
     /// Clients choose the keys, so the hasher must resist collisions.
     texts: RefCell<LruCache<Box<[u8]>, Rc<Classification>, RandomState>>,
-    /// The count of changes that had passed before the server was asked.
-    definitions: u64,
-    since: Instant,
 }
 
 /// Whether the cached snapshot can be used.
@@ -91,14 +93,12 @@ pub(crate) enum Freshness {
 impl Catalog {
     pub(crate) fn fresh(&self, worker: &Worker) -> Freshness {
         let Some(known) = self.known.borrow().clone() else { return Freshness::No };
-        if known.definitions != worker.schema.routines() {
-            return Freshness::No;
-        }
-        let age_max = Duration::from_millis(worker.config().split_names_max_age_ms);
-        if known.since.elapsed() < age_max {
-            Freshness::Yes(known)
-        } else {
+        if known.source.staleness(&worker.schema) == Staleness::Routines {
+            Freshness::No
+        } else if known.source.is_due(&worker.schema, worker.catalog_age_max()) {
             Freshness::Aging(known)
+        } else {
+            Freshness::Yes(known)
         }
     }
 
@@ -116,7 +116,7 @@ impl Catalog {
         let classification = if wrote {
             Classification::wrote(text)
         } else {
-            Classification::of(text, &known.names)
+            Classification::of(text, known.source.catalog.names())
         };
         let classification = Rc::new(classification);
         if text.len() <= TEXT_BYTES_MAX {
@@ -142,29 +142,26 @@ impl Catalog {
         if matches!(self.fresh(&worker), Freshness::Yes(_)) {
             return;
         }
-        let definitions = worker.schema.routines();
-        let before = self.known();
-        let names = match of.ask(&worker).await {
-            Ok(names) => names,
-            Err(why) => {
-                // By what was known, or by words alone: the server refuses what is judged wrongly.
-                let database = &of.account.database;
-                tracing::debug!(database, "could not load the function catalog: {why}");
-                before.as_ref().map(|known| known.names.clone()).unwrap_or_default()
-            }
-        };
-        if before.as_ref().is_some_and(|known| known.definitions != definitions) {
+        let before = self.known().map(|known| known.source.clone()).unwrap_or_default();
+        // The server rejects a write that an outdated catalog has classified as a read.
+        let fallback = Snapshot::new(Arc::clone(&before.catalog), &worker.schema);
+        let source = of.ask(&worker).await.unwrap_or_else(|why| {
+            tracing::debug!(
+                database = of.account.database,
+                "could not load the catalog of effects: {why}"
+            );
+            fallback
+        });
+        if before.staleness(&worker.schema) == Staleness::Routines {
             self.wrote.borrow_mut().clear();
         }
         let known = CatalogSnapshot {
             stamp: worker.catalogs.stamp(),
-            names,
+            source,
             texts: RefCell::new(LruCache::with_hasher(
                 worker.config().split_texts_max,
                 RandomState::new(),
             )),
-            definitions,
-            since: Instant::now(),
         };
         *self.known.borrow_mut() = Some(Rc::new(known));
         drop(turn);
@@ -187,69 +184,45 @@ pub(crate) struct CatalogLoader {
 
 impl CatalogLoader {
     /// The primary knows first what is new; without it any reader says what it has.
-    async fn ask(&self, worker: &Rc<Worker>) -> Result<reads::Names> {
-        if let Ok(names) = self.ask_at(worker, Endpoint::Write).await {
-            return Ok(names);
+    async fn ask(&self, worker: &Rc<Worker>) -> Result<Snapshot> {
+        if let Ok(snapshot) = self.ask_at(worker, Endpoint::Write).await {
+            return Ok(snapshot);
         }
         self.ask_at(worker, Endpoint::Read).await
     }
 
-    async fn ask_at(&self, worker: &Rc<Worker>, endpoint: Endpoint) -> Result<reads::Names> {
+    async fn ask_at(&self, worker: &Rc<Worker>, endpoint: Endpoint) -> Result<Snapshot> {
         let address = worker.routes.pick(endpoint, &ReadState::default())?;
         let pool = self.account.pool(&worker.servers, &address);
-        let patience = Duration::from_millis(worker.config().connect_timeout_ms);
+        let timeout = Duration::from_millis(worker.config().connect_timeout_ms);
         let mut server = match pool.take(&self.wanted, false) {
             Some(server) => server,
             None => {
                 let wanted = (&self.wanted, false);
-                pool.wait(&self.baseline, wanted, patience).await.map_err(|error| match error {
+                pool.wait(&self.baseline, wanted, timeout).await.map_err(|error| match error {
                     CheckoutError::Connect(error) => anyhow!(error),
                     CheckoutError::Timeout { .. } => anyhow!("all server connections are in use"),
                 })?
             }
         };
-        let rows = match tokio::time::timeout(patience, rows(&mut server)).await {
+        let catalog = worker.routes.cluster.effects.of(&self.account.database).on(address.node);
+        match tokio::time::timeout(timeout, catalog.validate(&worker.schema, &mut server)).await {
             Ok(Err(QueryError::Refused(why))) => {
                 pool.give_back(server);
                 bail!(why);
             }
-            Ok(Ok(rows)) => {
+            Ok(Ok(())) => {
                 pool.give_back(server);
-                rows
+                Ok(Snapshot::clone(&catalog.snapshot()))
             }
             Ok(Err(QueryError::Broken(error))) => {
                 pool.end();
-                return Err(error.into());
+                Err(error.into())
             }
             Err(_) => {
                 pool.end();
-                bail!("no response within {patience:?}");
+                bail!("no response within {timeout:?}");
             }
-        };
-        // To look at a thousand views takes milliseconds, which the worker's clients need not wait for.
-        let made = tokio::task::spawn_blocking(move || names(rows));
-        Ok(made.await?)
-    }
-}
-
-/// The functions, and the views.
-type Rows = (Vec<Vec<Option<String>>>, Vec<Vec<Option<String>>>);
-
-async fn rows(server: &mut Connection) -> Result<Rows, QueryError> {
-    Ok((server.ask(FUNCTIONS_SQL).await?, server.ask(VIEWS_SQL).await?))
-}
-
-fn names((functions, views): Rows) -> reads::Names {
-    let mut names = reads::Names::default();
-    for row in functions {
-        if let [Some(schema), Some(name), Some(is_volatile)] = &row[..] {
-            names.add_function(schema, name, is_volatile == "t");
         }
     }
-    let views = views.into_iter().filter_map(|row| match <[_; 2]>::try_from(row) {
-        Ok([Some(name), Some(definition)]) => Some((name, definition)),
-        Ok(_) | Err(_) => None,
-    });
-    names.add_views(views.collect());
-    names
 }

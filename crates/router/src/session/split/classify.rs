@@ -300,7 +300,7 @@ mod tests {
         names.add_function("pg_catalog", "nextval", true);
         names.add_function("public", "audit", true);
         names.add_function("pg_catalog", "current_setting", false);
-        names.add_views(vec![("trail".to_owned(), "SELECT audit()".to_owned())]);
+        names.add_function("public", "trail", true);
         names
     }
 

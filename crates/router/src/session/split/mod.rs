@@ -18,6 +18,7 @@ use super::client::ClientStream;
 use super::client::pacing::Pacing;
 use super::commit::CommitState;
 use super::context::SessionContext;
+use super::effects::Examination;
 use super::routing::Routing;
 use super::routing::router_settings::{SettingError, raise};
 use super::settings::ClientSettings;
@@ -357,13 +358,14 @@ async fn load(
 pub(super) fn refusal<'a>(
     client: &ClientStream,
     text: impl FnOnce() -> &'a [u8],
-    traits: Flags,
+    statement: &Examination,
 ) -> Option<String> {
     if !client.pacing.is_on_reader() {
         return None;
     }
     let text = text();
-    let leaves = traits.has(Flags::MAY_HOLD.with(Flags::SETS_UNNAMED));
+    let leaves =
+        statement.may_pin() || statement.traits.has(Flags::MAY_HOLD.with(Flags::SETS_UNNAMED));
     (leaves || may_set(text) && touches_read_only(text)).then(|| {
         raise(
             "0A000",

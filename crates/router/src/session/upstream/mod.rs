@@ -7,6 +7,7 @@ mod hidden;
 use std::rc::Rc;
 
 use bytes::BufMut as _;
+use synapsedb_pg::sql::effects::Effects;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::client::ClientStream;
@@ -39,7 +40,7 @@ const SHORT_BYTES_MAX: usize = 16 * 1024;
 pub(super) const NOBODY: &[u8] = b"__synapsedb_nobody";
 
 /// The traits of a query string that is not examined.
-const ANYTHING: Flags = Flags::MAY_SET
+pub(super) const ANYTHING: Flags = Flags::MAY_SET
     .with(Flags::MAY_HOLD)
     .with(Flags::MAY_RELEASE)
     .with(Flags::WRITES)
@@ -155,6 +156,7 @@ impl<'a> Forwarder<'a, '_> {
             if self.server.is_bracketed {
                 self.client.pacing.pause_after_request();
             }
+            self.settings.effects.expire_validation();
             self.client.request_sent(self.context);
         } else if matches!((tag, &step), (b'Q' | b'F', Step::Next)) {
             // An earlier wait for a probe must not hold back that Sync.
@@ -193,7 +195,8 @@ impl<'a> Forwarder<'a, '_> {
 
     fn pass_on(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
         if let Some(step) = self
-            .place_message(tag, length)
+            .find_effects(tag, length)
+            .or_else(|| self.place_message(tag, length))
             .or_else(|| self.follow_batch_snapshot(tag))
             .or_else(|| self.follow_batch_slots(tag))
             .or_else(|| self.route_message(tag, length))
@@ -249,6 +252,7 @@ impl<'a> Forwarder<'a, '_> {
     pub(super) fn pass_function_call(&mut self, length: usize) -> Step {
         self.fence();
         self.server.expected.query();
+        self.note_effects(b"");
         self.settings.add_traits(ANYTHING);
         self.pass(length)
     }
@@ -279,7 +283,8 @@ impl<'a> Forwarder<'a, '_> {
 
     /// A statement that is too long to be examined may do anything.
     fn too_long(&mut self) {
-        self.sequences.note_unknown();
+        self.note_effects(b"");
+        self.sequences.note_effects(&Effects::unknown());
         self.settings.add_traits(ANYTHING);
     }
 
@@ -289,7 +294,7 @@ impl<'a> Forwarder<'a, '_> {
         }
         let Some(body) = self.body(length) else { return Step::More };
         let text = body.strip_suffix(b"\0").unwrap_or(body);
-        let (seen, before) = (self.context.worker.traits(text), self.settings.traits());
+        let (seen, before) = (self.settings.effects.current().traits, self.settings.traits());
         if let Some(step) = self
             .follow_query_snapshot(text, seen, length)
             .or_else(|| self.follow_query_slots(text, length))
@@ -300,7 +305,7 @@ impl<'a> Forwarder<'a, '_> {
         // A hidden COMMIT must not make the transaction look as if it had run a utility statement.
         let is_hidden = self.commit.wrapper.is_ending();
         self.note_text(text, if is_hidden { Flags::END } else { seen });
-        if let Some(sql) = split::refusal(self.client, || text, seen) {
+        if let Some(sql) = split::refusal(self.client, || text, self.settings.effects.current()) {
             self.replace_query(&sql, length);
             return Step::Next;
         }
@@ -364,8 +369,24 @@ impl<'a> Forwarder<'a, '_> {
         self.pass(length)
     }
 
+    /// Records the effects of the current statement, which is about to run.
+    fn note_effects(&mut self, text: &[u8]) {
+        let ClientSettings { effects, custom, .. } = self.settings;
+        if self.context.baseline.dedicated.is_none() {
+            effects.note_execution(text);
+            self.sequences.note_effects(&effects.current().effects);
+        }
+        let current = effects.current();
+        custom.guess_names(text, current);
+        if !current.effects.is_trivial() {
+            custom.note_effects(&current.effects);
+            self.commit.note_effects(&current.effects);
+        }
+    }
+
     /// Records the execution of a query string. Returns the string to execute instead, if any.
     fn note_statement(&mut self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
+        self.note_effects(text);
         // In the other cases, `lock_requests` and `placement` keep the history.
         if self.context.route().to == Endpoint::Write && !self.shards.is_distributed() {
             self.moves.history.note(text, traits);
@@ -373,7 +394,7 @@ impl<'a> Forwarder<'a, '_> {
         let remote = self.shards.rewritten();
         let rewritten = self
             .sequences
-            .note_statement(
+            .rewrite(
                 self.context,
                 self.settings,
                 remote.as_deref().unwrap_or(text),
@@ -387,7 +408,7 @@ impl<'a> Forwarder<'a, '_> {
     /// Like [`note_statement`](Self::note_statement) for the current Bind, whose statement has this Parse body.
     fn note_prepared(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Vec<u8>> {
         let bind = self.received(self.at, length);
-        self.settings.custom.guess_names(bind, traits);
+        self.settings.custom.guess_names(bind, self.settings.effects.current());
         let text = statements::text(parse);
         let mut rewritten = self.note_statement(text, traits);
         let current = rewritten.as_deref().unwrap_or(text);
@@ -509,7 +530,7 @@ impl<'a> Forwarder<'a, '_> {
             .as_ref()
             .and_then(|own| self.routing.own_sql(self.context, self.split, own, self.server));
         let text = || statements::text(&statement.body);
-        let refusal = || split::refusal(self.client, text, statement.traits);
+        let refusal = || split::refusal(self.client, text, self.settings.effects.current());
         if let Some(sql) = own.or_else(refusal) {
             self.bind_own(portal, &sql, length, values);
             return Ok(Step::Next);
@@ -556,7 +577,8 @@ impl<'a> Forwarder<'a, '_> {
     /// Records the execution of a prepared statement. Returns its traits, including those of the functions it calls.
     pub(super) fn note_use(&mut self, text: &[u8], traits: Flags) -> Flags {
         self.commit.note_statement(text, traits);
-        let seen = traits.with(self.settings.custom.note_calls(&self.context.worker, text, traits));
+        self.settings.custom.note_statement(text, traits);
+        let seen = traits.with(self.settings.effects.current().indirect_traits());
         self.settings.add_traits(seen);
         self.completion.flow.note_statement(seen);
         seen
@@ -566,9 +588,8 @@ impl<'a> Forwarder<'a, '_> {
     fn note_use_of_unnamed(&mut self, traits: Flags) {
         self.settings.add_traits(traits);
         self.completion.flow.note_statement(traits);
-        // In most databases no function changes settings.
         let sets = traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
-        if sets || self.settings.custom.may_have_setters(&self.context.worker) {
+        if sets || !self.settings.effects.current().indirect_traits().is_empty() {
             let text = self.statements.unnamed.text().to_vec();
             let seen = self.note_use(&text, traits);
             self.settings.parse_state.note_change(&self.context.worker.statements, &text, seen);
@@ -593,7 +614,13 @@ impl<'a> Forwarder<'a, '_> {
         let own = self.statements.unnamed.own().cloned();
         let own =
             own.and_then(|own| self.routing.own_sql(self.context, self.split, &own, self.server));
-        let refusal = || split::refusal(self.client, || self.statements.unnamed.text(), traits);
+        let refusal = || {
+            split::refusal(
+                self.client,
+                || self.statements.unnamed.text(),
+                self.settings.effects.current(),
+            )
+        };
         if let Some(sql) = own.or_else(refusal) {
             self.bind_own(portal, &sql, length, names);
             return Step::Next;

@@ -1,10 +1,16 @@
 //! Access to a parse tree in JSON form, in which every kind of node can be traversed.
 
 use serde_json::Value;
-use synapsedb_pg::quote;
+
+use crate::quote;
+
+/// The statements of the parser's result.
+pub fn of(parsed: &pg_query::protobuf::ParseResult) -> Value {
+    serde_json::to_value(&parsed.stmts).expect("a parse tree has no maps with non-string keys")
+}
 
 /// The kind and the fields of a node. The kind is empty for any other value.
-pub(crate) fn open(node: &Value) -> (&str, &Value) {
+pub fn open(node: &Value) -> (&str, &Value) {
     let entry = node["node"]
         .as_object()
         .filter(|object| object.len() == 1)
@@ -13,49 +19,53 @@ pub(crate) fn open(node: &Value) -> (&str, &Value) {
 }
 
 /// The fields of a node of this kind.
-pub(crate) fn fields<'a>(node: &'a Value, kind: &str) -> Option<&'a Value> {
+pub fn fields<'a>(node: &'a Value, kind: &str) -> Option<&'a Value> {
     node["node"].get(kind)
 }
 
 /// The elements of an array or of a `List` node.
-pub(crate) fn list(value: &Value) -> &[Value] {
+pub fn list(value: &Value) -> &[Value] {
     fields(value, "List").map_or(value, |list| &list["items"]).as_array().map_or(&[], Vec::as_slice)
 }
 
-pub(crate) fn text(value: &Value) -> &str {
+/// The value of a string field; empty for any other value.
+pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
 /// The parts of a qualified name, with an empty one for `*`.
-pub(crate) fn names(value: &Value) -> Vec<&str> {
+pub fn names(value: &Value) -> Vec<&str> {
     list(value).iter().map(|part| text(&open(part).1["sval"])).collect()
 }
 
 /// The name of a built-in function, operator or type; empty if it has another schema.
-pub(crate) fn built_in(value: &Value) -> &str {
+pub fn built_in(value: &Value) -> &str {
     match names(value)[..] {
         [name] | ["pg_catalog", name] => name,
         _ => "",
     }
 }
 
-pub(crate) fn integer(node: &Value) -> Option<i64> {
+/// The value of an integer constant.
+pub fn integer(node: &Value) -> Option<i64> {
     fields(node, "AConst")?["val"]["Ival"]["ival"].as_i64()
 }
 
-pub(crate) fn location(fields: &Value) -> usize {
+/// The offset of a node in its statement, in bytes.
+pub fn location(fields: &Value) -> usize {
     fields["location"].as_u64().unwrap_or_default() as usize
 }
 
 /// Whether none of these clauses is present.
-pub(crate) fn lacks(fields: &Value, clauses: &[&str]) -> bool {
+pub fn lacks(fields: &Value, clauses: &[&str]) -> bool {
     let is_absent = |value: &Value| {
         value.is_null() || *value == false || value.as_array().is_some_and(Vec::is_empty)
     };
     clauses.iter().all(|clause| is_absent(&fields[*clause]))
 }
 
-pub(crate) fn children(value: &Value) -> impl Iterator<Item = &Value> {
+/// The elements of an array, or the values of an object.
+pub fn children(value: &Value) -> impl Iterator<Item = &Value> {
     value
         .as_array()
         .into_iter()
@@ -64,7 +74,7 @@ pub(crate) fn children(value: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// The fields of all nodes of this kind in a tree.
-pub(crate) fn find<'a>(tree: &'a Value, kind: &str) -> Vec<&'a Value> {
+pub fn find<'a>(tree: &'a Value, kind: &str) -> Vec<&'a Value> {
     let (mut found, mut pending) = (Vec::new(), vec![tree]);
     while let Some(value) = pending.pop() {
         found.extend(value.get(kind));
@@ -74,7 +84,7 @@ pub(crate) fn find<'a>(tree: &'a Value, kind: &str) -> Vec<&'a Value> {
 }
 
 /// The operands of a condition's top-level AND.
-pub(crate) fn conjuncts(condition: &Value) -> Vec<&Value> {
+pub fn conjuncts(condition: &Value) -> Vec<&Value> {
     let and = pg_query::protobuf::BoolExprType::AndExpr as i32;
     match fields(condition, "BoolExpr").filter(|fields| fields["boolop"] == and) {
         Some(fields) => list(&fields["args"]).iter().flat_map(conjuncts).collect(),
@@ -83,12 +93,12 @@ pub(crate) fn conjuncts(condition: &Value) -> Vec<&Value> {
 }
 
 /// The value of a field that holds an enumeration.
-pub(crate) fn variant<T: TryFrom<i32>>(value: &Value) -> Option<T> {
+pub fn variant<T: TryFrom<i32>>(value: &Value) -> Option<T> {
     T::try_from(value.as_i64()? as i32).ok()
 }
 
 /// The quoted name of a `RangeVar`.
-pub(crate) fn relation_sql(relation: &Value) -> String {
+pub fn relation_sql(relation: &Value) -> String {
     match (text(&relation["schemaname"]), text(&relation["relname"])) {
         ("", name) => quote::ident(name),
         (schema, name) => quote::qualified(schema, name),

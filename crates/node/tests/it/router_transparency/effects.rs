@@ -1,0 +1,119 @@
+//! The effects that statements have through routines, triggers, views and defaults.
+
+use synapsedb_dev::Cluster;
+
+use super::three_agents::primary;
+use super::wire::Wire;
+
+/// Creates objects in a new schema on all nodes.
+async fn create(cluster: &Cluster, schema: &str, objects: &str) {
+    let sql =
+        format!("create schema {schema}; set local search_path = {schema}, public; {objects}");
+    cluster.write_endpoint().sql(&sql).await;
+    cluster.all_show(&format!("select to_regnamespace('{schema}')"), &[schema]).await;
+}
+
+/// Whether a client of the split endpoint is pinned.
+async fn is_pinned(client: &mut Wire) -> bool {
+    client.value("show synapsedb.last_route").await.contains("keeps its connection")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_parameter_with_a_computed_name_is_kept() {
+    let cluster = crate::shared().await;
+    let keep = "create function keep(name text) returns text return set_config('app.' || name, 'kept', false)";
+    create(&cluster, "computed", keep).await;
+    let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
+    for sql in ["select computed.keep('a')", "select set_config('app.' || chr(97), 'kept', false)"]
+    {
+        client.value(sql).await;
+        assert_eq!(client.value("select current_setting('app.a', true)").await, "kept", "{sql}");
+        assert!(is_pinned(&mut client).await);
+        client.value("discard all").await;
+        assert!(!is_pinned(&mut client).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listen_in_a_function_subscribes_the_client() {
+    let cluster = crate::shared().await;
+    let objects = "create function subscribe(channel text) returns void language plpgsql
+            as $$ begin execute format('listen %I', channel); end $$;
+        create function run(verb text, name text) returns void language plpgsql
+            as $$ begin execute verb || name; end $$";
+    create(&cluster, "listening", objects).await;
+    let (mut client, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
+    // The first transactions after DDL may be inspected as a precaution.
+    for round in 0..3 {
+        for (channel, call) in [("known", "subscribe("), ("unknown", "run('listen ', ")] {
+            client.value(&format!("select listening.{call}'{channel}{round}')")).await;
+            cluster.write_endpoint().sql(&format!("notify {channel}{round}")).await;
+            let lines = tokio::time::timeout(crate::NOTICED, client.through(b'A')).await.unwrap();
+            assert!(lines.concat().contains(&format!("{channel}{round}")), "{lines:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn indirect_advisory_locks_are_taken_on_the_primary() {
+    let cluster = crate::shared().await;
+    let objects = "create function take() returns trigger language plpgsql
+            as 'begin perform pg_advisory_xact_lock(7301); return null; end';
+        create table parent (id int primary key);
+        create table child (id int primary key references parent on delete cascade) partition by hash (id);
+        create table part partition of child for values with (modulus 1, remainder 0);
+        insert into parent values (1); insert into child values (1);
+        create trigger take after delete on part for each row execute function take();
+        create view taking as select pg_try_advisory_xact_lock(7301);
+        create table defaulted (id bool primary key default pg_try_advisory_xact_lock(7301));
+        create domain checked as int check (pg_try_advisory_xact_lock(value));
+        create function invoke(name text) returns void language plpgsql
+            as $$ begin execute format('select %I(7301)', 'pg_' || name); end $$";
+    create(&cluster, "locking", objects).await;
+    let port = primary(&cluster).await.server().port.to_string();
+    let long = format!("select '{}' = '', pg_advisory_xact_lock(7301)", "x".repeat(2 << 20));
+    for sql in [
+        "delete from locking.parent",
+        "table locking.taking",
+        "insert into locking.defaulted default values",
+        "select 7301::locking.checked",
+        "select locking.invoke('advisory_xact_lock')",
+        &long,
+    ] {
+        for agent in [1, 2, 3] {
+            let mut client = Wire::through_agent(&cluster.read_endpoint(), agent, &[]).await;
+            client.value("begin").await;
+            client.value(sql).await;
+            let held = "select current_setting('port') from pg_locks where objid = 7301; rollback";
+            assert_eq!(client.value(held).await, port, "{sql:.60}");
+        }
+    }
+    cluster.write_endpoint().sql("drop schema locking cascade").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_triggers_and_common_extensions_keep_transaction_pooling() {
+    let cluster = crate::shared().await;
+    let objects = r#"create extension if not exists "uuid-ossp"; create extension if not exists pgcrypto;
+        create extension if not exists citext;
+        create table account (id uuid primary key default uuid_generate_v4(), name citext,
+            salt text default gen_salt('md5'));
+        create table account_log (like account);
+        create function audit() returns trigger language plpgsql as $$
+            declare command text := 'select 1';
+            begin
+                execute format('insert into audited.%s_log select ($1).*', tg_table_name) using new;
+                execute command;
+                return null;
+            end $$;
+        create trigger audit after insert on account for each row execute function audit()"#;
+    create(&cluster, "audited", objects).await;
+    let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
+    client.value("insert into audited.account (name) values ('set a.b')").await;
+    assert_eq!(
+        client.value("select count(*) from audited.account_log where name <> ''").await,
+        "1"
+    );
+    assert!(client.value("show synapsedb.last_route").await.contains("read:"));
+    client.value("drop schema audited cascade").await;
+}

@@ -1,0 +1,300 @@
+//! Finds the direct effects of code, and the objects that it uses, in PostgreSQL's parse tree.
+
+use std::collections::BTreeSet;
+
+use pg_query::protobuf::{OnCommitAction, VariableSetKind};
+use serde_json::Value;
+
+use super::plpgsql::{self, Fragment};
+use super::set::{Effect as E, Effects, Item};
+use super::template::{self, COMPUTED, UNQUOTED};
+use crate::sql::tokens::{Tokens, is_temporary_schema};
+use crate::sql::tree::{self, find, list, names, open, text};
+use crate::sql::{guarded, parse};
+
+const COMMIT_SCOPE: &str = "synapsedb.commit_scope";
+/// How deeply DO blocks and command strings may nest.
+const DEPTH_MAX: u32 = 4;
+/// PostgreSQL's `CURSOR_OPT_HOLD`.
+const WITH_HOLD: i64 = 0x20;
+/// PostgreSQL's `ShareLock`, the weakest mode that blocks writers.
+const SHARE_LOCK: i64 = 5;
+
+/// How code uses an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    Call,
+    /// Any use of a relation, a type or an operator.
+    Read,
+    /// Also runs the relation's triggers, rules and constraints.
+    Write,
+    /// Also evaluates the relation's defaults, or advances the sequence.
+    Insert,
+}
+
+/// The result of analyzing code without a catalog.
+#[derive(Debug, Default)]
+pub(super) struct Analysis {
+    /// Locks may refer to views.
+    pub(super) effects: Effects,
+    /// The name [`COMPUTED`] stands for any relation.
+    pub(super) uses: BTreeSet<(Access, String)>,
+    depth: u32,
+}
+
+impl Analysis {
+    pub(super) fn of_routine(body: &str) -> Self {
+        let mut analysis = Self::default();
+        analysis.routine(body);
+        analysis
+    }
+
+    pub(super) fn of_statement(sql: &str) -> Self {
+        let mut analysis = Self::default();
+        analysis.statement(sql);
+        analysis
+    }
+
+    /// Records code that cannot be analyzed. It is assumed to do everything that its text mentions.
+    pub(super) fn opaque(&mut self, code: &str) {
+        let code = code.to_ascii_lowercase();
+        let is_separator = |it: char| !it.is_alphanumeric() && it != '_';
+        self.effects.insert(&[E::Unknown]);
+        self.effects.insert_if(code.contains("commit_scope"), E::MaySetScope);
+        for before in code.rsplit('(').skip(1) {
+            let name = before.trim_end().rsplit(is_separator).next();
+            self.refer(Access::Call, name.unwrap_or_default());
+        }
+        for command in code.split(['\'', '"', ';']).filter_map(|it| it.strip_prefix("set ")) {
+            let name = command.trim_start_matches("session ").split([' ', '=']).next();
+            let may_be_custom = name.is_none_or(|it| it.is_empty() || it.contains(['.', '%', '{']));
+            self.effects.insert_if(may_be_custom, E::SetsComputed);
+        }
+    }
+
+    pub(super) fn refer(&mut self, access: Access, name: &str) {
+        let name = if name.contains(COMPUTED) { COMPUTED } else { name };
+        if access == Access::Call {
+            self.effects.add(&Effects::of_built_in(name));
+            self.effects.insert_if(name == COMPUTED, E::Unknown);
+        }
+        if !name.is_empty() {
+            self.uses.insert((access, name.to_owned()));
+        }
+    }
+
+    fn routine(&mut self, body: &str) {
+        self.depth += 1;
+        for fragment in plpgsql::fragments(body) {
+            let (Fragment::Static(sql) | Fragment::Dynamic(sql)) = &fragment;
+            if let (Some(tree), Fragment::Dynamic(_)) = (self.statement(sql), &fragment) {
+                let targets = &open(&tree[0]["stmt"]).1["target_list"];
+                let command = template::evaluate(&open(&targets[0]).1["val"]);
+                if command.contains(UNQUOTED) {
+                    self.effects.insert(&[E::LocksAny, E::NodeLocal]);
+                }
+                self.statement(&command);
+            }
+        }
+        self.depth -= 1;
+        if self.effects.has(&[E::Unknown]) {
+            // Any string constant may become part of a command.
+            let tokens = Tokens::of(body.as_bytes());
+            for string in (0..tokens.len()).filter_map(|at| tokens.string(at)) {
+                self.opaque(&String::from_utf8_lossy(&string));
+            }
+        }
+    }
+
+    fn statement(&mut self, sql: &str) -> Option<Value> {
+        let parsed = guarded(sql, parse).ok().flatten().filter(|_| self.depth <= DEPTH_MAX);
+        let tree = parsed.as_ref().map(tree::of);
+        match &tree {
+            Some(tree) => self.walk(tree, tree),
+            None => self.opaque(sql),
+        }
+        tree
+    }
+
+    fn walk(&mut self, value: &Value, root: &Value) {
+        match value {
+            Value::String(text) => self.effects.insert_if(text.contains(UNQUOTED), E::Unknown),
+            // Unquoted text in the place of a relation, such as TG_TABLE_NAME, is taken for a name.
+            Value::Object(fields) if fields.contains_key("relpersistence") => {
+                self.refer(Access::Read, text(&value["relname"]));
+                self.walk(&value["alias"], root);
+            }
+            Value::Object(_) | Value::Array(_) => {
+                match open(value) {
+                    ("", _) => {}
+                    (kind, fields) if kind.ends_with("Stmt") => self.command(kind, fields),
+                    (kind, fields) => self.expression(kind, fields, root),
+                }
+                self.clauses(value);
+                tree::children(value).for_each(|child| self.walk(child, root));
+            }
+            Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+    }
+
+    /// Examines the fields that several kinds of nodes have.
+    fn clauses(&mut self, fields: &Value) {
+        for (name, value) in fields.as_object().into_iter().flatten() {
+            match name.as_str() {
+                "locking_clause" if !list(value).is_empty() => {
+                    self.effects.insert(&[E::Volatile, E::Writes]);
+                    self.lock(&fields["from_clause"], |name| Item::RowLock(name.into()));
+                }
+                "relation" | "rel" | "view" | "sequence" => {
+                    let is_temporary = value["relpersistence"] == "t"
+                        || is_temporary_schema(text(&value["schemaname"]));
+                    let is_dropped = |key| fields[key] == OnCommitAction::OncommitDrop as i32;
+                    let stays = is_temporary && !is_dropped("oncommit") && !is_dropped("on_commit");
+                    self.effects.insert_if(stays, E::Holds);
+                    self.effects.insert_if(name == "rel", E::Writes);
+                }
+                "type_name" => self.refer(Access::Read, last_name(&value["names"])),
+                _ => {}
+            }
+        }
+    }
+
+    fn command(&mut self, kind: &str, fields: &Value) {
+        match kind {
+            "SelectStmt" | "ExplainStmt" | "VariableShowStmt" | "ConstraintsSetStmt"
+            | "FetchStmt" | "ClosePortalStmt" => {}
+            "CopyStmt" if fields["is_from"] == false => {}
+            "InsertStmt" | "MergeStmt" | "CopyStmt" => {
+                self.write(Access::Insert, &fields["relation"])
+            }
+            "UpdateStmt" | "DeleteStmt" | "RefreshMatViewStmt" => {
+                let has_default = !find(&fields["target_list"], "SetToDefault").is_empty();
+                self.write(
+                    if has_default { Access::Insert } else { Access::Write },
+                    &fields["relation"],
+                );
+            }
+            "TruncateStmt" => {
+                find(fields, "RangeVar").into_iter().for_each(|it| self.write(Access::Write, it));
+            }
+            "LockStmt" if fields["mode"].as_i64() < Some(SHARE_LOCK) => {}
+            "LockStmt" => {
+                self.effects.insert(&[E::NodeLocal]);
+                self.lock(fields, |name| Item::TableLock(name.into()));
+            }
+            "CallStmt" => self.refer(Access::Call, last_name(&fields["funccall"]["funcname"])),
+            "DoStmt" => self.block(fields),
+            "VariableSetStmt" => {
+                let name = text(&fields["name"]);
+                let is_transaction = fields["kind"] == VariableSetKind::VarSetMulti as i32
+                    && name.starts_with("TRANSACTION");
+                self.set(
+                    name,
+                    !name.contains(COMPUTED),
+                    fields["is_local"] == true || is_transaction,
+                );
+            }
+            "DeclareCursorStmt" => {
+                let holds = fields["options"].as_i64().is_none_or(|bits| bits & WITH_HOLD != 0);
+                self.effects.insert_if(holds, E::Holds);
+            }
+            "TransactionStmt" => self.effects.insert_if(self.depth > 0, E::Commits),
+            "ListenStmt" | "PrepareStmt" | "LoadStmt" => self.effects.insert(&[E::Holds]),
+            "UnlistenStmt" | "DeallocateStmt" | "DiscardStmt" => {
+                self.effects.insert(&[E::Releases])
+            }
+            "DropStmt" => self.effects.insert(&[E::Writes, E::Releases]),
+            "ExecuteStmt" => self.effects.insert_if(self.depth > 0, E::Unknown),
+            "AlterTableStmt" => self.effects.insert(&[E::Writes, E::Draws]),
+            _ => self.effects.insert(&[E::Writes]),
+        }
+    }
+
+    fn expression(&mut self, kind: &str, fields: &Value, root: &Value) {
+        match (kind, last_name(&fields["funcname"]), list(&fields["args"])) {
+            ("FuncCall", "set_config", [name, _, is_local]) => {
+                let is_local = open(is_local).1["val"]["Boolval"]["boolval"] == true;
+                // pg_dump takes the name from pg_settings, which has no custom parameters.
+                let is_listed = last_name(&open(name).1["fields"]) == "name"
+                    && matches!(find(root, "RangeVar")[..], [only] if only["relname"] == "pg_settings");
+                let is_constant = template::constant(name).is_some_and(|it| !it.contains(COMPUTED));
+                self.set(&template::evaluate(name), is_constant || is_listed, is_local);
+            }
+            ("FuncCall", function @ ("nextval" | "setval"), [sequence, ..]) => {
+                self.refer(Access::Call, function);
+                self.draw(template::constant(sequence), function == "setval");
+            }
+            ("FuncCall", function, _) => self.refer(Access::Call, function),
+            // `row.name` and `(value).name` can call a function.
+            ("ColumnRef", ..) => {
+                self.refer(Access::Read, names(&fields["fields"])[1..].last().unwrap_or(&""))
+            }
+            ("AIndirection", ..) => {
+                let fields = names(&fields["indirection"]).into_iter();
+                fields
+                    .filter(|it| !it.contains(COMPUTED))
+                    .for_each(|it| self.refer(Access::Call, it));
+            }
+            ("AExpr", ..) => self.refer(Access::Read, last_name(&fields["name"])),
+            ("SubLink", ..) => self.refer(Access::Read, last_name(&fields["oper_name"])),
+            _ => {}
+        }
+    }
+
+    /// Records a call of `nextval` or `setval` with its first argument, if that is a constant.
+    pub(super) fn draw(&mut self, sequence: Option<&str>, sets: bool) {
+        let tokens = Tokens::of(sequence.unwrap_or_default().as_bytes());
+        match tokens.qualified(0).filter(|(_, name)| !name.contains(COMPUTED)) {
+            Some((_, name)) => self.refer(Access::Insert, &name),
+            None if sets => self.effects.insert(&[E::DrawsAny, E::SetsAnySequence]),
+            None => self.effects.insert(&[E::DrawsAny]),
+        }
+    }
+
+    fn block(&mut self, fields: &Value) {
+        let option = |name: &str| {
+            let found = find(fields, "DefElem").into_iter().find(|it| it["defname"] == name);
+            found.map(|it| text(&open(&it["arg"]).1["sval"]))
+        };
+        self.effects.insert(&[E::Volatile]);
+        match (option("language"), option("as").unwrap_or_default()) {
+            (None | Some("plpgsql"), body) => self.routine(body),
+            (Some(_), body) => self.opaque(body),
+        }
+    }
+
+    fn set(&mut self, name: &str, is_known: bool, is_local: bool) {
+        let name = name.to_ascii_lowercase();
+        let prefix = name.split(COMPUTED).next().unwrap_or_default();
+        self.effects.insert_if(is_known && name == COMMIT_SCOPE, E::SetsScope);
+        self.effects.insert_if(!is_known && COMMIT_SCOPE.starts_with(prefix), E::MaySetScope);
+        match (is_local, is_known) {
+            (true, _) => {}
+            (false, true) if name.contains('.') => {
+                self.effects.insert_item(Item::Setting(name.into()))
+            }
+            (false, true) => self.effects.insert(&[E::Sets]),
+            (false, false) => self.effects.insert(&[E::Sets, E::SetsComputed]),
+        }
+    }
+
+    fn write(&mut self, access: Access, relation: &Value) {
+        self.effects.insert(&[E::Writes]);
+        self.effects.insert_if(relation["relname"] == "pg_settings", E::Sets);
+        self.refer(access, text(&relation["relname"]));
+    }
+
+    fn lock(&mut self, relations: &Value, item: fn(&str) -> Item) {
+        for name in find(relations, "RangeVar").into_iter().map(|it| text(&it["relname"])) {
+            match name.contains(COMPUTED) {
+                true => self.effects.insert(&[E::LocksAny]),
+                false => self.effects.insert_item(item(name)),
+            }
+        }
+    }
+}
+
+/// A qualified name without its qualifiers.
+fn last_name(parts: &Value) -> &str {
+    list(parts).last().map_or("", |part| text(&open(part).1["sval"]))
+}

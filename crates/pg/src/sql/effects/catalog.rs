@@ -1,0 +1,270 @@
+//! Computes the effects of every object of a database, including those of the objects that it uses.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+
+use super::analysis::{Access, Analysis};
+use super::set::{Effect, Effects, Item};
+use super::template::COMPUTED;
+use crate::sql::keyword;
+use crate::sql::reads::Names;
+use crate::sql::tokens::Tokens;
+
+/// Returns the [`Definition`]s of a database. The search path must start with `pg_catalog`.
+pub const DEFINITIONS_SQL: &str = include_str!("definitions.sql");
+/// Returns a value that changes with the definitions, at a fraction of their cost.
+pub const FINGERPRINT_SQL: &str = include_str!("fingerprint.sql");
+
+/// Stands for the casts and operators that a statement can use without naming them.
+pub(super) const IMPLICIT: &str = "";
+/// Stands for any name that depends on the client encoding.
+pub(super) const NON_ASCII: &str = "\u{fffd}";
+const ACCESSES: [Access; 4] = [Access::Call, Access::Read, Access::Write, Access::Insert];
+
+/// The kind, the name and the code of an object, as `definitions.sql` describes them.
+pub type Definition = (String, String, String);
+
+/// The effects of a database's objects. The default knows only the built-in functions.
+#[derive(Debug, Default)]
+pub struct Catalog {
+    /// The position of each name in `effects`, which has one element per [`Access`].
+    positions: HashMap<Box<str>, usize>,
+    effects: Vec<Effects>,
+    /// The relations that each view reads. A table lists itself.
+    sources: HashMap<String, Vec<String>>,
+    /// The operators that have effects.
+    pub(super) operators: Vec<Box<str>>,
+    /// A query can have effects although it neither writes nor visibly calls a function.
+    pub(super) affects_reads: bool,
+    pub(super) has_node_local: bool,
+    total: Effects,
+    names: Names,
+}
+
+/// Builds catalogs, and parses only the routines that the previous catalog did not have.
+#[derive(Debug, Default)]
+pub struct Analyzer {
+    routines: HashMap<String, Analysis>,
+}
+
+/// A catalog under construction.
+#[derive(Default)]
+struct Graph {
+    catalog: Catalog,
+    /// For each element of the catalog's effects, the elements that include it.
+    users: Vec<Vec<usize>>,
+}
+
+impl Analyzer {
+    /// Builds a catalog. This can take seconds for thousands of new routines.
+    pub fn analyze(&mut self, definitions: &[Definition]) -> Catalog {
+        let (mut graph, mut previous) = (Graph::default(), std::mem::take(&mut self.routines));
+        definitions.iter().for_each(|definition| graph.declare(definition));
+        for (kind, name, code) in definitions {
+            match kind.as_str() {
+                "routine" => {
+                    let analyze =
+                        || previous.remove(code).unwrap_or_else(|| Analysis::of_routine(code));
+                    graph.define(
+                        Access::Call,
+                        name,
+                        self.routines.entry(code.clone()).or_insert_with(analyze),
+                    );
+                }
+                "call" => graph.define(Access::Call, name, &dependency(code)),
+                "view" | "read" => graph.define(Access::Read, name, &dependency(code)),
+                "write" => graph.define(Access::Write, name, &dependency(code)),
+                "insert" => graph.define(Access::Insert, name, &dependency(code)),
+                _ => {}
+            }
+        }
+        graph.propagate();
+        graph.finish()
+    }
+}
+
+impl Catalog {
+    /// The combined effects of all stored code.
+    pub fn total(&self) -> &Effects {
+        &self.total
+    }
+
+    /// The functions and views, classified for read/write splitting.
+    pub fn names(&self) -> &Names {
+        &self.names
+    }
+
+    /// The tables whose rows a lock on this table or view may lock.
+    pub fn tables_of<'a>(&'a self, name: &'a str) -> Vec<&'a str> {
+        let (mut tables, mut seen, mut pending) = (Vec::new(), BTreeSet::from([name]), vec![name]);
+        while let Some(name) = pending.pop() {
+            for source in self.sources.get(name).into_iter().flatten() {
+                if source == name {
+                    tables.push(name);
+                } else if seen.insert(source) {
+                    pending.push(source);
+                }
+            }
+        }
+        tables
+    }
+
+    pub(super) fn get(&self, access: Access, name: &str) -> Option<&Effects> {
+        self.positions.get(name).map(|position| &self.effects[position + access as usize])
+    }
+
+    /// Replaces the locks on views with locks on their tables.
+    pub(super) fn resolve_locks(&self, effects: &Effects) -> Effects {
+        let mut resolved = effects.without_items();
+        for item in effects.items() {
+            let (name, lock): (_, fn(_) -> _) = match item {
+                Item::RowLock(name) => (name, Item::RowLock),
+                Item::TableLock(name) => (name, Item::TableLock),
+                Item::Setting(_) | Item::Sequence(_) | Item::Missing(_) => {
+                    resolved.insert_item(item.clone());
+                    continue;
+                }
+            };
+            self.tables_of(name).into_iter().for_each(|it| resolved.insert_item(lock(it.into())));
+        }
+        resolved
+    }
+}
+
+impl Graph {
+    /// Records the properties of an object that do not depend on other objects.
+    fn declare(&mut self, (kind, name, code): &Definition) {
+        if matches!(kind.as_str(), "stable" | "volatile") {
+            return self.catalog.names.add_function(code, name, kind == "volatile");
+        }
+        let [_, read, _, insert] = self.nodes(name);
+        let Catalog { effects, sources, .. } = &mut self.catalog;
+        effects[read].insert_if(kind == "unlogged", Effect::NodeLocal);
+        match (kind.as_str(), code.parse()) {
+            ("table" | "unlogged", _) => {
+                sources.entry(name.clone()).or_default().push(name.clone())
+            }
+            ("view", _) => {
+                let used = dependency(code).uses.pop_first().map(|(_, used)| used);
+                sources.entry(name.clone()).or_default().extend(used.filter(|used| used != name));
+            }
+            ("sequence", Ok(oid)) => effects[insert].insert_item(Item::Sequence(oid)),
+            _ => {}
+        }
+    }
+
+    /// The nodes of a name, one per [`Access`].
+    fn nodes(&mut self, name: &str) -> [usize; 4] {
+        let known = self.catalog.positions.get(name).copied();
+        let nodes = ACCESSES.map(|access| known.unwrap_or(self.users.len()) + access as usize);
+        if known.is_none() {
+            let [call, _, write, insert] = nodes;
+            self.catalog.positions.insert(name.into(), call);
+            self.catalog.effects.resize_with(insert + 1, Effects::default);
+            self.users.extend([Vec::new(), vec![write], vec![insert], Vec::new()]);
+            let mut include_in = |group, skipped| {
+                for (node, user) in nodes.into_iter().zip(self.nodes(group)).skip(skipped) {
+                    self.users[node].push(user);
+                }
+            };
+            include_in(COMPUTED, 1);
+            if !name.is_ascii() {
+                include_in(NON_ASCII, 0);
+            }
+        }
+        nodes
+    }
+
+    fn define(&mut self, access: Access, name: &str, analysis: &Analysis) {
+        let user = self.nodes(name)[access as usize];
+        let mut effects = self.catalog.resolve_locks(&analysis.effects);
+        for (access, name) in &analysis.uses {
+            let is_volatile = *access == Access::Call && self.catalog.names.may_write(name);
+            effects.insert_if(is_volatile, Effect::Volatile);
+            if let Some(position) = self.catalog.positions.get(name.as_str()) {
+                self.users[position + *access as usize].push(user);
+            }
+        }
+        self.catalog.total.add(&effects);
+        self.catalog.effects[user].add(&effects);
+    }
+
+    /// Computes the transitive closure. A node is revisited only if its set has grown, and sets have a bounded size.
+    fn propagate(&mut self) {
+        let (any_relation, effects) = (self.nodes(COMPUTED), &mut self.catalog.effects);
+        let mut is_pending = Vec::from_iter(effects.iter().map(|it| *it != Effects::default()));
+        let mut pending: VecDeque<_> =
+            (0..effects.len()).filter(|node| is_pending[*node]).collect();
+        while let Some(node) = pending.pop_front() {
+            is_pending[node] = false;
+            let (exact, general) = (effects[node].clone(), generalized(&effects[node]));
+            for &user in &self.users[node] {
+                let added = if any_relation.contains(&user) { &general } else { &exact };
+                if effects[user].add(added) && !std::mem::replace(&mut is_pending[user], true) {
+                    pending.push_back(user);
+                }
+            }
+        }
+    }
+
+    fn finish(self) -> Catalog {
+        let mut catalog = self.catalog;
+        for (name, position) in &catalog.positions {
+            let read = &catalog.effects[position + Access::Read as usize];
+            let is_view = |sources: &Vec<String>| {
+                sources.is_empty() || sources.iter().any(|it| **it != **name)
+            };
+            if read.has(&[Effect::Volatile]) && catalog.sources.get(&**name).is_some_and(is_view) {
+                catalog.names.add_function("", name, true);
+            }
+            if !read.is_trivial() && name.starts_with(|it| "+-*/<>=~!@#%^&|`?".contains(it)) {
+                catalog.operators.push(name.clone());
+            }
+            // The lexical traits take a function with the name of a keyword for a built-in one.
+            catalog.affects_reads |= keyword::of(name.as_bytes()).is_some()
+                && !catalog.effects[position + Access::Call as usize].is_trivial();
+            catalog.has_node_local |= read.has(&[Effect::NodeLocal]);
+            // Only sharding needs to know about unlogged tables, and it examines every statement.
+            catalog.affects_reads |= Effects::of(&[Effect::Volatile, Effect::NodeLocal]).add(read);
+        }
+        catalog
+    }
+}
+
+/// Parses a dependency, which has the form `[select from | update | insert] name [() | for update]`.
+fn dependency(code: &str) -> Analysis {
+    let (tokens, mut analysis) = (Tokens::of(code.as_bytes()), Analysis::default());
+    let has_verb = tokens.name(1).is_some();
+    let name =
+        tokens.qualified(tokens.skip(usize::from(has_verb), &["from"])).unwrap_or_default().1;
+    // Agents of earlier releases send functions without parentheses.
+    analysis.refer(Access::Call, &name);
+    if has_verb {
+        let access = match code.split(' ').next() {
+            Some("select") => Access::Read,
+            Some("insert") => Access::Insert,
+            _ => Access::Write,
+        };
+        analysis.effects = Effects::default();
+        analysis.effects.insert_if(access != Access::Read, Effect::Writes);
+        analysis.refer(access, &name);
+    }
+    if code.ends_with(" for update") {
+        analysis.effects.insert(&[Effect::Volatile, Effect::Writes]);
+        analysis.effects.insert_item(Item::RowLock(name.into()));
+    }
+    analysis
+}
+
+/// The effects of an object that a computed name may denote. Its sequences and table locks are found at run time.
+fn generalized(effects: &Effects) -> Effects {
+    let mut general = effects.without_items();
+    for item in effects.items() {
+        match item {
+            Item::Sequence(_) | Item::TableLock(_) => general.insert(&[item.generalization()]),
+            Item::Setting(_) | Item::RowLock(_) | Item::Missing(_) => {
+                general.insert_item(item.clone())
+            }
+        }
+    }
+    general
+}

@@ -1,0 +1,102 @@
+-- The definitions from which SynapseDB derives the effects of statements. Each row has a kind, a name and code:
+--   table, unlogged, sequence         a relation; the code of a sequence is its OID
+--   stable, volatile                  a function; the code is its schema
+--   routine                           the source of a routine; other languages appear as an unknown command
+--   call, view, read, write, insert   that use of the object also uses the object in the code
+-- Agents exchange these rows. Stored expressions are described by their dependencies, as printing them takes locks.
+with internal as (
+    select array_agg(oid) as schemas from pg_namespace
+    where nspname in ('pg_catalog', 'information_schema', 'synapsedb', 'pg_synapsedb')
+), relation as not materialized (
+    select oid, relname, relkind, relpersistence from pg_class
+    where oid >= 16384 and relkind in ('r', 'p', 'f', 'v', 'm', 'S')
+        and (relpersistence <> 't' or relhastriggers or relhasrules)
+        and (relkind = 'v' or relnamespace <> all ((table internal)::oid[]))
+), routine as (
+    -- Compiled functions that are not volatile have no effects.
+    -- The arguments of set_config matter, so its callers are printed.
+    select p.*, lanname, strpos(prosqlbody::text, ':funcid 2078 ') > 0 as is_printed
+    from pg_proc p join pg_language l on l.oid = prolang
+    where p.oid >= 16384 and pronamespace <> all ((table internal)::oid[])
+        and (lanname not in ('c', 'internal') or provolatile = 'v' or prokind = 'a')
+), expression (kind, name, class, object, tree) as (
+    select kind, relname, class, object, tree
+    from (
+        select case ev_type when '1' then 'view' else 'write' end, ev_class, tableoid, oid, concat(ev_action, ev_qual)
+        from pg_rewrite where oid >= 16384
+        union all select 'read', polrelid, tableoid, oid, concat(polqual, polwithcheck) from pg_policy
+        union all select 'insert', adrelid, tableoid, oid, adbin::text from pg_attrdef
+        union all select 'write', conrelid, tableoid, oid, conbin::text from pg_constraint where contype = 'c'
+        union all select 'write', tgrelid, tableoid, oid, tgqual::text from pg_trigger
+            where tgfoid in (select oid from routine) or tgqual is not null
+        union all select 'write', oid, tableoid, oid, null from pg_class where relkind in ('r', 'p', 'f')
+    ) e (use, owner, class, object, tree)
+    join relation r on r.oid = owner, lateral (select case relkind when 'm' then 'write' else use end) k (kind)
+    union all select 'call', proname, 'pg_proc'::regclass, oid,
+        concat(proargdefaults, case when not is_printed then prosqlbody end) from routine
+    union all select 'read', typname, tableoid, oid, typdefaultbin::text
+        from pg_type where oid >= 16384 and typtype = 'd'
+    union all select 'read', typname, c.tableoid, c.oid, conbin::text
+        from pg_constraint c join pg_type t on t.oid = contypid where contypid >= 16384
+), dependency as (
+    select kind, name, refclassid, refobjid, writes, locks
+    from (select *, tree ~ ':commandType [2-5]' as writes, strpos(tree, ':hasForUpdate true') > 0 as locks
+        from expression offset 0) e,
+        lateral (select distinct refclassid, refobjid from pg_depend
+            where (classid, objid) = (class, object) and deptype = 'n') d
+    where class <> 'pg_class'::regclass or refclassid = 'pg_type'::regclass
+    -- Built-in functions have no entries in pg_depend.
+    union select kind, name, 'pg_proc'::regclass, substring(left(part, 10) from '^[0-9]+')::oid, false, false
+    from expression, unnest((string_to_array(tree, ':funcid '))[2:]) part
+)
+select case when relkind = 'S' then 'sequence' when relkind = 'v' then 'view' when relpersistence = 'u' then 'unlogged'
+        else 'table' end as kind,
+    relname::text as name, case relkind when 'S' then oid::text else '' end collate "C" as code
+from relation
+union all select distinct case provolatile when 'v' then 'volatile' else 'stable' end, proname, nspname::text
+    from pg_proc join pg_namespace n on n.oid = pronamespace
+union all select 'routine', proname, case
+        when is_printed then coalesce(pg_get_function_sqlbody(oid), '')
+        when lanname in ('sql', 'plpgsql') then prosrc
+        else concat('execute unknown(''', replace(prosrc, '''', ''''''), ''')') end
+    from routine
+    where lanname not in ('c', 'internal') or provolatile = 'v' and coalesce(probin, '') !~ concat(
+        '(^|/)(uuid-ossp|pgcrypto|citext|hstore|ltree|moddatetime|insert_username|lo|tcn|pg_uuidv7|vector',
+        '|pg_stat_statements|pg_buffercache|pg_prewarm|pg_visibility|pg_freespacemap|pg_walinspect|pgstattuple',
+        '|postgis-[0-9.]+|pgrowlocks|pageinspect|amcheck|sslinfo|tsm_system_rows|tsm_system_time)$')
+-- The notation row.function.
+union all select 'read', proname, format('%I()', proname) from routine
+    where prokind = 'f' and pronargs - pronargdefaults <= 1
+        and (select typtype from pg_type where oid = proargtypes[0]) in ('c', 'p')
+-- Casts, and the operators behind IN, LIKE and similar syntax, can run in any statement.
+union all select 'read', '', format('%I()', proname) from pg_cast join routine p on p.oid = castfunc
+union all select 'read', case when oprname ~ '^([<>]?=|<>?|>|!?~~?[*]?)$' then '' else oprname end,
+        format('%I()', proname)
+    from pg_operator join routine p on p.oid = oprcode
+union all select kind, name, format('%I()', proname)
+    from dependency join pg_proc p on p.oid = case refclassid when 'pg_proc'::regclass then refobjid
+        when 'pg_operator'::regclass then (select oprcode::oid from pg_operator where oid = refobjid) end
+    where provolatile = 'v' or p.oid >= 16384
+union all select kind, name, format('select from %I', t.typname)
+    from dependency join pg_type a on (a.tableoid, a.oid) = (refclassid, refobjid)
+    join pg_type t on t.oid = case a.typelem when 0 then a.oid else a.typelem end where t.typtype = 'd'
+union all select use, name, format('%s %I%s', verb, relname, case when locks then ' for update' end)
+    from dependency join relation r on ('pg_class'::regclass, r.oid) = (refclassid, refobjid), lateral (
+        values (kind, case when writes or relkind = 'S' then 'insert' else 'select from' end),
+            (case kind when 'view' then 'write' end, 'update'), (case kind when 'view' then 'insert' end, 'insert')
+    ) u (use, verb)
+    where use is not null and relname <> name
+union all select kind, a.relname, format('%s %I', verb, b.relname)
+    from (
+        select 'write', inhparent, 'update', inhrelid from pg_inherits
+        union all select 'write', confrelid,
+                case when 'd' in (confdeltype, confupdtype) then 'insert' else 'update' end, conrelid
+            from pg_constraint where contype = 'f' and (confdeltype not in ('a', 'r') or confupdtype not in ('a', 'r'))
+        -- Identity columns, which partitions share with their root.
+        union all select 'insert', owner, 'insert', objid from pg_depend, lateral (
+            with recursive tree (owner) as (
+                select refobjid union select inhrelid from pg_inherits join tree on inhparent = owner)
+            table tree) t
+            where classid = 'pg_class'::regclass and refclassid = classid and deptype = 'i' and refobjsubid > 0
+    ) e (kind, owner, verb, used)
+    join relation a on a.oid = owner join relation b on b.oid = used

@@ -1,0 +1,19 @@
+-- A value that changes with the definitions from which SynapseDB derives the effects of statements.
+select concat(count(*), ':', sum(hashtextextended(version, 0)))
+from (
+    select 0::oid, concat(xmin, ctid) from pg_proc where oid >= 16384
+    union all select 0, concat(xmin, ctid) from pg_operator where oid >= 16384
+    union all select 0, concat(xmin, ctid) from pg_cast where oid >= 16384
+    union all select 0, concat(xmin, ctid) from pg_type where oid >= 16384 and typtype = 'd'
+    union all select 0, concat(xmin, ctid) from pg_rewrite where oid >= 16384
+    union all select 0, concat(xmin, ctid) from pg_trigger where not tgisinternal
+    union all select 0, concat(xmin, ctid) from pg_policy
+    union all select inhrelid, concat(xmin, ctid) from pg_inherits
+    union all select adrelid, concat(xmin, ctid) from pg_attrdef
+    union all select conrelid, concat(xmin, ctid) from pg_constraint where contype in ('c', 'f')
+    union all select oid, concat(oid, relname, relpersistence) from pg_class
+        where oid >= 16384 and relkind not in ('i', 'I', 't')
+    union all select objid, concat(xmin, ctid) from pg_depend
+        where refclassid = 'pg_type'::regclass and classid = 'pg_class'::regclass
+) found (relation, version)
+where relation not in (select oid from pg_class where relpersistence = 't')

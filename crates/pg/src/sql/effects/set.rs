@@ -1,0 +1,177 @@
+//! The effects that SQL can have, and those of the built-in functions.
+
+use std::mem::discriminant;
+use std::sync::Arc;
+
+use crate::sql::keyword::{self, Function};
+use crate::sql::traits::Flags;
+
+/// The maximum number of items of one kind. It keeps the propagation linear in the size of the schema.
+const ITEMS_MAX: usize = 64;
+
+/// Something that SQL may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// Runs code that cannot be analyzed.
+    Unknown,
+    /// Calls a volatile function, or locks rows.
+    Volatile,
+    /// Writes to the database.
+    Writes,
+    /// Ends transactions.
+    Commits,
+    /// Changes a session parameter that the server lists.
+    Sets,
+    /// Changes a session parameter with a computed name. The server cannot list custom parameters.
+    SetsComputed,
+    /// Changes `synapsedb.commit_scope`, for the session or the transaction.
+    SetsScope,
+    /// Changes a parameter whose computed name may be `synapsedb.commit_scope`.
+    MaySetScope,
+    /// Creates session state other than parameters.
+    Holds,
+    /// Releases such state.
+    Releases,
+    /// Acquires an advisory lock.
+    AdvisoryLock,
+    /// Uses state that each server has for itself, such as a lock or an unlogged table.
+    NodeLocal,
+    /// Locks rows or tables that are known only at run time.
+    LocksAny,
+    /// Advances a sequence.
+    Draws,
+    /// Advances a sequence that is known only at run time.
+    DrawsAny,
+    /// Calls `setval` for such a sequence.
+    SetsAnySequence,
+    /// Calls `currval` or `lastval`.
+    ReadsSequence,
+}
+
+/// An effect on a specific object.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Item {
+    /// Changes this custom parameter for the session.
+    Setting(Arc<str>),
+    /// Advances the sequence with this OID.
+    Sequence(u32),
+    /// Locks rows of this table.
+    RowLock(Arc<str>),
+    /// Locks this table against writers.
+    TableLock(Arc<str>),
+    /// Appears to call or insert into an object that the catalog lacks.
+    Missing(Arc<str>),
+}
+
+/// Everything that some SQL may do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Effects {
+    bits: u32,
+    /// Sorted.
+    items: Vec<Item>,
+}
+
+impl Item {
+    /// The effect that covers all items of this kind.
+    pub(super) fn generalization(&self) -> Effect {
+        match self {
+            Self::Setting(_) => Effect::SetsComputed,
+            Self::Sequence(_) => Effect::DrawsAny,
+            Self::RowLock(_) | Self::TableLock(_) => Effect::LocksAny,
+            Self::Missing(_) => Effect::Draws,
+        }
+    }
+}
+
+impl Effects {
+    /// The set of these effects.
+    pub fn of(effects: &[Effect]) -> Self {
+        Self { bits: bits(effects), items: Vec::new() }
+    }
+
+    /// The effects of a statement that cannot be analyzed.
+    pub fn unknown() -> Self {
+        Self::of(&[Effect::Unknown, Effect::Volatile])
+    }
+
+    /// The effects of a fast-path call of the function with this OID.
+    pub fn of_function_call(oid: u32) -> Self {
+        match oid {
+            2880..=2883 | 2886..=2889 | 3089..=3096 => Self::of_built_in("pg_advisory_lock"),
+            ..16384 => Self::default(),
+            _ => Self::of(&[Effect::Unknown]),
+        }
+    }
+
+    /// Whether the set contains one of these effects.
+    #[inline]
+    pub fn has(&self, any: &[Effect]) -> bool {
+        self.bits != 0 && self.bits & bits(any) != 0
+    }
+
+    /// Whether the set contains nothing but [`Effect::Volatile`].
+    pub fn is_trivial(&self) -> bool {
+        self.bits & !(1 << Effect::Volatile as u32) == 0 && self.items.is_empty()
+    }
+
+    /// The effects on specific objects.
+    pub fn items(&self) -> &[Item] {
+        &self.items
+    }
+
+    /// Adds another set. Returns whether this set has grown.
+    pub fn add(&mut self, other: &Self) -> bool {
+        let before = (self.bits, self.items.len());
+        self.bits |= other.bits;
+        other.items.iter().for_each(|item| self.insert_item(item.clone()));
+        before != (self.bits, self.items.len())
+    }
+
+    pub(super) fn insert(&mut self, effects: &[Effect]) {
+        self.bits |= bits(effects);
+    }
+
+    pub(super) fn insert_if(&mut self, condition: bool, effect: Effect) {
+        self.bits |= u32::from(condition) << effect as u32;
+    }
+
+    pub(super) fn insert_item(&mut self, item: Item) {
+        let Err(at) = self.items.binary_search(&item) else { return };
+        let same_kind = self.items.iter().filter(|it| discriminant(*it) == discriminant(&item));
+        match same_kind.count() < ITEMS_MAX {
+            true => self.items.insert(at, item),
+            false => self.insert(&[item.generalization()]),
+        }
+    }
+
+    pub(super) fn without_items(&self) -> Self {
+        Self { bits: self.bits, items: Vec::new() }
+    }
+
+    /// The effects of a built-in function whose arguments are unknown.
+    pub(super) fn of_built_in(name: &str) -> Self {
+        use Effect as E;
+        let starts = |any: &[&str]| any.iter().any(|prefix| name.starts_with(prefix));
+        let mut effects = Self::of(match name {
+            "set_config" => &[E::Sets, E::SetsComputed, E::MaySetScope],
+            "nextval" => &[E::Draws],
+            "setval" => &[E::Draws, E::NodeLocal],
+            "currval" | "lastval" => &[E::ReadsSequence],
+            _ if starts(&["query_to_xml", "ts_stat"]) => &[E::Unknown],
+            _ if starts(&["pg_advisory_unlock", "lo_", "loread", "lowrite"]) => &[E::NodeLocal],
+            _ if starts(&["pg_advisory_", "pg_try_advisory_"]) => &[E::AdvisoryLock, E::NodeLocal],
+            _ => &[],
+        });
+        if let Some(Function::Flags(flags)) = keyword::function(name.as_bytes()) {
+            effects.insert_if(flags.has(Flags::WRITES), E::Writes);
+            effects.insert_if(flags.has(Flags::MAY_HOLD), E::Holds);
+            effects.insert_if(flags.has(Flags::MAY_RELEASE), E::Releases);
+        }
+        effects
+    }
+}
+
+#[inline]
+fn bits(effects: &[Effect]) -> u32 {
+    effects.iter().fold(0, |bits, effect| bits | 1 << *effect as u32)
+}
