@@ -54,8 +54,6 @@ async fn write_every_kind(bank: &Bank, old: &Stalled<'_>) {
         "update parents set id = 3 where id = 2;
          update labels set name = 'A' where name = 'a'; delete from labels where name = 'b'",
         "call deposit_each(2, 3, 4)",
-        // The router closes the procedure's bracket after its response. Until then, direct writes are orphans too.
-        "select",
     ] {
         session.rows(statement).await.unwrap();
     }

@@ -7,7 +7,6 @@ use synapsedb_pg::wire::backend;
 
 use super::client::ClientStream;
 use super::commit::outcome_marker::WROTE;
-use super::commit::warnings::CommitWarnings;
 use super::commit::{CommitState, unknown_gid};
 use super::completion::{Completion, CycleEnd};
 use super::context::SessionContext;
@@ -208,6 +207,9 @@ impl ResponseForwarder<'_> {
     }
 
     fn error(&mut self, server: &mut Connection, body: &[u8]) -> Action {
+        if let Some(action) = self.commit.warnings.take_error(body) {
+            return action;
+        }
         self.commit.wrapper.fail();
         let was_copying = server.expected.is_copying();
         let action = self.translate_error(server, body);
@@ -231,6 +233,7 @@ impl ResponseForwarder<'_> {
             return Action::Drop;
         }
         match self.commit.warnings.error_for(body) {
+            Some(_) if self.commit.warnings.follows_error() => Action::Drop,
             Some(error) => {
                 self.commit.wrapper.fail();
                 Action::Replace(error)
@@ -247,8 +250,10 @@ impl ResponseForwarder<'_> {
             && !self.commit.wrapper.is_active()
             && !self.commit.scope.has_responded()
             && self.client.pacing.holds_back(server)
+            && !self.client.inbox.is_batch_open()
             && !self.client.pacing.must_rerun();
         if is_complete && self.commit.confirms_request(server) {
+            server.status = status;
             return Action::Drop;
         }
         let resubmits = !is_hidden && self.commit.wrapper.resubmits_after(status);
@@ -264,7 +269,9 @@ impl ResponseForwarder<'_> {
         if !clients || resubmits {
             return Action::Drop;
         }
-        self.commit.warnings = CommitWarnings::default();
+        let is_idle =
+            status == b'I' && server.expected.is_settled() && !self.client.inbox.is_batch_open();
+        self.commit.warnings.responded(is_idle);
         if self.client.pacing.must_rerun() {
             self.statements.forget_parsed();
         }
@@ -395,10 +402,7 @@ impl ResponseForwarder<'_> {
         }
         self.commit.note_error(hidden);
         if let Some(error) = self
-            .commit
-            .warnings
-            .unconfirmed()
-            .or_else(|| self.deadlock(server, body))
+            .deadlock(server, body)
             .or_else(|| self.commit.explain(self.context, self.shards, server, body))
         {
             return Action::Replace(error);

@@ -120,6 +120,13 @@ fn internal_commits() -> Vec<Step> {
         q("select 1; commit"),
         q("call twice()").shows(&["C CALL", "Z I"]),
         batches(&["call twice()"]).shows(&["C CALL", "Z I"]),
+        // The response to the first request arrives while the second is incomplete.
+        x(batch("select 1")
+            .into_iter()
+            .chain([sync()])
+            .chain(batch("call missing()"))
+            .chain(batch("create table u ()"))
+            .chain([sync()])),
         q("do $$ begin insert into t values ('bracket'); commit; raise 'failed'; end $$"),
         x(batch(BRACKET)
             .into_iter()

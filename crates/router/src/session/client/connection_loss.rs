@@ -177,7 +177,11 @@ impl LostConnection {
                 || commit.requests.opens()
                     && server.expected.cycles() == 1
                     && !inbox.is_batch_open(),
-            traits,
+            traits: if commit.warnings.is_confirming() {
+                traits.with(Flags::WRITES)
+            } else {
+                traits
+            },
         }
     }
 

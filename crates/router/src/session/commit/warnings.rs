@@ -15,6 +15,7 @@ use synapsedb_pg::wire::backend;
 use super::CommitState;
 use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
+use crate::session::downstream::Action;
 use crate::wire::messages::{Failure, error_field};
 
 /// The function that raises the warning. Unlike the message, its name does not depend on `lc_messages`.
@@ -29,6 +30,7 @@ pub(crate) struct CommitWarnings {
     may_be_suppressed: bool,
     /// The request is complete, and the router's own commit is in progress.
     is_confirming: bool,
+    has_request_failed: bool,
     /// The client has received the error, so the rest of the response is dropped.
     has_failed: bool,
     /// The request to the agent. The server's response waits for it, beginning with the warning.
@@ -79,9 +81,27 @@ impl CommitWarnings {
             && text.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME));
     }
 
-    /// The error that replaces any error of the router's own commit, because the request has not been rolled back.
-    pub(crate) fn unconfirmed(&self) -> Option<Bytes> {
-        self.is_confirming.then(canceled_wait)
+    /// Takes an ErrorResponse. An error of the router's own commit is replaced, because it rolls nothing back.
+    pub(crate) fn take_error(&mut self, error: &[u8]) -> Option<Action> {
+        self.has_request_failed |= !self.is_confirming;
+        let is_own = self.is_confirming && error_field(error, b'V') == Some("ERROR");
+        is_own.then(|| {
+            if self.follows_error() { Action::Drop } else { Action::Replace(canceled_wait()) }
+        })
+    }
+
+    pub(crate) fn is_confirming(&self) -> bool {
+        self.is_confirming
+    }
+
+    /// Whether the router's own commit follows a failed request, which must not get a second error.
+    pub(crate) fn follows_error(&self) -> bool {
+        self.is_confirming && self.has_request_failed
+    }
+
+    /// The client receives ReadyForQuery.
+    pub(crate) fn responded(&mut self, is_idle: bool) {
+        *self = Self { may_be_suppressed: self.may_be_suppressed && !is_idle, ..Self::default() };
     }
 
     /// Takes the DataRow of a marker, whose last column shows whether it has lowered `client_min_messages`.

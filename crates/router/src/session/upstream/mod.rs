@@ -153,7 +153,8 @@ impl<'a> Forwarder<'a, '_> {
         let ends = tag == b'S' || matches!(tag, b'Q' | b'F') && !in_batch;
         if ends && matches!(step, Step::Next) {
             self.follow_request();
-            if self.server.is_bracketed {
+            // After an error in an earlier batch, a Query gets no response before the next Sync.
+            if self.server.is_bracketed && (tag == b'S' || self.server.expected.cycles() == 1) {
                 self.client.pacing.pause_after_request();
             }
             self.settings.effects.expire_validation();
