@@ -52,6 +52,7 @@ pub(super) async fn run(context: Arc<BackupContext>, stop: Shutdown) -> Result<(
             stop.run_until_cancelled(tokio::time::sleep(PAUSE)).await;
         }
     }
+    context.archived.send_replace(None);
     stop.cancelled().await;
     Ok(())
 }
