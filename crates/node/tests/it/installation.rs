@@ -117,9 +117,10 @@ async fn catalog_writes_work_on_this_major_version() {
     let server = node.agent_server();
     node.kill_agent();
     assert_eq!(server.rows(UNPROTECTED_WRITERS).await, Vec::<String>::new());
-    // Owner functions reset the session's settings.
+    // Owner functions reset the session's settings, so a new session must start with this one.
     server.sql("alter role session_user set session_replication_role = replica").await;
-    server.sql(&format!("begin; {} rollback", include_str!("catalog_writes.sql"))).await;
+    let script = format!("begin; {} rollback", include_str!("catalog_writes.sql"));
+    server.session().await.rows(&script).await.unwrap();
 
     let number = server.value("select pg_replication_origin_create('former')").await;
     let rename = include_str!("../../../replica/src/catalog_writes/rename_origin.sql");
