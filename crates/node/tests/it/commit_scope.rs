@@ -385,6 +385,7 @@ async fn hidden_setters(cluster: &Fixture, server: &Server, startup: &[(&str, &s
         format!("{COMPUTED}; {ADD}; commit; select 1"),
         in_block,
         "call add_by_table()".to_owned(),
+        "do $$ begin execute lower('SELECT ADD_') || 'globally()'; commit; end $$".to_owned(),
     ] {
         client.query(&sql, "E 0A000, Z I", 0).await;
     }

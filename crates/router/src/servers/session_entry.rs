@@ -158,7 +158,7 @@ pub(crate) struct SessionEntry {
     pub(crate) prepared: Cell<usize>,
     /// Its part in shared listeners, if it has ever listened.
     pub(crate) subscriber: OnceCell<Rc<Subscriber>>,
-    /// Cancels its global commit, while one is in progress.
+    /// Cancels its global commit or its wait for the catalog of effects, while one is in progress.
     pub(crate) commit: RefCell<Option<CancellationToken>>,
     /// Its transaction has specified a shard key, locked rows, or started a global commit.
     pub(crate) uses_shard_map: Cell<bool>,

@@ -216,6 +216,7 @@ impl ResponseForwarder<'_> {
         self.statements.preamble.failed(server);
         self.completion.maintenance.failed();
         self.settings.effects.note_error(body);
+        self.settings.custom.note_error();
         self.completion.databases.failed();
         // After COPY by Execute, the server skips messages up to a Sync, and has ignored any Sync before the data.
         if was_copying && server.expected.cycles() == 0 {
@@ -349,12 +350,6 @@ impl ResponseForwarder<'_> {
         if matches!(body, b"DISCARD ALL\0" | b"DISCARD SEQUENCES\0") {
             self.sequences.saved.clear();
             server.residue = None;
-        }
-        if body == b"DISCARD ALL\0"
-            && !self.settings.effects.current().may_pin()
-            && server.expected.cycles() <= 1
-        {
-            self.settings.custom.discarded();
         }
         self.commit.warnings.statement_ended();
         match body {

@@ -10,6 +10,7 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::effects::{Effect, Effects, Item, runs_code};
 use synapsedb_pg::sql::traits::{Flags, Traits};
 use synapsedb_pg::sql::{commits, prepared_names};
+use tokio_util::sync::CancellationToken;
 
 use super::context::SessionContext;
 use super::moves::MoveAction;
@@ -120,6 +121,14 @@ impl SessionEffects {
             for name in prepared_names::executed(text) {
                 let (text, traits) = statements.prepared_text(name.as_bytes()).unwrap_or_default();
                 found.effects.add(&snapshot.catalog.effects_of(text, traits));
+                if traits.has(Flags::MAY_SET) {
+                    let is_computed = traits.has(Flags::SETS_UNNAMED);
+                    found.effects.add(&Effects::of(&[if is_computed {
+                        Effect::SetsComputed
+                    } else {
+                        Effect::Sets
+                    }]));
+                }
             }
         }
         let staleness = match self.is_validated {
@@ -169,17 +178,21 @@ impl SessionEffects {
         self.unverified.is_some()
     }
 
-    /// Validates the catalog for the current request.
+    /// Validates the catalog for the current request. Returns false if the client has canceled the request.
     ///
     /// # Errors
     /// The connection was lost.
     pub(super) async fn prepare(
         &mut self,
-        worker: &Worker,
+        context: &SessionContext,
         server: &mut Connection,
-    ) -> Result<(), QueryError> {
-        self.is_validated = self.validate(worker, server).await?;
-        Ok(())
+    ) -> Result<bool, QueryError> {
+        context.entry.commit.replace(Some(CancellationToken::new()));
+        let validated = self.validate(&context.worker, server).await;
+        let is_canceled = context.entry.commit.take().is_some_and(|token| token.is_cancelled());
+        self.is_validated = validated? && !is_canceled;
+        self.rejected_at.take_if(|_| is_canceled);
+        Ok(!is_canceled)
     }
 
     /// Returns the actual effects of the recorded statements.

@@ -38,6 +38,8 @@ async fn a_late_cancel_request_does_not_hit_the_next_client() {
     let running = start_with(config, &[address], Some(1), &server.address());
     let (one, other) =
         (running.connect(Endpoint::Write).await, running.connect(Endpoint::Write).await);
+    // The first statement waits for the catalog of effects.
+    one.batch_execute("select").await.unwrap();
     let token = one.cancel_token();
     let cancel = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -71,4 +73,32 @@ async fn a_deadlock_victim_receives_40p01_once() {
     assert_eq!(code(&error), Some(&SqlState::QUERY_CANCELED));
     drop(client);
     running.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_waits_for_the_catalog_can_be_canceled() {
+    let server = Server::start();
+    for pool_mode in [PoolMode::Transaction, PoolMode::Session] {
+        let running = start_with(
+            Config { pool_mode, ..config() },
+            &[server.address()],
+            Some(1),
+            &server.address(),
+        );
+        let (client, locker) =
+            (running.connect(Endpoint::Write).await, running.connect(Endpoint::Write).await);
+        locker.batch_execute("begin; lock pg_policy").await.unwrap();
+        client.batch_execute("drop view if exists absent").await.unwrap();
+        let cancel = async {
+            let waits = "select from pg_locks where not granted
+                union all select from pg_stat_clear_snapshot(), pg_stat_activity where wait_event = 'PgSleep'";
+            while locker.query(waits, &[]).await.unwrap().is_empty() {}
+            client.cancel_token().cancel_query(NoTls).await.unwrap();
+        };
+        let (result, ()) = tokio::join!(client.batch_execute("select pg_sleep(60)"), cancel);
+        assert_eq!(code(&result.unwrap_err()), Some(&SqlState::QUERY_CANCELED));
+        locker.batch_execute("rollback").await.unwrap();
+        client.batch_execute("select").await.unwrap();
+        running.end().await;
+    }
 }

@@ -24,14 +24,39 @@ async fn a_parameter_with_a_computed_name_is_kept() {
     let keep = "create function keep(name text) returns text return set_config('app.' || name, 'kept', false)";
     create(&cluster, "computed", keep).await;
     let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
-    for sql in ["select computed.keep('a')", "select set_config('app.' || chr(97), 'kept', false)"]
-    {
+    for (sql, reset) in [
+        ("select computed.keep('a')", "discard all"),
+        ("select set_config('app.' || chr(97), 'kept', false)", "close all; reset all;"),
+        (
+            "prepare p as select set_config($1, 'kept', false); execute p('app.' || 'a'); deallocate p",
+            "reset all",
+        ),
+    ] {
         client.value(sql).await;
+        client.value("begin; reset all; rollback").await;
         assert_eq!(client.value("select current_setting('app.a', true)").await, "kept", "{sql}");
         assert!(is_pinned(&mut client).await);
-        client.value("discard all").await;
+        client.value(reset).await;
         assert!(!is_pinned(&mut client).await);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_parameter_set_by_dynamic_sql_follows_the_client_to_the_readers() {
+    let cluster = crate::shared().await;
+    let objects = "create function enter_tenant(id int) returns void language plpgsql as
+            $$ declare q text := 'RESET ROLE; SET app.tenant = ' || id; begin execute q; end $$;
+        create function own_tenant() returns text return current_setting('app.tenant', true);
+        create table tenant_task (owner text primary key); insert into tenant_task values ('7'), ('8');
+        alter table tenant_task enable row level security, force row level security;
+        create policy own on tenant_task using (owner = own_tenant());
+        create view open_task as table tenant_task";
+    create(&cluster, "tenancy", objects).await;
+    let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
+    client.value("select tenancy.enter_tenant(7)").await;
+    assert_eq!(client.value("table tenancy.open_task").await, "7");
+    assert!(client.value("show synapsedb.last_route").await.contains("read:"));
+    client.value("drop schema tenancy cascade").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,14 +124,14 @@ async fn audit_triggers_and_common_extensions_keep_transaction_pooling() {
         create table account (id uuid primary key default uuid_generate_v4(), name citext,
             salt text default gen_salt('md5'));
         create table account_log (like account);
-        create function audit() returns trigger language plpgsql as $$
+        create function log_row() returns trigger language plpgsql as $$
             declare command text := 'select 1';
             begin
                 execute format('insert into audited.%s_log select ($1).*', tg_table_name) using new;
                 execute command;
                 return null;
             end $$;
-        create trigger audit after insert on account for each row execute function audit()"#;
+        create trigger audit after insert on account for each row execute function log_row()"#;
     create(&cluster, "audited", objects).await;
     let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
     client.value("insert into audited.account (name) values ('set a.b')").await;

@@ -9,6 +9,7 @@ use super::plpgsql::{self, Fragment};
 use super::set::{Effect as E, Effects, Item};
 use super::template::{self, COMPUTED, UNQUOTED};
 use crate::sql::tokens::{Tokens, is_temporary_schema};
+use crate::sql::traits::mentions_commit_scope;
 use crate::sql::tree::{self, find, list, names, open, text};
 use crate::sql::{guarded, parse};
 
@@ -40,6 +41,8 @@ pub(super) struct Analysis {
     /// The name [`COMPUTED`] stands for any relation.
     pub(super) uses: BTreeSet<(Access, String)>,
     depth: u32,
+    /// Unknown code has mentioned a command with a SET clause.
+    expects_set_clause: bool,
 }
 
 impl Analysis {
@@ -57,18 +60,65 @@ impl Analysis {
 
     /// Records code that cannot be analyzed. It is assumed to do everything that its text mentions.
     pub(super) fn opaque(&mut self, code: &str) {
-        let code = code.to_ascii_lowercase();
-        let is_separator = |it: char| !it.is_alphanumeric() && it != '_';
         self.effects.insert(&[E::Unknown]);
-        self.effects.insert_if(code.contains("commit_scope"), E::MaySetScope);
-        for before in code.rsplit('(').skip(1) {
-            let name = before.trim_end().rsplit(is_separator).next();
-            self.refer(Access::Call, name.unwrap_or_default());
+        self.effects.insert_if(mentions_commit_scope(code.as_bytes()), E::MaySetScope);
+        let code = code.replace("\\n", " ");
+        let tokens = Tokens::of(code.as_bytes());
+        for at in 0..tokens.len() {
+            let name = tokens.name(at).unwrap_or_default();
+            let target = || {
+                tokens
+                    .qualified(tokens.skip(at + 1, &["from", "table", "only"]))
+                    .unwrap_or_default()
+                    .1
+            };
+            self.expects_set_clause |= matches!(name.as_str(), "update" | "alter");
+            match name.as_str() {
+                "into" | "copy" => self.refer(Access::Insert, &target()),
+                "update" | "delete" | "truncate" => self.refer(Access::Write, &target()),
+                "set" => self.mentioned_set(&tokens, at),
+                "set_config" => {
+                    let name = tokens.string(at + 2).unwrap_or_default();
+                    let name = String::from_utf8_lossy(&name).replace(['%', '{'], COMPUTED);
+                    let is_known = !name.is_empty()
+                        && !name.contains(COMPUTED)
+                        && tokens.is(at + 3, &[",", ":"]);
+                    let end = tokens.top_level(at + 1).next().unwrap_or(tokens.len());
+                    self.set(&name, is_known, tokens.is(end.saturating_sub(2), &["true"]));
+                }
+                _ if tokens.is(at + 1, &["("]) => self.refer(Access::Call, &name),
+                _ => self.refer(Access::Read, &name),
+            }
         }
-        for command in code.split(['\'', '"', ';']).filter_map(|it| it.strip_prefix("set ")) {
-            let name = command.trim_start_matches("session ").split([' ', '=']).next();
-            let may_be_custom = name.is_none_or(|it| it.is_empty() || it.contains(['.', '%', '{']));
-            self.effects.insert_if(may_be_custom, E::SetsComputed);
+        self.strings(&code);
+    }
+
+    /// Treats the strings in code as unknown code. Other languages also put strings in double quotes.
+    fn strings(&mut self, code: &str) {
+        let tokens = Tokens::of(if self.depth <= DEPTH_MAX { code.as_bytes() } else { b"" });
+        self.depth += 1;
+        for at in 0..tokens.len() {
+            let string = tokens.string(at).map(|it| String::from_utf8_lossy(&it).into_owned());
+            if let Some(string) = string.or_else(|| tokens.name(at).filter(|it| it.contains(' '))) {
+                self.opaque(&string);
+            }
+        }
+        self.depth -= 1;
+    }
+
+    /// Records a SET in unknown code, which may end before the parameter's name does.
+    fn mentioned_set(&mut self, tokens: &Tokens<'_>, at: usize) {
+        let (mut end, mut name) = (tokens.skip(at + 1, &["session", "local"]), String::new());
+        while tokens.is(end + 1, &["."]) {
+            name.extend([&tokens.name(end).unwrap_or_default(), "."]);
+            end += 2;
+        }
+        name += &tokens.name(end).unwrap_or(COMPUTED.to_owned());
+        let is_known =
+            !name.contains(COMPUTED) && (!name.contains('.') || tokens.is(end + 1, &["=", "to"]));
+        let is_first = at == 0 || tokens.is(at - 1, &[";", "`"]);
+        if is_first && !self.expects_set_clause || name.contains('.') && (is_first || is_known) {
+            self.set(&name, is_known, tokens.is(at + 1, &["local"]));
         }
     }
 
@@ -85,24 +135,25 @@ impl Analysis {
 
     fn routine(&mut self, body: &str) {
         self.depth += 1;
-        for fragment in plpgsql::fragments(body) {
-            let (Fragment::Static(sql) | Fragment::Dynamic(sql)) = &fragment;
-            if let (Some(tree), Fragment::Dynamic(_)) = (self.statement(sql), &fragment) {
+        let (fragments, mut unresolved) = (plpgsql::fragments(body), Vec::new());
+        for fragment in &fragments {
+            let (Fragment::Static(sql) | Fragment::Dynamic(sql)) = fragment;
+            if let (Some(tree), Fragment::Dynamic(_)) = (self.statement(sql), fragment) {
                 let targets = &open(&tree[0]["stmt"]).1["target_list"];
                 let command = template::evaluate(&open(&targets[0]).1["val"]);
                 if command.contains(UNQUOTED) {
                     self.effects.insert(&[E::LocksAny, E::NodeLocal]);
+                    unresolved.push(sql);
                 }
                 self.statement(&command);
+            } else {
+                unresolved.push(sql);
             }
         }
         self.depth -= 1;
         if self.effects.has(&[E::Unknown]) {
             // Any string constant may become part of a command.
-            let tokens = Tokens::of(body.as_bytes());
-            for string in (0..tokens.len()).filter_map(|at| tokens.string(at)) {
-                self.opaque(&String::from_utf8_lossy(&string));
-            }
+            unresolved.into_iter().for_each(|sql| self.strings(sql));
         }
     }
 
@@ -213,7 +264,8 @@ impl Analysis {
     fn expression(&mut self, kind: &str, fields: &Value, root: &Value) {
         match (kind, last_name(&fields["funcname"]), list(&fields["args"])) {
             ("FuncCall", "set_config", [name, _, is_local]) => {
-                let is_local = open(is_local).1["val"]["Boolval"]["boolval"] == true;
+                let is_local = open(is_local).1["val"]["Boolval"]["boolval"] == true
+                    || matches!(template::constant(is_local), Some("t" | "true" | "on"));
                 // pg_dump takes the name from pg_settings, which has no custom parameters.
                 let is_listed = last_name(&open(name).1["fields"]) == "name"
                     && matches!(find(root, "RangeVar")[..], [only] if only["relname"] == "pg_settings");

@@ -52,6 +52,8 @@ struct Graph {
     catalog: Catalog,
     /// For each element of the catalog's effects, the elements that include it.
     users: Vec<Vec<usize>>,
+    /// The reads of tables. A policy whose function is merely declared volatile does not make them volatile.
+    table_reads: BTreeSet<usize>,
 }
 
 impl Analyzer {
@@ -141,6 +143,7 @@ impl Graph {
         effects[read].insert_if(kind == "unlogged", Effect::NodeLocal);
         match (kind.as_str(), code.parse()) {
             ("table" | "unlogged", _) => {
+                self.table_reads.insert(read);
                 sources.entry(name.clone()).or_default().push(name.clone())
             }
             ("view", _) => {
@@ -179,7 +182,7 @@ impl Graph {
         let mut effects = self.catalog.resolve_locks(&analysis.effects);
         for (access, name) in &analysis.uses {
             let is_volatile = *access == Access::Call && self.catalog.names.may_write(name);
-            effects.insert_if(is_volatile, Effect::Volatile);
+            effects.insert_if(is_volatile && !self.table_reads.contains(&user), Effect::Volatile);
             if let Some(position) = self.catalog.positions.get(name.as_str()) {
                 self.users[position + *access as usize].push(user);
             }
@@ -198,6 +201,9 @@ impl Graph {
             is_pending[node] = false;
             let (exact, general) = (effects[node].clone(), generalized(&effects[node]));
             for &user in &self.users[node] {
+                if exact.is_trivial() && self.table_reads.contains(&user) {
+                    continue;
+                }
                 let added = if any_relation.contains(&user) { &general } else { &exact };
                 if effects[user].add(added) && !std::mem::replace(&mut is_pending[user], true) {
                     pending.push_back(user);
@@ -258,6 +264,8 @@ fn dependency(code: &str) -> Analysis {
 /// The effects of an object that a computed name may denote. Its sequences and table locks are found at run time.
 fn generalized(effects: &Effects) -> Effects {
     let mut general = effects.without_items();
+    // One such table must not make every generic audit trigger fail or pin its session.
+    general.weaken(&[Effect::AdvisoryLock, Effect::SetsComputed]);
     for item in effects.items() {
         match item {
             Item::Sequence(_) | Item::TableLock(_) => general.insert(&[item.generalization()]),

@@ -24,7 +24,8 @@ with internal as (
     from (
         select case ev_type when '1' then 'view' else 'write' end, ev_class, tableoid, oid, concat(ev_action, ev_qual)
         from pg_rewrite where oid >= 16384
-        union all select 'read', polrelid, tableoid, oid, concat(polqual, polwithcheck) from pg_policy
+        union all select case when polcmd in ('a', 'd') then 'write' else 'read' end, polrelid, tableoid, oid,
+            concat(polqual, polwithcheck) from pg_policy
         union all select 'insert', adrelid, tableoid, oid, adbin::text from pg_attrdef
         union all select 'write', conrelid, tableoid, oid, conbin::text from pg_constraint where contype = 'c'
         union all select 'write', tgrelid, tableoid, oid, tgqual::text from pg_trigger

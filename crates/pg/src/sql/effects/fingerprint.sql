@@ -5,7 +5,12 @@ from (
     union all select 0, concat(xmin, ctid) from pg_operator where oid >= 16384
     union all select 0, concat(xmin, ctid) from pg_cast where oid >= 16384
     union all select 0, concat(xmin, ctid) from pg_type where oid >= 16384 and typtype = 'd'
-    union all select 0, concat(xmin, ctid) from pg_rewrite where oid >= 16384
+    union all select ev_class, concat(xmin, ctid) from pg_rewrite where oid >= 16384
+    -- A temporary view counts only if it uses a routine or another view.
+    union all select 0, concat(w.xmin, w.ctid) from pg_rewrite w join pg_class c on c.oid = ev_class
+        where relpersistence = 't' and exists (
+            select from pg_depend where (classid, objid) = (w.tableoid, w.oid) and refobjid <> c.oid
+                and (refclassid = 'pg_proc'::regclass or (select relhasrules from pg_class where oid = refobjid)))
     union all select 0, concat(xmin, ctid) from pg_trigger where not tgisinternal
     union all select 0, concat(xmin, ctid) from pg_policy
     union all select inhrelid, concat(xmin, ctid) from pg_inherits

@@ -150,8 +150,8 @@ impl Body<'_> {
     /// Reads a list of expressions, and returns the position of its terminator.
     fn expression(&mut self, at: usize, terminators: &[&str]) -> usize {
         let end = self.find(at, terminators);
-        // A single token is a variable or a constant.
-        if end > at + 1 {
+        // A single token has no effects, but a string may become a command.
+        if end > at + 1 || self.tokens.string(at).is_some() {
             self.fragments.push(Fragment::Static(format!("select {}", self.text(at, end))));
         }
         end

@@ -144,6 +144,13 @@ impl Effects {
         }
     }
 
+    /// Replaces these effects with unknown ones.
+    pub(super) fn weaken(&mut self, effects: &[Effect]) {
+        if self.has(effects) {
+            self.bits = self.bits & !bits(effects) | Self::unknown().bits;
+        }
+    }
+
     pub(super) fn without_items(&self) -> Self {
         Self { bits: self.bits, items: Vec::new() }
     }

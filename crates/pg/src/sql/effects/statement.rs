@@ -43,7 +43,9 @@ impl Catalog {
 
     fn of_statement(&self, statement: &[u8], traits: Flags) -> Effects {
         let mut effects = Effects::default();
-        if has_verb(statement, &["do", "lock"]) {
+        // Only EXECUTE supplies the parameters of PREPARE.
+        let defers_name = traits.has(Flags::SETS_UNNAMED) && has_verb(statement, &["prepare"]);
+        if defers_name || has_verb(statement, &["do", "lock"]) {
             return self.of_parsed(statement);
         } else if runs_code(statement) {
             let writes_all = has_verb(statement, &["truncate", "refresh"]);

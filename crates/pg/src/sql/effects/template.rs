@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use crate::quote;
+use crate::sql::TEXT_BYTES_MAX;
 use crate::sql::tree::{built_in, list, open};
 
 /// The prefix of both placeholders.
@@ -19,9 +21,9 @@ pub(super) fn evaluate(expression: &Value) -> String {
             evaluate(&fields["lexpr"]) + &evaluate(&fields["rexpr"])
         }
         (_, "concat", parts) => parts.iter().map(evaluate).collect(),
-        (_, "format", [format, ..]) => expand(&evaluate(format)),
-        (_, "quote_ident", _) => expand("%I"),
-        (_, "quote_literal" | "quote_nullable", _) => expand("%L"),
+        (_, "format", [format, arguments @ ..]) => expand(&evaluate(format), arguments),
+        (_, "quote_ident", value) => expand("%I", value),
+        (_, "quote_literal" | "quote_nullable", value) => expand("%L", value),
         _ => constant(expression).unwrap_or(UNQUOTED).to_owned(),
     }
 }
@@ -34,19 +36,31 @@ pub(super) fn constant(expression: &Value) -> Option<&str> {
     }
 }
 
-fn expand(format: &str) -> String {
-    let (mut characters, mut text) = (format.chars(), String::new());
-    while let Some(character) = characters.next() {
-        if character != '%' {
-            text.push(character);
-            continue;
-        }
-        match characters.find(|character| !"0123456789$-*".contains(*character)) {
-            Some('%') => text.push('%'),
-            Some('I') => text.push_str(QUOTED),
-            Some('L') => text.extend(["'", QUOTED, "'"]),
-            _ => text.push_str(UNQUOTED),
-        }
+fn expand(mut format: &str, arguments: &[Value]) -> String {
+    let (mut text, mut position) = (String::new(), 0_usize);
+    let values = Vec::from_iter(arguments.iter().map(evaluate));
+    while let Some((before, rest)) = format.split_once('%') {
+        let after = rest.trim_start_matches(|it| "0123456789$-".contains(it));
+        let (options, mut after) = (&rest[..rest.len() - after.len()], after.chars());
+        let (kind, explicit) =
+            (after.next(), options.split_once('$').and_then(|(it, _)| it.parse().ok()));
+        position = explicit.unwrap_or(position.saturating_add(usize::from(kind != Some('%'))));
+        let value = values.get(position.wrapping_sub(1)).map_or(UNQUOTED, String::as_str);
+        text += before;
+        text += &match kind {
+            _ if text.len() > TEXT_BYTES_MAX => return UNQUOTED.to_owned(),
+            Some('%') => "%".to_owned(),
+            Some('s') => value.to_owned(),
+            // The result may be joined with more text, as in `%I_log`.
+            Some('I') if value.contains(COMPUTED) => QUOTED.to_owned(),
+            Some('I') if value.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'_')) => {
+                value.to_owned()
+            }
+            Some('I') => quote::ident(value),
+            Some('L') => quote::literal(&value.replace(UNQUOTED, QUOTED)),
+            _ => return UNQUOTED.to_owned(),
+        };
+        format = after.as_str();
     }
-    text
+    text + format
 }

@@ -51,7 +51,10 @@ fn routines_have_the_effects_of_their_statements() {
         ("execute format('select %I(1)', a)", &[E::Unknown]),
         ("execute 'listen ' || quote_ident(a)", &[E::Holds]),
         ("execute format('set app.%I = %L', a, b)", &[E::Sets, E::SetsComputed]),
-        ("q := 'set ' || a; execute q", &[E::Unknown, E::SetsComputed, E::LocksAny, E::NodeLocal]),
+        (
+            "q := 'set app.' || a; execute q",
+            &[E::Unknown, E::Sets, E::SetsComputed, E::LocksAny, E::NodeLocal],
+        ),
         ("perform set_config('app.' || a, b, true)", &[]),
         ("perform set_config(a, b, true) from t", &[E::MaySetScope]),
         ("select set_config(name, '', false) from pg_settings", &[E::Sets]),
@@ -59,9 +62,30 @@ fn routines_have_the_effects_of_their_statements() {
         ("create temp table a () on commit drop", &[E::Writes]),
         ("select 1 into temp a", &[E::Writes, E::Holds]),
         ("declare c cursor with hold for select 1", &[E::Holds]),
+        (
+            "q := 'UPDATE t '; q := q || 'SET ' || a; execute q",
+            &[E::Unknown, E::LocksAny, E::NodeLocal],
+        ),
+        (
+            "execute format('select set_config(%2$L, %1$L, %3$L)', a, 'search_path', 'false')",
+            &[E::Sets],
+        ),
         ("not a statement", &[E::Unknown]),
     ] {
         assert_eq!(Analysis::of_routine(body).effects, Effects::of(expected), "{body}");
+    }
+}
+
+#[test]
+fn unknown_code_sets_the_parameters_that_it_names() {
+    for body in [
+        "q := format('RESET ROLE; SET app.a = %L', b); execute q",
+        "execute 'SET app.a = ' || b",
+        r#"execute unknown('plpy.execute("select set_config(''app.a'', $1, false)")')"#,
+    ] {
+        let effects = Analysis::of_routine(body).effects;
+        assert_eq!(effects.items(), [Item::Setting("app.a".into())], "{body}");
+        assert!(!effects.has(&[E::SetsComputed, E::MaySetScope]), "{body}");
     }
 }
 
@@ -73,6 +97,8 @@ fn only_statements_that_run_a_lock_request_take_the_lock() {
         ("begin; select \"pg_advisory_xact_lock\"(1)", true),
         ("do 'begin execute ''select pg_advisory_lock(1)''; end'", true),
         ("delete from key", true),
+        ("do $$ declare q text := 'insert into t values (1)'; begin execute q; end $$", true),
+        ("do $$ begin execute format('insert into %I values (1)', a); end $$", false),
         ("insert into other select guard from t", false),
         ("select pg_advisory_unlock_all()", false),
         ("select 'pg_advisory_lock(1)' as pg_advisory_lock -- pg_advisory_lock(1)", false),

@@ -45,6 +45,7 @@ impl Session {
         if self.settings.effects.is_pending() {
             Box::pin(self.verify_effects(server)).await;
         }
+        self.settings.custom.confirm_reset();
         if !self.settings.saves_custom_settings(&self.context, server).await {
             checkout = Box::pin(self.inspect_session(checkout)).await?;
         }

@@ -17,6 +17,7 @@ use crate::session::moves::MoveAction;
 use crate::session::moves::history::{Obstacle, READ_ONLY};
 use crate::session::shards::ShardWait;
 use crate::session::shards::remote::Wait;
+use crate::wire::messages::Failure;
 
 impl Session {
     /// Moves the transaction to the owner of a shard, unless it cannot be started again there.
@@ -166,6 +167,26 @@ impl Session {
         Ok(Some(self.continue_request(checkout)))
     }
 
+    /// Fails the waiting request, which starts a transaction.
+    async fn cancel_request(&mut self, checkout: Checkout) -> Continuation {
+        let kept = match self.context.keeps_server() {
+            true => Some(checkout),
+            false => self.save_and_release(checkout).await,
+        };
+        let message = "canceling statement due to user request".to_owned();
+        self.client.refuse(Failure {
+            sqlstate: "57014",
+            message,
+            hint: "Nothing was sent to a server.".to_owned(),
+        });
+        let Some(checkout) = kept else { return Ok(None) };
+        if let Some(ended) = std::future::poll_fn(|cx| self.poll_request(cx)).await {
+            self.close_checkout(checkout);
+            return Err(ended);
+        }
+        Ok(Some(self.continue_request(checkout)))
+    }
+
     fn continue_request(&mut self, mut checkout: Checkout) -> Checkout {
         if self.context.keeps_server() {
             listen::forward_notifications(
@@ -245,10 +266,11 @@ impl Session {
                 return match self
                     .settings
                     .effects
-                    .prepare(&self.context.worker, &mut checkout.server)
+                    .prepare(&self.context, &mut checkout.server)
                     .await
                 {
-                    Ok(()) => Ok(Some(self.continue_request(checkout))),
+                    Ok(true) => Ok(Some(self.continue_request(checkout))),
+                    Ok(false) => self.cancel_request(checkout).await,
                     Err(error) => self.lose(checkout, &error).await,
                 };
             }

@@ -79,7 +79,11 @@ impl Forwarder<'_, '_> {
             }
             false => is_unknown,
         };
-        effects.has(&[Effect::AdvisoryLock]) || prefers && self.routing.reading.only.is_none()
+        effects.has(&[Effect::AdvisoryLock])
+            || prefers
+                && self.routing.reading.only.is_none()
+                && self.context.baseline.dedicated.is_none()
+                && self.context.worker.routes.pick(Endpoint::Write, &self.routing.reading).is_ok()
     }
 
     /// Handles a Query or FunctionCall.

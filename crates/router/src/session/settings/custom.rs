@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use synapsedb_pg::sql::effects::{Effect, Effects, Item};
 use synapsedb_pg::sql::traits::{Flags, contains};
-use synapsedb_pg::sql::{session_scope, statement};
+use synapsedb_pg::sql::{commits, effects, session_scope, statement};
 
 use crate::session::effects::Examination;
 
@@ -22,6 +22,8 @@ pub(crate) struct CustomSettings {
     pub(super) has_unknown: bool,
     /// A statement has computed the name of such a setting, which pins the session.
     pub(super) has_computed: bool,
+    /// The latest statement has reset all settings.
+    is_reset: bool,
     /// The transaction may have changed settings other than those in `names`.
     pub(super) has_general: bool,
     /// The transaction is known to change settings. Otherwise an inspection is only a precaution.
@@ -43,9 +45,20 @@ impl CustomSettings {
         std::mem::take(&mut self.has_unknown)
     }
 
-    /// DISCARD ALL has reset all settings.
-    pub(crate) fn discarded(&mut self) {
-        self.has_computed = false;
+    /// Records the execution of a query string.
+    pub(crate) fn note_execution(&mut self, text: &[u8]) {
+        let resets =
+            |last| matches!(effects::names(last).join(" ").as_str(), "reset all" | "discard all");
+        self.is_reset = self.has_computed && commits::texts(text).last().is_some_and(resets);
+    }
+
+    pub(crate) fn note_error(&mut self) {
+        self.is_reset = false;
+    }
+
+    /// No transaction is open, so a reset can no longer be rolled back.
+    pub(crate) fn confirm_reset(&mut self) {
+        self.has_computed &= !std::mem::take(&mut self.is_reset);
     }
 
     /// Records the custom settings that a statement names.

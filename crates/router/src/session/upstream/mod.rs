@@ -378,6 +378,7 @@ impl<'a> Forwarder<'a, '_> {
             self.sequences.note_effects(&effects.current().effects);
         }
         let current = effects.current();
+        custom.note_execution(text);
         custom.guess_names(text, current);
         if !current.effects.is_trivial() {
             custom.note_effects(&current.effects);
