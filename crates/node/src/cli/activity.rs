@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-use super::output::{Format, field, printable, table};
+use super::output::{Format, field, items, printable, table};
 use super::{DataDir, api, eprint_line, print_line};
 
 /// The table shows this many characters of a value.
@@ -42,7 +42,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let (node, mut activity) = api::get_first(&cluster, "/activity")?;
-    for missing in activity["unreachable"].as_array().into_iter().flatten() {
+    for missing in items(&activity, "unreachable") {
         eprint_line(format_args!(
             "node {missing} does not respond; its sessions are missing or incomplete"
         ));
@@ -74,7 +74,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
             "SINCE (UTC)",
             "STATEMENT",
         ];
-        print_line(table(header.map(str::to_owned).to_vec(), sessions.iter().map(row).collect()));
+        print_line(table(header, sessions.iter().map(row).collect()));
     }
     Ok(ExitCode::SUCCESS)
 }

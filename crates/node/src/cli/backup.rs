@@ -301,7 +301,7 @@ fn list(arguments: &ListArguments) -> Result<()> {
             stored,
         ]
     };
-    let header = ["ID", "HOLDS ALL UNTIL", "NODE", "SIZE", "STORED"].map(str::to_owned).to_vec();
+    let header = ["ID", "HOLDS ALL UNTIL", "NODE", "SIZE", "STORED"];
     print_line(output::table(header, all.iter().map(row).collect()));
     print_coverage(&coverage);
     Ok(())
@@ -329,7 +329,7 @@ fn list_points(arguments: &ListArguments) -> Result<()> {
         return Ok(());
     }
     let row = |point: &points::Point| vec![point.name.clone(), record::seconds(point.at)];
-    let header = ["NAME", "HOLDS ALL UNTIL"].map(str::to_owned).to_vec();
+    let header = ["NAME", "HOLDS ALL UNTIL"];
     // Those of every few minutes are of interest while they are new.
     let is_shown = |(place, point): &(usize, &points::Point)| {
         *place < OWN_POINTS_SHOWN || !point.name.starts_with(points::OWN)

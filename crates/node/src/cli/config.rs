@@ -155,9 +155,7 @@ fn show_values(name: Option<&str>, target: &Target) -> Result<()> {
             .into()
     });
     print_line(match target.format.get() {
-        Output::Table => {
-            table(["KEY", "NODE", "VALUE", "SOURCE", ""].map(str::to_owned).into(), rows.collect())
-        }
+        Output::Table => table(["KEY", "NODE", "VALUE", "SOURCE", ""], rows.collect()),
         Output::Json => serde_json::to_string_pretty(&body)?,
     });
     Ok(())

@@ -107,7 +107,6 @@ fn render(conflicts: &[Value]) -> String {
             field(conflict, "remote_node"),
         ]
     };
-    let header = header.iter().map(ToString::to_string).collect();
     output::table(header, conflicts.iter().map(line).collect())
 }
 

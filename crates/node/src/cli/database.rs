@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::output::{Options, confirm, field, table};
+use super::output::{Options, confirm, field, items, table};
 use super::progress::Progress;
 use super::{DEGRADED, DataDir, api, eprint_line, print_line};
 
@@ -57,7 +57,7 @@ fn list(options: &Options) -> Result<ExitCode> {
     let (mut databases, mut problems) = (BTreeMap::<String, Value>::new(), Vec::new());
     for (node, body) in api::get_all(&cluster, None, "/databases", &[])? {
         let body = body.map_err(|error| problems.push(format!("{error:#}"))).unwrap_or_default();
-        for database in body["databases"].as_array().into_iter().flatten() {
+        for database in items(&body, "databases") {
             let name = field(database, "name");
             problems.extend(
                 database["error"]
@@ -79,7 +79,7 @@ fn list(options: &Options) -> Result<ExitCode> {
                 .chain(nodes().map(|node| field(states, &node)))
                 .collect()
         });
-        print_line(table(header.collect(), rows.collect()));
+        print_line(table(header, rows.collect()));
     }
     problems.iter().for_each(eprint_line);
     Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(DEGRADED) })

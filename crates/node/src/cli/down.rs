@@ -1,6 +1,6 @@
 //! `synapsedb down`: stops the cluster on this host, and with `--destroy` removes it.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -13,7 +13,7 @@ use synapsedb_ops::operations::{self, local_restore};
 use synapsedb_ops::supervisor::{self, AGENT_STOP, SERVER_STOP};
 
 use super::progress::Progress;
-use super::{DataDir, api, sample};
+use super::{DataDir, api, output, sample};
 
 /// The arguments of `down`.
 #[derive(clap::Args)]
@@ -79,14 +79,7 @@ fn confirm(data: &Path) -> Result<()> {
             data.display()
         );
     }
-    print!("Remove the cluster in {} with all its data? Type yes: ", data.display());
-    std::io::stdout().flush()?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    if answer.trim() != "yes" {
-        bail!("nothing was changed");
-    }
-    Ok(())
+    output::prompt(&format!("Remove the cluster in {} with all its data?", data.display()))
 }
 
 /// Stops supervisor, agents and servers, also those that a killed one left; tells whether there were any.

@@ -64,7 +64,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         print_line(serde_json::to_string_pretty(&json!({ "entries": entries }))?);
         return Ok(ExitCode::SUCCESS);
     }
-    let header = ["TIME", "NODE", "WHAT"].map(str::to_owned).to_vec();
+    let header = ["TIME", "NODE", "WHAT"];
     let row = |entry: &Value| ["at", "node", "what"].map(|name| field(entry, name)).to_vec();
     print_line(table(header, entries.iter().map(row).collect()));
     Ok(ExitCode::SUCCESS)

@@ -67,7 +67,7 @@ fn ls(options: &Options) -> Result<ExitCode> {
     let row = |job: JobBody| {
         vec![job.id, job.kind, job.state.word().to_owned(), job.submitted_at, job.title]
     };
-    let header = ["JOB", "KIND", "STATE", "SUBMITTED", "TITLE"].map(String::from).to_vec();
+    let header = ["JOB", "KIND", "STATE", "SUBMITTED", "TITLE"];
     print_line(match options.format.get() {
         Output::Json => serde_json::to_string_pretty(&body)?,
         Output::Table if jobs.is_empty() => "There are no jobs.".to_owned(),
@@ -171,7 +171,7 @@ pub(super) fn describe(job: &JobBody) -> String {
         let node = step.node.map_or("-".to_owned(), |node| node.to_string());
         vec![step.name.clone(), node, step.state.clone()]
     });
-    text += &output::table(["STEP", "NODE", "STATE"].map(String::from).to_vec(), rows.collect());
+    text += &output::table(["STEP", "NODE", "STATE"], rows.collect());
     for line in job.steps.iter().filter_map(|step| step.message.clone()).chain(activity(job)) {
         text += &format!("\n{line}");
     }

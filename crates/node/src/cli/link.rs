@@ -125,9 +125,7 @@ pub(super) fn table(links: &[LinkBody]) -> Option<String> {
             .map(output::printable)
             .to_vec()
     };
-    let header = ["LINK", "DATABASE", "REMOTE", "NODE", "LAG IN", "LAG OUT", "STATE"]
-        .map(String::from)
-        .to_vec();
+    let header = ["LINK", "DATABASE", "REMOTE", "NODE", "LAG IN", "LAG OUT", "STATE"];
     (!links.is_empty()).then(|| output::table(header, links.iter().map(row).collect()))
 }
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
-use super::output::{DatabaseOptions, field, printable, table};
+use super::output::{DatabaseOptions, field, items, printable, table};
 use super::{api, eprint_line, print_line};
 
 /// The table shows this many characters of a statement.
@@ -18,7 +18,7 @@ pub(super) fn run(arguments: &DatabaseOptions) -> Result<ExitCode> {
         print_line(serde_json::to_string_pretty(&graph)?);
         return Ok(ExitCode::SUCCESS);
     }
-    for missing in graph["unreachable"].as_array().into_iter().flatten() {
+    for missing in items(&graph, "unreachable") {
         eprint_line(format_args!("node {missing} does not respond; its waits are not shown"));
     }
     let rows =
@@ -27,7 +27,7 @@ pub(super) fn run(arguments: &DatabaseOptions) -> Result<ExitCode> {
         print_line("Nothing is waiting.");
     } else {
         let header = ["WAITER", "WAITS FOR", "BLOCKED BY", "SINCE", "DEADLOCKED", "STATEMENT"];
-        print_line(table(header.map(str::to_owned).to_vec(), rows));
+        print_line(table(header, rows));
     }
     Ok(ExitCode::SUCCESS)
 }

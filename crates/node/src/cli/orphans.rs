@@ -97,7 +97,7 @@ fn list(orphans: &[Value], as_json: bool) -> Result<ExitCode> {
         let columns = ["id", "commit_time", "acknowledged", "changes", "outcome", "reason"];
         let header = columns.map(|name| name.replace('_', " ").to_uppercase());
         let line = |orphan| columns.map(|name| field(orphan, name)).to_vec();
-        super::print_line(output::table(header.to_vec(), orphans.iter().map(line).collect()));
+        super::print_line(output::table(header, orphans.iter().map(line).collect()));
         if lost > 0 {
             super::print_line(format_args!(
                 "\n{lost} discarded transaction(s) may have been acknowledged. Review them with \

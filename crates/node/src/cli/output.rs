@@ -69,6 +69,11 @@ pub(super) fn confirm(question: &str) -> Result<()> {
     if !std::io::stdin().is_terminal() {
         bail!("{question} Specify --yes to confirm; nothing was changed");
     }
+    prompt(question)
+}
+
+/// Prints the question, and fails unless the user types `yes`.
+pub(super) fn prompt(question: &str) -> Result<()> {
     print!("{question} Type yes: ");
     std::io::stdout().flush()?;
     let mut answer = String::new();
@@ -88,14 +93,17 @@ pub(super) fn field(value: &Value, name: &str) -> String {
     }
 }
 
+/// The elements of a JSON array field; a missing field has none.
+pub(super) fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
+    value[name].as_array().map_or(&[], Vec::as_slice)
+}
+
 /// Renders a table without borders.
-pub(super) fn table(header: Vec<String>, rows: Vec<Vec<String>>) -> String {
+pub(super) fn table(header: impl Into<comfy_table::Row>, rows: Vec<Vec<String>>) -> String {
     let mut table = comfy_table::Table::new();
     table.load_style(comfy_table::presets::NOTHING);
     table.set_header(header);
-    for row in rows {
-        table.add_row(row);
-    }
+    table.add_rows(rows);
     table.to_string()
 }
 

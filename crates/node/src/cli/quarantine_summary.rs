@@ -47,10 +47,7 @@ pub(super) fn render(entries: &[Value]) -> String {
         ]
     };
     let header = ["CHANGES", "NODES", "KIND", "TABLES", "CAUSE", "WHAT TO DO"];
-    output::table(
-        header.iter().map(ToString::to_string).collect(),
-        groups.iter().map(line).collect(),
-    )
+    output::table(header, groups.iter().map(line).collect())
 }
 
 fn tables(names: &BTreeSet<String>) -> String {

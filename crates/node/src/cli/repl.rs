@@ -213,7 +213,7 @@ fn render(rows: &[Value]) -> String {
         let cells = nodes.iter().map(|origin| cell(row, &own, origin));
         [own.clone()].into_iter().chain(cells).collect()
     });
-    output::table(header.collect(), lines.collect())
+    output::table(header, lines.collect())
 }
 
 fn cell(row: &Value, own: &str, origin: &str) -> String {
@@ -287,7 +287,6 @@ fn quarantine(
                 field(entry, "reason"),
             ]
         };
-        let header = header.iter().map(ToString::to_string).collect();
         super::print_line(output::table(header, entries.iter().map(line).collect()));
         super::print_line("");
         if more {

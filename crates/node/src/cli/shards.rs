@@ -85,8 +85,7 @@ fn describe(ShardsBody { tables, nodes }: &ShardsBody) -> String {
         return "No table is distributed. `synapsedb shards suggest` proposes keys, and --database selects another \
                 database.".to_owned();
     }
-    let header =
-        ["NODE", "COUNT", "SHARDS", "ROWS", "WRITES/S", "STORED"].map(str::to_owned).to_vec();
+    let header = ["NODE", "COUNT", "SHARDS", "ROWS", "WRITES/S", "STORED"];
     format!(
         "{}\n{}",
         key_table(tables),
@@ -119,5 +118,5 @@ fn describe_keys(ShardKeysBody { tables, notes }: &ShardKeysBody) -> String {
 
 fn key_table(tables: &BTreeMap<String, String>) -> String {
     let rows = tables.iter().map(|(table, key)| vec![table.clone(), key.clone()]).collect();
-    output::table(vec!["TABLE".to_owned(), "KEY".to_owned()], rows)
+    output::table(["TABLE", "KEY"], rows)
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 
-use super::output::{self, DatabaseOptions, field};
+use super::output::{self, DatabaseOptions, field, items};
 use super::{DEGRADED, api};
 
 const PATH: &str = "/transactions";
@@ -126,12 +126,7 @@ fn format_outcome(body: &Value) -> String {
 }
 
 fn format_table(title: &str, header: &[&str], rows: Vec<Vec<String>>) -> Option<String> {
-    let header = header.iter().map(ToString::to_string).collect();
     (!rows.is_empty()).then(|| format!("{title}\n{}", output::table(header, rows)))
-}
-
-fn items<'a>(value: &'a Value, name: &str) -> &'a [Value] {
-    value[name].as_array().map_or(&[], Vec::as_slice)
 }
 
 fn age(transaction: &Value) -> String {

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use synapsedb_ops::layout::{Cluster, Node};
 
-use super::output::{self, Format, Output, field};
+use super::output::{self, Format, Output, field, items};
 use super::progress::Progress;
 use super::{DIFFERENT, DatabaseSelection, FAILURE, api};
 
@@ -115,26 +115,21 @@ async fn follow(node: &Node, path: &str, nodes: usize) -> Result<Value> {
     }
 }
 
-fn list<'v>(value: &'v Value, key: &str) -> &'v [Value] {
-    value.get(key).and_then(Value::as_array).map_or(&[], Vec::as_slice)
-}
-
 fn render(job: &Value) -> String {
     let mut lines = Vec::new();
-    let tables = list(job, "tables");
+    let tables = items(job, "tables");
     if !tables.is_empty() {
         let header = ["TABLE", "ROWS", "DIFFERENT", "LEFT", "IN FLIGHT", "NOTE"];
-        let header = header.iter().map(ToString::to_string).collect();
         lines.push(output::table(header, tables.iter().map(row).collect()));
     }
     for table in tables {
         lines.extend(differences(table));
     }
-    for node in list(job, "unreachable") {
+    for node in items(job, "unreachable") {
         let (node, reason) = (field(node, "node"), field(node, "reason"));
         lines.push(format!("node {node} was not compared: {reason}"));
     }
-    let nodes: Vec<_> = list(job, "nodes").iter().map(ToString::to_string).collect();
+    let nodes: Vec<_> = items(job, "nodes").iter().map(ToString::to_string).collect();
     let nodes = nodes.join(", ");
     lines.push(match (field(job, "state").as_str(), field(job, "verdict").as_str()) {
         ("done", "equal") => format!("EQUAL  nodes {nodes} hold the same rows"),
@@ -166,10 +161,10 @@ fn row(table: &Value) -> Vec<String> {
 
 fn differences(table: &Value) -> Vec<String> {
     let name = format!("{}.{}", field(table, "schema"), field(table, "name"));
-    let named = list(table, "differences");
+    let named = items(table, "differences");
     let line = |difference: &Value| {
         let key: Vec<_> =
-            list(difference, "key").iter().map(|part| part.as_str().unwrap_or_default()).collect();
+            items(difference, "key").iter().map(|part| part.as_str().unwrap_or_default()).collect();
         let faults = difference.get("faults").and_then(Value::as_object);
         let faults: Vec<_> = faults
             .into_iter()

@@ -65,9 +65,8 @@ impl Timeout {
 fn ls(data: &DataDir) -> Result<ExitCode> {
     let cluster = data.cluster()?;
     let state = Agents::new(&cluster).state()?;
-    let mut table = comfy_table::Table::new();
-    table.load_style(comfy_table::presets::NOTHING);
-    table.set_header(["NODE", "STATUS", "INCARNATION", "PEERS", "POSTGRES", "HTTP", "VERSION"]);
+    let header = ["NODE", "STATUS", "INCARNATION", "PEERS", "POSTGRES", "HTTP", "VERSION"];
+    let mut rows = Vec::new();
     for (node, member) in &state.members {
         let status = match member.status {
             MemberStatus::Joining => "joining",
@@ -76,7 +75,7 @@ fn ls(data: &DataDir) -> Result<ExitCode> {
             MemberStatus::Leaving => "leaving",
             MemberStatus::Removed => "removed",
         };
-        table.add_row([
+        rows.push(vec![
             node.to_string(),
             state
                 .maintenance
@@ -89,6 +88,6 @@ fn ls(data: &DataDir) -> Result<ExitCode> {
             (member.postgres_version / 10_000).to_string(),
         ]);
     }
-    super::print_line(table);
+    super::print_line(super::output::table(header, rows));
     Ok(ExitCode::SUCCESS)
 }

@@ -35,7 +35,7 @@ fn describe(Listing { history, jobs }: &Listing) -> String {
         let checksum = one.checksum.chars().take(CHECKSUM_DIGITS).collect();
         vec![one.name.clone(), state, one.applied_at.clone(), checksum, one.job.clone()]
     });
-    let header = ["MIGRATION", "STATE", "TIME", "CHECKSUM", "JOB"].map(String::from).to_vec();
+    let header = ["MIGRATION", "STATE", "TIME", "CHECKSUM", "JOB"];
     let mut text = match history.migrations.is_empty() {
         true => "No migrations have been applied.".to_owned(),
         false => output::table(header, migrations.collect()),
@@ -49,7 +49,7 @@ fn describe(Listing { history, jobs }: &Listing) -> String {
                 job.title.clone(),
             ]
         });
-        let header = ["JOB", "STATE", "SUBMITTED", "FILES"].map(String::from).to_vec();
+        let header = ["JOB", "STATE", "SUBMITTED", "FILES"];
         text += &format!("\n\n{}", output::table(header, rows.collect()));
     }
     text

@@ -31,7 +31,7 @@ fn describe(PlannedFile { name, state, steps, statements, .. }: &PlannedFile) ->
         1 => "one step outside a transaction".to_owned(),
         steps => format!("{steps} steps that commit separately"),
     };
-    let header = ["LINE", "STEP", "STATEMENT", "LOCKS", "EFFECT"].map(String::from).to_vec();
+    let header = ["LINE", "STEP", "STATEMENT", "LOCKS", "EFFECT"];
     format!(
         "{name}: {state}, {how}\n{}",
         output::table(header, statements.iter().map(row).collect())
