@@ -55,11 +55,7 @@ struct PointQuery {
     points,
     point
 ))]
-struct Document;
-
-pub(crate) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(crate) struct Document;
 
 pub(super) fn routes(context: Arc<BackupContext>) -> Router {
     Router::new()

@@ -228,8 +228,7 @@ impl BackupContext {
 
     /// Whether the agent of a node is running, according to gossip.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        let running = [gossip::MemberState::Alive, gossip::MemberState::Suspect];
-        self.gossip.view().members.get(&node).is_some_and(|member| running.contains(&member.state))
+        self.gossip.view().may_be_running(node)
     }
 
     /// Whether the agent and the server of a node respond, according to gossip.

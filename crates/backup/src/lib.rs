@@ -56,6 +56,7 @@ use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_replication as replication;
+use utoipa::OpenApi as _;
 
 pub use config::Config;
 pub use configuration::NodeSettings;
@@ -96,7 +97,7 @@ pub fn new(
         .with_task("backup catalog", |stop| until(stop, catalog::run(listing)))
         .with_task("archive slot", |stop| until(stop, slot::run(limiting)))
         .with_metrics(metrics)
-        .with_routes(Port::Backup, api::routes(context), api::document())
+        .with_routes(Port::Backup, api::routes(context), api::Document::openapi())
         .with_status("backup", move || reporting.status())
         .with_warnings("backup", move || warned.warnings())
 }

@@ -41,6 +41,18 @@ impl<H> Component<H> {
         self
     }
 
+    /// Adds a named task that needs no cleanup: `work` is dropped at shutdown, and must not finish before it.
+    pub fn with_loop(
+        self,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> Self {
+        self.with_task(name, |stop| async move {
+            stop.run_until_cancelled(work).await;
+            Ok(())
+        })
+    }
+
     /// Sets the metrics, which are named `synapsedb_<component>_<what>_<unit>`.
     pub fn with_metrics(mut self, metrics: Registry) -> Self {
         self.metrics = metrics;

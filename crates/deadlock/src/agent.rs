@@ -8,7 +8,6 @@ use anyhow::{Context as _, Result};
 use futures_util::future::{join, join_all};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use synapsedb_cluster::gossip::MemberState;
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_core::deadlock::DdlWait;
@@ -67,10 +66,7 @@ impl Agent {
         let ClusterHandles { peers, gossip, .. } = self.cluster();
         let view = gossip.view();
         let (running, mut unreachable): (Vec<_>, Vec<_>) =
-            peers.others().into_iter().partition(|node| {
-                let state = view.members.get(node).map(|member| member.state);
-                matches!(state, Some(MemberState::Alive | MemberState::Suspect))
-            });
+            peers.others().into_iter().partition(|node| view.may_be_running(*node));
         let mut calls = Vec::new();
         for node in &running {
             calls.push(peers.call_json::<A>(*node, service, request, timeout));

@@ -119,11 +119,7 @@ enum Format {
 
 #[derive(OpenApi)]
 #[openapi(paths(graph, stats))]
-struct Document;
-
-pub(crate) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(crate) struct Document;
 
 pub(crate) fn routes(agent: Arc<Agent>) -> Router {
     Router::new()

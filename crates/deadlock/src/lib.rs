@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::component::{Component, Port};
+use utoipa::OpenApi as _;
 
 use agent::Agent;
 pub use agent::Dependencies;
@@ -38,10 +39,8 @@ pub fn new(dependencies: Dependencies) -> Component<()> {
     api::serve(&agent);
     Component::new(())
         .with_metrics(registry)
-        .with_routes(Port::Deadlock, api::routes(agent.clone()), api::document())
-        .with_task("deadlock detector", async move |stop| {
-            let both = async { tokio::join!(stalls::watch(&agent), task::run(&agent)) };
-            stop.run_until_cancelled(both).await;
-            Ok(())
+        .with_routes(Port::Deadlock, api::routes(agent.clone()), api::Document::openapi())
+        .with_loop("deadlock detector", async move {
+            tokio::join!(stalls::watch(&agent), task::run(&agent));
         })
 }

@@ -51,11 +51,7 @@ struct ExternalJobBody {
 
 #[derive(OpenApi)]
 #[openapi(paths(list_links, start_external, start_cutover, verify_link, clean_up))]
-struct Document;
-
-pub(crate) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(crate) struct Document;
 
 pub(crate) fn routes(links: Arc<Links>) -> Router {
     Router::new()

@@ -22,6 +22,7 @@ mod tables;
 use std::sync::Arc;
 
 use synapsedb_cluster::component::{Component, Port};
+use utoipa::OpenApi as _;
 
 pub use agent::Agent;
 pub use import::{KIND as IMPORT, STREAM};
@@ -35,10 +36,7 @@ pub fn new(agent: Agent) -> Component<()> {
     cleanup::serve(&agent);
     runner::register(&links);
     Component::new(())
-        .with_routes(Port::Raft, api::routes(links.clone()), api::document())
+        .with_routes(Port::Raft, api::routes(links.clone()), api::Document::openapi())
         .with_warnings("links", move || links.warnings())
-        .with_task("external", async move |stop| {
-            stop.run_until_cancelled(cleanup::run(&agent)).await;
-            Ok(())
-        })
+        .with_loop("external", async move { cleanup::run(&agent).await })
 }

@@ -67,7 +67,7 @@ pub struct JobStepBody {
 
 #[derive(OpenApi)]
 #[openapi(paths(list_jobs, show_job, cancel_job))]
-struct Document;
+pub(crate) struct Document;
 
 impl IntoResponse for RequestError {
     fn into_response(self) -> Response {
@@ -93,10 +93,6 @@ pub async fn describe_all(jobs: &Handle, kind: Option<&str>, privileged: Privile
         bodies.push(describe(jobs, job, privileged));
     }
     JobsBody { jobs: join_all(bodies).await }
-}
-
-pub(crate) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
 }
 
 pub(crate) fn routes(jobs: Handle) -> Router {

@@ -18,6 +18,7 @@ mod worker;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
+use utoipa::OpenApi as _;
 
 pub use assignment::{Assignment, Progress, StepError};
 pub use handle::{Handle, RequestError, new_id};
@@ -35,7 +36,7 @@ pub fn new(cluster: &ClusterHandles) -> Component<Handle> {
     );
     Component::new(handle.clone())
         .with_metrics(metrics)
-        .with_routes(Port::Raft, api::routes(handle.clone()), api::document())
+        .with_routes(Port::Raft, api::routes(handle.clone()), api::Document::openapi())
         .with_task("jobs", async move |stop| {
             let both =
                 async { tokio::join!(scheduler::run(&handle, &gauges), worker::run(&handle)) };

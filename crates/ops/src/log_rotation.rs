@@ -22,17 +22,13 @@ pub fn new(config: &AgentConfig) -> Component<()> {
     if config.postgres.mode == Mode::Managed {
         logs.push(config.postgres.log_file.clone());
     }
-    Component::new(()).with_task("log rotation", |stop| async move {
-        let rotate_repeatedly = async {
-            loop {
-                let (node, logs) = (node.clone(), logs.clone());
-                let rotated = tokio::task::spawn_blocking(move || rotate(&node, &logs)).await;
-                tick::rest(if rotated.unwrap_or(false) { CHECK_INTERVAL } else { RETRY_INTERVAL })
-                    .await;
-            }
-        };
-        stop.run_until_cancelled(rotate_repeatedly).await;
-        Ok(())
+    Component::new(()).with_loop("log rotation", async move {
+        loop {
+            let (node, logs) = (node.clone(), logs.clone());
+            let rotated = tokio::task::spawn_blocking(move || rotate(&node, &logs)).await;
+            tick::rest(if rotated.unwrap_or(false) { CHECK_INTERVAL } else { RETRY_INTERVAL })
+                .await;
+        }
     })
 }
 

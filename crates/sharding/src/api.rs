@@ -84,11 +84,7 @@ type Shared = State<(Arc<Balancer>, synapsedb_jobs::Handle)>;
 
 #[derive(OpenApi)]
 #[openapi(paths(list_shards, move_shards, rebalance_shards, suggest_keys, distribute_tables))]
-struct Document;
-
-pub(crate) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(crate) struct Document;
 
 pub(crate) fn routes(balancer: Arc<Balancer>, jobs: synapsedb_jobs::Handle) -> Router {
     Router::new()

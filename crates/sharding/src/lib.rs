@@ -34,6 +34,7 @@ use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
 use synapsedb_ha::switchover;
+use utoipa::OpenApi as _;
 
 use agent::Agent;
 use balancer::Balancer;
@@ -49,10 +50,7 @@ pub fn new(cluster: &ClusterHandles, data_dir: Option<PathBuf>) -> Component<Han
     Component::new(handle.clone())
         .with_status("shards", move || reporting.redundancy())
         .with_warnings("shards", move || warning.redundancy().warnings())
-        .with_task("shard routing", async move |stop| {
-            stop.run_until_cancelled(handle.follow_state()).await;
-            Ok(())
-        })
+        .with_loop("shard routing", async move { handle.follow_state().await })
 }
 
 /// Creates the part that every shard owner needs for one database.
@@ -66,22 +64,18 @@ pub fn database(
     let agent = Arc::new(Agent::new(cluster, postgres, replication, routing, &mut metrics));
     let (relay, replica) = (handle.serve(&agent), replica::Replica::serve(&agent));
     report::serve(&agent);
-    Component::new(Database(replica.clone())).with_metrics(metrics).with_task(
+    Component::new(Database(replica.clone())).with_metrics(metrics).with_loop(
         "shard ownership",
-        async move |stop| {
-            let all = async {
-                // Replication installs the functions that these loops call.
-                drop(agent.replication.may_publish().wait_for(|installed| *installed).await);
-                tokio::join!(
-                    gate::run(&agent),
-                    relay.run(),
-                    replica.run(),
-                    report::run(&agent),
-                    catalog::run(&agent)
-                )
-            };
-            stop.run_until_cancelled(all).await;
-            Ok(())
+        async move {
+            // Replication installs the functions that these loops call.
+            drop(agent.replication.may_publish().wait_for(|installed| *installed).await);
+            tokio::join!(
+                gate::run(&agent),
+                relay.run(),
+                replica.run(),
+                report::run(&agent),
+                catalog::run(&agent)
+            );
         },
     )
 }
@@ -100,12 +94,12 @@ pub fn balancer(
         jobs.register(suggest::JOB_KIND, move |step| suggest::apply(agent.clone(), step));
     }
     Component::new(())
-        .with_routes(Port::Raft, api::routes(balancer.clone(), jobs.clone()), api::document())
-        .with_task("shard balancer", async move |stop| {
-            stop.run_until_cancelled(async {
-                tokio::join!(balancer.run(), placer::run(&replica, &pause, &jobs))
-            })
-            .await;
-            Ok(())
+        .with_routes(
+            Port::Raft,
+            api::routes(balancer.clone(), jobs.clone()),
+            api::Document::openapi(),
+        )
+        .with_loop("shard balancer", async move {
+            tokio::join!(balancer.run(), placer::run(&replica, &pause, &jobs));
         })
 }

@@ -54,12 +54,7 @@ pub fn routes(handle: Handle) -> Router {
 
 #[derive(OpenApi)]
 #[openapi(paths(members))]
-struct Document;
-
-/// The description of the routes.
-pub fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(crate) struct Document;
 
 /// The members as this node sees them.
 #[utoipa::path(

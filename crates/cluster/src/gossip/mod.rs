@@ -21,6 +21,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use utoipa::OpenApi as _;
 
 use crate::component::{Component, Port};
 use crate::identity::Identity;
@@ -227,6 +228,14 @@ pub struct View {
     pub members: BTreeMap<NodeId, MemberView>,
 }
 
+impl View {
+    /// Whether the node's agent might be running: the node is alive, or only suspected.
+    pub fn may_be_running(&self, node: NodeId) -> bool {
+        let state = self.members.get(&node).map(|member| member.state);
+        matches!(state, Some(MemberState::Alive | MemberState::Suspect))
+    }
+}
+
 /// What the handle and the task share.
 struct Shared {
     roster: Mutex<roster::Roster>,
@@ -268,7 +277,7 @@ pub fn new(
     Ok(Component::new(handle.clone())
         .with_task("gossip", |stop| task.run(stop))
         .with_metrics(metrics)
-        .with_routes(Port::Gossip, api::routes(handle), api::document())
+        .with_routes(Port::Gossip, api::routes(handle), api::Document::openapi())
         .with_status("gossip", move || told.status()))
 }
 

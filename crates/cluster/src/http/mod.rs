@@ -195,7 +195,7 @@ pub fn new(
         (listener, limits::around(access::around(routes, access(port)), &config))
     };
     let servers = listeners.into_iter().map(serve).collect();
-    let task = Task::new(config, tls, servers);
+    let task = Task { config, tls, servers };
     Ok(Component::new(Handle { addresses }).with_task("http", |stop| task.run(stop)))
 }
 

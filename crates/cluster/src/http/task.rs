@@ -14,20 +14,12 @@ use crate::tls;
 
 /// The bound API.
 pub struct Task {
-    config: Config,
-    tls: Option<tls::Handle>,
-    servers: Vec<(TcpListener, axum::Router)>,
+    pub(super) config: Config,
+    pub(super) tls: Option<tls::Handle>,
+    pub(super) servers: Vec<(TcpListener, axum::Router)>,
 }
 
 impl Task {
-    pub(super) fn new(
-        config: Config,
-        tls: Option<tls::Handle>,
-        servers: Vec<(TcpListener, axum::Router)>,
-    ) -> Self {
-        Self { config, tls, servers }
-    }
-
     /// Serves until `stop`; requests that run then have `drain_ms` to end.
     ///
     /// # Errors

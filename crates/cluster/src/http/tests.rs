@@ -9,6 +9,7 @@ use axum::routing::get;
 use serde_json::Value;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use tokio_util::sync::CancellationToken;
+use utoipa::OpenApi as _;
 
 use super::*;
 use crate::component::Components;
@@ -46,8 +47,8 @@ fn start(config: Config) -> RunningApi {
         .route("/gossip/echo", axum::routing::post(|body: String| async { body }));
     components.add(
         Component::new(())
-            .with_routes(Port::Raft, raft, crate::raft::api::document())
-            .with_routes(Port::Gossip, gossip, crate::gossip::api::document())
+            .with_routes(Port::Raft, raft, crate::raft::api::Document::openapi())
+            .with_routes(Port::Gossip, gossip, crate::gossip::api::Document::openapi())
             .with_readiness_check("postgres", move || {
                 let ready = postgres.load(Ordering::Relaxed);
                 (!ready).then(|| "it is starting".to_owned())
@@ -248,8 +249,8 @@ async fn a_taken_port_is_named() {
 fn the_document_names_each_path_and_where_it_is() {
     let addresses = Port::ALL.into_iter().map(|port| (port, Config::default().address(port)));
     let documents = vec![
-        (Port::Raft, crate::raft::api::document()),
-        (Port::Gossip, crate::gossip::api::document()),
+        (Port::Raft, crate::raft::api::Document::openapi()),
+        (Port::Gossip, crate::gossip::api::Document::openapi()),
     ];
     let document = openapi::document(documents, "http", &addresses.collect());
     let json: Value = serde_json::from_str(&document.to_json().unwrap()).unwrap();

@@ -14,6 +14,7 @@ use crate::tls::Refusal;
 /// Refusals are logged at most this often; all are counted.
 const LOG_INTERVAL: Duration = Duration::from_millis(200);
 
+#[derive(Default)]
 pub(super) struct Metrics {
     refused: Family<[(&'static str, &'static str); 1], Counter>,
     calls: Family<[(&'static str, &'static str); 2], Counter>,
@@ -23,12 +24,7 @@ pub(super) struct Metrics {
 
 impl Metrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let metrics = Self {
-            refused: Family::default(),
-            calls: Family::default(),
-            accepted: Gauge::default(),
-            logged: Mutex::default(),
-        };
+        let metrics = Self::default();
         registry.register(
             "synapsedb_peers_refused",
             "Connections between agents that were refused, by reason",

@@ -117,12 +117,7 @@ pub struct ChangedBody {
 
 #[derive(OpenApi)]
 #[openapi(paths(status, change_members))]
-struct Document;
-
-/// The description of the routes.
-pub fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(crate) struct Document;
 
 /// The routes of Raft.
 pub fn routes(handle: Handle) -> Router {

@@ -24,6 +24,7 @@ use synapsedb_core::job::JobTable;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
 use synapsedb_core::two_phase::{DecisionLog, Proposal};
 use tokio::sync::watch;
+use utoipa::OpenApi as _;
 use uuid::Uuid;
 
 use crate::component::{Component, Port};
@@ -310,7 +311,7 @@ fn component(handle: Handle, task: Task, metrics: Registry) -> Component<Handle>
     Component::new(handle.clone())
         .with_task("raft", |stop| task.run(stop))
         .with_metrics(metrics)
-        .with_routes(Port::Raft, api::routes(handle), api::document())
+        .with_routes(Port::Raft, api::routes(handle), api::Document::openapi())
         .with_status("raft", move || told.status())
         .with_readiness_check("raft", leader_check(led))
         .with_readiness_check("primary", move || {

@@ -38,9 +38,7 @@ pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Componen
         Ok(())
     });
     let (peers, backends) = (peers.clone(), router.backends().clone());
-    Component::new(()).with_task("abandoned sessions", async move |stop| {
-        let both = async { tokio::join!(report::run(&peers, &backends), task.run()) };
-        stop.run_until_cancelled(both).await;
-        Ok(())
+    Component::new(()).with_loop("abandoned sessions", async move {
+        tokio::join!(report::run(&peers, &backends), task.run());
     })
 }

@@ -40,11 +40,7 @@ pub struct HistoryBody {
 
 #[derive(OpenApi)]
 #[openapi(paths(history))]
-struct Document;
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(super) struct Document;
 
 pub(super) fn routes(history: Arc<History>) -> Router {
     Router::new().route("/history", get(self::history)).with_state(history)

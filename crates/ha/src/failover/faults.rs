@@ -5,11 +5,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Result;
 use rustix::io::Errno;
 use synapsedb_cluster::gossip::{Fault, View};
 use synapsedb_cluster::postgres::{Health, State};
-use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_cluster::{gossip, postgres};
 use synapsedb_core::ids::NodeId;
@@ -48,10 +46,8 @@ impl Task {
         }
     }
 
-    pub(super) async fn run(self, stop: Shutdown) -> Result<()> {
-        stop.run_until_cancelled(async { tokio::join!(self.watch_server(), self.watch_disk()) })
-            .await;
-        Ok(())
+    pub(super) async fn run(self) {
+        tokio::join!(self.watch_server(), self.watch_disk());
     }
 
     async fn watch_server(&self) {

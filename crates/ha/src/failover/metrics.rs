@@ -4,6 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+#[derive(Default)]
 pub(super) struct Metrics {
     pub(super) primary: Gauge,
     pub(super) epoch: Gauge,
@@ -15,14 +16,7 @@ pub(super) struct Metrics {
 
 impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
-        let metrics = Self {
-            primary: Gauge::default(),
-            epoch: Gauge::default(),
-            nobody_eligible: Gauge::default(),
-            appointments: Counter::default(),
-            appointment_failures: Counter::default(),
-            registration_failures: Counter::default(),
-        };
+        let metrics = Self::default();
         registry.register(
             "synapsedb_failover_primary",
             "The primary's node number, 0 while there is none",

@@ -19,6 +19,7 @@ use synapsedb_core::state::{Addresses, Command, Outcome};
 use synapsedb_core::{backoff, failover};
 use synapsedb_replication as replication;
 use tokio::sync::watch;
+use utoipa::OpenApi as _;
 
 pub mod api;
 mod facts;
@@ -193,14 +194,14 @@ pub fn new(
     Component::new(handle)
         .with_task("registration", |stop| learning.run(stop))
         .with_task("failover", |stop| task.run(stop))
-        .with_task("faults", |stop| faults.run(stop))
+        .with_loop("faults", faults.run())
         .with_readiness_check(
             "membership",
             registration::readiness_check(raft.clone(), identity.clone()),
         )
         .with_warnings("failover", move || faults::warnings(&seen.view(), me))
         .with_metrics(metrics)
-        .with_routes(Port::Raft, api::routes(history), api::document())
+        .with_routes(Port::Raft, api::routes(history), api::Document::openapi())
         .with_status("failover", move || told.status())
 }
 
@@ -214,6 +215,6 @@ fn from_environment(
     let metrics = metrics::Metrics::register(registry);
     (
         Handle { status, history: environment.history.clone() },
-        Task::new(config, identity, environment, metrics, sender),
+        Task { config, identity, environment, metrics, status: sender },
     )
 }

@@ -27,24 +27,14 @@ const STARTUP_PERIODS: u64 = 8;
 
 /// The running component.
 pub struct Task {
-    config: Config,
-    identity: Identity,
-    environment: Environment,
-    metrics: Metrics,
-    status: watch::Sender<api::Status>,
+    pub(super) config: Config,
+    pub(super) identity: Identity,
+    pub(super) environment: Environment,
+    pub(super) metrics: Metrics,
+    pub(super) status: watch::Sender<api::Status>,
 }
 
 impl Task {
-    pub(super) fn new(
-        config: Config,
-        identity: Identity,
-        environment: Environment,
-        metrics: Metrics,
-        status: watch::Sender<api::Status>,
-    ) -> Self {
-        Self { config, identity, environment, metrics, status }
-    }
-
     /// Registers this node and watches over the primary, until `stop`.
     ///
     /// # Errors

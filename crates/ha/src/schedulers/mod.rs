@@ -44,13 +44,9 @@ pub fn new(dependencies: Dependencies<'_>, postgres: &postgres::Handle) -> Compo
         }
         std::future::pending::<()>().await;
     };
-    Component::new(()).with_warnings("schedulers", move || current.borrow().clone()).with_task(
-        "schedulers",
-        async move |stop| {
-            stop.run_until_cancelled(run).await;
-            Ok(())
-        },
-    )
+    Component::new(())
+        .with_warnings("schedulers", move || current.borrow().clone())
+        .with_loop("schedulers", run)
 }
 
 /// Returns only with an error.

@@ -72,11 +72,7 @@ pub struct SwitchedBody {
 
 #[derive(OpenApi)]
 #[openapi(paths(switchover))]
-struct Document;
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(super) struct Document;
 
 pub(super) fn routes(component: Switchover) -> Router {
     Router::new().route("/switchover", post(switchover)).with_state(component)

@@ -53,11 +53,7 @@ pub struct MaintainedBody {
 
 #[derive(OpenApi)]
 #[openapi(paths(pause, maintenance))]
-struct Document;
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(super) struct Document;
 
 pub(super) fn routes(component: Switchover) -> Router {
     Router::new()

@@ -32,6 +32,7 @@ use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::state::{Command, Outcome};
 use synapsedb_replication as replication;
 use synapsedb_router as router;
+use utoipa::OpenApi as _;
 
 use crate::dependencies::Dependencies;
 use crate::failover;
@@ -161,8 +162,9 @@ pub fn new(dependencies: Dependencies<'_>) -> Component<Handle> {
     let routes = api::routes(switchover.clone())
         .merge(maintenance::routes(switchover.clone()))
         .merge(patroni::routes(switchover));
-    let document =
-        api::document().merge_from(maintenance::document()).merge_from(patroni::document());
+    let document = api::Document::openapi()
+        .merge_from(maintenance::Document::openapi())
+        .merge_from(patroni::Document::openapi());
     Component::new(Handle::new(shared.clone()))
         .with_routes(Port::Raft, routes, document)
         .with_warnings("maintenance", move || shared.warnings())
@@ -225,12 +227,8 @@ impl Switchover {
         within: Duration,
     ) -> Result<u64> {
         let view = self.gossip.view();
-        let lives = |node: &NodeId| {
-            // Who is only suspected may well serve clients.
-            let state = view.members.get(node).map(|member| member.state);
-            matches!(state, Some(MemberState::Alive | MemberState::Suspect))
-        };
-        let others = self.peers.others().into_iter().filter(lives);
+        // A node that is only suspected might still serve clients.
+        let others = self.peers.others().into_iter().filter(|node| view.may_be_running(*node));
         let asked = others.map(|node| self.peers.call_json::<u64>(node, service, question, within));
         join_all(asked).await.into_iter().sum()
     }

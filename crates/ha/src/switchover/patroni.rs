@@ -75,11 +75,7 @@ pub struct MemberBody {
 
 #[derive(OpenApi)]
 #[openapi(paths(primary, replica, read_only, cluster))]
-struct Document;
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(super) struct Document;
 
 pub(super) fn routes(component: Switchover) -> Router {
     // Load balancers ask by GET, HEAD or OPTIONS.

@@ -18,11 +18,7 @@ use crate::cluster_config::unauthorized;
 
 #[derive(OpenApi)]
 #[openapi(paths(list_sessions, signal_session))]
-struct Document;
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(super) struct Document;
 
 pub(super) fn routes(agent: Arc<Agent>) -> Router {
     Router::new()

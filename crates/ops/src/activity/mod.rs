@@ -14,6 +14,7 @@ mod task;
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
+use utoipa::OpenApi as _;
 
 /// Creates the component.
 pub fn new(
@@ -29,9 +30,6 @@ pub fn new(
     };
     let (agent, postgres) = (agent.serve(), postgres.clone());
     Component::new(())
-        .with_routes(Port::Raft, api::routes(agent.clone()), api::document())
-        .with_task("activity", async move |stop| {
-            stop.run_until_cancelled(task::run(&agent, &postgres)).await;
-            Ok(())
-        })
+        .with_routes(Port::Raft, api::routes(agent.clone()), api::Document::openapi())
+        .with_loop("activity", async move { task::run(&agent, &postgres).await })
 }

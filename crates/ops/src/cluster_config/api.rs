@@ -23,17 +23,13 @@ use super::report;
 
 #[derive(OpenApi)]
 #[openapi(paths(show_config, change_config, effective_config))]
-struct Document;
+pub(super) struct Document;
 
 /// The response of a read-only route that requires the API token.
 pub(crate) fn unauthorized() -> Response {
     let message = "this route can reveal secrets; send the API token in the header Authorization: Bearer TOKEN";
     let error = ErrorBody::new("unauthorized", message).with(StatusCode::UNAUTHORIZED);
     ([(header::WWW_AUTHENTICATE, "Bearer")], error).into_response()
-}
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
 }
 
 pub(super) fn routes(agent: Arc<Agent>) -> Router {

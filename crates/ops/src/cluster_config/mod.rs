@@ -29,6 +29,7 @@ use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
 use synapsedb_core::configuration::Settings;
 use synapsedb_router as router;
+use utoipa::OpenApi as _;
 
 pub(crate) use agent::{Agent, key_fingerprint};
 pub(crate) use api::unauthorized;
@@ -82,5 +83,5 @@ pub fn new(
     Ok(Component::new(Handle(agent.clone()))
         .with_task("configuration", |stop| task::run(applying, stop))
         .with_warnings("configuration", move || warning.warnings())
-        .with_routes(Port::Raft, api::routes(agent), api::document()))
+        .with_routes(Port::Raft, api::routes(agent), api::Document::openapi()))
 }

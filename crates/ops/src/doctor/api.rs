@@ -25,11 +25,7 @@ pub struct DoctorBody {
 
 #[derive(OpenApi)]
 #[openapi(paths(doctor))]
-struct Document;
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(super) struct Document;
 
 pub(super) fn routes(agent: Arc<Agent>, warnings: Warnings) -> Router {
     Router::new().route("/doctor", get(doctor)).with_state((agent, warnings))

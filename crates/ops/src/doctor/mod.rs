@@ -9,6 +9,7 @@ mod expressions;
 mod facts;
 
 use synapsedb_cluster::component::{Component, Port, WarningSource};
+use utoipa::OpenApi as _;
 
 pub use api::DoctorBody;
 
@@ -24,6 +25,6 @@ pub fn new(
     Component::new(()).with_routes(
         Port::Raft,
         api::routes(configuration.0.clone(), warnings),
-        api::document(),
+        api::Document::openapi(),
     )
 }

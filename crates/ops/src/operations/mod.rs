@@ -65,10 +65,7 @@ pub fn new(
             api::backup_routes(agent.clone()),
             api::BackupDocument::openapi(),
         )
-        .with_task("operations", async move |stop| {
-            let both =
-                async { tokio::join!(follower::run(agent.clone()), schedule::run(agent.clone())) };
-            stop.run_until_cancelled(both).await;
-            Ok(())
+        .with_loop("operations", async move {
+            tokio::join!(follower::run(agent.clone()), schedule::run(agent.clone()));
         })
 }

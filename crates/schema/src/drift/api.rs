@@ -61,11 +61,7 @@ struct SchemaDifferenceBody {
 
 #[derive(OpenApi)]
 #[openapi(paths(diff))]
-struct Document;
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(super) struct Document;
 
 pub(super) fn routes(agent: Arc<Agent>) -> Router {
     Router::new().route("/schema/diff", get(diff)).with_state(agent)

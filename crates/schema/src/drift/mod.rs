@@ -23,6 +23,7 @@ use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
 use synapsedb_replication as replication;
+use utoipa::OpenApi as _;
 
 use agent::Agent;
 
@@ -38,10 +39,7 @@ pub fn new(
     let warning = agent.clone();
     Component::new(())
         .with_metrics(registry)
-        .with_routes(Port::Raft, api::routes(agent.clone()), api::document())
+        .with_routes(Port::Raft, api::routes(agent.clone()), api::Document::openapi())
         .with_warnings("schema", move || warning.warning().into_iter().collect())
-        .with_task("schema drift", async move |stop| {
-            stop.run_until_cancelled(task::run(&agent)).await;
-            Ok(())
-        })
+        .with_loop("schema drift", async move { task::run(&agent).await })
 }

@@ -39,11 +39,7 @@ enum DdlLockState {
 
 #[derive(OpenApi)]
 #[openapi(paths(show_ddl_lock))]
-struct Document;
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
-}
+pub(super) struct Document;
 
 pub(super) fn routes(agent: Arc<Agent>) -> Router {
     Router::new().route("/schema/lock", get(show_ddl_lock)).with_state(agent)

@@ -28,6 +28,7 @@ use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
 use synapsedb_core::deadlock::DdlWait;
 use synapsedb_replication as replication;
+use utoipa::OpenApi as _;
 
 use agent::Agent;
 use barrier::Barriers;
@@ -59,20 +60,16 @@ pub fn new(
     member::serve(&agent);
     Component::new(Handle { agent: agent.clone() })
         .with_metrics(metrics)
-        .with_routes(Port::Raft, api::routes(agent.clone()), api::document())
-        .with_task("DDL lock", async move |stop| {
-            let all = async {
-                // Replication installs the functions that these loops call.
-                drop(agent.replication.may_publish().wait_for(|installed| *installed).await);
-                tokio::join!(
-                    gate::run(&agent),
-                    requests::run(&agent),
-                    holder::run(&agent),
-                    drain::run(&agent),
-                    barriers.run(),
-                )
-            };
-            stop.run_until_cancelled(all).await;
-            Ok(())
+        .with_routes(Port::Raft, api::routes(agent.clone()), api::Document::openapi())
+        .with_loop("DDL lock", async move {
+            // Replication installs the functions that these loops call.
+            drop(agent.replication.may_publish().wait_for(|installed| *installed).await);
+            tokio::join!(
+                gate::run(&agent),
+                requests::run(&agent),
+                holder::run(&agent),
+                drain::run(&agent),
+                barriers.run(),
+            );
         })
 }

@@ -47,9 +47,7 @@ pub fn new(
     jobs.register(DEFERRED, move |step| deferral::resume(Arc::clone(&resuming), step));
     let collector = Arc::new(Collector::default());
     let service: Arc<dyn MaintenanceService> = collector.clone();
-    Component::new(service).with_task("maintenance", async move |stop| {
-        let both = async { tokio::join!(collector.run(&member), deferral::run(&member)) };
-        stop.run_until_cancelled(both).await;
-        Ok(())
+    Component::new(service).with_loop("maintenance", async move {
+        tokio::join!(collector.run(&member), deferral::run(&member));
     })
 }

@@ -39,16 +39,12 @@ struct Rejection(StatusCode, &'static str, anyhow::Error);
 
 #[derive(OpenApi)]
 #[openapi(paths(list_migration_jobs, submit_migration, plan_migration, list_migrations))]
-struct Document;
+pub(super) struct Document;
 
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
         ErrorBody::new(self.1, format!("{:#}. Nothing was changed", self.2)).with(self.0)
     }
-}
-
-pub(super) fn document() -> utoipa::openapi::OpenApi {
-    Document::openapi()
 }
 
 pub(super) fn routes(member: Arc<Member>) -> Router {

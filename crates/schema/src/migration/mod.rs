@@ -36,6 +36,7 @@ use synapsedb_cluster::replication_service::ReplicationService;
 use synapsedb_core::database::DatabaseId;
 use synapsedb_jobs::Assignment;
 use synapsedb_jobs::StepError;
+use utoipa::OpenApi as _;
 
 pub use history::MigrationBody;
 use member::Member;
@@ -107,9 +108,8 @@ pub fn new(
     member::serve(&member);
     dispatcher.members.lock().insert(cluster.raft.database(), Arc::downgrade(&member));
     Component::new(())
-        .with_routes(Port::Raft, api::routes(member.clone()), api::document())
-        .with_task("migrations", async move |stop| {
-            stop.run_until_cancelled(member.store.expire(&member.jobs, &member.cluster.raft)).await;
-            Ok(())
+        .with_routes(Port::Raft, api::routes(member.clone()), api::Document::openapi())
+        .with_loop("migrations", async move {
+            member.store.expire(&member.jobs, &member.cluster.raft).await;
         })
 }
