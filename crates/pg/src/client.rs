@@ -113,16 +113,28 @@ impl Client {
         sql: &'static str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> std::result::Result<Vec<Row>, tokio_postgres::Error> {
-        let statement = self.prepared.lock().get(sql).cloned();
-        let statement = match statement {
-            Some(statement) => statement,
-            None => {
-                let statement = self.inner.prepare(sql).await?;
-                self.prepared.lock().insert(sql, statement.clone());
-                statement
-            }
-        };
-        self.inner.query(&statement, parameters).await
+        self.inner.query(&self.statement(sql).await?, parameters).await
+    }
+
+    /// Like [`Client::query_again`], but fails unless the query returns exactly one row.
+    pub async fn query_one_again(
+        &self,
+        sql: &'static str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> std::result::Result<Row, tokio_postgres::Error> {
+        self.inner.query_one(&self.statement(sql).await?, parameters).await
+    }
+
+    async fn statement(
+        &self,
+        sql: &'static str,
+    ) -> std::result::Result<Statement, tokio_postgres::Error> {
+        if let Some(statement) = self.prepared.lock().get(sql) {
+            return Ok(statement.clone());
+        }
+        let statement = self.inner.prepare(sql).await?;
+        self.prepared.lock().insert(sql, statement.clone());
+        Ok(statement)
     }
 
     /// Waits until the connection has ended.

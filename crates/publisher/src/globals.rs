@@ -41,7 +41,8 @@ pub async fn run(node: &ThisNode) -> Result<()> {
         writes.due().await;
         are_objects_stale |= object_writes.take_due();
         let begun = Instant::now();
-        let mark = told(&client, "select synapsedb.globals_mark()").await?;
+        let mark: String =
+            client.query_one_again("select synapsedb.globals_mark()", &[]).await?.get(0);
         let looked = begun.elapsed();
         if mark != known || !failed.is_empty() && tried.elapsed() >= AGAIN {
             tried = Instant::now();
@@ -66,7 +67,7 @@ pub async fn run(node: &ThisNode) -> Result<()> {
 /// Publishes changed owners, relations and indexes; `owners` is the previous fingerprint. Returns whether all of that
 /// succeeded.
 async fn tell_objects(client: &Client, owners: &mut String) -> Result<bool> {
-    let mark = told(client, "select synapsedb.owners_mark()").await?;
+    let mark: String = client.query_one_again("select synapsedb.owners_mark()", &[]).await?.get(0);
     if mark != *owners
         && unless_refused(client.query("select synapsedb.tell_owners()", &[]).await)?.is_some()
     {
@@ -76,10 +77,6 @@ async fn tell_objects(client: &Client, owners: &mut String) -> Result<bool> {
         unless_refused(client.batch_execute(include_str!("sql/capture_relations.sql")).await)?;
     let indexes = unless_refused(client.query_again("select synapsedb.tell_indexes()", &[]).await)?;
     Ok(mark == *owners && relations.is_some() && indexes.is_some())
-}
-
-async fn told(client: &Client, sql: &'static str) -> Result<String> {
-    Ok(client.query_again(sql, &[]).await?[0].get(0))
 }
 
 /// Runs the statements that are not allowed in a function, and returns the failures by object.

@@ -543,8 +543,7 @@ async fn forget_lives(
 /// Reports the objects that exist only on this node, because logical decoding does not include them.
 async fn look_at_local(recent: &RecentWrites, client: &client::Client) -> Result<()> {
     let most = i64::try_from(LARGE_OBJECTS_COUNTED_MAX).unwrap_or(i64::MAX);
-    let rows = client.query_again(include_str!("sql/not_replicated.sql"), &[&most]).await?;
-    let row = rows.first().context("the query for local objects returned no row")?;
+    let row = client.query_one_again(include_str!("sql/not_replicated.sql"), &[&most]).await?;
     let count = |column: usize| u64::try_from(row.get::<_, i64>(column)).unwrap_or_default();
     let databases = row.get(2);
     let found =

@@ -134,8 +134,7 @@ impl Server {
             unless_refused(self.0.query_again("select synapsedb.track_sequences()", &[]).await)?;
         }
         let call = "call synapsedb.look_at_sequences($1::oid[], null)";
-        let rows = self.0.query_again(call, &[&selected]).await?;
-        let row = rows.first().context("the scan of the sequences returned no row")?;
+        let row = self.0.query_one_again(call, &[&selected]).await?;
         serde_json::from_str(row.get(0)).context("could not parse the state of the sequences")
     }
 
@@ -148,12 +147,8 @@ impl Server {
     }
 
     pub(super) async fn wal_position(&self) -> Result<Lsn> {
-        let rows = self.0.query_again("select pg_current_wal_insert_lsn()::text", &[]).await?;
-        Ok(rows
-            .first()
-            .context("the server returned no WAL position")?
-            .get::<_, &str>(0)
-            .parse()?)
+        let row = self.0.query_one_again("select pg_current_wal_insert_lsn()::text", &[]).await?;
+        Ok(row.get::<_, &str>(0).parse()?)
     }
 
     /// Executes a plan. Returns false if the sequence is locked or has changed since it was read.

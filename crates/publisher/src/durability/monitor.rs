@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 use synapsedb_replica::this_node::timing;
-use tokio_postgres::Row;
 
 use super::api::DurabilityBody;
 use super::{Durability, HURRY_MS, settings};
@@ -130,7 +129,8 @@ impl<'a> Monitor<'a> {
 
     /// Polls the waiting sessions. Returns whether the server still has the standby that the agent configured.
     async fn look(&mut self) -> Result<bool> {
-        let row = self.ask(include_str!("sql/waiting_sessions.sql")).await?;
+        let row =
+            self.client.query_one_again(include_str!("sql/waiting_sessions.sql"), &[]).await?;
         let asked = row.get::<_, String>(1) == quote::ident(settings::STANDBY);
         let waiting = u64::try_from(row.get::<_, i64>(0)).unwrap_or_default();
         self.durability.waiting.store(waiting, Ordering::Relaxed);
@@ -140,7 +140,7 @@ impl<'a> Monitor<'a> {
             self.durability.changed.notify_one();
         }
         if waiting > 0 || self.is_held() {
-            let row = self.ask(WAITS).await?;
+            let row = self.client.query_one_again(WAITS, &[]).await?;
             let running = row.get::<_, Vec<String>>(2).into_iter().collect();
             self.release_applied(row.get(1));
             self.find_unwaited(row.get(0), running).await?;
@@ -148,11 +148,6 @@ impl<'a> Monitor<'a> {
             (self.blocking_since, self.candidate) = (None, None);
         }
         Ok(asked || self.durability.not_in_force.lock().is_some())
-    }
-
-    async fn ask(&self, sql: &'static str) -> Result<Row> {
-        let rows = self.client.query_again(sql, &[]).await?;
-        rows.into_iter().next().context("the query for waiting sessions returned no rows")
     }
 
     /// Whether commits have lacked acknowledgments for a long time.
@@ -202,7 +197,8 @@ impl<'a> Monitor<'a> {
                 // ended.
                 let position = "select pg_catalog.pg_current_wal_flush_lsn()::text";
                 let lsn: String = self.client.query_one(position, &[]).await?.get(0);
-                let running = self.ask(WAITS).await?.get::<_, Vec<String>>(2).into_iter().collect();
+                let row = self.client.query_one_again(WAITS, &[]).await?;
+                let running = row.get::<_, Vec<String>>(2).into_iter().collect();
                 self.candidate = Some(Candidate { lsn: lsn.parse()?, running });
             }
         }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use synapsedb_pg::client::Client;
 
 /// See the [module](self).
@@ -28,8 +28,7 @@ impl MarkingRules {
     /// # Errors
     /// The server reports an error.
     pub async fn check(&self, client: &Client) -> Result<()> {
-        let rows = client.query_again(include_str!("sql/marking_rules.sql"), &[]).await?;
-        let row = rows.first().context("the query for the marking rules returned no row")?;
+        let row = client.query_one_again(include_str!("sql/marking_rules.sql"), &[]).await?;
         self.is_forbidden.store(!row.get::<_, bool>(0), Ordering::Relaxed);
         self.is_scope_configured.store(row.get(1), Ordering::Relaxed);
         Ok(())

@@ -78,8 +78,8 @@ async fn scan(manager: &Manager, from: Lsn) -> Result<()> {
             _ = status.tick() => stream.confirm(end).await?,
             _ = check.tick(), if is_pending => {
                 check.reset();
-                let rows = client.query_again(include_str!("sql/running.sql"), &[]).await?;
-                let (next, running): (u32, Vec<u32>) = (rows[0].get(0), rows[0].get(1));
+                let row = client.query_one_again(include_str!("sql/running.sql"), &[]).await?;
+                let (next, running): (u32, Vec<u32>) = (row.get(0), row.get(1));
                 let is_running = |xid: u32| xid.wrapping_sub(next).cast_signed() >= 0 || running.contains(&xid);
                 server.ledger.lock().release_ended(end, is_running);
             }

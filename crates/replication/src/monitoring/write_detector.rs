@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client::Client;
@@ -31,8 +31,7 @@ struct Sample {
 
 impl Sample {
     async fn take(client: &Client) -> Result<Self> {
-        let rows = client.query_again(include_str!("sql/transaction_ids.sql"), &[]).await?;
-        let row = rows.first().context("the server returned no snapshot")?;
+        let row = client.query_one_again(include_str!("sql/transaction_ids.sql"), &[]).await?;
         let (xmax, mut running): (u32, Vec<u32>) = (row.get(0), row.get(1));
         let next = xmax.wrapping_add_signed(row.get(2));
         // Any ID beyond these counts as a user's.
