@@ -11,6 +11,12 @@ pub const AWAITS_DDL: &str = "SY003";
 /// The minimum interval between warnings about failed maintenance statements.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The SQLSTATE with which the server rejected a statement, if any.
+pub fn sqlstate(error: &anyhow::Error) -> Option<&str> {
+    let error = error.downcast_ref::<tokio_postgres::Error>()?;
+    Some(error.as_db_error()?.code().code())
+}
+
 /// Whether an error is transient, and therefore not caused by the contents of a row.
 pub fn is_transient(sqlstate: &str) -> bool {
     matches!(sqlstate, "40001" | "40P01" | "55P03" | "57P01" | "57P02" | "57P03" | AWAITS_DDL)

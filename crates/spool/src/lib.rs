@@ -274,6 +274,11 @@ impl Spool {
         Reader::after(self.shared.clone(), lsn)
     }
 
+    /// Like [`Spool::reader_after`], but includes the transaction at `lsn`.
+    pub fn reader_from(&self, lsn: Lsn) -> Result<Reader, SpoolError> {
+        self.reader_after(Lsn(lsn.0.saturating_sub(1)))
+    }
+
     /// Deletes every segment that has only transactions with commit LSNs up to `through`, except the last segment.
     /// Returns the bytes freed. Readers that still need one of them end with [`SpoolError::Gone`].
     ///

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde::de::DeserializeOwned;
@@ -13,6 +13,7 @@ use synapsedb_cluster::transaction_service::{BranchReport, TransactionService};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::{Gid, Status};
+use synapsedb_replica::this_node::clock;
 
 use crate::server::{Prepared, Server};
 
@@ -69,15 +70,9 @@ pub(crate) fn serve(member: &Arc<Member>) {
     });
 }
 
-/// The time on this node's clock.
-pub(crate) fn now() -> Timestamp {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp::from_unix_us(i64::try_from(since_epoch.as_micros()).unwrap_or(i64::MAX))
-}
-
 /// The time since the client requested the commit.
 pub(crate) fn age_ms(gid: &Gid) -> u64 {
-    u64::try_from(now().0.saturating_sub(gid.time().0) / 1_000).unwrap_or(0)
+    u64::try_from(clock::now().0.saturating_sub(gid.time().0) / 1_000).unwrap_or(0)
 }
 
 impl Member {

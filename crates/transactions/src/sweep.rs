@@ -12,8 +12,9 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::{self, Command, Gid, Pruning, Status, Sweep};
 use synapsedb_core::version::VersionVector;
+use synapsedb_replica::this_node::clock;
 
-use crate::member::{self, Member, Progress, REPORT_TIMEOUT};
+use crate::member::{Member, Progress, REPORT_TIMEOUT};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A decision is retained for at least this long. It exceeds the vote timeout plus the allowed clock skew.
@@ -63,7 +64,7 @@ pub(crate) async fn run(member: &Member) {
 impl Pruner<'_> {
     async fn prune_batch(&mut self) -> Result<()> {
         let raft = &self.member.cluster.raft;
-        let (decisions, horizon) = (raft.decisions(), member::now().plus_us(-RETENTION_US));
+        let (decisions, horizon) = (raft.decisions(), clock::now().plus_us(-RETENTION_US));
         // The main database also prunes the decisions of dropped databases, which no member needs.
         let state = raft.state();
         let is_dropped = |gid: &Gid| state.databases.dropped.contains(&DatabaseId::of_gid(gid));

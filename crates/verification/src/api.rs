@@ -1,10 +1,16 @@
-//! The empty request body and the error responses that the replication routes share.
+//! The empty request body, the result limit and the error responses that the replication routes share.
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::http::api::ErrorBody;
+use synapsedb_replica::server_errors::sqlstate;
 use utoipa::ToSchema;
+
+/// The default number of results.
+const LIMIT: u32 = 100;
+/// The maximum number of results.
+const LIMIT_MAX: u32 = 1000;
 
 /// The empty body `{}` of a `POST`. JSON is required to prevent cross-site request forgery.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -13,9 +19,7 @@ pub struct EmptyBody {}
 
 /// How a request failed.
 pub fn failed(error: &anyhow::Error) -> Response {
-    let said = error.downcast_ref::<tokio_postgres::Error>().and_then(|error| error.code());
-    let ours = said.is_none_or(|code| !code.code().starts_with("22"));
-    if ours {
+    if sqlstate(error).is_none_or(|code| !code.starts_with("22")) {
         ErrorBody::new("unavailable", format!("{error:#}")).with(StatusCode::SERVICE_UNAVAILABLE)
     } else {
         ErrorBody::new("bad_request", sql_words(error)).with(StatusCode::BAD_REQUEST)
@@ -29,4 +33,9 @@ pub fn sql_words(error: &anyhow::Error) -> String {
         || format!("{error:#}"),
         |said| format!("{} {}", said.code().code(), said.message()),
     )
+}
+
+/// The number of results to return for a request.
+pub fn limit(requested: Option<u32>) -> u32 {
+    requested.unwrap_or(LIMIT).clamp(1, LIMIT_MAX)
 }

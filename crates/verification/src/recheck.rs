@@ -40,6 +40,7 @@ use synapsedb_replica::recent::retries::{RepeatedResolution, RetryTarget};
 use synapsedb_replica::recent::truncated;
 use synapsedb_replica::recent::writers::{self, FoundWriter, Table};
 use synapsedb_replica::recent::{RecentWrites, old_values};
+use synapsedb_replica::server_errors;
 use synapsedb_replica::this_node::origin::{self, parse_origin_name};
 use tokio_postgres::Row;
 
@@ -143,7 +144,7 @@ async fn look(recent: &RecentWrites, waiting: &mut Vec<Recheck>) -> Result<()> {
                 }
                 at += 1;
             }
-            Err(error) => match refused(&error) {
+            Err(error) => match server_errors::sqlstate(&error) {
                 None => return Err(error.context("could not recheck the row")),
                 // The table or a column was dropped or has changed its type, so the recheck is obsolete.
                 Some(code) if code.starts_with("42") || code.starts_with("22") => {
@@ -163,12 +164,6 @@ async fn look(recent: &RecentWrites, waiting: &mut Vec<Recheck>) -> Result<()> {
     // The backend exits asynchronously, and the next session needs the origin immediately.
     client.batch_execute("select pg_catalog.pg_replication_origin_session_reset()").await?;
     Ok(())
-}
-
-/// The SQLSTATE with which the server rejected a statement, if any.
-fn refused(error: &anyhow::Error) -> Option<&str> {
-    let error = error.downcast_ref::<tokio_postgres::Error>()?;
-    Some(error.as_db_error()?.code().code())
 }
 
 /// The rule that determines which write wins.

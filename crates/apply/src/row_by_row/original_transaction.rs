@@ -46,7 +46,7 @@ pub(super) async fn plan_of_change(
 pub(super) async fn is_direct_write(target: &Target<'_>) -> bool {
     let Some((_, spool)) = target.recent.spools.get(target.incoming().origin) else { return false };
     let lsn = target.header.commit_lsn;
-    let first = spool.reader_after(Lsn(lsn.0.saturating_sub(1)));
+    let first = spool.reader_from(lsn);
     let first = first.and_then(|mut reader| reader.try_next()).ok().flatten();
     first.is_some_and(|frame| copy::gid_of(&frame).is_none())
         && matches!(TermTracker::is_from_endpoint(&spool, lsn).await, Ok(false))
@@ -54,7 +54,7 @@ pub(super) async fn is_direct_write(target: &Target<'_>) -> bool {
 
 /// The last settings that precede a change in the transaction at `lsn`.
 async fn settings_before(spool: &Spool, lsn: Lsn, change: &[u8]) -> Result<Option<WriterSettings>> {
-    let mut reader = spool.reader_after(Lsn(lsn.0.saturating_sub(1)))?;
+    let mut reader = spool.reader_from(lsn)?;
     let mut settings = None;
     while let Some(frame) = reader.try_next()? {
         if frame.commit_lsn().is_some_and(|first| first != lsn) {

@@ -72,7 +72,7 @@ pub(super) async fn quarantined_writes(
         };
         let indexes = target.plan.indexes.clone();
         let keys = RowKeys::new(&relation, &LocalKeys { indexes, policy: None });
-        if keys.is_some_and(|keys| concerns(&keys, &change, row)) {
+        if keys.is_some_and(|keys| keys.affects(&change, row)) {
             let origin = text(entry, 0)?.parse().map_err(anyhow::Error::from)?;
             quarantined.insert((origin, text(entry, 1)?.parse().map_err(anyhow::Error::from)?));
         }
@@ -185,13 +185,6 @@ fn describe(pipeline: &Pipeline<'_>, raw: &Bytes) -> ApplyResult<ChangeDescripti
         | Message::Type { .. } => described.kind = "other",
     }
     Ok(described)
-}
-
-/// Whether a change writes a row, or moves it away.
-fn concerns(keys: &RowKeys, change: &Change<'_>, row: Digest) -> bool {
-    let (old, new) = change.rows();
-    let mut rows = old.map(old_values).into_iter().chain(new.map(Vec::as_slice));
-    rows.any(|values| keys.row(values) == Some(row))
 }
 
 fn describe_change(

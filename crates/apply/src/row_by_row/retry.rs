@@ -142,7 +142,7 @@ pub(super) async fn retained_header(
         .spools
         .get(origin)
         .context("the spool of the transaction's origin is not open")?;
-    let mut reader = spool.reader_after(Lsn(commit_lsn.0.saturating_sub(1)))?;
+    let mut reader = spool.reader_from(commit_lsn)?;
     let header = reader.try_next()?.and_then(|frame| pipeline.recent.header(origin, &frame));
     Ok(header.filter(|header| header.commit_lsn == commit_lsn))
 }

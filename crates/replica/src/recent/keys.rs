@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher as _};
 
 use anyhow::{Context as _, Result};
-use synapsedb_core::change::{Relation, Value};
+use synapsedb_core::change::{Change, Relation, Value};
 use synapsedb_core::history::Digest;
 use synapsedb_core::policy::{self, TablePolicy};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 
-use super::RecentWrites;
 use super::equality::Equality;
+use super::{RecentWrites, old_values};
 use crate::queries;
 
 /// `numeric`, whose equal values may differ in trailing zeros.
@@ -240,6 +240,13 @@ impl RowKeys {
     /// The digest of the row; `None` if the tuple lacks part of its key.
     pub fn row(&self, tuple: &[Value<'_>]) -> Option<Digest> {
         self.primary.digest(tuple)
+    }
+
+    /// Whether a change writes a row, or moves it away.
+    pub fn affects(&self, change: &Change<'_>, row: Digest) -> bool {
+        let (old, new) = change.rows();
+        let mut rows = old.map(old_values).into_iter().chain(new.map(Vec::as_slice));
+        rows.any(|values| self.row(values) == Some(row))
     }
 
     /// Whether the table has unique indexes other than its primary key.

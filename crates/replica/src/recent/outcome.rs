@@ -2,10 +2,9 @@
 //! local WAL and from the peers' streams, and responds to queries for a marker.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use bytes::Bytes;
 use parking_lot::Mutex;
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::OutcomeQuery;
@@ -20,6 +19,7 @@ use synapsedb_pg::pgoutput;
 use synapsedb_spool::{Frame, Header};
 
 use super::RecentWrites;
+use crate::this_node::clock;
 
 /// The prefix of the markers.
 pub const PREFIX: &str = "synapsedb.outcome";
@@ -127,22 +127,13 @@ pub fn collect(frame: &Frame, marks: &mut Vec<(Id, CommitDurability)>) {
 }
 
 fn age_ms(commit_time: Timestamp) -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now = Timestamp::from_unix_us(i64::try_from(now.as_micros()).unwrap_or(i64::MAX));
-    u64::try_from(now.us_since(commit_time) / 1000).unwrap_or(0)
+    u64::try_from(clock::now().us_since(commit_time) / 1000).unwrap_or(0)
 }
 
 /// Starts responding to the peers.
 pub fn serve(recent: &Arc<RecentWrites>) {
-    let serving = recent.clone();
-    recent.node.peers.serve(SERVICE, move |_, body| {
-        let recent = serving.clone();
-        Box::pin(async move {
-            let question: OutcomeQuery =
-                serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-            let answer = answer(&recent, &question).await;
-            serde_json::to_vec(&answer).map(Bytes::from).map_err(|error| error.to_string())
-        })
+    recent.node.peers.serve_json(SERVICE, recent, async |recent, _, question: OutcomeQuery| {
+        Ok(answer(&recent, &question).await)
     });
 }
 

@@ -17,8 +17,8 @@ use super::foreign_keys::{self, ForeignKeyRole, ForeignKeys};
 use super::keys::{self, LocalKeys, RowKeys};
 use super::rechecks::{Recheck, RecheckTarget};
 use super::{
-    RecentWrites, RecoveredChange, WriteSource, concerns, note, note_commit_of, old_values,
-    policies, relation_id, together, version,
+    RecentWrites, RecoveredChange, WriteSource, concerns, note, note_commit_of, policies,
+    relation_id, together, version,
 };
 use crate::global::copy;
 
@@ -243,9 +243,7 @@ async fn uncertain(recent: &RecentWrites, tables: &mut LocalTables) -> Result<Ve
         let changes = changes_of(recent, tables, spool, version.lsn).await?;
         let is_of_row = |(keys, _, change): &(RowKeys, Bytes, Bytes)| {
             let Ok(Message::Change(change)) = pgoutput::decode(change) else { return false };
-            let (old, new) = change.rows();
-            let mut rows = old.map(old_values).into_iter().chain(new.map(Vec::as_slice));
-            rows.any(|values| keys.row(values) == Some(row))
+            keys.affects(&change, row)
         };
         if let Some((_, relation, change)) = changes.into_iter().rfind(is_of_row) {
             let awaits = VersionVector::new();
@@ -262,7 +260,7 @@ async fn changes_of(
     spool: &Spool,
     lsn: Lsn,
 ) -> Result<Vec<(RowKeys, Bytes, Bytes)>> {
-    let mut reader = spool.reader_after(Lsn(lsn.0.saturating_sub(1)))?;
+    let mut reader = spool.reader_from(lsn)?;
     let mut relations: HashMap<u32, (RowKeys, Bytes)> = HashMap::new();
     let mut changes = Vec::new();
     while let Some(frame) = reader.try_next()? {

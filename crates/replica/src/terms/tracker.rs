@@ -300,7 +300,7 @@ impl TermTracker {
 
 /// The last frame of a complete transaction.
 async fn last_frame(spool: &Spool, lsn: Lsn) -> Result<Frame> {
-    let mut reader = spool.reader_after(Lsn(lsn.0.saturating_sub(1)))?;
+    let mut reader = spool.reader_from(lsn)?;
     while let Some(piece) = reader.try_next_piece()? {
         match piece {
             Piece::Frame(frame) if frame.commit_lsn().is_some_and(|first| first != lsn) => break,

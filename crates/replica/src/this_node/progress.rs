@@ -20,24 +20,13 @@ use crate::queries;
 pub type FramePosition = (Lsn, u64);
 
 /// The applied version vectors, shared by the apply workers. Entries are commit LSNs of the origin.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct AppliedPositions {
     visible: Arc<watch::Sender<VersionVector>>,
     durable: Arc<watch::Sender<Option<VersionVector>>>,
     partial: Arc<Mutex<BTreeMap<NodeId, FramePosition>>>,
     /// The position of each origin's last DDL.
     pub last_ddl: Arc<LastDdl>,
-}
-
-impl Default for AppliedPositions {
-    fn default() -> Self {
-        Self {
-            visible: Arc::new(watch::Sender::new(VersionVector::new())),
-            durable: Arc::new(watch::Sender::new(None)),
-            partial: Arc::default(),
-            last_ddl: Arc::default(),
-        }
-    }
 }
 
 impl AppliedPositions {
@@ -54,9 +43,7 @@ impl AppliedPositions {
 
     /// Whether all remote transactions in `awaits` are visible on the node `here`.
     pub fn shows(&self, here: NodeId, awaits: &VersionVector) -> bool {
-        self.with_visible(|visible| {
-            awaits.iter().all(|(node, lsn)| node == here || visible.get(node) >= lsn)
-        })
+        self.with_visible(|visible| lacking(here, awaits, visible).is_none())
     }
 
     /// Notified at every change of [`AppliedPositions::visible`].
@@ -133,4 +120,14 @@ pub async fn progress_of(
         }
     }
     Ok((visible, durable, wal))
+}
+
+/// The first origin for which `visible` has not reached the target, with the required and the actual position.
+pub fn lacking(
+    here: NodeId,
+    target: &VersionVector,
+    visible: &VersionVector,
+) -> Option<(NodeId, Lsn, Lsn)> {
+    let mut all = target.iter().map(|(origin, lsn)| (origin, lsn, visible.get(origin)));
+    all.find(|(origin, lsn, applied)| *origin != here && applied < lsn)
 }

@@ -65,11 +65,7 @@ pub(crate) fn bytes(origin: Option<&MemberView>, applied: Lsn) -> Option<u64> {
     let member = origin?;
     let facts = member.facts.as_ref()?;
     let heard = member.heartbeat_age_ms.is_some_and(|age_ms| age_ms <= HEARTBEAT_AGE_MAX_MS);
-    let alive = match member.state {
-        MemberState::Alive => true,
-        MemberState::Suspect | MemberState::Down | MemberState::Left => false,
-    };
-    (heard && alive && facts.server_is_up())
+    (heard && member.state == MemberState::Alive && facts.server_is_up())
         .then(|| facts.published_lsn.bytes_since(applied) + facts.unread_bytes)
 }
 

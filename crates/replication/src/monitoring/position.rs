@@ -17,6 +17,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_replica::this_node::origin::parse_origin_in;
+use synapsedb_replica::this_node::progress::lacking;
 use tokio::runtime;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -116,10 +117,10 @@ async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
     let recent = &parts.recent;
     let asked = async {
         let mut session = parts.positions.session.lock().await;
-        if session.as_ref().is_none_or(|client| client.is_closed()) {
-            *session = Some(recent.node.sql("position").await?);
-        }
-        let client = session.as_ref().context("the server connection is not open")?;
+        let client = match &mut *session {
+            Some(client) if !client.is_closed() => client,
+            closed => closed.insert(recent.node.sql("position").await?),
+        };
         let (read, applied) = look(client, recent.node.database()).await?;
         if recent.wait_decoded(read, FLUSHED_WITHIN).await.is_err() {
             client
@@ -183,14 +184,4 @@ async fn reach(
             None => PositionError::NotVisible(target.get(here)),
         }),
     }
-}
-
-/// The first origin for which `visible` has not reached the target, with the required and the actual position.
-fn lacking(
-    here: NodeId,
-    target: &VersionVector,
-    visible: &VersionVector,
-) -> Option<(NodeId, Lsn, Lsn)> {
-    let mut all = target.iter().map(|(origin, lsn)| (origin, lsn, visible.get(origin)));
-    all.find(|(origin, lsn, applied)| *origin != here && applied < lsn)
 }

@@ -224,10 +224,6 @@ fn peers(this: &ThisNode) -> Vec<(NodeId, Peer)> {
 /// An upper bound for a member's own replication lag; `None` if its agent or its server is down.
 fn reported_lag_ms(member: &MemberView) -> Option<u64> {
     let facts = member.facts.as_ref()?;
-    let is_alive = match member.state {
-        MemberState::Alive => true,
-        MemberState::Suspect | MemberState::Down | MemberState::Left => false,
-    };
-    (is_alive && facts.server_is_up())
+    (member.state == MemberState::Alive && facts.server_is_up())
         .then(|| facts.lag_ms.saturating_add(member.heartbeat_age_ms.unwrap_or(0)))
 }

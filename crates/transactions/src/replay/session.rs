@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use anyhow::{Context as _, Result};
 use synapsedb_cluster::postgres::as_owner::{self, OwnerStatement};
 use synapsedb_pg::client::Client;
+use synapsedb_replica::server_errors::sqlstate;
 use synapsedb_replica::this_node::ThisNode;
 use synapsedb_replica::writer_settings::WriterSettings;
 use tokio_postgres::{Row, SimpleQueryMessage, SimpleQueryRow};
@@ -183,6 +184,5 @@ fn call(statement: &OwnerStatement, width: usize) -> String {
 
 /// Whether a function, table, type or schema was not found.
 fn is_name_unknown(error: &anyhow::Error) -> bool {
-    let code = error.downcast_ref::<tokio_postgres::Error>().and_then(tokio_postgres::Error::code);
-    code.is_some_and(|code| matches!(code.code(), "42883" | "42P01" | "42704" | "3F000"))
+    matches!(sqlstate(error), Some("42883" | "42P01" | "42704" | "3F000"))
 }

@@ -14,8 +14,8 @@ use synapsedb_replica::recent::RecentWrites;
 use utoipa::{IntoParams, OpenApi, ToSchema};
 
 use super::running::RunningRetries;
-use super::{RetryOutcome, limit, list};
-use crate::api::{EmptyBody, failed};
+use super::{RetryOutcome, list};
+use crate::api::{EmptyBody, failed, limit};
 use crate::gaps;
 use crate::verify::Comparisons;
 

@@ -15,11 +15,6 @@ use synapsedb_replica::this_node::activity::QUARANTINED_COUNTED_MAX;
 
 use api::QuarantinedBody;
 
-/// The default number of results.
-const LIMIT: u32 = 100;
-/// The maximum number of results.
-const LIMIT_MAX: u32 = 1000;
-
 /// The outcome of retrying a quarantined change.
 #[derive(Clone, Debug)]
 pub(crate) enum RetryOutcome {
@@ -118,8 +113,4 @@ pub(crate) async fn retry(recent: &RecentWrites, id: i64) -> Result<RetryOutcome
         Ok(()) => RetryOutcome::Applied,
         Err(reason) => RetryOutcome::Refused(reason),
     })
-}
-
-fn limit(asked: Option<u32>) -> u32 {
-    asked.unwrap_or(LIMIT).clamp(1, LIMIT_MAX)
 }

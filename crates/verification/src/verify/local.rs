@@ -14,6 +14,7 @@ use synapsedb_core::verify::{Digest, RowState};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_replica::queries;
+use synapsedb_replica::this_node::progress;
 use tokio::time::timeout;
 use tokio_postgres::Row;
 use uuid::Uuid;
@@ -343,10 +344,7 @@ async fn position(comparisons: &Comparisons, client: &Client) -> Result<BarrierP
 /// Waits until this node has applied `target`, and longer while it makes progress. On timeout, returns what is missing.
 async fn behind(comparisons: &Comparisons, target: &VersionVector) -> Option<String> {
     let here = comparisons.node.identity.node;
-    let lacking = |visible: &VersionVector| {
-        let mut all = target.iter().map(|(origin, lsn)| (origin, lsn, visible.get(origin)));
-        all.find(|(origin, lsn, applied)| *origin != here && applied < lsn)
-    };
+    let lacking = |visible: &VersionVector| progress::lacking(here, target, visible);
     let limit = Duration::from_millis(comparisons.node.config.verify.barrier_timeout_ms);
     let begun = Instant::now();
     let mut visible = comparisons.node.applied.watch_visible();

@@ -6,9 +6,9 @@ use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::verify::RowState;
 use synapsedb_pg::client::Client;
+use synapsedb_replica::server_errors::sqlstate;
 use synapsedb_replica::this_node::origin;
 use tokio_postgres::Transaction;
-use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 
 use super::protocol::{SetOutcome, SetRow, TableName};
@@ -98,10 +98,7 @@ fn missing_copies(row: &SetRow) -> i64 {
 
 /// Whether another row has a value that must be unique.
 fn is_clash(error: &anyhow::Error) -> bool {
-    let code = error.downcast_ref::<tokio_postgres::Error>().and_then(|error| error.code());
-    code.is_some_and(|code| {
-        *code == SqlState::UNIQUE_VIOLATION || *code == SqlState::EXCLUSION_VIOLATION
-    })
+    matches!(sqlstate(error), Some("23505" | "23P01"))
 }
 
 impl TableRepair<'_> {

@@ -6,7 +6,6 @@ use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use synapsedb_core::change::{Change, Tuple, Value};
 use synapsedb_core::history::Digest;
-use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::RowVersion;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_replica::recent::keys::{LocalKeys, RowKeys};
@@ -149,7 +148,7 @@ impl<'p> RowImageReader<'p> {
 
     /// Reads a transaction, and returns whether the spool contains it.
     fn read(&mut self, spool: &Spool, version: RowVersion) -> anyhow::Result<bool> {
-        let mut reader = match spool.reader_after(Lsn(version.lsn.0.saturating_sub(1))) {
+        let mut reader = match spool.reader_from(version.lsn) {
             Err(SpoolError::Gone { .. }) => return Ok(false),
             reader => reader?,
         };

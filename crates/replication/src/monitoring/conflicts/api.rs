@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use synapsedb_cluster::http::api::ErrorBody;
 use synapsedb_replica::this_node::ThisNode;
-use synapsedb_verification::api::failed;
+use synapsedb_verification::api::{failed, limit};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 
-use super::{limit, list};
+use super::list;
 
 /// A filter for conflicts.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]

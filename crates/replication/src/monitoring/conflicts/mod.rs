@@ -4,13 +4,9 @@ pub mod api;
 
 use anyhow::{Context as _, Result};
 use synapsedb_replica::this_node::ThisNode;
+use synapsedb_verification::api::limit;
 
 use api::{ConflictBody, FilterQuery};
-
-/// The default number of results.
-const LIMIT: u32 = 100;
-/// The maximum number of results.
-const LIMIT_MAX: u32 = 1000;
 
 /// The newest conflicts that match the filter, with one beyond the limit if there are more.
 async fn list(node: &ThisNode, filter: &FilterQuery, id: Option<i64>) -> Result<Vec<ConflictBody>> {
@@ -22,8 +18,4 @@ async fn list(node: &ThisNode, filter: &FilterQuery, id: Option<i64>) -> Result<
         client.query(sql, &[&filter.table, &filter.r#type, &filter.since, &id, &limit]).await?;
     let parsed = rows.iter().map(|row| serde_json::from_str(row.get(0)));
     parsed.collect::<Result<_, _>>().context("could not read synapsedb.conflict")
-}
-
-fn limit(asked: Option<u32>) -> u32 {
-    asked.unwrap_or(LIMIT).clamp(1, LIMIT_MAX)
 }
