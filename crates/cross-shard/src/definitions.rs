@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use synapsedb_core::shard::schema::Schema;
 use synapsedb_pg::quote;
+use synapsedb_pg::sql::traits::contains;
 use synapsedb_pg::sql::{commits, effects};
 
 use crate::analysis::{NAME_BYTES_MAX, is_definition};
@@ -14,8 +15,7 @@ const QUERIES: &str = "call copy declare delete do execute explain insert merge 
 
 /// The statement that must precede this query string, if any. `is_cursor` means that its rows may be fetched later.
 pub fn definition_check(schema: &Schema, text: &[u8], is_cursor: bool) -> Option<String> {
-    let (mut names, mut uses_any) =
-        (BTreeSet::new(), text.windows(3).any(|it| it.eq_ignore_ascii_case(b"u&\"")));
+    let (mut names, mut uses_any) = (BTreeSet::new(), contains(text, b"u&\""));
     for statement in commits::texts(text) {
         let words = effects::names(statement);
         let verb = words.first().map_or("", String::as_str);

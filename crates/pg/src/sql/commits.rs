@@ -1,6 +1,7 @@
 //! Determines from the tokens of a query string where its transactions commit.
 
-use super::lexer::{Kind, Lexer};
+use super::lexer::{Kind, Lexer, is_any};
+use super::traits::contains;
 
 /// How the changes of a query string commit when it starts outside a transaction block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -177,7 +178,7 @@ impl<'a> Words<'a> {
             self.from_client |=
                 is_any(self.previous, &["from"]) && is_any(piece, &["stdin", "stdout"]);
         } else if self.is(0, &["do"]) {
-            let mentions = |word: &str| piece.windows(word.len()).any(|part| is_any(part, &[word]));
+            let mentions = |word: &str| contains(piece, word.as_bytes());
             self.body_may_commit |= ["commit", "rollback", "call"].into_iter().any(mentions);
         }
         self.previous = piece;
@@ -262,10 +263,6 @@ impl<'a> Words<'a> {
             Commits::Nothing
         }
     }
-}
-
-fn is_any(word: &[u8], any: &[&str]) -> bool {
-    any.iter().any(|known| word.eq_ignore_ascii_case(known.as_bytes()))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use pg_query::protobuf::{
 };
 
 use super::tokens::Tokens;
-use super::{SqlError, deparse, guarded, mentions, parse};
+use super::{SqlError, deparse, first_node, first_node_mut, guarded, mentions, parse};
 use crate::quote;
 
 /// The strings that date and time types read as the current time.
@@ -166,8 +166,7 @@ fn constant(value: Option<&str>) -> Node {
 }
 
 fn first(sql: &str) -> Option<NodeEnum> {
-    let parsed = guarded(sql, parse).ok()??;
-    parsed.stmts.into_iter().next()?.stmt?.node
+    first_node(guarded(sql, parse).ok()??)
 }
 
 fn change(
@@ -176,7 +175,7 @@ fn change(
 ) -> Result<String, SqlError> {
     let mut parsed =
         guarded(sql, parse)?.ok_or_else(|| SqlError::TooDeep(sql.chars().take(80).collect()))?;
-    let node = parsed.stmts.first_mut().and_then(|raw| raw.stmt.as_mut()?.node.as_mut());
+    let node = first_node_mut(&mut parsed);
     if node.map_or(Ok(false), work)? { deparse(&parsed) } else { Ok(sql.to_owned()) }
 }
 

@@ -4,7 +4,7 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{AlterTableStmt, AlterTableType, Node, ObjectType, RangeVar};
 
 use super::lexer::{Kind, Lexer, Token};
-use super::{guarded, parse};
+use super::{first_node, guarded, parse, string};
 use crate::quote;
 
 /// The object that a statement creates, extends or renames.
@@ -24,7 +24,7 @@ pub struct CreatedObject {
 impl CreatedObject {
     /// Analyzes the first statement of `sql`. Returns `None` for other kinds of statements and for invalid SQL.
     pub fn of(sql: &str) -> Option<Self> {
-        let node = guarded(sql, parse).ok()??.stmts.into_iter().next()?.stmt?.node?;
+        let node = first_node(guarded(sql, parse).ok()??)?;
         match &node {
             NodeEnum::CreateFunctionStmt(create) => {
                 let after_create = &sql[Lexer::new(sql.as_bytes()).next()?.end..];
@@ -66,10 +66,7 @@ impl CreatedObject {
     }
 
     fn named(parts: &[Node]) -> Option<Self> {
-        let mut parts = parts.iter().rev().filter_map(|part| match &part.node {
-            Some(NodeEnum::String(part)) => Some(part.sval.as_str()),
-            _ => None,
-        });
+        let mut parts = parts.iter().rev().filter_map(string);
         let name = parts.next()?;
         Some(Self::new(parts.next().unwrap_or_default(), name))
     }

@@ -2,9 +2,9 @@
 //! that the trigger has seen that tag.
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{ObjectType, TransactionStmtKind};
+use pg_query::protobuf::{ObjectType, TransactionStmtKind as Control};
 
-use super::{Statement, parse};
+use super::{Statement, first_node, parse};
 
 /// The position of a statement in its query string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,59 +46,42 @@ fn lasting(statements: &[Statement]) -> Vec<usize> {
     // How many there were when the transaction began, and at each of its savepoints.
     let (mut begun, mut savepoints): (usize, Vec<(String, usize)>) = (0, Vec::new());
     for (index, statement) in statements.iter().enumerate() {
-        match step(statement) {
-            None => lasting.push(index),
-            Some(Step::Ended) => (begun, savepoints) = (lasting.len(), Vec::new()),
-            Some(Step::RolledBack) => {
+        match transaction_control(statement) {
+            Some((Control::TransStmtCommit | Control::TransStmtPrepare, _)) => {
+                (begun, savepoints) = (lasting.len(), Vec::new())
+            }
+            Some((Control::TransStmtRollback, _)) => {
                 lasting.truncate(begun);
                 savepoints.clear();
             }
-            Some(Step::Savepoint(name)) => savepoints.push((name, lasting.len())),
-            Some(Step::Released(name)) => {
+            Some((Control::TransStmtSavepoint, name)) => savepoints.push((name, lasting.len())),
+            Some((Control::TransStmtRelease, name)) => {
                 let at = savepoints.iter().rposition(|(known, _)| *known == name);
                 savepoints.truncate(at.unwrap_or(0));
             }
-            Some(Step::RolledBackTo(name)) => {
+            Some((Control::TransStmtRollbackTo, name)) => {
                 let at = savepoints.iter().rposition(|(known, _)| *known == name);
                 // One of an earlier text: everything here came after it.
                 lasting.truncate(at.map_or(begun, |at| savepoints[at].1));
                 savepoints.truncate(at.map_or(0, |at| at + 1));
             }
+            _ => lasting.push(index),
         }
     }
     lasting
 }
 
-/// What a statement does to the open transaction.
-enum Step {
-    Ended,
-    RolledBack,
-    Savepoint(String),
-    Released(String),
-    RolledBackTo(String),
-}
-
-fn step(statement: &Statement) -> Option<Step> {
+/// The kind and the savepoint name of a statement that ends a transaction or uses a savepoint.
+fn transaction_control(statement: &Statement) -> Option<(Control, String)> {
     if !matches!(
         statement.tag,
         "COMMIT" | "ROLLBACK" | "SAVEPOINT" | "RELEASE" | "PREPARE TRANSACTION"
     ) {
         return None;
     }
-    let parsed = parse(&statement.text).ok()??;
-    let node = parsed.stmts.into_iter().next()?.stmt?.node?;
+    let node = first_node(parse(&statement.text).ok()??)?;
     let NodeEnum::TransactionStmt(transaction) = node else { return None };
-    let name = transaction.savepoint_name;
-    match TransactionStmtKind::try_from(transaction.kind).ok()? {
-        TransactionStmtKind::TransStmtCommit | TransactionStmtKind::TransStmtPrepare => {
-            Some(Step::Ended)
-        }
-        TransactionStmtKind::TransStmtRollback => Some(Step::RolledBack),
-        TransactionStmtKind::TransStmtSavepoint => Some(Step::Savepoint(name)),
-        TransactionStmtKind::TransStmtRelease => Some(Step::Released(name)),
-        TransactionStmtKind::TransStmtRollbackTo => Some(Step::RolledBackTo(name)),
-        _ => None,
-    }
+    Some((transaction.kind(), transaction.savepoint_name))
 }
 
 /// Whether a statement whose tag has event triggers is about an object for which they do not fire.

@@ -2,7 +2,7 @@
 
 use pg_query::protobuf::Token;
 
-use super::tag;
+use super::{tag, traits};
 
 /// A word, quoted name or symbol of a statement.
 struct Word<'a> {
@@ -137,7 +137,7 @@ fn is_temporary(words: &[&Word<'_>]) -> bool {
 
 /// Whether a keyword stands anywhere in the text, be it in a comment.
 pub fn mentions(sql: &str, keyword: &str) -> bool {
-    sql.as_bytes().windows(keyword.len()).any(|part| part.eq_ignore_ascii_case(keyword.as_bytes()))
+    traits::contains(sql.as_bytes(), keyword.as_bytes())
 }
 
 /// `CREATE TABLE … AS` or a materialized view without its rows; `None` for other statements.

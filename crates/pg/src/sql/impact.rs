@@ -9,7 +9,7 @@ use pg_query::protobuf::{
 };
 
 use super::script::{options, parse_one, relation_name};
-use super::{make_plain, tag};
+use super::{make_plain, string, tag};
 
 /// The temporary table that [`Impact::probe`] alters.
 pub const PROBE_TABLE: &str = "synapsedb_plan";
@@ -460,10 +460,7 @@ fn column_change(command: &AlterTableCmd) -> Option<Node> {
 /// The relation in a list of names, of which the last `extra` name something within the relation.
 fn named_relation(object: &Node, extra: usize) -> Option<RangeVar> {
     let Some(NodeEnum::List(list)) = &object.node else { return None };
-    let mut names = list.items.iter().rev().skip(extra).filter_map(|item| match &item.node {
-        Some(NodeEnum::String(name)) => Some(name.sval.clone()),
-        _ => None,
-    });
+    let mut names = list.items.iter().rev().skip(extra).filter_map(string).map(str::to_owned);
     let relname = names.next()?;
     Some(RangeVar { relname, schemaname: names.next().unwrap_or_default(), ..RangeVar::default() })
 }

@@ -30,6 +30,20 @@ pub(super) struct Token {
     pub(super) end: usize,
 }
 
+/// Whether the text of a token is one of these keywords or symbols.
+pub(super) fn is_any(piece: &[u8], any: &[&str]) -> bool {
+    any.iter().any(|known| piece.eq_ignore_ascii_case(known.as_bytes()))
+}
+
+/// The identifier that a token denotes, before truncation.
+pub(super) fn identifier(kind: Kind, piece: &str) -> Option<String> {
+    match kind {
+        Kind::Word => Some(piece.to_ascii_lowercase()),
+        Kind::Quoted => Some(piece.strip_prefix('"')?.strip_suffix('"')?.replace("\"\"", "\"")),
+        Kind::Escaped | Kind::String | Kind::EscapedString | Kind::Number | Kind::Symbol(_) => None,
+    }
+}
+
 /// Goes through a text. Comments are skipped.
 #[derive(Clone)]
 pub(super) struct Lexer<'a> {

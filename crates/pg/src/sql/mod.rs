@@ -160,6 +160,20 @@ fn parse_verbatim(sql: &str) -> Result<Option<ParseResult>, SqlError> {
     }
 }
 
+fn first_node(parsed: ParseResult) -> Option<NodeEnum> {
+    parsed.stmts.into_iter().next()?.stmt?.node
+}
+
+fn first_node_mut(parsed: &mut ParseResult) -> Option<&mut NodeEnum> {
+    parsed.stmts.first_mut()?.stmt.as_mut()?.node.as_mut()
+}
+
+/// The value of a `String` node.
+fn string(node: &Node) -> Option<&str> {
+    let Some(NodeEnum::String(string)) = &node.node else { return None };
+    Some(&string.sval)
+}
+
 fn syntax(error: pg_query::Error) -> SqlError {
     match error {
         pg_query::Error::Parse(text) | pg_query::Error::Split(text) => SqlError::Syntax(text),
@@ -205,10 +219,7 @@ fn statement_of(text: String, node: Option<&NodeEnum>) -> Statement {
 fn split_deep(text: &str) -> Result<Statement, SqlError> {
     let text = text.trim();
     match parse(text).ok().flatten() {
-        Some(parsed) => {
-            let node = parsed.stmts.first().and_then(|raw| raw.stmt.as_ref()?.node.as_ref());
-            Ok(statement_of(text.to_owned(), node))
-        }
+        Some(parsed) => Ok(statement_of(text.to_owned(), first_node(parsed).as_ref())),
         None => {
             let (tag, temporary) = fallback::tag_and_temporary(text).map_err(syntax)?;
             Ok(Statement { text: text.to_owned(), tag, temporary, shared: false })
@@ -247,12 +258,8 @@ fn without_data_here(sql: &str) -> Result<String, SqlError> {
                 is_select_into: false,
                 if_not_exists: false,
             };
-            *raw = pg_query::protobuf::RawStmt {
-                stmt: Some(Box::new(Node {
-                    node: Some(NodeEnum::CreateTableAsStmt(Box::new(create))),
-                })),
-                ..raw.clone()
-            };
+            let node = Some(NodeEnum::CreateTableAsStmt(Box::new(create)));
+            raw.stmt = Some(Box::new(Node { node }));
         }
         _ => return Err(SqlError::OtherKind(WANTED)),
     }
@@ -267,12 +274,9 @@ fn take_into(select: &mut SelectStmt) -> Option<Box<IntoClause>> {
     }
 }
 
-/// Whether a SELECT has an INTO.
-fn has_into(select: &SelectStmt) -> bool {
-    match &select.larg {
-        Some(left) => has_into(left),
-        None => select.into_clause.is_some(),
-    }
+/// The INTO of a SELECT.
+fn into_clause(select: &SelectStmt) -> Option<&IntoClause> {
+    select.larg.as_deref().map_or(select.into_clause.as_deref(), into_clause)
 }
 
 fn without_concurrently_here(sql: &str) -> Result<Option<String>, SqlError> {
@@ -325,8 +329,7 @@ pub fn dropping_what_exists(sql: &str) -> String {
     let Some(mut parsed) = parsed.filter(|parsed| parsed.stmts.len() == 1) else {
         return sql.to_owned();
     };
-    let node = parsed.stmts.first_mut().and_then(|raw| raw.stmt.as_mut()?.node.as_mut());
-    match node {
+    match first_node_mut(&mut parsed) {
         Some(NodeEnum::DropStmt(drop)) if !drop.missing_ok => {
             drop.missing_ok = true;
             deparse(&parsed).unwrap_or_else(|_| sql.to_owned())
@@ -342,7 +345,7 @@ pub fn dropping_what_exists(sql: &str) -> String {
 /// The statement cannot be parsed.
 pub fn without_granted(sql: &str, names: &[String]) -> Result<Option<String>, SqlError> {
     let Some(mut parsed) = parse(sql)? else { return Ok(Some(sql.to_owned())) };
-    let node = parsed.stmts.first_mut().and_then(|raw| raw.stmt.as_mut()?.node.as_mut());
+    let node = first_node_mut(&mut parsed);
     let Some(NodeEnum::GrantStmt(grant)) = node else { return Ok(Some(sql.to_owned())) };
     let before = grant.objects.len();
     grant.objects.retain(|object| {

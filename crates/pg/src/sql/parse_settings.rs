@@ -4,7 +4,7 @@
 //! name would later resolve differently, PostgreSQL resolves it again, but rejects the statement if its result columns
 //! change. All other settings take effect at execution.
 
-use super::lexer::{Kind, Lexer};
+use super::lexer::{Kind, Lexer, is_any};
 
 /// The settings, as `pg_settings` spells them, that decide what literals mean.
 const LITERALS: [&str; 11] = [
@@ -43,12 +43,10 @@ pub fn is_decisive(setting: &str) -> bool {
 /// harm.
 pub fn change(text: &[u8]) -> Change {
     let of = |piece: &[u8]| {
-        let is = |word: &str| piece.eq_ignore_ascii_case(word.as_bytes());
         // Other words for them: SET TIME ZONE, SET NAMES, SET XML OPTION, RESET ALL and DISCARD ALL.
-        let others = ["zone", "names", "xml", "all"];
-        if LITERALS.iter().chain(&others).any(|word| is(word)) {
+        if is_any(piece, &LITERALS) || is_any(piece, &["zone", "names", "xml", "all"]) {
             Change::Literals
-        } else if NAMES.iter().chain(&["schema", "authorization"]).any(|word| is(word)) {
+        } else if is_any(piece, &NAMES) || is_any(piece, &["schema", "authorization"]) {
             Change::Names
         } else {
             Change::Nothing

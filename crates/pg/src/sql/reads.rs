@@ -11,7 +11,7 @@ use std::panic::catch_unwind;
 use super::TEXT_BYTES_MAX;
 use super::keyword::{self, Keyword};
 use super::lexer::{Kind, Lexer, Token};
-use super::traits::{Flags, Traits};
+use super::traits::{Flags, Traits, contains};
 
 /// A text with more words and symbols is not given to the parser: what goes through its tree goes down level by level,
 /// and not everywhere with an eye on the stack. Values and commas make no level.
@@ -217,15 +217,12 @@ pub fn route_hint(text: &[u8]) -> Option<&str> {
 /// ([`Flags::SETS_UNNAMED`]) nothing is said.
 pub fn touches_read_only(text: &[u8]) -> bool {
     const SETTING: &[u8] = b"transaction_read_only";
-    let names_it = |piece: &[u8]| {
-        piece.windows(SETTING.len()).any(|window| window.eq_ignore_ascii_case(SETTING))
-    };
     let mut after_read = false;
     for token in Lexer::new(text) {
         let piece = &text[token.start..token.end];
         match token.kind {
             Kind::Word if after_read && piece.eq_ignore_ascii_case(b"write") => return true,
-            Kind::Word | Kind::Quoted | Kind::String if names_it(piece) => return true,
+            Kind::Word | Kind::Quoted | Kind::String if contains(piece, SETTING) => return true,
             Kind::Escaped => return true,
             Kind::Word | Kind::Quoted | Kind::String | Kind::EscapedString => {}
             Kind::Number | Kind::Symbol(_) => {}

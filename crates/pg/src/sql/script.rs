@@ -6,7 +6,7 @@ use pg_query::protobuf::{
 };
 
 use super::lexer::{Kind as TokenKind, Lexer, Token};
-use super::{SqlError, make_plain, parse, syntax, tag, temporary};
+use super::{SqlError, first_node, make_plain, parse, string, syntax, tag, temporary};
 use crate::quote;
 
 /// The meta-commands of psql that do not affect the database.
@@ -179,7 +179,7 @@ pub(super) fn options(nodes: &[Node]) -> impl Iterator<Item = &DefElem> {
 /// The parse tree of one statement; `None` if it is valid, but too deep or too large for a tree.
 pub(super) fn parse_one(text: &str) -> Result<Option<NodeEnum>, SqlError> {
     match parse(text)? {
-        Some(parsed) => Ok(parsed.stmts.into_iter().next().and_then(|raw| raw.stmt?.node)),
+        Some(parsed) => Ok(first_node(parsed)),
         None => pg_query::split_with_parser(text).map(|_| None).map_err(syntax),
     }
 }
@@ -245,10 +245,7 @@ fn classify(mut node: NodeEnum, text: &str) -> Kind {
         }
         NodeEnum::CreateExtensionStmt(create) => {
             let version = options(&create.options).find(|option| option.defname == "new_version");
-            let version = match version.and_then(|option| option.arg.as_ref()?.node.as_ref()) {
-                Some(NodeEnum::String(version)) => Some(version.sval.clone()),
-                _ => None,
-            };
+            let version = version.and_then(|it| string(it.arg.as_ref()?)).map(str::to_owned);
             return Kind::Extension { name: create.extname.clone(), version };
         }
         NodeEnum::IndexStmt(index) if index.concurrent => {

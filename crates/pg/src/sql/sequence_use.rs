@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::lexer::{Kind, Lexer, Token};
+use super::lexer::{Kind, Lexer, Token, is_any};
 
 /// How many levels of strings in a DO block are searched.
 const DEPTH_MAX: u32 = 1;
@@ -44,7 +44,7 @@ impl<'a> Scanner<'a> {
     fn is(&self, token: Option<Token>, any: &[&str]) -> bool {
         let piece = token.map_or(&[][..], |token| self.piece(token));
         let bare = piece.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\""));
-        any.iter().any(|word| bare.unwrap_or(piece).eq_ignore_ascii_case(word.as_bytes()))
+        is_any(bare.unwrap_or(piece), any)
     }
 
     fn run(mut self, report: &mut dyn FnMut(Use)) {

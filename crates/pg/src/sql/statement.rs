@@ -1,6 +1,6 @@
 //! Token-based parsing of the few statements that a proxy must handle itself or track.
 
-use super::lexer::{Kind, Lexer, Token};
+use super::lexer::{Kind, Lexer, Token, identifier};
 
 /// The longest name that PostgreSQL keeps, in bytes; what is longer is cut (`NAMEDATALEN - 1`).
 const NAME_BYTES_MAX: usize = 63;
@@ -277,12 +277,7 @@ impl<'a> Reader<'a> {
         let mut ahead = self.tokens.clone();
         let token = ahead.next()?;
         let piece = std::str::from_utf8(self.piece(token)).ok()?;
-        let mut name = match token.kind {
-            Kind::Word => piece.to_ascii_lowercase(),
-            Kind::Quoted => piece.strip_prefix('"')?.strip_suffix('"')?.replace("\"\"", "\""),
-            Kind::Escaped | Kind::String | Kind::EscapedString | Kind::Number => return None,
-            Kind::Symbol(_) => return None,
-        };
+        let mut name = identifier(token.kind, piece)?;
         while name.len() > NAME_BYTES_MAX {
             name.pop();
         }

@@ -1,9 +1,7 @@
 //! The command tag of a statement, as PostgreSQL's `CreateCommandTag` gives it.
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{
-    DiscardMode, ObjectType, SelectStmt, TransactionStmtKind, VariableSetKind,
-};
+use pg_query::protobuf::{DiscardMode, ObjectType, TransactionStmtKind, VariableSetKind};
 
 /// PostgreSQL's tag for what it does not know either.
 pub(super) const UNKNOWN: &str = "???";
@@ -21,7 +19,8 @@ pub(super) fn of(node: &NodeEnum) -> &'static str {
 
 fn queries(node: &NodeEnum) -> Option<&'static str> {
     Some(match node {
-        NodeEnum::SelectStmt(select) => select_tag(select),
+        NodeEnum::SelectStmt(select) if super::into_clause(select).is_some() => "SELECT INTO",
+        NodeEnum::SelectStmt(_) => "SELECT",
         NodeEnum::InsertStmt(_) => "INSERT",
         NodeEnum::UpdateStmt(_) => "UPDATE",
         NodeEnum::DeleteStmt(_) => "DELETE",
@@ -42,11 +41,6 @@ fn queries(node: &NodeEnum) -> Option<&'static str> {
         NodeEnum::ClosePortalStmt(_) => "CLOSE CURSOR",
         _ => return None,
     })
-}
-
-/// A SELECT with INTO makes a table.
-fn select_tag(select: &SelectStmt) -> &'static str {
-    if super::has_into(select) { "SELECT INTO" } else { "SELECT" }
 }
 
 fn relations(node: &NodeEnum) -> Option<&'static str> {

@@ -1,7 +1,10 @@
 //! Determines whether a statement refers to a temporary object.
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{Node, RangeVar, SelectStmt};
+use pg_query::protobuf::{Node, RangeVar};
+
+use super::tokens::is_temporary_schema;
+use super::{into_clause, string};
 
 /// Whether the statement makes, changes or drops a temporary object, as far as its text tells: `TEMP` or the schema
 /// `pg_temp`. (A temporary table named without its schema in `ALTER TABLE` is known to its session only.)
@@ -15,7 +18,7 @@ pub(super) fn is(node: &NodeEnum) -> bool {
         NodeEnum::CreateTableAsStmt(create) => {
             create.into.as_ref().is_some_and(|into| relation(&into.rel))
         }
-        NodeEnum::SelectStmt(select) => makes_temporary(select),
+        NodeEnum::SelectStmt(select) => into_clause(select).is_some_and(|into| relation(&into.rel)),
         NodeEnum::ViewStmt(view) => relation(&view.view),
         NodeEnum::CreateSeqStmt(create) => relation(&create.sequence),
         NodeEnum::AlterSeqStmt(alter) => relation(&alter.sequence),
@@ -49,30 +52,13 @@ pub(super) fn is(node: &NodeEnum) -> bool {
     }
 }
 
-/// Whether the SELECT's INTO, which stands in the leftmost branch of a UNION, makes a temporary table.
-fn makes_temporary(select: &SelectStmt) -> bool {
-    match (&select.larg, &select.into_clause) {
-        (Some(left), _) => makes_temporary(left),
-        (None, Some(into)) => into.rel.as_ref().is_some_and(is_relation),
-        (None, None) => false,
-    }
-}
-
 fn is_relation(relation: &RangeVar) -> bool {
-    relation.relpersistence == "t" || is_schema(&relation.schemaname)
-}
-
-/// `pg_temp`, or the session's own name for it.
-fn is_schema(name: &str) -> bool {
-    name.strip_prefix("pg_temp").is_some_and(|rest| rest.is_empty() || rest.starts_with('_'))
+    relation.relpersistence == "t" || is_temporary_schema(&relation.schemaname)
 }
 
 /// A qualified name, as a list of strings.
 fn is_name(parts: &[Node]) -> bool {
-    parts.len() > 1
-        && parts
-            .iter()
-            .any(|part| matches!(&part.node, Some(NodeEnum::String(text)) if is_schema(&text.sval)))
+    parts.len() > 1 && parts.iter().filter_map(string).any(is_temporary_schema)
 }
 
 /// An object as DROP, COMMENT and GRANT name it.

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::lexer::{Kind, Lexer, Token};
+use super::lexer::{Kind, Lexer, Token, identifier, is_any};
 
 /// The tokens of a text. A position past the end matches nothing.
 pub(super) struct Tokens<'a> {
@@ -30,8 +30,7 @@ impl<'a> Tokens<'a> {
 
     /// Whether the token is one of these keywords or symbols.
     pub(super) fn is(&self, at: usize, any: &[&str]) -> bool {
-        let piece = self.span(at, at + 1);
-        any.iter().any(|known| piece.eq_ignore_ascii_case(known.as_bytes()))
+        is_any(self.span(at, at + 1), any)
     }
 
     /// The first position from `at` whose token is none of these.
@@ -52,12 +51,7 @@ impl<'a> Tokens<'a> {
 
     /// The identifier that the token denotes.
     pub(super) fn name(&self, at: usize) -> Option<String> {
-        let piece = String::from_utf8_lossy(self.span(at, at + 1));
-        match self.tokens.get(at)?.kind {
-            Kind::Word => Some(piece.to_ascii_lowercase()),
-            Kind::Quoted => Some(piece.strip_prefix('"')?.strip_suffix('"')?.replace("\"\"", "\"")),
-            _ => None,
-        }
+        identifier(self.tokens.get(at)?.kind, &String::from_utf8_lossy(self.span(at, at + 1)))
     }
 
     /// The schema and the name of the possibly qualified name that starts at `at`.
@@ -105,8 +99,7 @@ impl<'a> Tokens<'a> {
 
 /// Whether the first token of a statement is one of these keywords.
 pub(super) fn has_verb(statement: &[u8], any: &[&str]) -> bool {
-    let verb = Lexer::new(statement).next().map(|token| &statement[token.start..token.end]);
-    verb.is_some_and(|verb| any.iter().any(|known| verb.eq_ignore_ascii_case(known.as_bytes())))
+    Lexer::new(statement).next().is_some_and(|verb| is_any(&statement[verb.start..verb.end], any))
 }
 
 /// Whether a schema name denotes the session's temporary schema.

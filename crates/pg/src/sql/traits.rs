@@ -9,7 +9,7 @@ use std::fmt;
 use std::ops::{BitOr, BitOrAssign};
 
 use super::keyword::{self, Function, Keyword};
-use super::lexer::{Kind, Lexer, Token};
+use super::lexer::{Kind, Lexer, Token, is_any};
 
 /// What the words of a text tell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -317,8 +317,7 @@ impl Scan {
     fn word(&mut self, word: Option<Keyword>, piece: &[u8]) {
         match (self.verb, word) {
             (None, None) => {
-                let verbs = ["vacuum", "cluster", "reindex"];
-                if verbs.iter().any(|verb| piece.eq_ignore_ascii_case(verb.as_bytes())) {
+                if is_any(piece, &["vacuum", "cluster", "reindex"]) {
                     self.flags |= Flags::MAINTAINS;
                 }
                 self.begin(Keyword::Other);

@@ -28,16 +28,10 @@ pub const BIND_COMPLETE: u8 = b'2';
 pub const CLOSE_COMPLETE: u8 = b'3';
 /// Execute or a statement of a simple query succeeded.
 pub const COMMAND_COMPLETE: u8 = b'C';
-/// An empty statement succeeded.
-pub const EMPTY_QUERY_RESPONSE: u8 = b'I';
 /// One row.
 pub const DATA_ROW: u8 = b'D';
 /// The columns of the rows that follow.
 pub const ROW_DESCRIPTION: u8 = b'T';
-/// A statement without rows was described.
-pub const NO_DATA: u8 = b'n';
-/// The parameter types of a described statement.
-pub const PARAMETER_DESCRIPTION: u8 = b't';
 /// A COPY from the client begins.
 pub const COPY_IN_RESPONSE: u8 = b'G';
 /// A COPY to the client begins.
