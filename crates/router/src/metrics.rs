@@ -111,6 +111,7 @@ impl EndedBy {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct Metrics {
     opened: Family<ByEndpoint, Counter>,
     ended: Family<ByReason, Counter>,
@@ -130,21 +131,7 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
-        let metrics = Self {
-            opened: Family::default(),
-            ended: Family::default(),
-            refused: Family::default(),
-            denied: Default::default(),
-            malformed: Default::default(),
-            connect_failures: Family::default(),
-            connect_failures_all: Counter::default(),
-            cancels: Counter::default(),
-            repeats: Counter::default(),
-            misjudged: Counter::default(),
-            not_shown: Counter::default(),
-            outcomes: Family::default(),
-            global_commits: Family::default(),
-        };
+        let metrics = Self::default();
         metrics.add_to(registry);
         metrics
     }

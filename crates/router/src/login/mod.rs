@@ -34,7 +34,7 @@ use crate::session::worker::Worker;
 use crate::session::{Greeting, Session};
 use crate::wire::event_loop::Tcp;
 use crate::wire::listen;
-use crate::wire::messages::Failure;
+use crate::wire::messages::{Failure, split_text, violation};
 use crate::wire::socket::Socket;
 use certificates::Certificates;
 use first_packet::{FirstPacket, StartupError, StartupPacket};
@@ -617,15 +617,14 @@ impl LoginFailure {
     }
 
     fn malformed(what: &str) -> Self {
-        let failure = Failure { sqlstate: "08P01", message: what.to_owned(), hint: String::new() };
-        Self { failure, guess: false }
+        Self { failure: violation(what.to_owned()), guess: false }
     }
 }
 
 /// Mechanism and data of a SASLInitialResponse.
 fn sasl_initial(body: &[u8]) -> Option<(&str, &[u8])> {
-    let end = body.iter().position(|&byte| byte == 0)?;
-    let mechanism = std::str::from_utf8(&body[..end]).ok()?;
-    let (length, data) = body[end + 1..].split_first_chunk::<4>()?;
+    let (mechanism, rest) = split_text(body)?;
+    let mechanism = std::str::from_utf8(mechanism).ok()?;
+    let (length, data) = rest.split_first_chunk::<4>()?;
     (i32::from_be_bytes(*length) == data.len() as i32).then_some((mechanism, data))
 }

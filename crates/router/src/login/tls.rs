@@ -67,9 +67,7 @@ pub(crate) async fn encrypt(
 /// # Errors
 /// It has not.
 pub(crate) fn check(config: &Config, client: &Socket, role: &str) -> Result<(), Failure> {
-    let refused = |message: String, hint: &str| {
-        Err(Failure { sqlstate: "28000", message, hint: hint.to_owned() })
-    };
+    let refused = |message: String, hint: &str| Err(Failure::new("28000", message, hint));
     match (config.client_certificates, client.certificate()) {
         (ClientCertificates::Off, _) | (ClientCertificates::Allow, None) => Ok(()),
         (ClientCertificates::Require, None) => refused(

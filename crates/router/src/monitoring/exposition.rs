@@ -5,7 +5,9 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use prometheus_client::collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, NoLabelSet};
+use prometheus_client::encoding::{
+    DescriptorEncoder, EncodeMetric as _, MetricEncoder, NoLabelSet,
+};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -36,7 +38,7 @@ impl fmt::Debug for Collector {
 }
 
 impl collector::Collector for Collector {
-    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let Some(overview) = self.overview.upgrade() else { return Ok(()) };
         let snapshots = overview.snapshots();
         let name = "synapsedb_router_clients";
@@ -91,7 +93,7 @@ fn encode(
     encoder: &mut DescriptorEncoder,
     overview: &Overview,
     snapshots: &[Snapshot],
-) -> Result<(), fmt::Error> {
+) -> fmt::Result {
     durations(encoder, overview, snapshots)?;
     pinned(encoder, snapshots)?;
     flows(encoder, snapshots)?;
@@ -104,23 +106,23 @@ fn encode(
     max.encode(encoder)
 }
 
-fn buckets(times: &Times) -> Vec<(f64, u64)> {
-    (0..=BUCKETS).map(|place| (bound_seconds(place), times.counts[place])).collect()
+fn histogram(mut metric: MetricEncoder, times: &Times) -> fmt::Result {
+    let (sum, count) = (times.sum_us as f64 / 1e6, times.counts.iter().sum());
+    let buckets = (0..=BUCKETS).map(|place| (bound_seconds(place), times.counts[place]));
+    metric.encode_histogram::<NoLabelSet>(sum, count, &Vec::from_iter(buckets), None)
 }
 
 fn durations(
     encoder: &mut DescriptorEncoder,
     overview: &Overview,
     snapshots: &[Snapshot],
-) -> Result<(), fmt::Error> {
+) -> fmt::Result {
     let name = "synapsedb_router_transaction_duration_seconds";
     let help = "Time for which transactions held a server connection, excluding pinned sessions";
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
     for (endpoint, node, times) in summed(snapshots) {
         let labels = [("endpoint", endpoint.name().to_owned()), ("node", node.to_string())];
-        let (sum, count) = (times.sum_us as f64 / 1e6, times.counts.iter().sum());
-        let mut metric = family.encode_family(&labels)?;
-        metric.encode_histogram::<NoLabelSet>(sum, count, &buckets(&times), None)?;
+        histogram(family.encode_family(&labels)?, &times)?;
     }
     let name = "synapsedb_router_wait_duration_seconds";
     let help = "Wait time of clients that did not get a server connection immediately";
@@ -131,9 +133,7 @@ fn durations(
             times.add(&snapshot.waits[endpoint as usize]);
         }
         let labels = [("endpoint", endpoint.name())];
-        let (sum, count) = (times.sum_us as f64 / 1e6, times.counts.iter().sum());
-        let mut metric = family.encode_family(&labels)?;
-        metric.encode_histogram::<NoLabelSet>(sum, count, &buckets(&times), None)?;
+        histogram(family.encode_family(&labels)?, &times)?;
     }
     Ok(())
 }
@@ -147,7 +147,7 @@ fn summed(snapshots: &[Snapshot]) -> Vec<(Endpoint, u16, Times)> {
     sums.into_iter().map(|((endpoint, node), times)| (endpoint, node, times)).collect()
 }
 
-fn pinned(encoder: &mut DescriptorEncoder, snapshots: &[Snapshot]) -> Result<(), fmt::Error> {
+fn pinned(encoder: &mut DescriptorEncoder, snapshots: &[Snapshot]) -> fmt::Result {
     let sessions = || snapshots.iter().flat_map(|snapshot| &snapshot.sessions);
     let pinned = sessions().filter(|session| session.pin.is_some()).count();
     let longest = sessions().map(|session| session.waited).max().unwrap_or_default();
@@ -166,7 +166,7 @@ fn pinned(encoder: &mut DescriptorEncoder, snapshots: &[Snapshot]) -> Result<(),
     Ok(())
 }
 
-fn flows(encoder: &mut DescriptorEncoder, snapshots: &[Snapshot]) -> Result<(), fmt::Error> {
+fn flows(encoder: &mut DescriptorEncoder, snapshots: &[Snapshot]) -> fmt::Result {
     let mut sums: std::collections::BTreeMap<(Endpoint, u16), FlowCounts> = Default::default();
     for flow in snapshots.iter().flat_map(|snapshot| &snapshot.flows) {
         sums.entry((flow.endpoint, flow.node.get())).or_default().add(&flow.counts);
@@ -181,10 +181,7 @@ fn flows(encoder: &mut DescriptorEncoder, snapshots: &[Snapshot]) -> Result<(), 
     Ok(())
 }
 
-fn pgbouncer_pools(
-    encoder: &mut DescriptorEncoder,
-    snapshots: &[Snapshot],
-) -> Result<(), fmt::Error> {
+fn pgbouncer_pools(encoder: &mut DescriptorEncoder, snapshots: &[Snapshot]) -> fmt::Result {
     let rows = pool_rows(snapshots);
     for (place, (name, help)) in [
         ("client_active_connections", "Clients that are not waiting for a server connection"),
@@ -210,10 +207,7 @@ fn pgbouncer_pools(
 /// A counter of PgBouncer's exporter: its name without `_total`, its help text and its value.
 type ExporterCounter = (&'static str, &'static str, fn(&Totals) -> f64);
 
-fn pgbouncer_stats(
-    encoder: &mut DescriptorEncoder,
-    snapshots: &[Snapshot],
-) -> Result<(), fmt::Error> {
+fn pgbouncer_stats(encoder: &mut DescriptorEncoder, snapshots: &[Snapshot]) -> fmt::Result {
     let databases = by_database(snapshots);
     let shown: [ExporterCounter; 10] = [
         ("sql_transactions_pooled", "Transactions served", |t| t.transactions as f64),

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use synapsedb_core::ids::NodeId;
 
 use crate::api;
-use crate::config::reload::{ActiveConfig, Reloader};
+use crate::config::reload::Reloader;
 use crate::config::{Config, Endpoint, WithoutMajority};
 use crate::login::Admission;
 use crate::metrics::Metrics;
@@ -29,7 +29,6 @@ pub mod stats;
 
 /// What there is to be seen of this agent's router.
 pub(crate) struct Overview {
-    config: ActiveConfig,
     pub(crate) reloader: Reloader,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) metrics: Arc<Metrics>,
@@ -50,7 +49,6 @@ impl Overview {
         admission: Arc<Admission>,
     ) -> Self {
         Self {
-            config: reloader.config.clone(),
             reloader,
             cluster,
             metrics,
@@ -63,7 +61,7 @@ impl Overview {
 
     /// The configuration that is in force at this moment.
     pub(crate) fn config(&self) -> Guard<Arc<Config>> {
-        self.config.load()
+        self.reloader.config.load()
     }
 
     /// What the workers have said last.

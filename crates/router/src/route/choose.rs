@@ -18,14 +18,8 @@ pub struct Target {
     pub address: String,
 }
 
-/// Where a session may go.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Choice {
-    /// These nodes, best first; never empty.
-    Try(Vec<Target>),
-    /// No node at this moment.
-    Nobody(RouteError),
-}
+/// The nodes to which a session may go, best first; never empty.
+pub type Choice = Result<Vec<Target>, RouteError>;
 
 /// Why no node can serve a session now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,12 +203,12 @@ pub fn hears_majority(state: &ClusterState, view: &View, own: NodeId, age_max_ms
 }
 
 fn choose_primary(state: &ClusterState) -> Choice {
-    let Some(node) = state.primary else { return Choice::Nobody(RouteError::NoPrimary) };
+    let node = state.primary.ok_or(RouteError::NoPrimary)?;
     match state.members.get(&node) {
         Some(member) if is_active(member) && !member.addresses.postgres.is_empty() => {
-            Choice::Try(vec![Target { node, address: member.addresses.postgres.clone() }])
+            Ok(vec![Target { node, address: member.addresses.postgres.clone() }])
         }
-        Some(_) | None => Choice::Nobody(RouteError::PrimaryUnusable(node)),
+        Some(_) | None => Err(RouteError::PrimaryUnusable(node)),
     }
 }
 
@@ -228,7 +222,7 @@ fn choose_ready(state: &ClusterState, view: &View, own: NodeId) -> Choice {
         }
     }
     if fit.is_empty() {
-        return Choice::Nobody(RouteError::NoneReady(unfit));
+        return Err(RouteError::NoneReady(unfit));
     }
     // A node that is drained or has a fault is still better than none.
     let is_wanted = |Target { node, .. }: &Target| {
@@ -239,7 +233,7 @@ fn choose_ready(state: &ClusterState, view: &View, own: NodeId) -> Choice {
         fit.retain(is_wanted);
     }
     fit.sort_by_key(|target| (target.node != own, target.node));
-    Choice::Try(fit)
+    Ok(fit)
 }
 
 fn fitness(
@@ -284,8 +278,8 @@ mod tests {
 
     fn order(choice: Choice) -> Vec<u16> {
         match choice {
-            Choice::Try(targets) => targets.iter().map(|target| target.node.get()).collect(),
-            Choice::Nobody(_) => Vec::new(),
+            Ok(targets) => targets.iter().map(|target| target.node.get()).collect(),
+            Err(_) => Vec::new(),
         }
     }
 
@@ -318,13 +312,13 @@ mod tests {
         let primary = choose(Endpoint::Write, &state(3, Some(2)), &unseen, node(1));
         assert_eq!(order(primary), [2], "gossip does not decide who the primary is");
         let nobody = choose(Endpoint::Write, &state(3, None), &unseen, node(1));
-        assert_eq!(nobody, Choice::Nobody(RouteError::NoPrimary));
+        assert_eq!(nobody, Err(RouteError::NoPrimary));
         let mut removed = state(3, Some(2));
         removed.members.get_mut(&node(2)).unwrap().status = MemberStatus::Removed;
         let nobody = choose(Endpoint::Write, &removed, &unseen, node(1));
-        assert_eq!(nobody, Choice::Nobody(RouteError::PrimaryUnusable(node(2))));
+        assert_eq!(nobody, Err(RouteError::PrimaryUnusable(node(2))));
         let stranger = choose(Endpoint::Write, &state(3, Some(9)), &unseen, node(1));
-        assert_eq!(stranger, Choice::Nobody(RouteError::PrimaryUnusable(node(9))));
+        assert_eq!(stranger, Err(RouteError::PrimaryUnusable(node(9))));
     }
 
     #[test]
@@ -351,8 +345,7 @@ mod tests {
             for (member, lag_ms) in view.members.values_mut().zip(lags) {
                 member.facts.as_mut().unwrap().lag_ms = lag_ms;
             }
-            let Choice::Try(targets) = choose(Endpoint::Read, &state(3, None), &view, node(1))
-            else {
+            let Ok(targets) = choose(Endpoint::Read, &state(3, None), &view, node(1)) else {
                 panic!()
             };
             let found = behind(&targets, &view, 100);
@@ -368,7 +361,7 @@ mod tests {
     fn the_reason_names_every_node() {
         let seen = view(&[GossipStatus::NotReady, GossipStatus::Suspect]);
         let choice = choose(Endpoint::Read, &state(2, None), &seen, node(1));
-        let Choice::Nobody(why) = choice else { panic!("{choice:?}") };
+        let Err(why) = choice else { panic!("{choice:?}") };
         assert_eq!(
             why.to_string(),
             "no node is ready: node 1 does not accept PostgreSQL connections, node 2 does not respond to heartbeats"

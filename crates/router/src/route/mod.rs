@@ -17,7 +17,7 @@ use crate::servers::connect_error::ConnectError;
 use crate::servers::dial::Address;
 use crate::servers::pool::CheckoutError;
 use crate::servers::session_entry::{EndRequest, SessionEntry};
-use choose::{Choice, RouteError, Target, behind, choose, hears_majority};
+use choose::{RouteError, Target, behind, choose, hears_majority};
 use cluster::Cluster;
 use positions::PositionPollers;
 use token::ReadState;
@@ -346,10 +346,7 @@ impl Routes {
             known.borrow_mut().push(Rc::clone(&address));
             address
         };
-        let targets = |endpoint| match choose(endpoint, &state, &view, cluster.own) {
-            Choice::Try(targets) => Ok(targets),
-            Choice::Nobody(why) => Err(why),
-        };
+        let targets = |endpoint| choose(endpoint, &state, &view, cluster.own);
         let waits = self.servers.config().without_majority == WithoutMajority::Read;
         let primary = match waits && !hears_majority(&state, &view, cluster.own, HEARD_WITHIN_MS) {
             true => Err(RouteError::NoMajority),

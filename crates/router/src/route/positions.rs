@@ -21,6 +21,7 @@ const SILENT_PART: u32 = 20;
 pub(crate) type PositionPollers = RefCell<BTreeMap<String, Rc<PositionPoller>>>;
 
 /// The position queries for one database.
+#[derive(Default)]
 pub(crate) struct PositionPoller {
     /// How many have asked, and how many of them the surveys that have begun serve.
     asked: Cell<u64>,
@@ -28,18 +29,6 @@ pub(crate) struct PositionPoller {
 
     last: RefCell<Rc<Positions>>,
     ended: watch::Sender<u64>,
-}
-
-impl Default for PositionPoller {
-    fn default() -> Self {
-        Self {
-            asked: Cell::new(0),
-            begun: Cell::new(0),
-
-            last: RefCell::default(),
-            ended: watch::Sender::new(0),
-        }
-    }
 }
 
 impl Routes {

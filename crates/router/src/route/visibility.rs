@@ -80,15 +80,9 @@ pub(crate) fn seen_at(home: NodeId, positions: &Positions) -> VersionVector {
         return seen;
     }
     let mut seen = VersionVector::new();
-    for node in positions.keys() {
-        match positions.get(node) {
-            Some(Ok(position)) => {
-                seen.advance(*node, position.published);
-            }
-            Some(Err(_)) | None => {
-                seen.advance(*node, received(*node, positions));
-            }
-        }
+    for (node, answer) in positions {
+        let published = answer.as_ref().map(|position| position.published);
+        seen.advance(*node, published.unwrap_or_else(|_| received(*node, positions)));
     }
     seen
 }

@@ -98,46 +98,28 @@ impl Counters {
 
 impl Totals {
     pub(crate) fn add(&mut self, other: &Self) {
-        for (sum, more) in self.all_mut().into_iter().zip(Self::clone(other).all_mut()) {
-            *sum = sum.wrapping_add(*more);
-        }
+        *self = self.combine(other, u64::wrapping_add);
     }
 
     /// What was counted since `before`.
-    pub(crate) fn since(mut self, mut before: Self) -> Self {
-        for (sum, less) in self.all_mut().into_iter().zip(before.all_mut()) {
-            *sum = sum.wrapping_sub(*less);
-        }
-        self
+    pub(crate) fn since(self, before: Self) -> Self {
+        self.combine(&before, u64::wrapping_sub)
     }
 
-    fn all_mut(&mut self) -> [&mut u64; 11] {
-        let Self {
-            assignments,
-            transactions,
-            cycles,
-            queries,
-            received,
-            sent,
-            transaction_us,
-            wait_us,
-            parses,
-            server_parses,
-            binds,
-        } = self;
-        [
-            assignments,
-            transactions,
-            cycles,
-            queries,
-            received,
-            sent,
-            transaction_us,
-            wait_us,
-            parses,
-            server_parses,
-            binds,
-        ]
+    fn combine(&self, other: &Self, with: fn(u64, u64) -> u64) -> Self {
+        Self {
+            assignments: with(self.assignments, other.assignments),
+            transactions: with(self.transactions, other.transactions),
+            cycles: with(self.cycles, other.cycles),
+            queries: with(self.queries, other.queries),
+            received: with(self.received, other.received),
+            sent: with(self.sent, other.sent),
+            transaction_us: with(self.transaction_us, other.transaction_us),
+            wait_us: with(self.wait_us, other.wait_us),
+            parses: with(self.parses, other.parses),
+            server_parses: with(self.server_parses, other.server_parses),
+            binds: with(self.binds, other.binds),
+        }
     }
 }
 

@@ -248,9 +248,7 @@ impl Connection {
     /// Takes note of an ErrorResponse body with which the server ends the session.
     pub(crate) fn note_last_words(&mut self, body: &[u8]) {
         if matches!(messages::error_field(body, b'V'), Some("FATAL" | "PANIC")) {
-            let mut message = Vec::new();
-            messages::put_message(&mut message, backend::ERROR_RESPONSE, &[body]);
-            self.fatal = Some(message.into());
+            self.fatal = Some(messages::message(backend::ERROR_RESPONSE, &[body]));
         }
     }
 
@@ -494,13 +492,11 @@ fn not_the_server(address: &Address, body: &[u8]) -> Option<ConnectError> {
 
 fn refused(address: &Address, body: &[u8]) -> ConnectError {
     let field = |tag| messages::error_field(body, tag).unwrap_or_default().to_owned();
-    let mut raw = Vec::new();
-    messages::put_message(&mut raw, backend::ERROR_RESPONSE, &[body]);
     ConnectError::Refused {
         address: address.tcp.clone(),
         text: field(b'M'),
         sqlstate: field(b'C'),
-        raw: raw.into(),
+        raw: messages::message(backend::ERROR_RESPONSE, &[body]),
     }
 }
 

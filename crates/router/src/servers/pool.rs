@@ -180,8 +180,7 @@ impl Pool {
         }
         server.used = now;
         if server.is_cut || self.is_worn_out(&server, now) || self.is_one_too_many() {
-            self.lost();
-            self.serve_waiting();
+            self.end();
             return;
         }
         match self.waiting.first() {
@@ -191,8 +190,7 @@ impl Pool {
             }
             Some(_) => {
                 // It has a startup setting that the next client has not: only a new connection is without it.
-                self.lost();
-                self.serve_waiting();
+                self.end();
             }
             None => self.idle.borrow_mut().push(server),
         }

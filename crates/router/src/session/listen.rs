@@ -291,11 +291,8 @@ pub(super) fn own_notification(
     if context.baseline.dedicated.is_some() || pid != server.cancel.data.first_chunk() {
         return Action::Pass;
     }
-    let mut own = context.entry.client.pid.to_be_bytes().to_vec();
-    own.extend_from_slice(&body[4..]);
-    let mut message = Vec::new();
-    messages::put_message(&mut message, backend::NOTIFICATION_RESPONSE, &[&own]);
-    Action::Replace(message.into())
+    let own = context.entry.client.pid.to_be_bytes();
+    Action::Replace(messages::message(backend::NOTIFICATION_RESPONSE, &[&own, &body[4..]]))
 }
 
 /// Forwards the notifications that arrived during a query of the router's own.

@@ -35,6 +35,10 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
+    pub(crate) fn new(sqlstate: &'static str, message: impl Into<String>, hint: &str) -> Self {
+        Self { sqlstate, message: message.into(), hint: hint.to_owned() }
+    }
+
     /// As an ErrorResponse that ends the session.
     pub(crate) fn fatal(&self) -> Bytes {
         self.encode("FATAL")
@@ -65,12 +69,26 @@ pub(crate) fn error(
     buffer.freeze()
 }
 
+/// Appends a NoticeResponse with the severity WARNING.
+pub(crate) fn put_warning(out: &mut Vec<u8>, message: &str, detail: &str, hint: &str) {
+    let mut buffer = BytesMut::new();
+    wire::notice(&mut buffer, "WARNING", "01000", message, Some(detail), Some(hint));
+    out.extend_from_slice(&buffer);
+}
+
 /// Appends a message whose body is `parts`.
 pub(crate) fn put_message(buffer: &mut Vec<u8>, tag: u8, parts: &[&[u8]]) {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     buffer.put_u8(tag);
     buffer.put_u32(u32::try_from(length + 4).unwrap_or(u32::MAX));
     parts.iter().for_each(|part| buffer.put_slice(part));
+}
+
+/// The message with this body.
+pub(crate) fn message(tag: u8, parts: &[&[u8]]) -> Bytes {
+    let mut message = Vec::new();
+    put_message(&mut message, tag, parts);
+    message.into()
 }
 
 /// A text up to its end, and what follows.
@@ -101,11 +119,11 @@ pub(crate) fn error_field(body: &[u8], field: u8) -> Option<&str> {
         if tag == 0 {
             return None;
         }
-        let end = tail.iter().position(|&byte| byte == 0)?;
+        let (value, after) = split_text(tail)?;
         if tag == field {
-            return std::str::from_utf8(&tail[..end]).ok();
+            return std::str::from_utf8(value).ok();
         }
-        rest = &tail[end + 1..];
+        rest = after;
     }
     None
 }

@@ -25,10 +25,6 @@ pub(crate) struct ExtendedState {
     skipping: bool,
 }
 
-fn refused(sqlstate: &'static str, message: String) -> Failure {
-    Failure { sqlstate, message, hint: String::new() }
-}
-
 /// A text up to its end.
 fn string(body: &mut &[u8]) -> Result<String, Failure> {
     let end = body.iter().position(|&byte| byte == 0);
@@ -51,7 +47,7 @@ impl Console {
         tag: u8,
         body: &[u8],
         out: &mut BytesMut,
-    ) -> Result<(), (EndedBy, Option<Failure>)> {
+    ) -> Result<(), run::SessionEnd> {
         if tag == b'S' {
             self.extended.skipping = false;
             self.extended.portals.clear();
@@ -68,13 +64,10 @@ impl Console {
             b'C' => self.extended.close(&mut body, out),
             b'D' => self.describe(&mut body, out).await,
             b'E' => match string(&mut body).and_then(|name| self.extended.portal(&name)) {
-                Ok((command, formats)) => match self.carry_out_parsed(command).await? {
-                    Ok(reply) => {
-                        reply.put(false, &formats, out);
-                        Ok(())
-                    }
-                    Err(failure) => Err(failure),
-                },
+                Ok((command, formats)) => {
+                    let reply = self.carry_out_parsed(command).await?;
+                    reply.map(|reply| reply.put(false, &formats, out))
+                }
                 Err(failure) => Err(failure),
             },
             other => {
@@ -113,13 +106,13 @@ impl ExtendedState {
     fn statement(&self, name: &str) -> Result<Command, Failure> {
         let found = self.statements.get(name).cloned();
         found.ok_or_else(|| {
-            refused("26000", format!("prepared statement \"{name}\" does not exist"))
+            Failure::new("26000", format!("prepared statement \"{name}\" does not exist"), "")
         })
     }
 
     fn portal(&self, name: &str) -> Result<(Command, Formats), Failure> {
         let found = self.portals.get(name).cloned();
-        found.ok_or_else(|| refused("34000", format!("portal \"{name}\" does not exist")))
+        found.ok_or_else(|| Failure::new("34000", format!("portal \"{name}\" does not exist"), ""))
     }
 
     fn parse(&mut self, body: &mut &[u8], out: &mut BytesMut) -> Result<(), Failure> {
@@ -127,7 +120,7 @@ impl ExtendedState {
         let command = run::parse(&string(body)?)?;
         if self.statements.len() >= NAMES_MAX {
             let message = format!("the console keeps at most {NAMES_MAX} prepared statements");
-            return Err(refused("54000", message));
+            return Err(Failure::new("54000", message, ""));
         }
         self.statements.insert(name, command);
         message(out, b'1', |_| ());
@@ -140,11 +133,15 @@ impl ExtendedState {
         codes(body)?;
         if body.try_get_u16() != Ok(0) {
             let message = "the console's commands take no parameters".to_owned();
-            return Err(refused("0A000", message));
+            return Err(Failure::new("0A000", message, ""));
         }
         let formats = Formats::new(codes(body)?);
         if self.portals.len() >= NAMES_MAX {
-            return Err(refused("54000", format!("the console keeps at most {NAMES_MAX} portals")));
+            return Err(Failure::new(
+                "54000",
+                format!("the console keeps at most {NAMES_MAX} portals"),
+                "",
+            ));
         }
         self.portals.insert(portal, (command, formats));
         message(out, b'2', |_| ());

@@ -18,7 +18,7 @@ use crate::login::limits::Slot;
 use crate::metrics::EndedBy;
 use crate::servers::session_entry::{Activity, EndRequest, SessionEntry, draining, killed};
 use crate::session::worker::Worker;
-use crate::wire::messages::{Failure, violation};
+use crate::wire::messages::violation;
 use crate::wire::socket::Socket;
 
 mod command;
@@ -64,36 +64,24 @@ impl Console {
             pid = self.entry.client.pid,
             "console opened"
         );
-        let (by, failure) = self.live().await;
+        let (by, failure) = self.live().await.err().unwrap_or((EndedBy::Client, None));
         self.overview.metrics.ended(by);
         self.worker.sessions.borrow_mut().remove(&self.entry.client.pid);
         let last = failure.map(|failure| failure.fatal()).unwrap_or_default();
         self.io.part(&last, self.worker.farewell()).await;
     }
 
-    async fn live(&mut self) -> (EndedBy, Option<Failure>) {
+    async fn live(&mut self) -> Result<(), run::SessionEnd> {
+        let lost = |_| (EndedBy::ClientLost, None);
         self.entry.activity.set(Activity::Idle);
-        if self.send(&self.hello()).await.is_err() {
-            return (EndedBy::ClientLost, None);
+        self.send(&self.hello()).await.map_err(lost)?;
+        while let Some((tag, body)) = self.next_message().await?.filter(|(tag, _)| *tag != b'X') {
+            self.entry.activity.set(Activity::Active);
+            let answer = self.answer(tag, &body).await;
+            self.entry.activity.set(Activity::Idle);
+            self.send(&answer?).await.map_err(lost)?;
         }
-        loop {
-            match self.next_message().await {
-                Ok(Some((b'X', _))) | Ok(None) => return (EndedBy::Client, None),
-                Ok(Some((tag, body))) => {
-                    self.entry.activity.set(Activity::Active);
-                    let answered = self.answer(tag, &body).await;
-                    self.entry.activity.set(Activity::Idle);
-                    let answer = match answered {
-                        Ok(answer) => answer,
-                        Err(end) => return end,
-                    };
-                    if self.send(&answer).await.is_err() {
-                        return (EndedBy::ClientLost, None);
-                    }
-                }
-                Err(end) => return end,
-            }
-        }
+        Ok(())
     }
 
     fn hello(&self) -> BytesMut {
@@ -117,11 +105,7 @@ impl Console {
     }
 
     /// The answer to one message; what must be said at once, was.
-    async fn answer(
-        &mut self,
-        tag: u8,
-        body: &[u8],
-    ) -> Result<BytesMut, (EndedBy, Option<Failure>)> {
+    async fn answer(&mut self, tag: u8, body: &[u8]) -> Result<BytesMut, run::SessionEnd> {
         let mut out = BytesMut::new();
         if tag == b'Q' {
             let text = String::from_utf8_lossy(body.strip_suffix(b"\0").unwrap_or(body));
@@ -142,7 +126,7 @@ impl Console {
     }
 
     /// The next whole message; `None` if the operator has gone.
-    async fn next_message(&mut self) -> Result<Option<(u8, BytesMut)>, (EndedBy, Option<Failure>)> {
+    async fn next_message(&mut self) -> Result<Option<(u8, BytesMut)>, run::SessionEnd> {
         loop {
             if let Some(&[tag, a, b, c, d]) = self.inbox.first_chunk() {
                 let length = u32::from_be_bytes([a, b, c, d]) as usize;
@@ -163,7 +147,7 @@ impl Console {
     }
 
     /// Reads what the operator sends; `false` when he has gone.
-    async fn read_more(&mut self) -> Result<bool, (EndedBy, Option<Failure>)> {
+    async fn read_more(&mut self) -> Result<bool, run::SessionEnd> {
         let entry = Rc::clone(&self.entry);
         let told = std::future::poll_fn(|cx| match entry.told(cx) {
             Some(EndRequest::Draining) => {

@@ -11,7 +11,7 @@ use crate::servers::workers::AdminCommand;
 use crate::wire::messages::Failure;
 
 /// How a console session ends.
-type SessionEnd = (EndedBy, Option<Failure>);
+pub(super) type SessionEnd = (EndedBy, Option<Failure>);
 
 /// What a command comes to.
 pub(crate) enum Reply {
@@ -48,10 +48,6 @@ impl Reply {
     }
 }
 
-fn refused(sqlstate: &'static str, message: impl Into<String>, hint: &str) -> Failure {
-    Failure { sqlstate, message: message.into(), hint: hint.to_owned() }
-}
-
 /// Reads a command.
 ///
 /// # Errors
@@ -60,7 +56,7 @@ pub(crate) fn parse(text: &str) -> Result<Command, Failure> {
     Command::parse(text).ok_or_else(|| {
         let text = text.trim();
         let shown: String = text.chars().take(100).collect();
-        refused("42601", format!("invalid command '{shown}', use SHOW HELP;"), "")
+        Failure::new("42601", format!("invalid command '{shown}', use SHOW HELP;"), "")
     })
 }
 
@@ -83,7 +79,7 @@ impl Console {
         if !self.may_change && !command.only_looks() {
             let message = "permission denied: members of pg_monitor may only SHOW";
             let hint = "Connect as a superuser or as the owner of the cluster's database.";
-            return Ok(Err(refused("42501", message, hint)));
+            return Ok(Err(Failure::new("42501", message, hint)));
         }
         if !command.only_looks() {
             tracing::info!(user = self.entry.client.user, ?command, "console: received a command");
@@ -104,18 +100,18 @@ impl Console {
             Command::SetIgnored => {
                 Ok(Reply::Notice { notice: "SET ignored".to_owned(), detail: None, tag: "SET" })
             }
-            Command::Set(name) => Err(refused(
+            Command::Set(name) => Err(Failure::new(
                 "0A000",
                 format!("setting \"{name}\" can only be changed in the configuration file"),
                 "Set it in section [router] of agent.toml, then RELOAD. Nothing was changed.",
             )),
             Command::Reload => self.reload().await,
-            Command::Suspend => Err(refused(
+            Command::Suspend => Err(Failure::new(
                 "0A000",
                 "SUSPEND is not implemented",
                 "Use PAUSE to make new transactions wait. Nothing was changed.",
             )),
-            Command::Shutdown => Err(refused(
+            Command::Shutdown => Err(Failure::new(
                 "0A000",
                 "the router is part of the agent and cannot be shut down separately",
                 "To stop the agent, run `synapsedb down` or send SIGTERM to its process; sessions then have \
@@ -128,7 +124,7 @@ impl Console {
     async fn reload(&self) -> Result<Reply, Failure> {
         let reloaded = self.overview.reloader.reload().await.map_err(|error| {
             let hint = "Correct the file and run RELOAD again. Nothing was changed.";
-            refused("F0000", format!("{error:#}"), hint)
+            Failure::new("F0000", format!("{error:#}"), hint)
         })?;
         self.overview.workers.order(&AdminCommand::Reload).await;
         let what = match &reloaded.changed[..] {
@@ -179,18 +175,18 @@ impl Console {
             }
         };
         if !paused {
-            return Err(refused("55000", message, ""));
+            return Err(Failure::new("55000", message, ""));
         }
         if name.is_some() && self.worker.servers.holds().is_paused() {
             let hint = "RESUME without a database name resumes all databases.";
-            return Err(refused("55000", "all databases are paused", hint));
+            return Err(Failure::new("55000", "all databases are paused", hint));
         }
         self.order("RESUME", AdminCommand::Resume(name)).await
     }
 
     async fn kill_client(&self, pid: u32) -> Result<Reply, Failure> {
         if pid == self.entry.client.pid {
-            return Err(refused(
+            return Err(Failure::new(
                 "42704",
                 "cannot kill the current session",
                 "Disconnect to end this session.",
@@ -200,7 +196,7 @@ impl Console {
             0 => {
                 let hint = "Use the column id of SHOW CLIENTS. Clients of other agents are listed on the consoles \
                      of those agents.";
-                Err(refused("42704", "client not found", hint))
+                Err(Failure::new("42704", "client not found", hint))
             }
             _ => Ok(Reply::Done("KILL_CLIENT")),
         }
@@ -208,7 +204,7 @@ impl Console {
 
     async fn pause(&mut self, name: Option<String>) -> Result<Result<Reply, Failure>, SessionEnd> {
         if self.worker.servers.holds().is_paused() {
-            return Ok(Err(refused("55000", "already suspended/paused", "")));
+            return Ok(Err(Failure::new("55000", "already suspended/paused", "")));
         }
         if let Err(failure) = not_the_console(name.as_deref()) {
             return Ok(Err(failure));
@@ -236,7 +232,7 @@ impl Console {
             };
             if tag == "PAUSE" && !held {
                 let message = "the pause was canceled before all server connections were closed";
-                return Ok(Err(refused("57014", message, "Another session ran RESUME.")));
+                return Ok(Err(Failure::new("57014", message, "Another session ran RESUME.")));
             }
             if self.overview.workers.order(&order).await == 0 {
                 return Ok(Ok(Reply::Done(tag)));
@@ -256,7 +252,7 @@ impl Console {
 fn not_the_console(database: Option<&str>) -> Result<(), Failure> {
     if database == Some(DATABASE) {
         let message = format!("{DATABASE} is the admin console");
-        return Err(refused(
+        return Err(Failure::new(
             "22023",
             message,
             "Specify a database of the cluster. Nothing was changed.",

@@ -21,7 +21,7 @@ use utoipa::OpenApi;
 
 use super::{Handle, Overview};
 use crate::config::Endpoint;
-use crate::route::choose::{self, Choice, ExclusionReason};
+use crate::route::choose::{self, ExclusionReason};
 use crate::servers::session_entry::Activity;
 use crate::servers::traffic::FlowCounts;
 use line::Line;
@@ -166,10 +166,10 @@ fn seen(overview: &Overview, endpoint: Endpoint) -> Vec<NodeStatus> {
     let view = Arc::clone(&overview.cluster.view.borrow());
     let readers = choose::choose(Endpoint::Read, &state, &view, overview.cluster.own);
     let behind = match (endpoint, readers) {
-        (Endpoint::Read | Endpoint::Split, Choice::Try(targets)) => {
+        (Endpoint::Read | Endpoint::Split, Ok(targets)) => {
             choose::behind(&targets, &view, overview.config().read_lag_max_ms)
         }
-        (_, Choice::Nobody(_)) | (Endpoint::Write, _) => Vec::new(),
+        (_, Err(_)) | (Endpoint::Write, _) => Vec::new(),
     };
     let of = |(&node, member): (&NodeId, &synapsedb_core::state::Member)| NodeStatus {
         node,

@@ -397,7 +397,7 @@ pub(crate) async fn open_bracket_for(
 ) -> Result<(), Failure> {
     let (servers, key) = (&context.worker.servers, &server.cancel);
     let opened = async {
-        let pid = key.data.first_chunk().map_or(0, |pid| i32::from_be_bytes(*pid));
+        let pid = key.pid().cast_signed();
         let sql = OPEN_BRACKET.replace("pg_catalog.pg_backend_pid()", &pid.to_string());
         let baseline = Baseline::plain(servers, &context.account);
         let second =

@@ -17,7 +17,7 @@ use synapsedb_pg::wire::backend;
 use tokio_util::sync::CancellationToken;
 
 use super::CommitState;
-use super::scope::{Commit, Probe, USE_LOCAL, parse_scope};
+use super::scope::{Commit, Probe, ROLLED_BACK, USE_LOCAL, parse_scope};
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::servers::hidden_statements::{Ending, Responses};
@@ -27,7 +27,6 @@ use crate::session::shards::{self, ShardState};
 use crate::session::statements::SessionStatements;
 use crate::wire::messages::{self, error_field, put_message};
 
-const ROLLED_BACK: &str = "The transaction was rolled back.";
 const OUTCOME_UNKNOWN: &str = "08007";
 
 /// Why a transaction was not passed to the coordinator.
@@ -47,6 +46,8 @@ impl From<io::Error> for NotPrepared {
 
 /// One attempt to commit a global transaction.
 struct Attempt<'a> {
+    context: &'a SessionContext,
+    shards: &'a ShardState,
     commit: Commit,
     server: &'a mut Connection,
     cancel: CancellationToken,
@@ -67,8 +68,9 @@ impl CommitState {
         while !context.try_use_shard_map() {
             context.cluster().shard_pause.ended().await;
         }
-        let mut attempt = Attempt { commit, server, cancel, responses: Responses::default() };
-        let result = self.attempt(context, shards, &mut attempt).await;
+        let responses = Responses::default();
+        let mut attempt = Attempt { context, shards, commit, server, cancel, responses };
+        let result = self.attempt(&mut attempt).await;
         context.entry.commit.take();
         if matches!(result, Ok(Some(Ok(node))) if node == origin) && commit.traits.has(Flags::BEGIN)
         {
@@ -83,12 +85,10 @@ impl CommitState {
     /// The connection was lost, and the transaction will never commit.
     async fn attempt(
         &self,
-        context: &SessionContext,
-        shards: &ShardState,
         attempt: &mut Attempt<'_>,
     ) -> io::Result<Option<Result<NodeId, Bytes>>> {
-        let metrics = &context.worker.servers.metrics;
-        let result = match self.prepare_on_origin(context, shards, attempt).await {
+        let metrics = &attempt.context.worker.servers.metrics;
+        let result = match self.prepare_on_origin(attempt).await {
             Ok((service, request)) => attempt.decide(&*service, request).await,
             Err(NotPrepared::NoVote) => return Ok(None),
             Err(NotPrepared::Failed(error)) => {
@@ -107,7 +107,7 @@ impl CommitState {
             Err(_) => "aborted",
         });
         Ok(Some(result.map_err(|mut failure| {
-            if failure.sqlstate == "23505" && shards.has_upsert() {
+            if failure.sqlstate == "23505" && attempt.shards.has_upsert() {
                 // The retry finds the row that was inserted concurrently.
                 "40001".clone_into(&mut failure.sqlstate);
             }
@@ -118,10 +118,9 @@ impl CommitState {
     /// Prepares the transaction on its origin.
     async fn prepare_on_origin(
         &self,
-        context: &SessionContext,
-        shards: &ShardState,
         attempt: &mut Attempt<'_>,
     ) -> Result<(Arc<dyn TransactionService>, CommitRequest), NotPrepared> {
+        let Attempt { context, shards, .. } = *attempt;
         let Some(Probe::Global { value, has_written, holds_cursor }) = &self.scope.probe else {
             return Err(NotPrepared::NoVote);
         };
@@ -375,9 +374,7 @@ fn explain(error: &[u8], scope: &str) -> NotPrepared {
 }
 
 fn unchanged(body: &[u8]) -> NotPrepared {
-    let mut message = Vec::new();
-    put_message(&mut message, backend::ERROR_RESPONSE, &[body]);
-    NotPrepared::Failed(message.into())
+    NotPrepared::Failed(messages::message(backend::ERROR_RESPONSE, &[body]))
 }
 
 fn failed(sqlstate: &str, message: &str, hint: Option<&str>) -> NotPrepared {

@@ -6,7 +6,7 @@
 //! commits at any other point is refused unless the scope is `local`.
 
 use synapsedb_pg::sql::commits::{CommitPoint, Shape};
-use synapsedb_pg::sql::traits::{Flags, mentions_commit_scope};
+use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
 use super::endpoint_marker::{Plan, ends_with_changes};
 use super::scope::{Commit, Probe, USE_LOCAL_SESSION};
@@ -336,7 +336,7 @@ impl Forwarder<'_, '_> {
 
     /// Whether a text may itself select a global scope.
     fn sets_scope(&self, text: &[u8], seen: Flags) -> bool {
-        let resets = || text.windows(5).any(|word| word.eq_ignore_ascii_case(b"reset"));
+        let resets = || contains(text, b"reset");
         seen.with(self.settings.effects.current().indirect_traits()).has(Flags::SETS_SCOPE)
             || self.commit.scope.has_setter
             || self.commit.scope.resets_to_global && seen.has(Flags::MAY_SET) && resets()

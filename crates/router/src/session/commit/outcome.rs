@@ -33,7 +33,6 @@ const LAST_ASKED_FOR: Duration = Duration::from_millis(100);
 
 /// The markers of a worker.
 pub(crate) struct Markers {
-    own: NodeId,
     /// Another one in each life of the worker.
     life: u64,
     count: Cell<u64>,
@@ -50,18 +49,14 @@ pub(crate) struct Markers {
 
 impl Markers {
     pub(crate) fn new(cluster: &Arc<Cluster>, resolves: bool) -> Self {
-        let (count, statement, spare) = (Cell::new(0), OnceCell::new(), RefCell::default());
-        let (own, life, endpoint_statement) = (cluster.own, rand::random(), OnceCell::new());
-        let guard_statement = OnceCell::new();
         Self {
-            own,
-            life,
-            count,
-            statement,
-            endpoint_statement,
-            guard_statement,
+            life: rand::random(),
+            count: Cell::new(0),
+            statement: OnceCell::new(),
+            endpoint_statement: OnceCell::new(),
+            guard_statement: OnceCell::new(),
             resolves,
-            spare,
+            spare: RefCell::default(),
             cluster: Arc::clone(cluster),
         }
     }
@@ -98,7 +93,7 @@ impl Markers {
 
     pub(crate) fn next(&self) -> Id {
         self.count.set(self.count.get() + 1);
-        Id::new(self.own, self.life, self.count.get())
+        Id::new(self.cluster.own, self.life, self.count.get())
     }
 
     /// Gives it a place, a used one if there is any.

@@ -5,11 +5,10 @@
 //! commit (see `interception`). Every other commit is preceded by the scope guard, which fails if the router
 //! has missed a change (see `marker_sql`), or its request is preceded by an inspection (see `inspection`).
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::two_phase::Scope;
 use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
-use synapsedb_pg::wire::startup;
 
 use super::CommitState;
 use crate::route::default_scopes;
@@ -22,6 +21,7 @@ use crate::session::settings::ClientSettings;
 use crate::session::shards::ShardState;
 use crate::wire::messages::{self, error_field};
 
+pub(super) const ROLLED_BACK: &str = "The transaction was rolled back.";
 pub(super) const USE_LOCAL: &str =
     "Run SET LOCAL synapsedb.commit_scope = 'local' first to commit without a vote.";
 pub(super) const USE_LOCAL_SESSION: &str =
@@ -249,16 +249,14 @@ impl CommitState {
         if !std::mem::take(&mut self.scope.changes_default) || cluster.replication.is_none() {
             return;
         }
-        let mut warning = BytesMut::new();
         for node in default_scopes::wait_for_members(cluster, origin).await {
             let message = format!(
                 "the defaults of synapsedb.commit_scope have not been replicated to node {node} yet"
             );
             let detail = "Sessions that start through that node can still get the previous scope.";
             let hint = "Check the replication lag with `synapsedb status`.";
-            startup::notice(&mut warning, "WARNING", "01000", &message, Some(detail), Some(hint));
+            messages::put_warning(out, &message, detail, hint);
         }
-        out.extend_from_slice(&warning);
     }
 
     /// Whether nothing in progress can commit, because the router has not passed on the commit.
@@ -300,12 +298,7 @@ impl CommitState {
             }
             _ => return None,
         };
-        Some(messages::error(
-            "0A000",
-            message,
-            Some("The transaction was rolled back."),
-            Some(hint),
-        ))
+        Some(messages::error("0A000", message, Some(ROLLED_BACK), Some(hint)))
     }
 }
 

@@ -3,11 +3,11 @@
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::statement::{self, DatabaseCommand};
-use synapsedb_pg::wire::startup;
 
 use super::drop_database;
 use crate::config::Endpoint;
 use crate::session::context::SessionContext;
+use crate::wire::messages::put_warning;
 
 /// What a message waits for.
 pub(crate) enum DatabaseWait {
@@ -87,19 +87,11 @@ impl DatabaseState {
             if let Some(databases) = &context.cluster().databases
                 && let Err(error) = databases.complete(node, command).await
             {
-                let (mut warning, detail) = (bytes::BytesMut::new(), format!("{error:#}."));
                 let message = format!(
                     "the statement has succeeded on node {node}, but has not reached all running nodes"
                 );
-                startup::notice(
-                    &mut warning,
-                    "WARNING",
-                    "01000",
-                    &message,
-                    Some(&detail),
-                    Some("Run `synapsedb database ls` to see the state of each node."),
-                );
-                out.extend_from_slice(&warning);
+                let hint = "Run `synapsedb database ls` to see the state of each node.";
+                put_warning(out, &message, &format!("{error:#}."), hint);
             }
         }
     }

@@ -92,10 +92,10 @@ impl MaintenanceTracker {
         settings: &ClientSettings,
         statement: Maintenance,
     ) {
-        let Some(database) = context.cluster().database_id(&context.account.database) else {
+        let Some(database) = context.database_id() else {
             return;
         };
-        let known = self.context.clone().unwrap_or_else(|| self.known_context(context, settings));
+        let known = self.context.clone().unwrap_or_else(|| Self::known_context(context, settings));
         for command in known.commands(database, statement) {
             // These commit by themselves.
             let is_committed = command.tag == "VACUUM" || command.is_concurrent;
@@ -107,11 +107,7 @@ impl MaintenanceTracker {
     }
 
     /// The context as of the start of the transaction, for the few positions at which no query can be inserted.
-    fn known_context(
-        &self,
-        context: &SessionContext,
-        settings: &ClientSettings,
-    ) -> MaintenanceContext {
+    fn known_context(context: &SessionContext, settings: &ClientSettings) -> MaintenanceContext {
         let setting = |name: &str| settings.wanted().get(name).cloned();
         let path = setting("search_path").map(|path| ("search_path".to_owned(), path));
         MaintenanceContext {

@@ -5,7 +5,10 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use synapsedb_core::ids::NodeId;
+
 use super::{Checkout, Session};
+use crate::config::Endpoint;
 use crate::route::catch_up::{self, Placement};
 use crate::route::connect::{ConnectFailure, Requester, reach};
 use crate::servers::account::{Account, add};
@@ -46,7 +49,12 @@ impl Session {
         let pool = self.pool_now().ok_or(None)?;
         self.sequences.prefer_own(&pool);
         match pool.take(self.settings.wanted(), self.context.route().guarded) {
-            Some(server) => self.accept_if_configured(server, pool).ok_or(None),
+            Some(server) if self.is_configured(&server) => Ok(self.begin_checkout(server, pool)),
+            // A connection with other settings is rare, and is left to the slow path.
+            Some(server) => {
+                pool.give_back(server);
+                Err(None)
+            }
             None => Err(Some(pool)),
         }
     }
@@ -64,19 +72,6 @@ impl Session {
     fn is_configured(&self, server: &Connection) -> bool {
         server.is_as(self.settings.wanted(), self.context.route().guarded)
             && !self.sequences.must_discard(&self.context, &self.settings, server)
-    }
-
-    /// A connection with other settings is rare, and is left to the slow path.
-    fn accept_if_configured(
-        &mut self,
-        server: Box<Connection>,
-        pool: Rc<Pool>,
-    ) -> Option<Checkout> {
-        if self.is_configured(&server) {
-            return Some(self.begin_checkout(server, pool));
-        }
-        pool.give_back(server);
-        None
     }
 
     /// Waits in the queue of `pool`, if there is one, and otherwise takes the slow path.
@@ -100,13 +95,7 @@ impl Session {
         let timeout = Duration::from_millis(self.context.worker.config().query_wait_timeout_ms);
         let waiting = pool.wait(&self.context.baseline, (self.settings.wanted(), guarded), timeout);
         match self.context.worker.routes.while_it_serves(endpoint, &pool.address, waiting).await {
-            Ok(server)
-                if self.context.worker.routes.may_serve(
-                    endpoint,
-                    server.node(),
-                    &self.routing.reading,
-                ) =>
-            {
+            Ok(server) if self.may_serve(endpoint, server.node()) => {
                 self.waited(since);
                 if self.is_configured(&server) {
                     return Ok(Some(self.begin_checkout(server, pool)));
@@ -115,11 +104,7 @@ impl Session {
                 let Ok(server) = Box::pin(self.restore(server, &pool)).await else {
                     return Ok(None);
                 };
-                if self.context.worker.routes.may_serve(
-                    endpoint,
-                    server.node(),
-                    &self.routing.reading,
-                ) {
+                if self.may_serve(endpoint, server.node()) {
                     return Ok(Some(self.begin_checkout(server, pool)));
                 }
                 pool.give_back(server);
@@ -134,6 +119,10 @@ impl Session {
                 Err(ConnectFailure::Busy { waited, size }.failure(endpoint))
             }
         }
+    }
+
+    fn may_serve(&self, endpoint: Endpoint, node: NodeId) -> bool {
+        self.context.worker.routes.may_serve(endpoint, node, &self.routing.reading)
     }
 
     fn waited(&self, since: Instant) {
@@ -208,41 +197,24 @@ impl Session {
         self.routing.reading.finishes_prepared =
             prepared_transaction::is_finished_by(&self.client.inbox[..]);
         let timeout = (Requester::Session, timeout);
-        let got = reach(
-            &self.context.worker.routes,
-            endpoint,
-            &self.routing.reading,
-            timeout,
-            async |address| {
-                let pool = self.context.account.pool(&self.context.worker.servers, &address);
-                let server = match pool.take(self.settings.wanted(), guarded) {
-                    Some(server) => server,
-                    None => {
-                        let waiting = pool.wait(
-                            &self.context.baseline,
-                            (self.settings.wanted(), guarded),
-                            wait_max,
-                        );
-                        self.context
-                            .worker
-                            .routes
-                            .while_it_serves(endpoint, &address, waiting)
-                            .await?
-                    }
-                };
-                if !self.context.worker.routes.may_serve(
-                    endpoint,
-                    address.node,
-                    &self.routing.reading,
-                ) {
-                    pool.give_back(server);
-                    let (address, why) =
-                        (address.tcp.clone(), "the node does not accept writes".to_owned());
-                    return Err(CheckoutError::Connect(ConnectError::Unreachable { address, why }));
+        let (routes, wanted) = (&self.context.worker.routes, self.settings.wanted());
+        let got = reach(routes, endpoint, &self.routing.reading, timeout, async |address| {
+            let pool = self.context.account.pool(&self.context.worker.servers, &address);
+            let server = match pool.take(wanted, guarded) {
+                Some(server) => server,
+                None => {
+                    let waiting = pool.wait(&self.context.baseline, (wanted, guarded), wait_max);
+                    routes.while_it_serves(endpoint, &address, waiting).await?
                 }
-                self.restore(server, &pool).await.map(|server| (server, pool))
-            },
-        );
+            };
+            if !self.may_serve(endpoint, address.node) {
+                pool.give_back(server);
+                let (address, why) =
+                    (address.tcp.clone(), "the node does not accept writes".to_owned());
+                return Err(CheckoutError::Connect(ConnectError::Unreachable { address, why }));
+            }
+            self.restore(server, &pool).await.map(|server| (server, pool))
+        });
         let got = got.await;
         self.routing.reading.excused &= got.is_ok();
         if std::mem::take(&mut self.routing.reading.finishes_prepared) && got.is_ok() {
@@ -319,9 +291,7 @@ impl Session {
                     self.client.refuse(ConnectFailure::Nobody(why).failure(endpoint));
                 }
             }
-            if let Some(ended) = std::future::poll_fn(|cx| self.poll_request(cx)).await {
-                return Err(ended);
-            }
+            std::future::poll_fn(|cx| self.poll_request(cx)).await?;
         }
     }
 }

@@ -8,6 +8,7 @@ mod release;
 mod termination;
 mod transaction_move;
 
+use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -36,9 +37,7 @@ use crate::servers::account::Account;
 use crate::servers::baseline::Baseline;
 use crate::servers::connection::Connection;
 use crate::servers::pool::Pool;
-use crate::servers::session_entry::{
-    Activity, EndRequest, Route, SessionEntry, Termination, draining, killed,
-};
+use crate::servers::session_entry::{Activity, EndRequest, Route, SessionEntry, Termination};
 use crate::servers::traffic::Flow;
 use crate::wire::request::{Extent, extent};
 use crate::wire::socket::Socket;
@@ -134,7 +133,7 @@ impl Session {
             pid = self.context.entry.client.pid,
             "session opened"
         );
-        let ended = self.serve().await;
+        let Err(ended) = self.serve().await;
         tracing::debug!(pid = self.context.entry.client.pid, by = ended.by.name(), "session ended");
         self.context.worker.servers.metrics.ended(ended.by);
         self.context.account.clients.set(self.context.account.clients.get().saturating_sub(1));
@@ -153,18 +152,14 @@ impl Session {
         self.client.into_socket().part(&last, self.context.worker.farewell()).await;
     }
 
-    async fn serve(&mut self) -> Termination {
-        let mut kept = match Box::pin(self.greet()).await {
-            Ok(checkout) => checkout,
-            Err(_) => return Termination::quietly(EndedBy::ClientLost),
-        };
+    async fn serve(&mut self) -> Result<Infallible, Termination> {
+        let greeted = Box::pin(self.greet()).await;
+        let mut kept = greeted.map_err(|_| Termination::quietly(EndedBy::ClientLost))?;
         loop {
             let mut checkout = match kept.take() {
                 Some(checkout) => checkout,
                 None => {
-                    if let Some(ended) = std::future::poll_fn(|cx| self.poll_request(cx)).await {
-                        return ended;
-                    }
+                    std::future::poll_fn(|cx| self.poll_request(cx)).await?;
                     match self.route_and_check_out().await {
                         Ok(checkout) => checkout,
                         Err(failure) => {
@@ -178,10 +173,7 @@ impl Session {
             if listen::must_take_channels(&self.context, &self.statements, &self.client.inbox)
                 || self.settings.effects.is_deferred()
             {
-                checkout = match Box::pin(self.resume_state(checkout)).await {
-                    Ok(checkout) => checkout,
-                    Err(ended) => return ended,
-                };
+                checkout = Box::pin(self.resume_state(checkout)).await?;
             }
             let reason = std::future::poll_fn(|cx| self.poll_relay(cx, &mut checkout)).await;
             let is_open = checkout.server.is_bracketed || checkout.server.trailing_call.is_some();
@@ -206,10 +198,7 @@ impl Session {
                 StopReason::Quiet if !self.is_ending() => {
                     Box::pin(self.save_and_release(checkout)).await
                 }
-                other => match Box::pin(self.stopped(other, checkout)).await {
-                    Ok(checkout) => checkout,
-                    Err(ended) => return ended,
-                },
+                other => Box::pin(self.stopped(other, checkout)).await?,
             };
             if let Some(delay) = delay {
                 Box::pin(tokio::time::sleep(delay)).await;
@@ -263,20 +252,17 @@ impl Session {
     }
 
     /// Waits for a request that needs a server, and responds to those that need none.
-    fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<Termination>> {
+    fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Termination>> {
         self.context.entry.activity.set(Activity::Idle);
         // Its server was lost before the token was known.
         self.completion.ready.release(Hold::Token, &mut self.client.unsent);
         match self.context.entry.told(cx) {
-            Some(EndRequest::Draining) => {
-                return Poll::Ready(Some(Termination::telling(EndedBy::Draining, &draining())));
-            }
-            Some(EndRequest::Killed) => {
-                return Poll::Ready(Some(Termination::telling(EndedBy::Killed, &killed())));
-            }
-            Some(EndRequest::Deaf | EndRequest::Missed) => {
-                return Poll::Ready(Some(listen::termination(&self.context)));
-            }
+            Some(
+                end @ (EndRequest::Draining
+                | EndRequest::Killed
+                | EndRequest::Deaf
+                | EndRequest::Missed),
+            ) => return Poll::Ready(Err(self.termination_for(end))),
             Some(EndRequest::PrimaryChanged(_) | EndRequest::Incomplete) => {
                 self.context.entry.settled()
             }
@@ -284,29 +270,23 @@ impl Session {
         }
         loop {
             if self.must_hand_over() {
-                return Poll::Ready(Some(Termination {
+                return Poll::Ready(Err(Termination {
                     moves: true,
                     ..Termination::quietly(EndedBy::Draining)
                 }));
             }
-            match self.needs_server() {
-                Ok(true) => {
-                    self.client.inbox.set_fresh(true);
-                    return Poll::Ready(None);
-                }
-                Ok(false) => {}
-                Err(ended) => return Poll::Ready(Some(ended)),
+            if self.needs_server()? {
+                self.client.inbox.set_fresh(true);
+                return Poll::Ready(Ok(()));
             }
             listen::deliver_notifications(&self.context, &mut self.client);
             match std::task::ready!(self.client.poll_flush(cx)) {
                 Ok(true) if listen::has_notifications(&self.context) => continue,
                 Ok(_) => {}
-                Err(_) => return Poll::Ready(Some(Termination::quietly(EndedBy::ClientLost))),
+                Err(_) => return Poll::Ready(Err(Termination::quietly(EndedBy::ClientLost))),
             }
-            match self.client.buffer_input(&self.context, cx) {
-                Ok(true) => {}
-                Ok(false) => return Poll::Pending,
-                Err(by) => return Poll::Ready(Some(Termination::quietly(by))),
+            if !self.client.buffer_input(&self.context, cx).map_err(Termination::quietly)? {
+                return Poll::Pending;
             }
         }
     }

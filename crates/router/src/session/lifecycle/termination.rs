@@ -147,20 +147,16 @@ impl Session {
 
     /// Cancels the running statement. The client does not wait for a failed node.
     async fn cancel_at(&self, server: &Connection) {
-        if !self.context.worker.routes.has_failed(server.node()) {
-            cancel_if_busy(server, &self.context.worker.servers).await;
+        let worker = &self.context.worker;
+        if !worker.routes.has_failed(server.node()) {
+            cancel_if_busy(server, &worker.servers).await;
         } else if server.expected.cycles() > 0 {
-            let (cancel, servers) =
-                (Rc::clone(&server.cancel), Rc::clone(&self.context.worker.servers));
-            self.context
-                .worker
-                .servers
-                .events
-                .spawn(async move { _ = cancel.send(&servers).await });
+            let (cancel, servers) = (Rc::clone(&server.cancel), Rc::clone(&worker.servers));
+            worker.servers.events.spawn(async move { _ = cancel.send(&servers).await });
         }
     }
 
-    fn termination_for(&self, end: EndRequest) -> Termination {
+    pub(super) fn termination_for(&self, end: EndRequest) -> Termination {
         match end {
             EndRequest::PrimaryChanged(primary) => {
                 Termination::telling(EndedBy::PrimaryChanged, &primary_changed(primary))

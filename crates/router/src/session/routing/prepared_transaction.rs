@@ -4,7 +4,7 @@
 
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
-use crate::wire::messages::{HEADER_BYTES, header, split_text};
+use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
 
 /// Whether these client messages are one complete request for COMMIT PREPARED or ROLLBACK PREPARED.
 pub(crate) fn is_finished_by(mut messages: &[u8]) -> bool {
@@ -12,20 +12,14 @@ pub(crate) fn is_finished_by(mut messages: &[u8]) -> bool {
     while let Ok(Some((tag, length))) = header(messages)
         && let Some((body, rest)) = messages[HEADER_BYTES..].split_at_checked(length)
     {
-        let finishes = |text: Option<(&[u8], &[u8])>| text.is_some_and(|(text, _)| finishes(text));
         match tag {
             b'Q' => {
                 return statements + executions == 0
                     && rest.is_empty()
-                    && finishes(split_text(body));
+                    && split_text(body).is_some_and(|(text, _)| finishes(text));
             }
             b'S' => return (statements, executions) == (1, 1) && rest.is_empty(),
-            b'P' if finishes(
-                split_text(body).and_then(|(_, after_name)| split_text(after_name)),
-            ) =>
-            {
-                statements += 1;
-            }
+            b'P' if second_text(body).is_some_and(finishes) => statements += 1,
             b'E' => executions += 1,
             b'B' | b'C' | b'D' => {}
             _ => return false,

@@ -4,7 +4,7 @@
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::statement::OwnSetting;
 
-use super::router_settings::{SettingValue, parse_value};
+use super::router_settings::{SettingError, SettingValue, parse_value};
 use crate::config::Endpoint;
 use crate::servers::baseline::Parameters;
 use crate::servers::session_entry::Route;
@@ -115,20 +115,16 @@ pub(crate) fn unescaped(value: &str) -> String {
 /// # Errors
 /// What the client is told.
 pub(crate) fn check(startup_settings: &StartupSettings, endpoint: Endpoint) -> Result<(), Failure> {
-    let wrong =
-        startup_settings.iter().find_map(|(setting, value)| match parse_value(*setting, value) {
-            Ok(SettingValue::Route(hint)) => hint.check_at(endpoint).err(),
-            Ok(
-                SettingValue::Consistency(_)
-                | SettingValue::Token(_)
-                | SettingValue::ReportToken(_)
-                | SettingValue::CommitScope,
-            ) => None,
-            Err(why) => Some(why),
-        });
-    wrong.map_or(Ok(()), |error| {
-        Err(Failure { sqlstate: "22023", message: error.to_string(), hint: String::new() })
-    })
+    let checked = startup_settings.iter().try_for_each(|(setting, value)| {
+        parse_hint(*setting, value)?.map_or(Ok(()), |hint| hint.check_at(endpoint))
+    });
+    checked.map_err(|why| Failure::new("22023", why.to_string(), ""))
+}
+
+/// Validates the value of any setting, and returns it if the setting is `synapsedb.route`.
+fn parse_hint(setting: OwnSetting, value: &str) -> Result<Option<Hint>, SettingError> {
+    let SettingValue::Route(hint) = parse_value(setting, value)? else { return Ok(None) };
+    Ok(Some(hint))
 }
 
 /// Where a session goes that keeps its first connection for all its life: to the primary or to a reader, and if
@@ -143,18 +139,10 @@ pub(crate) fn place(
 ) -> (Endpoint, Option<NodeId>) {
     let follows = endpoint == Endpoint::Read || endpoint == Endpoint::Split && replicates;
     // Of two values the last one counts.
-    let hint = startup_settings.iter().rev().find_map(|(setting, value)| {
-        match parse_value(*setting, value) {
-            Ok(SettingValue::Route(hint)) => Some(hint),
-            Ok(
-                SettingValue::Consistency(_)
-                | SettingValue::Token(_)
-                | SettingValue::ReportToken(_)
-                | SettingValue::CommitScope,
-            )
-            | Err(_) => None,
-        }
-    });
+    let hint = startup_settings
+        .iter()
+        .rev()
+        .find_map(|(setting, value)| parse_hint(*setting, value).ok()?);
     hint.filter(|_| follows).map_or((Route::at(endpoint).to, None), Hint::place)
 }
 

@@ -8,7 +8,7 @@ use synapsedb_core::shard::Shard;
 use synapsedb_core::shard::key::KeyType;
 use synapsedb_pg::sql::effects::{Effect, Item};
 use synapsedb_pg::sql::targets::{self, Target, Value};
-use synapsedb_pg::sql::traits::{Flags, Traits};
+use synapsedb_pg::sql::traits::{Flags, Traits, contains};
 use synapsedb_pg::sql::{commits, effects};
 
 use super::bind::{Datum, Parameters};
@@ -84,8 +84,7 @@ impl Demand {
             let names = effects::names(statement);
             let verb = names.first().map_or("", String::as_str);
             if effects::is_transaction_setup(statement) {
-                self.needs_primary |=
-                    statement.windows(12).any(|word| word.eq_ignore_ascii_case(b"serializable"));
+                self.needs_primary |= contains(statement, b"serializable");
                 self.key = targets::shard_key(statement).or(self.key.take());
             } else if !matches!(verb, "commit" | "end" | "rollback" | "abort") {
                 let traits = Traits::of(statement).flags;

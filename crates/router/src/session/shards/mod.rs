@@ -30,6 +30,8 @@ pub(super) const NEEDS_VOTES: &str = "SY004";
 /// The hint for a transaction that needs votes and cannot be prepared.
 pub(super) const HINT: &str = "The transaction needs two-phase commit for its shards. Run this statement in a \
     separate transaction, or start with SET LOCAL synapsedb.shard_key and write only rows with that key.";
+const NOT_EXECUTED: &str = "The statement was not executed.";
+const RETRY: &str = "Retry the transaction. `synapsedb status` shows the state of the nodes.";
 
 /// The state of a session in a database with distributed tables.
 #[derive(Default)]
@@ -196,10 +198,7 @@ impl ShardState {
                     let message = format!(
                         "node {node} has not applied the commits of all shard owners: {error:#}"
                     );
-                    let hint =
-                        "Retry the transaction. `synapsedb status` shows the state of the nodes.";
-                    self.message.refusal =
-                        Some(raise("40001", &message, "The statement was not executed.", hint));
+                    self.message.refusal = Some(raise("40001", &message, NOT_EXECUTED, RETRY));
                 }
                 Err(_) => {
                     tokio::time::sleep(Duration::from_millis(context.worker.config().retry_ms))

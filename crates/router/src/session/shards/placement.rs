@@ -6,7 +6,7 @@ use std::sync::Arc;
 use synapsedb_cluster::shard_service::Catalog;
 use synapsedb_core::shard::Shard;
 use synapsedb_pg::sql::prepared_names;
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::traits::{Flags, contains};
 
 use super::bind::Parameters;
 use super::demand::Demand;
@@ -33,7 +33,8 @@ impl Forwarder<'_, '_> {
         let is_first =
             !self.client.inbox.is_batch_open() && self.shards.message.stage == Stage::Unplaced;
         if is_first && !self.shards.transaction.has_caught_up {
-            self.shards.catalog = self.current_catalog();
+            let may_write = || !self.context.route().guarded && !self.context.is_replication();
+            self.shards.catalog = self.latest_catalog().filter(|_| may_write());
         }
         let catalog = self.shards.catalog.clone()?;
         let examined =
@@ -93,11 +94,8 @@ impl Forwarder<'_, '_> {
 
     /// The demand of the request that starts here, as far as it has arrived.
     fn scan_request(&mut self, catalog: &Catalog) -> Demand {
-        let of_session = || {
-            self.settings.wanted().get("synapsedb.shard_key").map(|key| key.clone().into_bytes())
-        };
         let (mut demand, mut at, mut parsed) = (Demand::default(), self.at, Vec::new());
-        demand.key = self.shards.transaction.key.clone().or_else(of_session);
+        demand.key = self.shard_key().map(<[u8]>::to_vec);
         while let Some(Ok(Some((tag, length)))) = self.data.get(at..).map(header) {
             let body = self.received(at, length);
             match tag {
@@ -170,7 +168,7 @@ impl Forwarder<'_, '_> {
         if traits.has(Flags::UTILITY)
             && traits.has(Flags::MAY_HOLD)
             && demand.needs_primary
-            && text.windows(7).any(|word| word.eq_ignore_ascii_case(b"prepare"))
+            && contains(&text, b"prepare")
         {
             self.shards.prepared_locks.extend(demand.row_locks.iter().cloned());
         }
@@ -236,10 +234,13 @@ impl Forwarder<'_, '_> {
         ))
     }
 
-    fn current_catalog(&self) -> Option<Arc<Catalog>> {
-        let catalog =
-            self.context.cluster().shards.as_ref()?.catalog(self.context.database_id()?)?;
-        let may_write = !self.context.route().guarded && !self.context.is_replication();
-        may_write.then_some(catalog)
+    pub(super) fn latest_catalog(&self) -> Option<Arc<Catalog>> {
+        self.context.cluster().shards.as_ref()?.catalog(self.context.database_id()?)
+    }
+
+    /// The current value of `synapsedb.shard_key`.
+    pub(super) fn shard_key(&self) -> Option<&[u8]> {
+        let of_session = || self.settings.wanted().get("synapsedb.shard_key").map(String::as_bytes);
+        self.shards.transaction.key.as_deref().or_else(of_session)
     }
 }

@@ -12,7 +12,7 @@ use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::schema::Schema;
 use synapsedb_cross_shard::{Analysis, Refusal};
 
-use super::ShardState;
+use super::{NOT_EXECUTED, RETRY, ShardState};
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
@@ -164,14 +164,8 @@ impl ShardState {
             // An open transaction may hold locks for which the awaited commits wait.
             let is_final = has_written && server.status != b'I';
             if is_final || started.elapsed() >= context.worker.config().node_wait(Endpoint::Read) {
-                let hint =
-                    "Retry the transaction. `synapsedb status` shows the state of the nodes.";
-                self.message.remote.failure = Some(raise(
-                    "40001",
-                    &format!("{error:#}"),
-                    "The statement was not executed.",
-                    hint,
-                ));
+                let failure = raise("40001", &format!("{error:#}"), NOT_EXECUTED, RETRY);
+                self.message.remote.failure = Some(failure);
                 break;
             }
             tokio::time::sleep(Duration::from_millis(context.worker.config().retry_ms)).await;

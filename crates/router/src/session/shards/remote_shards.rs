@@ -14,9 +14,9 @@ use synapsedb_pg::quote;
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::{commits, effects, schema_lock};
 
-use super::ShardWait;
 use super::bind::Parameters;
 use super::remote::Wait;
+use super::{NOT_EXECUTED, ShardWait};
 use crate::config::Endpoint;
 use crate::session::commit::interception::QUERY_BYTES_MAX;
 use crate::session::routing::router_settings::raise;
@@ -93,12 +93,7 @@ impl Forwarder<'_, '_> {
                 return Some(self.stop_for(StopReason::Placement(ShardWait::Remote(wait))));
             }
             Err(Stop::Refuse(refusal)) => {
-                error = Some(raise(
-                    refusal.sqlstate,
-                    &refusal.message,
-                    "The statement was not executed.",
-                    refusal.hint,
-                ));
+                error = Some(raise(refusal.sqlstate, &refusal.message, NOT_EXECUTED, refusal.hint));
             }
         }
         self.shards.message.remote.is_done = true;
@@ -155,12 +150,7 @@ impl Forwarder<'_, '_> {
         }
         // For other routes, `placement` has already looked.
         let is_unplaced = self.context.route().guarded || self.context.is_replication();
-        is_unplaced.then(|| self.latest_schema())?
-    }
-
-    fn latest_schema(&self) -> Option<Arc<Schema>> {
-        let service = self.context.cluster().shards.as_ref()?;
-        service.catalog(self.context.database_id()?)?.partial.clone()
+        is_unplaced.then(|| self.latest_catalog()?.partial.clone())?
     }
 
     fn stored(&self, schema: &Schema) -> ShardSet {
@@ -173,14 +163,7 @@ impl Forwarder<'_, '_> {
 
     /// The shard of `synapsedb.shard_key`, for each type of key that the statement's routines use.
     fn named_shard(&self, schema: &Schema, statement: &[u8]) -> Option<ShardSet> {
-        let of_session = || self.settings.wanted().get("synapsedb.shard_key").map(String::as_bytes);
-        let key = self
-            .shards
-            .transaction
-            .key
-            .as_deref()
-            .or_else(of_session)
-            .filter(|key| !key.is_empty())?;
+        let key = self.shard_key().filter(|key| !key.is_empty())?;
         Some(
             schema
                 .key_types_of(&effects::names(statement))

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::reads::touches_read_only;
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::traits::{Flags, contains};
 use tokio::sync::oneshot;
 
 use super::client::ClientStream;
@@ -48,8 +48,6 @@ struct SplitState {
     length: usize,
     /// The current request was classified as a read and attempted a write.
     misjudged: bool,
-    /// The number of its statements that had completed by then.
-    completed: u32,
     /// Where the last request went that was not about the router's own settings.
     writes: bool,
     why: Option<RouteReason>,
@@ -287,16 +285,18 @@ impl SplitRouting {
         context.worker.servers.metrics.misjudged();
         let possible =
             client.retry.is_possible() && server.status == b'I' && !context.keeps_server();
-        if let Some(split) = &mut self.0 {
-            split.completed = commit.requests.completed();
-        }
-        self.remember_write(client, statements);
+        self.remember_write(client, statements, commit.requests.completed());
         client.pacing.set_must_rerun(possible);
         possible
     }
 
     /// The text that has just turned out to write is not taken for a read again.
-    fn remember_write(&self, client: &ClientStream, statements: &SessionStatements) {
+    fn remember_write(
+        &self,
+        client: &ClientStream,
+        statements: &SessionStatements,
+        completed: u32,
+    ) {
         let Some(split) = &self.0 else { return };
         let Some(catalog) = &split.catalog else { return };
         let mut texts: Vec<Vec<u8>> = Vec::new();
@@ -311,19 +311,15 @@ impl SplitRouting {
                 b'B' => {
                     let name = second_text(body).unwrap_or_default();
                     let here = parsed.iter().rfind(|(parsed, _)| *parsed == name);
-                    let before = || Some(statements::text(&statements.named.get(name)?.body));
-                    let text = here.map(|(_, text)| *text);
-                    let text = match name.is_empty() {
-                        true => text.or_else(|| statements.unnamed_text()),
-                        false => text.or_else(before),
-                    };
+                    let before = || statements.prepared_text(name).map(|(text, _)| text);
+                    let text = here.map(|(_, text)| *text).or_else(before);
                     texts.push(text.unwrap_or_default().to_vec());
                 }
                 _ => {}
             }
         }
         // The preceding statements have completed.
-        let place = (split.completed as usize).min(texts.len().saturating_sub(1));
+        let place = (completed as usize).min(texts.len().saturating_sub(1));
         if let Some(text) = texts.get(place) {
             catalog.wrote(text);
         }
@@ -333,9 +329,7 @@ impl SplitRouting {
 
 /// Whether a text may have a SET, RESET, `set_config` or BEGIN in it.
 fn may_set(text: &[u8]) -> bool {
-    let has =
-        |word: &[u8]| text.windows(word.len()).any(|window| window.eq_ignore_ascii_case(word));
-    has(b"set") || has(b"begin") || has(b"start")
+    contains(text, b"set") || contains(text, b"begin") || contains(text, b"start")
 }
 
 /// Loads the catalog in a separate task, so that its connection returns to the pool even if the session ends.

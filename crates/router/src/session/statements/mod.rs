@@ -7,7 +7,7 @@ pub(crate) mod shared;
 mod statement_names;
 mod unnamed;
 
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::traits::{Flags, contains};
 
 use super::client::ClientStream;
 use super::commit::CommitState;
@@ -100,7 +100,5 @@ pub(crate) fn may_drop<'a>(seen: Flags, text: impl FnOnce() -> &'a [u8]) -> bool
         return false;
     }
     let text = text();
-    let has =
-        |word: &[u8]| text.windows(word.len()).any(|window| window.eq_ignore_ascii_case(word));
-    has(b"deallocate") || has(b"discard")
+    contains(text, b"deallocate") || contains(text, b"discard")
 }

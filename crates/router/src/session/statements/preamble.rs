@@ -166,7 +166,7 @@ impl Forwarder<'_, '_> {
             return None;
         }
         let (cluster, route) = (self.context.cluster(), self.context.route());
-        cluster.database_id(&self.context.account.database)?;
+        self.context.database_id()?;
         if route.guarded || self.context.is_replication() {
             return None;
         }

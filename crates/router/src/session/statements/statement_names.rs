@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use synapsedb_pg::sql::prepared_names::{self, Command, Reference};
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::traits::{Flags, contains};
 
 use super::shared::{NAME_PREFIX, Statement};
 use crate::session::statements;
@@ -19,7 +19,7 @@ impl Forwarder<'_, '_> {
         let may_refer = seen.has(Flags::MAY_HOLD.with(Flags::MAY_RELEASE))
             || !self.statements.named.is_empty()
                 && (seen.has(Flags::WRITES) || explains())
-                && text.windows(7).any(|word| word.eq_ignore_ascii_case(b"execute"));
+                && contains(text, b"execute");
         if !may_refer {
             return Vec::new();
         }
