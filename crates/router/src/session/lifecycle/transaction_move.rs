@@ -180,7 +180,7 @@ impl Session {
             hint: "Nothing was sent to a server.".to_owned(),
         });
         let Some(checkout) = kept else { return Ok(None) };
-        if let Some(ended) = std::future::poll_fn(|cx| self.poll_request(cx)).await {
+        if let Err(ended) = std::future::poll_fn(|cx| self.poll_request(cx)).await {
             self.close_checkout(checkout);
             return Err(ended);
         }
