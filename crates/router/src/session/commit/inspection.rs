@@ -114,8 +114,7 @@ impl Forwarder<'_, '_> {
             Some(probe) => {
                 commit.scope.has_setter = effects.current().effects.has(SCOPE)
                     || effects.current().is_stale && commit.has_spelled_scope
-                    || text.is_empty() && effects.exist(SCOPE)
-                    || effects.current().effects.has(&[Effect::Unknown])
+                    || (text.is_empty() || effects.current().effects.has(&[Effect::Unknown]))
                         && effects.exist(&[Effect::SetsScope]);
                 commit.scope.is_suspect |= *probe != Probe::Local || commit.scope.has_setter;
             }
