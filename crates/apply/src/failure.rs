@@ -24,7 +24,7 @@ pub(crate) struct Failure {
 /// Why a transaction failed.
 #[derive(Debug)]
 pub(crate) enum Cause {
-    Server(ServerError),
+    Server(Box<ServerError>),
     /// The agent cannot apply the transaction in the way that it attempted.
     Refused(String),
     /// A message cannot be decoded, so it can be neither applied nor quarantined.

@@ -391,7 +391,7 @@ impl<'a> Pipeline<'a> {
     ) -> ApplyError {
         // Only the open transaction's tags are needed, because DDL is awaited before its transaction ends.
         let ddl = failed_ddl.and_then(|index| self.ddl_tags.get(index).cloned());
-        let mut failure = Failure::new(commit_lsn, Cause::Server(error));
+        let mut failure = Failure::new(commit_lsn, Cause::Server(error.into()));
         (failure.ddl, failure.run) = (ddl, run);
         ApplyError::Failed(Box::new(failure))
     }

@@ -142,7 +142,7 @@ impl Resolver {
         }
         let changes_policy = pipeline.plans.any_named(|plan| plan.is_policy);
         if let Err(error) = commit_transaction(pipeline, header, header.commit_lsn).await? {
-            let error = ApplyError::failed(header.commit_lsn, Cause::Server(error));
+            let error = ApplyError::failed(header.commit_lsn, Cause::Server(error.into()));
             return Ok(AttemptOutcome::CommitFailed(error));
         }
         if changes_policy {

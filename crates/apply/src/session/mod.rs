@@ -330,7 +330,7 @@ impl ApplySession {
     ) -> ApplyResult<StatementResult> {
         self.run(sql, parameters)
             .await?
-            .map_err(|error| ApplyError::failed(lsn, Cause::Server(error)))
+            .map_err(|error| ApplyError::failed(lsn, Cause::Server(error.into())))
     }
 
     /// Runs a statement for one change of the transaction at `lsn`, and attributes an error to either of them.
@@ -345,7 +345,9 @@ impl ApplySession {
             // Only a timeout is the fault of the row, whereas a cancellation by another session is not.
             let is_canceled = error.sqlstate == CANCELED && started.elapsed() < timeout;
             match is_canceled || is_transient(&error.sqlstate) || error.is_fatal() {
-                true => ChangeError::Transaction(ApplyError::failed(lsn, Cause::Server(error))),
+                true => {
+                    ChangeError::Transaction(ApplyError::failed(lsn, Cause::Server(error.into())))
+                }
                 false => {
                     ChangeError::Row { reason: error.to_string(), sqlstate: Some(error.sqlstate) }
                 }

@@ -251,7 +251,7 @@ impl<'a> Publisher<'a> {
     }
 
     async fn follow(&mut self, stop: &Shutdown) -> Result<()> {
-        let mut tick = PollTimer::new();
+        let mut tick = PollTimer::due_now();
         let sync_interval = Duration::from_millis(self.recent.node.config.sync_interval_ms);
         let mut synced_at = Instant::now();
         let (durability, scope) = (self.durability, &self.recent.node.scope);

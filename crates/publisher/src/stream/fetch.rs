@@ -214,7 +214,7 @@ async fn receive(
     let mut stream = open_stream(recent, writer, origin, incarnation, source).await?;
     recent.node.activity.fetching(origin, source);
     let timeout = Duration::from_millis(recent.node.config.stream_timeout_ms);
-    let mut tick = PollTimer::new();
+    let mut tick = PollTimer::due_now();
     let mut silent_since = Instant::now();
     let mut buffer = BytesMut::with_capacity(256 << 10);
     let mut visible = recent.node.applied.watch_visible();

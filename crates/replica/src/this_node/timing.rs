@@ -30,7 +30,7 @@ pub struct PollTimer {
 
 impl PollTimer {
     /// The first poll is due immediately.
-    pub fn new() -> Self {
+    pub fn due_now() -> Self {
         Self { next: Instant::now() }
     }
 

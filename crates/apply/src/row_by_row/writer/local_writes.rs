@@ -136,7 +136,7 @@ impl LocalWrites {
                     Err(error) if is_transient(&error.sqlstate) => {
                         return Err(ApplyError::failed(
                             pipeline.input.current(),
-                            Cause::Server(error),
+                            Cause::Server(error.into()),
                         ));
                     }
                     Err(error) => {

@@ -124,7 +124,7 @@ fn internal_commits() -> Vec<Step> {
         x(batch("select 1")
             .into_iter()
             .chain([sync()])
-            .chain(batch("call missing()"))
+            .chain(batch("do $$ begin commit; raise 'failed'; end $$"))
             .chain(batch("create table u ()"))
             .chain([sync()])),
         q("do $$ begin insert into t values ('bracket'); commit; raise 'failed'; end $$"),
