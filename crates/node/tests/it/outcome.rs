@@ -162,9 +162,11 @@ async fn a_connection_lost_during_a_catalog_refresh_ends_only_sessions_with_stat
     let trigger = "create table tenant (id int primary key);
         create function enter() returns trigger language plpgsql as $$ begin set app.tenant = 7; return null; end $$;
         create trigger enter after delete on tenant execute function enter()";
-    for (sql, survives) in
-        [("select 1", true), ("set work_mem = '5MB'", false), ("delete from tenant", false)]
-    {
+    for (sql, survives) in [
+        ("select 1", true),
+        ("set work_mem = '5MB'; select 1", false),
+        ("delete from tenant", false),
+    ] {
         let (session, blocker) = (cluster.write_endpoint().session().await, server.session().await);
         let pid = session.rows("begin; select pg_backend_pid()").await.unwrap().concat();
         if sql.contains("tenant") {

@@ -138,11 +138,18 @@ impl NodeCatalog {
             return Ok(());
         }
         let mut snapshot = Snapshot::new(Arc::clone(&previous.catalog), schema);
-        let query = |sql| [include_str!("catalog_session.sql"), sql].concat();
+        let query = |sql: &str| [include_str!("catalog_session.sql"), sql].concat();
         let fingerprint = server.ask(&query(FINGERPRINT_SQL)).await?.concat().pop().flatten();
         if fingerprint != *known {
-            let (rows, analyzer) =
-                (server.ask(&query(DEFINITIONS_SQL)).await?, Arc::clone(&self.analyzer));
+            let rows = match server.ask(&query(DEFINITIONS_SQL)).await {
+                // Some bytes of other encodings have no equivalent in UTF-8.
+                Err(QueryError::Refused(why)) if why.contains("UTF8") => {
+                    let sql = format!("set local client_encoding = sql_ascii; {DEFINITIONS_SQL}");
+                    server.ask(&query(&sql)).await?
+                }
+                rows => rows?,
+            };
+            let analyzer = Arc::clone(&self.analyzer);
             let analysis = tokio::task::spawn_blocking(move || {
                 let rows = rows.into_iter().filter_map(|row| <[_; 3]>::try_from(row).ok());
                 let definitions = rows.map(|row| row.map(Option::unwrap_or_default).into());

@@ -4,8 +4,9 @@ with relation as (
     select oid, relname from pg_class
     where oid >= 16384 and relkind in ('r', 'p', 'v') and relpersistence <> 't' and relnamespace <> 'synapsedb'::regnamespace
 ), definition as (
-    -- The omitted kinds can differ between nodes.
-    select distinct * from ({definitions}) d where kind not in ('stable', 'volatile', 'sequence')
+    -- The omitted kinds can differ between nodes. Agents of earlier releases would take an insert for any use.
+    select distinct replace(kind, 'insert', 'write') as kind, name, code
+    from ({definitions}) d where kind not in ('stable', 'volatile', 'sequence')
 )
 select jsonb_build_array(
     (select jsonb_object_agg(relname, jsonb_build_object('column', a.attname, 'type', synapsedb.key_type(a.atttypid),

@@ -60,6 +60,20 @@ async fn a_tenant_parameter_set_by_dynamic_sql_follows_the_client_to_the_readers
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_a_session_level_setting_in_a_view_pins_its_reader() {
+    let cluster = crate::shared().await;
+    let objects = "create view for_transaction as select set_config('app.a', abs(1)::text, true);
+        create view for_session as select set_config('app.a', set_config('app.b', '1', true), false)";
+    create(&cluster, "setting_views", objects).await;
+    let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
+    for (view, pins) in [("for_transaction", false), ("for_session", true)] {
+        client.value(&format!("table setting_views.{view}")).await;
+        assert_eq!(is_pinned(&mut client).await, pins, "{view}");
+    }
+    client.value("drop schema setting_views cascade").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn listen_in_a_function_subscribes_the_client() {
     let cluster = crate::shared().await;
     let objects = "create function subscribe(channel text) returns void language plpgsql
@@ -91,6 +105,7 @@ async fn indirect_advisory_locks_are_taken_on_the_primary() {
         create trigger take after delete on part for each row execute function take();
         create view taking as select pg_try_advisory_xact_lock(7301);
         create table defaulted (id bool primary key default pg_try_advisory_xact_lock(7301));
+        create function defaulted() returns void begin atomic insert into defaulted default values; end;
         create domain checked as int check (pg_try_advisory_xact_lock(value));
         create function invoke(name text) returns void language plpgsql
             as $$ begin execute format('select %I(7301)', 'pg_' || name); end $$";
@@ -101,6 +116,7 @@ async fn indirect_advisory_locks_are_taken_on_the_primary() {
         "delete from locking.parent",
         "table locking.taking",
         "insert into locking.defaulted default values",
+        "select locking.defaulted()",
         "select 7301::locking.checked",
         "select locking.invoke('advisory_xact_lock')",
         &long,

@@ -46,6 +46,10 @@ async fn pooling_is_transparent_through_every_agent() {
     .await;
     random::create_objects(&endpoint).await;
     random::compare_sessions(primary(&cluster).await.server(), &endpoint, 9).await;
+    // With this function, the Bind of a missing statement opens a hidden transaction block.
+    let setter = "create function set_scope() returns text return set_config('synapsedb.commit_scope', 'all', true)";
+    query(&endpoint, setter).await;
+    random::compare_sessions(primary(&cluster).await.server(), &endpoint, 9).await;
 }
 
 /// Uses the startup packet of all other clients, because a new packet adds a connection to the pool.

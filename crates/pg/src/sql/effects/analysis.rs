@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pg_query::protobuf::{OnCommitAction, VariableSetKind};
+use pg_query::protobuf::{DropBehavior, OnCommitAction, VariableSetKind};
 use serde_json::Value;
 
 use super::plpgsql::{self, Fragment};
@@ -13,6 +13,8 @@ use crate::sql::traits::mentions_commit_scope;
 use crate::sql::tree::{self, find, list, names, open, text};
 use crate::sql::{guarded, parse};
 
+/// DDL counts as a write to this name, whose triggers are the event triggers.
+pub(super) const EVENT_TRIGGERS: &str = "event triggers";
 const COMMIT_SCOPE: &str = "synapsedb.commit_scope";
 /// How deeply DO blocks and command strings may nest.
 const DEPTH_MAX: u32 = 4;
@@ -49,7 +51,9 @@ impl Analysis {
     pub(super) fn of_routine(body: &str) -> Self {
         let mut analysis = Self::default();
         analysis.routine(body);
-        analysis
+        // Agents of earlier releases send the symbol of a C function as its source.
+        let is_symbol = body.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
+        if is_symbol && analysis.effects.has(&[E::Unknown]) { Self::default() } else { analysis }
     }
 
     pub(super) fn of_statement(sql: &str) -> Self {
@@ -94,12 +98,15 @@ impl Analysis {
     }
 
     /// Treats the strings in code as unknown code. Other languages also put strings in double quotes.
-    fn strings(&mut self, code: &str) {
+    pub(super) fn strings(&mut self, code: &str) {
         let tokens = Tokens::of(if self.depth <= DEPTH_MAX { code.as_bytes() } else { b"" });
         self.depth += 1;
         for at in 0..tokens.len() {
             let string = tokens.string(at).map(|it| String::from_utf8_lossy(&it).into_owned());
-            if let Some(string) = string.or_else(|| tokens.name(at).filter(|it| it.contains(' '))) {
+            if let Some(string) = string.or_else(|| tokens.name(at).filter(|it| it.contains(' ')))
+// A comparison with this word does not start a command.
+&& !(string.eq_ignore_ascii_case("set") && tokens.is(at.saturating_sub(1), &["=", ">"]))
+            {
                 self.opaque(&string);
             }
         }
@@ -211,6 +218,10 @@ impl Analysis {
     }
 
     fn command(&mut self, kind: &str, fields: &Value) {
+        let ddl = "Create Alter Drop Grant Comment Define Index Reindex Rename View Rule Refresh Composite Sec Import";
+        if ddl.split(' ').any(|prefix| kind.starts_with(prefix)) {
+            self.refer(Access::Write, EVENT_TRIGGERS);
+        }
         match kind {
             "SelectStmt" | "ExplainStmt" | "VariableShowStmt" | "ConstraintsSetStmt"
             | "FetchStmt" | "ClosePortalStmt" => {}
@@ -226,6 +237,9 @@ impl Analysis {
                 );
             }
             "TruncateStmt" => {
+                if fields["behavior"] == DropBehavior::DropCascade as i32 {
+                    self.refer(Access::Write, COMPUTED);
+                }
                 find(fields, "RangeVar").into_iter().for_each(|it| self.write(Access::Write, it));
             }
             "LockStmt" if fields["mode"].as_i64() < Some(SHARE_LOCK) => {}
@@ -274,7 +288,10 @@ impl Analysis {
             }
             ("FuncCall", function @ ("nextval" | "setval"), [sequence, ..]) => {
                 self.refer(Access::Call, function);
-                self.draw(template::constant(sequence), function == "setval");
+                let call = open(sequence).1;
+                let is_serial = last_name(&call["funcname"]) == "pg_get_serial_sequence";
+                let relation = if is_serial { &call["args"][0] } else { sequence };
+                self.draw(template::constant(relation), function == "setval");
             }
             ("FuncCall", function, _) => self.refer(Access::Call, function),
             // `row.name` and `(value).name` can call a function.
@@ -293,7 +310,7 @@ impl Analysis {
         }
     }
 
-    /// Records a call of `nextval` or `setval` with its first argument, if that is a constant.
+    /// Records a call of `nextval` or `setval` with the name of the sequence or its table, if that is a constant.
     pub(super) fn draw(&mut self, sequence: Option<&str>, sets: bool) {
         let tokens = Tokens::of(sequence.unwrap_or_default().as_bytes());
         match tokens.qualified(0).filter(|(_, name)| !name.contains(COMPUTED)) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
-use super::analysis::{Access, Analysis};
+use super::analysis::{Access, Analysis, EVENT_TRIGGERS};
 use super::set::{Effect, Effects, Item};
 use super::template::COMPUTED;
 use crate::sql::keyword;
@@ -114,9 +114,10 @@ impl Catalog {
         self.positions.get(name).map(|position| &self.effects[position + access as usize])
     }
 
-    /// Replaces the locks on views with locks on their tables.
+    /// Replaces the locks on views with locks on their tables. Unknown code can lock any table.
     pub(super) fn resolve_locks(&self, effects: &Effects) -> Effects {
         let mut resolved = effects.without_items();
+        resolved.insert_if(effects.has(&[Effect::Unknown]), Effect::LocksAny);
         for item in effects.items() {
             let (name, lock): (_, fn(_) -> _) = match item {
                 Item::RowLock(name) => (name, Item::RowLock),
@@ -169,7 +170,9 @@ impl Graph {
                     self.users[node].push(user);
                 }
             };
-            include_in(COMPUTED, 1);
+            if name != EVENT_TRIGGERS {
+                include_in(COMPUTED, 1);
+            }
             if !name.is_ascii() {
                 include_in(NON_ASCII, 0);
             }
@@ -185,6 +188,9 @@ impl Graph {
             effects.insert_if(is_volatile && !self.table_reads.contains(&user), Effect::Volatile);
             if let Some(position) = self.catalog.positions.get(name.as_str()) {
                 self.users[position + *access as usize].push(user);
+            } else {
+                // A temporary table can have defaults.
+                effects.insert_if(*access == Access::Insert, Effect::DrawsAny);
             }
         }
         self.catalog.total.add(&effects);
@@ -216,8 +222,11 @@ impl Graph {
         let mut catalog = self.catalog;
         for (name, position) in &catalog.positions {
             let read = &catalog.effects[position + Access::Read as usize];
+            // A view can have the name of its table.
             let is_view = |sources: &Vec<String>| {
-                sources.is_empty() || sources.iter().any(|it| **it != **name)
+                read.has(&[Effect::Writes])
+                    || sources.is_empty()
+                    || sources.iter().any(|it| **it != **name)
             };
             if read.has(&[Effect::Volatile]) && catalog.sources.get(&**name).is_some_and(is_view) {
                 catalog.names.add_function("", name, true);

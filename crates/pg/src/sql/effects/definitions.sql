@@ -19,8 +19,8 @@ with internal as (
     from pg_proc p join pg_language l on l.oid = prolang
     where p.oid >= 16384 and pronamespace <> all ((table internal)::oid[])
         and (lanname not in ('c', 'internal') or provolatile = 'v' or prokind = 'a')
-), expression (kind, name, class, object, tree) as (
-    select kind, relname, class, object, tree
+), expression (kind, name, owner, class, object, tree) as (
+    select kind, relname, owner, class, object, tree
     from (
         select case ev_type when '1' then 'view' else 'write' end, ev_class, tableoid, oid, concat(ev_action, ev_qual)
         from pg_rewrite where oid >= 16384
@@ -33,22 +33,27 @@ with internal as (
         union all select 'write', oid, tableoid, oid, null from pg_class where relkind in ('r', 'p', 'f')
     ) e (use, owner, class, object, tree)
     join relation r on r.oid = owner, lateral (select case relkind when 'm' then 'write' else use end) k (kind)
-    union all select 'call', proname, 'pg_proc'::regclass, oid,
+    union all select 'call', proname, 0, 'pg_proc'::regclass, oid,
         concat(proargdefaults, case when not is_printed then prosqlbody end) from routine
-    union all select 'read', typname, tableoid, oid, typdefaultbin::text
+    union all select 'read', typname, 0, tableoid, oid, typdefaultbin::text
         from pg_type where oid >= 16384 and typtype = 'd'
-    union all select 'read', typname, c.tableoid, c.oid, conbin::text
+    union all select 'read', typname, 0, c.tableoid, c.oid, conbin::text
         from pg_constraint c join pg_type t on t.oid = contypid where contypid >= 16384
+), local_setting (pattern) as (
+    -- Matches set_config(constant, value, true), unless the constant starts with "syn", as the commit scope does.
+    select concat(':funcid 2078 (?=[^{]*[{]CONST [^[}]*[[](?: -?[0-9]+){4} (?!(?:115|83) (?:121|89) (?:110|78) )',
+        '[^}]*[}] ', repeat('[{](?:[^{}]|', 8), ' ', repeat(')*[}]', 8), ' [{]CONST :consttype 16 [^}]*[[] 1 )')
 ), dependency as (
-    select kind, name, refclassid, refobjid, writes, locks
+    select kind, name, owner, refclassid, refobjid, writes, locks
     from (select *, tree ~ ':commandType [2-5]' as writes, strpos(tree, ':hasForUpdate true') > 0 as locks
         from expression offset 0) e,
         lateral (select distinct refclassid, refobjid from pg_depend
             where (classid, objid) = (class, object) and deptype = 'n') d
     where class <> 'pg_class'::regclass or refclassid = 'pg_type'::regclass
-    -- Built-in functions have no entries in pg_depend.
-    union select kind, name, 'pg_proc'::regclass, substring(left(part, 10) from '^[0-9]+')::oid, false, false
-    from expression, unnest((string_to_array(tree, ':funcid '))[2:]) part
+    -- Built-in functions have no entries in pg_depend. A local setting is merely volatile, like random() (1598).
+    union select kind, name, owner, 'pg_proc'::regclass, substring(left(part, 10) from '^[0-9]+')::oid, false, false
+    from expression, unnest((string_to_array(case when strpos(tree, ':funcid 2078 ') = 0 then tree
+        else regexp_replace(tree, (table local_setting), ':funcid 1598 ', 'g') end, ':funcid '))[2:]) part
 )
 select case when relkind = 'S' then 'sequence' when relkind = 'v' then 'view' when relpersistence = 'u' then 'unlogged'
         else 'table' end as kind,
@@ -69,6 +74,8 @@ union all select 'routine', proname, case
 union all select 'read', proname, format('%I()', proname) from routine
     where prokind = 'f' and pronargs - pronargdefaults <= 1
         and (select typtype from pg_type where oid = proargtypes[0]) in ('c', 'p')
+union all select 'write', 'event triggers', format('%I()', proname)
+    from pg_event_trigger join routine p on p.oid = evtfoid
 -- Casts, and the operators behind IN, LIKE and similar syntax, can run in any statement.
 union all select 'read', '', format('%I()', proname) from pg_cast join routine p on p.oid = castfunc
 union all select 'read', case when oprname ~ '^([<>]?=|<>?|>|!?~~?[*]?)$' then '' else oprname end,
@@ -86,18 +93,19 @@ union all select use, name, format('%s %I%s', verb, relname, case when locks the
         values (kind, case when writes or relkind = 'S' then 'insert' else 'select from' end),
             (case kind when 'view' then 'write' end, 'update'), (case kind when 'view' then 'insert' end, 'insert')
     ) u (use, verb)
-    where use is not null and relname <> name
+    where use is not null and r.oid <> owner
 union all select kind, a.relname, format('%s %I', verb, b.relname)
     from (
         select 'write', inhparent, 'update', inhrelid from pg_inherits
         union all select 'write', confrelid,
                 case when 'd' in (confdeltype, confupdtype) then 'insert' else 'update' end, conrelid
             from pg_constraint where contype = 'f' and (confdeltype not in ('a', 'r') or confupdtype not in ('a', 'r'))
-        -- Identity columns, which partitions share with their root.
+        -- The sequences of identity and serial columns, which partitions share with their root.
         union all select 'insert', owner, 'insert', objid from pg_depend, lateral (
             with recursive tree (owner) as (
                 select refobjid union select inhrelid from pg_inherits join tree on inhparent = owner)
             table tree) t
-            where classid = 'pg_class'::regclass and refclassid = classid and deptype = 'i' and refobjsubid > 0
+            where classid = 'pg_class'::regclass and refclassid = classid and refobjsubid > 0
+                and objid in (select seqrelid from pg_sequence)
     ) e (kind, owner, verb, used)
     join relation a on a.oid = owner join relation b on b.oid = used

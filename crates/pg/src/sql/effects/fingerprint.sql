@@ -13,6 +13,7 @@ from (
                 and (refclassid = 'pg_proc'::regclass or (select relhasrules from pg_class where oid = refobjid)))
     union all select 0, concat(xmin, ctid) from pg_trigger where not tgisinternal
     union all select 0, concat(xmin, ctid) from pg_policy
+    union all select 0, concat(xmin, ctid) from pg_event_trigger
     union all select inhrelid, concat(xmin, ctid) from pg_inherits
     union all select adrelid, concat(xmin, ctid) from pg_attrdef
     union all select conrelid, concat(xmin, ctid) from pg_constraint where contype in ('c', 'f')

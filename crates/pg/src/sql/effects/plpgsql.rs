@@ -76,7 +76,12 @@ impl Body<'_> {
             }
             "raise" => {
                 let levels = ["debug", "log", "info", "notice", "warning", "exception"];
-                let mut at = self.expression(self.tokens.skip(at + 1, &levels), &["using"]);
+                let mut at = self.tokens.skip(at + 1, &levels);
+                // The message cannot become a command.
+                while self.tokens.string(at).is_some() {
+                    at += 1;
+                }
+                at = self.expression(self.tokens.skip(at, &[","]), &["using"]);
                 while self.tokens.is(at, &["using", ","]) {
                     at = self.expression(self.tokens.skip(at + 2, &[":", "="]), &[","]);
                 }

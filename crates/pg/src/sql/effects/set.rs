@@ -164,7 +164,7 @@ impl Effects {
             "nextval" => &[E::Draws],
             "setval" => &[E::Draws, E::NodeLocal],
             "currval" | "lastval" => &[E::ReadsSequence],
-            _ if starts(&["query_to_xml", "ts_stat"]) => &[E::Unknown],
+            _ if starts(&["query_to_xml", "ts_stat"]) => &[E::Unknown, E::LocksAny],
             _ if starts(&["pg_advisory_unlock", "lo_", "loread", "lowrite"]) => &[E::NodeLocal],
             _ if starts(&["pg_advisory_", "pg_try_advisory_"]) => &[E::AdvisoryLock, E::NodeLocal],
             _ => &[],

@@ -5,9 +5,10 @@
 
 use std::borrow::Cow;
 
-use super::analysis::{Access, Analysis};
+use super::analysis::{Access, Analysis, EVENT_TRIGGERS};
 use super::catalog::{Catalog, IMPLICIT, NON_ASCII};
 use super::set::{Effect as E, Effects, Item};
+use super::template::COMPUTED;
 use crate::sql::commits;
 use crate::sql::keyword::{self, Keyword as K};
 use crate::sql::lexer::{Kind, Lexer, Token};
@@ -18,6 +19,10 @@ use crate::sql::traits::{Flags, contains, mentions_commit_scope};
 const PARSED_BYTES_MAX: usize = 32 << 10;
 /// PostgreSQL truncates longer names.
 const NAME_BYTES_MAX: usize = 63;
+const DDL_VERBS: &[&str] = &[
+    "create", "alter", "drop", "grant", "revoke", "comment", "refresh", "reindex", "security",
+    "import",
+];
 
 impl Catalog {
     /// Whether a query string with these traits may have effects other than reading unlogged tables.
@@ -37,6 +42,11 @@ impl Catalog {
             // An argument may become part of a command.
             effects.insert_if(contains(text, b"_advisory_"), E::AdvisoryLock);
             effects.insert_if(mentions_commit_scope(text), E::MaySetScope);
+            let mut mentioned = Analysis::default();
+            mentioned.strings(&String::from_utf8_lossy(&text[..text.len().min(PARSED_BYTES_MAX)]));
+            for (access, name) in mentioned.uses.iter().filter(|it| it.0 != Access::Read) {
+                self.add_known(*access, name, &mut effects);
+            }
         }
         effects
     }
@@ -62,7 +72,14 @@ impl Catalog {
             effects.insert_if(named.has(&[E::Sets, E::Holds, E::Unknown]), E::Sets);
             effects.insert(&[E::Draws]);
         }
-        effects.insert_if(has_verb(statement, &["execute"]), E::DrawsAny);
+        if has_verb(statement, &["execute"]) {
+            effects.insert(&[E::DrawsAny]);
+            effects.insert_if(self.total().has(&[E::SetsScope]), E::MaySetScope);
+        } else if has_verb(statement, &["truncate"]) && contains(statement, b"cascade") {
+            self.add_known(Access::Write, COMPUTED, &mut effects);
+        } else if has_verb(statement, DDL_VERBS) {
+            self.add_known(Access::Write, EVENT_TRIGGERS, &mut effects);
+        }
         effects
     }
 
@@ -101,7 +118,9 @@ impl Catalog {
             let is_field =
                 matches!(previous, [Kind::Symbol(b')' | b']') | Kind::Number, Kind::Symbol(b'.')]);
             previous = [previous[1], token.kind];
-            effects.insert_if(token.kind == Kind::Escaped, E::Unknown);
+            if token.kind == Kind::Escaped {
+                effects.insert(&[E::Unknown, E::LocksAny]);
+            }
             if !matches!(token.kind, Kind::Word | Kind::Quoted) || precedes(b'.') && !is_field {
                 continue;
             }
@@ -117,7 +136,7 @@ impl Catalog {
                 if is_call {
                     needs_parser |= self.call(&name, text, tokens.clone(), &mut effects);
                 } else if word.is_some() && precedes(b'(') {
-                    effects.add(self.get(Access::Call, &name).unwrap_or(&Effects::default()));
+                    self.add_known(Access::Call, &name, &mut effects);
                 }
                 updated.extend(Some(name).filter(|_| access == Access::Write));
             }
@@ -147,11 +166,17 @@ impl Catalog {
 
     /// Adds the effects of a call. Returns whether it computes the name of a parameter.
     fn call(&self, name: &str, text: &[u8], arguments: Lexer<'_>, effects: &mut Effects) -> bool {
-        let argument = || simple_argument(text, arguments).map(|it| &text[it.start..it.end]);
+        let argument = |tokens| simple_argument(text, tokens).map(|it| &text[it.start..it.end]);
         match name {
-            "set_config" => return argument().is_none(),
+            "set_config" => return argument(arguments).is_none(),
             "nextval" | "setval" => {
-                let constant = argument().and_then(|piece| Tokens::of(piece).string(0));
+                let mut inner = arguments.clone();
+                let mut words = inner.by_ref().map(|it| identifier(&text[it.start..it.end]));
+                let function = words.find(|it| it != "pg_catalog" && it != ".");
+                let is_serial = function.is_some_and(|it| it == "pg_get_serial_sequence")
+                    && inner.next().is_some();
+                let constant = argument(if is_serial { inner } else { arguments })
+                    .and_then(|piece| Tokens::of(piece).string(0));
                 let mut analysis = Analysis::default();
                 analysis.draw(
                     constant.as_deref().and_then(|it| str::from_utf8(it).ok()),
@@ -166,7 +191,15 @@ impl Catalog {
         false
     }
 
+    fn add_known(&self, access: Access, name: &str, effects: &mut Effects) {
+        effects.add(self.get(access, name).unwrap_or(&Effects::default()));
+    }
+
     fn look_up(&self, access: Access, name: &str, effects: &mut Effects) {
+        // A name in another encoding can also be valid UTF-8.
+        if access != Access::Read && !name.is_ascii() && self.get(access, name).is_none() {
+            self.add_known(access, NON_ASCII, effects);
+        }
         effects.insert_if(access == Access::Call && self.names().may_write(name), E::Volatile);
         match (self.get(access, name), access) {
             (Some(found), _) => _ = effects.add(found),

@@ -29,6 +29,17 @@ fn catalog() -> Catalog {
         ("write", "key", "update t"),
         ("unlogged", "U", ""),
         ("sequence", "s", "7"),
+        (
+            "routine",
+            "stage",
+            "create temp table n (like t) on commit drop; insert into n values (1)",
+        ),
+        ("routine", "strict_commit", "set local synapsedb.commit_scope = 'all'"),
+        ("routine", "run", "execute q"),
+        ("routine", "purge", "execute format('delete from %I', a); commit"),
+        ("routine", "moddatetime", "moddatetime"),
+        ("write", "学校", "guard()"),
+        ("write", "event triggers", "age()"),
     ];
     Analyzer::default().analyze(&definitions.map(|(a, b, c)| (a.into(), b.into(), c.into())))
 }
@@ -81,6 +92,7 @@ fn unknown_code_sets_the_parameters_that_it_names() {
     for body in [
         "q := format('RESET ROLE; SET app.a = %L', b); execute q",
         "execute 'SET app.a = ' || b",
+        "if op = 'set' then raise notice 'set % rows', n; end if; execute 'SET app.a = ' || b",
         r#"execute unknown('plpy.execute("select set_config(''app.a'', $1, false)")')"#,
     ] {
         let effects = Analysis::of_routine(body).effects;
@@ -97,6 +109,10 @@ fn only_statements_that_run_a_lock_request_take_the_lock() {
         ("begin; select \"pg_advisory_xact_lock\"(1)", true),
         ("do 'begin execute ''select pg_advisory_lock(1)''; end'", true),
         ("delete from key", true),
+        ("select run('select guard()')", true),
+        ("select run('guard')", false),
+        // 学校 in GBK.
+        ("insert into \u{467}\u{423} values (1)", true),
         ("do $$ declare q text := 'insert into t values (1)'; begin execute q; end $$", true),
         ("do $$ begin execute format('insert into %I values (1)', a); end $$", false),
         ("insert into other select guard from t", false),
@@ -120,10 +136,32 @@ fn statements_advance_the_sequences_that_they_reach() {
         ("select nextval('app.s'::regclass)", true, false),
         ("select nextval('s' || b), setval($1, 1)", false, true),
         ("execute p", false, true),
+        ("select stage()", false, true),
+        ("select setval(pg_catalog.pg_get_serial_sequence('t', 'id'), 100)", true, false),
+        ("do $$ begin perform setval(pg_get_serial_sequence('t', 'id'), 100); end $$", true, false),
     ] {
         let effects = catalog().effects_of(text.as_bytes(), Traits::of(text.as_bytes()).flags);
         assert_eq!(effects.items().contains(&Item::Sequence(7)), is_named, "{text}");
         assert_eq!(effects.has(&[E::DrawsAny]), is_dynamic, "{text}");
+    }
+}
+
+#[test]
+fn statements_have_only_the_effects_of_code_that_they_can_reach() {
+    let catalog = catalog();
+    for (text, effect, expected) in [
+        ("begin; execute pay(1); commit", E::MaySetScope, true),
+        ("call purge('t')", E::LocksAny, false),
+        ("do $$ begin execute format('select %I()', a); end $$", E::LocksAny, true),
+        ("select moddatetime()", E::Unknown, false),
+        ("truncate other", E::Unknown, false),
+        ("TRUNCATE other CASCADE", E::Unknown, true),
+        ("do 'begin truncate other cascade; end'", E::Unknown, true),
+        ("drop table other", E::Sets, true),
+        ("do 'begin drop table other; end'", E::Sets, true),
+    ] {
+        let effects = catalog.effects_of(text.as_bytes(), Traits::of(text.as_bytes()).flags);
+        assert_eq!(effects.has(&[effect]), expected, "{text}");
     }
 }
 

@@ -269,6 +269,14 @@ impl Forwarder<'_, '_> {
                 return false;
             }
         }
+        if traits.has(CONTROL) && self.commit.marking.is_hidden_block() {
+            // After an error the server skips the statement, and the hidden block remains open.
+            self.client.inbox.set_batch_open(true);
+            let is_probed = self.probe().is_some();
+            if !is_probed || self.server.expected.is_skipping() {
+                return is_probed;
+            }
+        }
         let marking = &self.commit.marking;
         if ends_with_changes(traits)
             && marking.wrote

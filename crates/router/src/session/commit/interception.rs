@@ -211,7 +211,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// The scope at the current message; `None` if the message must wait for the probe or for earlier responses.
-    fn probe(&mut self) -> Option<Probe> {
+    pub(super) fn probe(&mut self) -> Option<Probe> {
         if self.commit.scope.probe.is_some() || self.is_busy() {
             return self.commit.scope.probe.clone();
         }

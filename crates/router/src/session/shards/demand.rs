@@ -118,7 +118,7 @@ impl Demand {
         self.needs_primary |= is_node_local;
         self.may_take_advisory_lock |= is_node_local;
         self.commits |= effects.has(&[Effect::Commits]);
-        if effects.has(&[Effect::LocksAny, Effect::Unknown]) {
+        if effects.has(&[Effect::LocksAny]) {
             self.row_locks.insert(claim(None, &[], parameters));
         }
         for item in effects.items() {
