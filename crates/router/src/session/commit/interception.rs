@@ -42,6 +42,10 @@ impl Forwarder<'_, '_> {
         seen: Flags,
         length: usize,
     ) -> Option<Step> {
+        if self.commit.marking.is_hidden_block() && self.server.expected.is_skipping() {
+            // The server would ignore the message, so the block must last until the Sync.
+            return Some(self.drop_message(length));
+        }
         if let Some(step) = self.inspect_query(text, seen, length) {
             return Some(step);
         }
