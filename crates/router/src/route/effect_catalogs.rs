@@ -18,6 +18,10 @@ use crate::servers::connection::{Connection, QueryError};
 
 /// How long after its last login the catalogs of a database without sessions are retained.
 const RETENTION: Duration = Duration::from_secs(600);
+/// The `lock_timeout` of a validation.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a validation that the server has rejected is not repeated.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The maximum number of names that are known not to be in a catalog.
 const ABSENT_MAX: usize = 10_000;
 
@@ -38,6 +42,8 @@ pub(crate) struct NodeCatalog {
     snapshot: ArcSwap<Snapshot>,
     /// Locked during a validation.
     fingerprint: tokio::sync::Mutex<Option<String>>,
+    /// When a validation last timed out. Otherwise, each session would wait for the same lock in turn.
+    timed_out: Mutex<Option<Instant>>,
     /// Names that only look like those of functions or permanent tables.
     absent: Mutex<HashSet<Arc<str>>>,
     analyzer: Arc<Mutex<Analyzer>>,
@@ -137,7 +143,25 @@ impl NodeCatalog {
         if previous.validated.is_some_and(|(at, ..)| at > requested) {
             return Ok(());
         }
-        let mut snapshot = Snapshot::new(Arc::clone(&previous.catalog), schema);
+        if self.timed_out.lock().is_some_and(|at| at.elapsed() < RETRY_AFTER) {
+            return Err(QueryError::Refused("a recent attempt has timed out".to_owned()));
+        }
+        let (snapshot, started) =
+            (Snapshot::new(Arc::clone(&previous.catalog), schema), Instant::now());
+        let result = self.load(snapshot, &mut known, server).await;
+        if matches!(result, Err(QueryError::Refused(_))) && started.elapsed() >= LOCK_TIMEOUT {
+            *self.timed_out.lock() = Some(Instant::now());
+        }
+        result
+    }
+
+    /// Publishes `snapshot`, with new definitions unless the fingerprint is the `known` one.
+    async fn load(
+        &self,
+        mut snapshot: Snapshot,
+        known: &mut Option<String>,
+        server: &mut Connection,
+    ) -> Result<(), QueryError> {
         let query = |sql: &str| [include_str!("catalog_session.sql"), sql].concat();
         let fingerprint = server.ask(&query(FINGERPRINT_SQL)).await?.concat().pop().flatten();
         if fingerprint != *known {

@@ -4,7 +4,7 @@
 //! for which the catalog may be outdated is recorded, and examined again before the connection is released.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::effects::{Effect, Effects, Item, runs_code};
@@ -18,15 +18,13 @@ use super::statements::{self, SessionStatements};
 use super::stop_reason::StopReason;
 use super::upstream::{ANYTHING, Forwarder, Step};
 use super::worker::Worker;
-use crate::route::effect_catalogs::{DatabaseCatalogs, NodeCatalog, Staleness};
+use crate::route::effect_catalogs::{DatabaseCatalogs, NodeCatalog, RETRY_AFTER, Staleness};
 use crate::servers::connection::{Connection, QueryError};
 use crate::wire::messages::{error_field, second_text, split_text};
 
 /// The effects through which the commit scope can change.
 pub(super) const SCOPE: &[Effect] = &[Effect::SetsScope, Effect::MaySetScope];
 const WRITES_OR_CALLS: Flags = Flags::WRITES.with(Flags::CALLS);
-/// How long a session does not repeat a validation that the server has rejected.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// How much text is recorded per transaction, and examined of an incomplete Query. The rest has unknown effects.
 const TEXT_BYTES_MAX: usize = 64 << 10;
 

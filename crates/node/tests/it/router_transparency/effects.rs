@@ -158,3 +158,24 @@ async fn audit_triggers_and_common_extensions_keep_transaction_pooling() {
     assert!(client.value("show synapsedb.last_route").await.contains("read:"));
     client.value("drop schema audited cascade").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_do_not_wait_in_turn_for_a_locked_definition() {
+    let cluster = crate::cluster(1).await;
+    let objects = "create table item (note text);
+        create function context() returns text return (select set_config('app.a', note, true) from item)";
+    create(&cluster, "locked", objects).await;
+    let holder = cluster.node(1).server().session().await;
+    holder.batch_execute("begin; lock locked.item").await.unwrap();
+    let endpoint = cluster.write_endpoint();
+    let mut clients = Vec::new();
+    for _ in 0..12 {
+        clients.push(Wire::login(&endpoint, &[]).await.0);
+    }
+    endpoint.sql("create function one() returns int return 1").await;
+    let values = clients.iter_mut().map(|client| client.value("select one()"));
+    assert_eq!(futures_util::future::join_all(values).await, ["1"; 12]);
+    let log = std::fs::read_to_string(cluster.node(1).folder().join("postgres.log")).unwrap();
+    let timeouts = log.matches("due to lock timeout").count();
+    assert!((1..6).contains(&timeouts), "{timeouts}");
+}

@@ -15,6 +15,8 @@ use crate::sql::{guarded, parse};
 
 /// DDL counts as a write to this name, whose triggers are the event triggers.
 pub(super) const EVENT_TRIGGERS: &str = "event triggers";
+/// Likewise for all triggers on TRUNCATE, which CASCADE can reach.
+pub(super) const TRUNCATE_TRIGGERS: &str = "truncate triggers";
 const COMMIT_SCOPE: &str = "synapsedb.commit_scope";
 /// How deeply DO blocks and command strings may nest.
 const DEPTH_MAX: u32 = 4;
@@ -103,9 +105,10 @@ impl Analysis {
         self.depth += 1;
         for at in 0..tokens.len() {
             let string = tokens.string(at).map(|it| String::from_utf8_lossy(&it).into_owned());
+            // A comparison with the word "set" does not start a command.
+            let is_compared = tokens.is(at.saturating_sub(1), &["=", ">"]);
             if let Some(string) = string.or_else(|| tokens.name(at).filter(|it| it.contains(' ')))
-// A comparison with this word does not start a command.
-&& !(string.eq_ignore_ascii_case("set") && tokens.is(at.saturating_sub(1), &["=", ">"]))
+                && !(is_compared && string.eq_ignore_ascii_case("set"))
             {
                 self.opaque(&string);
             }
@@ -238,7 +241,7 @@ impl Analysis {
             }
             "TruncateStmt" => {
                 if fields["behavior"] == DropBehavior::DropCascade as i32 {
-                    self.refer(Access::Write, COMPUTED);
+                    self.refer(Access::Write, TRUNCATE_TRIGGERS);
                 }
                 find(fields, "RangeVar").into_iter().for_each(|it| self.write(Access::Write, it));
             }

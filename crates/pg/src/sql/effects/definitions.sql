@@ -76,6 +76,8 @@ union all select 'read', proname, format('%I()', proname) from routine
         and (select typtype from pg_type where oid = proargtypes[0]) in ('c', 'p')
 union all select 'write', 'event triggers', format('%I()', proname)
     from pg_event_trigger join routine p on p.oid = evtfoid
+union all select 'write', 'truncate triggers', format('%I()', proname)
+    from pg_trigger join routine p on p.oid = tgfoid where tgtype & 32 <> 0
 -- Casts, and the operators behind IN, LIKE and similar syntax, can run in any statement.
 union all select 'read', '', format('%I()', proname) from pg_cast join routine p on p.oid = castfunc
 union all select 'read', case when oprname ~ '^([<>]?=|<>?|>|!?~~?[*]?)$' then '' else oprname end,

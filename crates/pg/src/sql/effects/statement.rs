@@ -5,10 +5,9 @@
 
 use std::borrow::Cow;
 
-use super::analysis::{Access, Analysis, EVENT_TRIGGERS};
+use super::analysis::{Access, Analysis, EVENT_TRIGGERS, TRUNCATE_TRIGGERS};
 use super::catalog::{Catalog, IMPLICIT, NON_ASCII};
 use super::set::{Effect as E, Effects, Item};
-use super::template::COMPUTED;
 use crate::sql::commits;
 use crate::sql::keyword::{self, Keyword as K};
 use crate::sql::lexer::{Kind, Lexer, Token};
@@ -42,6 +41,9 @@ impl Catalog {
             // An argument may become part of a command.
             effects.insert_if(contains(text, b"_advisory_"), E::AdvisoryLock);
             effects.insert_if(mentions_commit_scope(text), E::MaySetScope);
+        }
+        // Code that only computes the name of a table does not run its arguments.
+        if effects.has(&[E::Unknown]) && effects.has(&[E::LocksAny]) {
             let mut mentioned = Analysis::default();
             mentioned.strings(&String::from_utf8_lossy(&text[..text.len().min(PARSED_BYTES_MAX)]));
             for (access, name) in mentioned.uses.iter().filter(|it| it.0 != Access::Read) {
@@ -76,7 +78,7 @@ impl Catalog {
             effects.insert(&[E::DrawsAny]);
             effects.insert_if(self.total().has(&[E::SetsScope]), E::MaySetScope);
         } else if has_verb(statement, &["truncate"]) && contains(statement, b"cascade") {
-            self.add_known(Access::Write, COMPUTED, &mut effects);
+            self.add_known(Access::Write, TRUNCATE_TRIGGERS, &mut effects);
         } else if has_verb(statement, DDL_VERBS) {
             self.add_known(Access::Write, EVENT_TRIGGERS, &mut effects);
         }

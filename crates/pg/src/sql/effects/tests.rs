@@ -40,6 +40,7 @@ fn catalog() -> Catalog {
         ("routine", "moddatetime", "moddatetime"),
         ("write", "学校", "guard()"),
         ("write", "event triggers", "age()"),
+        ("write", "truncate triggers", "subscribe()"),
     ];
     Analyzer::default().analyze(&definitions.map(|(a, b, c)| (a.into(), b.into(), c.into())))
 }
@@ -154,9 +155,11 @@ fn statements_have_only_the_effects_of_code_that_they_can_reach() {
         ("call purge('t')", E::LocksAny, false),
         ("do $$ begin execute format('select %I()', a); end $$", E::LocksAny, true),
         ("select moddatetime()", E::Unknown, false),
-        ("truncate other", E::Unknown, false),
-        ("TRUNCATE other CASCADE", E::Unknown, true),
-        ("do 'begin truncate other cascade; end'", E::Unknown, true),
+        ("truncate other", E::Holds, false),
+        ("TRUNCATE other CASCADE", E::Holds, true),
+        ("do 'begin truncate other cascade; end'", E::Holds, true),
+        ("truncate other cascade", E::Unknown, false),
+        ("call purge('Please update t now')", E::AdvisoryLock, false),
         ("drop table other", E::Sets, true),
         ("do 'begin drop table other; end'", E::Sets, true),
     ] {
