@@ -24,7 +24,7 @@ pub struct Campaign {
     /// Minimum number of statements; 1 runs a single scenario
     #[arg(long, default_value_t = 5_000)]
     pub statements: usize,
-    /// Number of concurrent scenarios
+    /// Number of concurrent scenarios; with sharded tables always 1
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=16))]
     pub jobs: u16,
     /// Continue after a failure
@@ -44,7 +44,7 @@ pub struct Campaign {
 /// The result of a campaign.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// The statements whose responses equaled the plain server's.
+    /// The statements that ran.
     pub statistics: Statistics,
     /// The seeds of the failed scenarios.
     pub failed_seeds: Vec<u64>,
@@ -59,9 +59,10 @@ impl Campaign {
         let mut report = Report::default();
         let (start, mut last_progress) = (Instant::now(), Instant::now());
         let (mut seed, mut generated) = (self.seed, 0);
+        let jobs = if grammar.runs_alone() { 1 } else { usize::from(self.jobs) };
         while generated < self.statements && (self.keep_going || report.failed_seeds.is_empty()) {
             let (mut seeds, mut scenarios) = (Vec::new(), Vec::new());
-            while generated < self.statements && scenarios.len() < usize::from(self.jobs) {
+            while generated < self.statements && scenarios.len() < jobs {
                 let scenario = generate(grammar, harness.reference(), seed).await?;
                 generated += scenario.iter().filter(|step| step.kind.is_some()).count();
                 scenarios.push(scenario);
@@ -69,15 +70,22 @@ impl Campaign {
                 seed = seed.wrapping_add(1);
             }
             let batch = harness.run_batch(&scenarios).await?;
-            for (scenario, execution) in scenarios.iter().zip(&batch.executions) {
-                count(&mut report.statistics, &scenario[..execution.passed]);
-                report.statistics.comparisons += usize::from(execution.failure.is_none());
+            for execution in &batch.executions {
+                let statistics = &mut report.statistics;
+                count(statistics, &execution.steps);
+                statistics.comparisons += usize::from(execution.failures.is_empty());
+                execution.refusals.iter().for_each(|refusal| statistics.record_refusal(refusal));
+                execution
+                    .failures
+                    .iter()
+                    .for_each(|(_, failure)| statistics.record_failure(&failure.symptom));
+                generated -= execution.skipped;
             }
             report.failed_seeds.extend(self.investigate(harness, &seeds, &scenarios, batch).await?);
             if last_progress.elapsed() >= PROGRESS_INTERVAL || generated >= self.statements {
                 last_progress = Instant::now();
                 println!(
-                    "{} s: seeds {} to {}, {} statements, {} switchovers, {} failures",
+                    "{} s: seeds {} to {}, {} statements, {} switchovers, {} failed seeds",
                     start.elapsed().as_secs(),
                     self.seed,
                     seed.wrapping_sub(1),
@@ -117,18 +125,20 @@ impl Campaign {
         scenarios: &[Vec<Expectation>],
         batch: Batch,
     ) -> Result<Vec<u64>> {
-        let script = |index: usize| {
-            let steps = scenarios[index].iter().take(batch.executions[index].passed + 1);
-            Script { steps: steps.map(|expectation| expectation.step.clone()).collect() }
-        };
-        let name = |index: usize| format!("seed-{}", seeds[index]);
-        let executions = batch.executions.iter().enumerate();
-        let mut failures: Vec<_> =
-            executions.filter_map(|(index, run)| Some((index, run.failure.clone()?))).collect();
+        let script = |index: usize, step| batch.executions[index].script(&scenarios[index], step);
+        let name = |index: usize, step: usize| format!("seed-{}-step-{}", seeds[index], step + 1);
+        let mut failures = Vec::new();
+        for (index, execution) in batch.executions.iter().enumerate() {
+            failures.extend(
+                execution.failures.iter().map(|(step, failure)| (index, *step, failure.clone())),
+            );
+        }
         if let Some(failure) = batch.failure.as_ref().filter(|_| failures.is_empty()) {
             println!("one of the seeds {seeds:?} failed: {failure}");
-            for index in 0..seeds.len() {
-                failures.extend(harness.replay(&script(index)).await?.map(|found| (index, found)));
+            for (index, end) in scenarios.iter().map(Vec::len).enumerate() {
+                failures.extend(
+                    harness.replay(&script(index, end)).await?.map(|found| (index, end, found)),
+                );
             }
             if failures.is_empty() {
                 println!("none of these scenarios fails when it runs alone");
@@ -136,19 +146,21 @@ impl Campaign {
                 return Ok(seeds.to_vec());
             }
         }
-        for (index, failure) in &failures {
-            self.save(&name(*index), &script(*index), failure)?;
+        for (index, step, failure) in &failures {
+            self.save(&name(*index, *step), &script(*index, *step), failure)?;
         }
         let shrunk_max = if self.keep_going { failures.len() } else { 1 };
-        for (index, _) in failures.iter().take(shrunk_max).filter(|_| !self.no_shrink) {
-            if let Some(failure) = harness.replay(&script(*index)).await? {
-                self.report_failure(harness, &name(*index), script(*index), failure).await?;
+        for (index, step, _) in failures.iter().take(shrunk_max).filter(|_| !self.no_shrink) {
+            if let Some(failure) = harness.replay(&script(*index, *step)).await? {
+                self.report_failure(harness, &name(*index, *step), script(*index, *step), failure)
+                    .await?;
             } else {
                 println!("seed {} does not fail when it runs alone", seeds[*index]);
                 harness.keep_data();
             }
         }
-        Ok(failures.iter().map(|(index, _)| seeds[*index]).collect())
+        failures.dedup_by_key(|(index, ..)| *index);
+        Ok(failures.iter().map(|(index, ..)| seeds[*index]).collect())
     }
 
     fn save(&self, name: &str, script: &Script, failure: &Failure) -> Result<()> {

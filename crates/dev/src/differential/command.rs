@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 
 use super::campaign::{Campaign, count};
-use super::generator::{Grammar, generate};
+use super::generator::{Grammar, Storage, generate};
 use super::harness::{Deployment, Harness};
 use super::reference::{Expectation, Reference};
 use super::script::Script;
@@ -18,6 +18,15 @@ use crate::binary::Binary;
 pub struct Options {
     #[command(flatten)]
     campaign: Campaign,
+    /// Number of nodes
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(2..=16), conflicts_with = "data")]
+    nodes: u16,
+    /// Test distributed tables that every node stores
+    #[arg(long, conflicts_with = "replay")]
+    distributed: bool,
+    /// Test distributed tables, most of them partially stored with this number of replicas
+    #[arg(long, value_parser = clap::value_parser!(u16).range(2..=16), conflicts_with = "replay")]
+    replicas: Option<u16>,
     /// Directory of the PostgreSQL binaries [default: the newest installed version]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
@@ -43,7 +52,14 @@ pub struct Options {
 /// # Errors
 /// When a difference is found, or the test cannot run.
 pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> Result<()> {
-    let mut grammar = options.grammar.as_deref().map_or_else(Grammar::built_in, Grammar::read)?;
+    let storage = match options.distributed || options.replicas.is_some() {
+        true => Storage::Sharded { replicas: options.replicas },
+        false => Storage::Replicated,
+    };
+    let mut grammar = match &options.grammar {
+        Some(directory) => Grammar::read(directory, storage)?,
+        None => Grammar::built_in(storage)?,
+    };
     options.without.iter().try_for_each(|name| grammar.omit(name))?;
     let bin_dir = match &options.bin_dir {
         Some(directory) => std::path::absolute(directory)?,
@@ -59,14 +75,15 @@ pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> R
     let deployment = match options.data {
         Some(data) => Deployment::Running(data),
         // Durability is not under test, so the data may be kept in memory, as in the cluster tests.
-        None => Deployment::Temporary(crate::binary::binary(binary()?.path())),
+        None => Deployment::Temporary(crate::binary::binary(binary()?.path()), options.nodes),
     };
     let mut harness = Harness::start(deployment, &bin_dir).await?;
     println!("PostgreSQL {}", harness.reference().major_version());
-    let mut failed = Vec::new();
+    let (mut failed, mut refusals) = (Vec::new(), Ok(()));
     if scripts.is_empty() {
         let report = options.campaign.run(&mut harness, &grammar).await?;
         println!("\n{}", report.statistics);
+        refusals = report.statistics.check_refusals();
         failed.extend(report.failed_seeds.iter().map(|seed| format!("seed {seed}")));
     }
     for (path, text) in options.replay.iter().zip(scripts) {
@@ -79,6 +96,7 @@ pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> R
     }
     harness.finish().await?;
     ensure!(failed.is_empty(), "found differences: {}", failed.join(", "));
+    refusals?;
     println!("no differences");
     Ok(())
 }

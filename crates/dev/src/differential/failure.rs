@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
+use super::refusals::FEATURE_NOT_SUPPORTED;
+
 /// The number of differing rows that a failure shows.
 const SHOWN_ROWS_MAX: usize = 6;
 
@@ -16,7 +18,7 @@ pub enum Symptom {
         /// The SQLSTATE of the cluster.
         actual: String,
     },
-    /// The cluster and the plain server returned different rows or row counts.
+    /// The cluster and the plain server returned different rows, row counts or columns.
     Results,
     /// The nodes have different definitions.
     Definitions,
@@ -45,7 +47,10 @@ impl From<anyhow::Error> for Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, output: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let summary = match self.symptom {
+        let summary = match &self.symptom {
+            Symptom::Sqlstate { actual, .. } if actual == FEATURE_NOT_SUPPORTED => {
+                "the manual does not list this refusal"
+            }
             Symptom::Sqlstate { .. } => "the SQLSTATE differs from the plain server's",
             Symptom::Results => "the result differs from the plain server's",
             Symptom::Definitions => "definitions differ between nodes",

@@ -17,8 +17,8 @@ use crate::cluster::Cluster;
 
 /// The cluster on which the scenarios run.
 pub enum Deployment {
-    /// A new cluster of three agents with default settings.
-    Temporary(Binary),
+    /// A new cluster of this many agents with default settings.
+    Temporary(Binary, u16),
     /// The running cluster in this directory.
     Running(PathBuf),
 }
@@ -49,8 +49,8 @@ impl Harness {
     pub async fn start(deployment: Deployment, bin_dir: &Path) -> Result<Self> {
         let reference = Reference::start(bin_dir).await?;
         let (data, temporary) = match deployment {
-            Deployment::Temporary(binary) => {
-                let cluster = start_cluster(&binary, bin_dir).await;
+            Deployment::Temporary(binary, nodes) => {
+                let cluster = start_cluster(&binary, nodes, bin_dir).await;
                 (cluster.data().to_owned(), Some(cluster))
             }
             Deployment::Running(data) => (data, None),
@@ -61,14 +61,15 @@ impl Harness {
         Ok(Self { reference, target, temporary, bin_dir, counters, is_unavailable: false })
     }
 
-    /// Runs a script alone, and returns its failure.
+    /// Runs a script alone, and returns its first failure.
     ///
     /// # Errors
     /// When the plain server fails, or the cluster is unusable after an earlier failure.
     pub async fn replay(&mut self, script: &Script) -> Result<Option<Failure>> {
         let scenario = self.reference.record(script).await?;
         let batch = self.run_batch(&[scenario]).await?;
-        Ok(batch.executions.into_iter().find_map(|execution| execution.failure).or(batch.failure))
+        let mut failures = batch.executions.into_iter().flat_map(|execution| execution.failures);
+        Ok(failures.next().map(|(_, failure)| failure).or(batch.failure))
     }
 
     /// Returns the smallest script with the same symptom that is found within `limit`, and its failure.
@@ -116,12 +117,15 @@ impl Harness {
         if self.is_unavailable {
             self.replace_cluster().await?;
         }
-        let running = scenarios.iter().map(|scenario| execute(&self.target, scenario));
+        let running =
+            scenarios.iter().map(|scenario| execute(&self.target, &self.reference, scenario));
         let mut executions = join_all(running).await;
         let failure = self.check_counters().await.err();
         if let Some(shared) = &failure {
             self.is_unavailable = shared.symptom == Symptom::Unavailable;
-            for own in executions.iter_mut().filter_map(|execution| execution.failure.as_mut()) {
+            for (_, own) in
+                executions.iter_mut().filter_map(|execution| execution.failures.last_mut())
+            {
                 own.detail =
                     format!("{}\nin the cluster:\n{}", own.detail.trim_end(), shared.detail);
             }
@@ -145,7 +149,8 @@ impl Harness {
         let Some(binary) = self.temporary.take().map(|cluster| cluster.binary().clone()) else {
             bail!("cannot continue because the cluster is unavailable; see `synapsedb status`");
         };
-        let cluster = self.temporary.insert(start_cluster(&binary, &self.bin_dir).await);
+        let nodes = self.target.nodes().try_into()?;
+        let cluster = self.temporary.insert(start_cluster(&binary, nodes, &self.bin_dir).await);
         self.target = Target::connect(cluster.data(), self.reference.major_version()).await?;
         self.counters = self.target.incident_counters().await?;
         self.is_unavailable = false;
@@ -153,8 +158,8 @@ impl Harness {
     }
 }
 
-async fn start_cluster(binary: &Binary, bin_dir: &Path) -> Cluster {
-    let cluster = binary.lay_out(3);
+async fn start_cluster(binary: &Binary, nodes: u16, bin_dir: &Path) -> Cluster {
+    let cluster = binary.lay_out(nodes);
     // With the default binaries, the fixture copies a template instead of running initdb.
     if !crate::postgres::programs(None).is_ok_and(|default| default == bin_dir) {
         for node in cluster.nodes() {

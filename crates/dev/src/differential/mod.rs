@@ -4,15 +4,20 @@
 //! running it on the plain server. It then runs at the cluster's write endpoint, with switchovers and concurrently with
 //! other scenarios. Every response must equal the plain server's, the nodes must equal each other, and no node may
 //! quarantine, resolve or repair anything.
+//!
+//! A second grammar generates scenarios with sharded tables, in which the cluster may refuse the statements that the
+//! manual lists.
 
 mod campaign;
 mod command;
 mod execution;
+mod extended;
 mod failure;
 pub mod generator;
 mod harness;
 mod member;
 mod reference;
+mod refusals;
 mod sandbox;
 mod script;
 mod shrink;

@@ -37,6 +37,7 @@ impl Reference {
     pub async fn start(bin_dir: &Path) -> Result<Self> {
         let postgres = Postgres::start("the plain server", bin_dir, SETTINGS, "secret").await?;
         let application = install(postgres.server()).await?;
+        postgres.server().try_rows(include_str!("sql/reference.sql")).await?;
         let major_version = major_version(&application).await?;
         Ok(Self { application, major_version, _postgres: postgres })
     }
@@ -46,7 +47,11 @@ impl Reference {
     }
 
     pub(super) async fn sandbox(&self) -> Result<Sandbox> {
-        Sandbox::create(&self.application, "differential_reference").await
+        self.named_sandbox("differential_reference").await
+    }
+
+    pub(super) async fn named_sandbox(&self, schema: &str) -> Result<Sandbox> {
+        Sandbox::create(&self.application, schema).await
     }
 
     /// Runs a script and records the responses.

@@ -5,12 +5,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use tokio_postgres::SimpleQueryMessage;
 
-use super::script::EXTENDED_PREFIX;
+use super::extended;
+use super::script::{EXTENDED_PREFIX, ORDERED};
 use crate::client::{Server, Session, words};
 
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The SQLSTATE `successful_completion`.
-const SUCCESS: &str = "00000";
+pub(super) const SUCCESS: &str = "00000";
 
 /// The response to a query string.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +22,8 @@ pub struct Outcome {
     pub message: String,
     /// The row count of each statement.
     pub counts: Vec<u64>,
+    /// The names of the result columns, in the extended protocol with their types.
+    pub columns: Vec<String>,
     /// The rows of all statements.
     pub rows: Vec<String>,
 }
@@ -29,6 +32,10 @@ impl Outcome {
     /// Whether all statements succeeded.
     pub fn is_success(&self) -> bool {
         self.sqlstate == SUCCESS
+    }
+
+    pub(super) fn success() -> Self {
+        Self { sqlstate: SUCCESS.to_owned(), ..Self::default() }
     }
 }
 
@@ -66,16 +73,33 @@ impl Sandbox {
     /// # Errors
     /// When the server does not respond. An SQL error is an outcome.
     pub async fn execute(&mut self, sql: &str) -> Result<Outcome> {
-        if sql.starts_with("begin") && !sql.contains(';') {
-            self.in_transaction = true;
-        } else if matches!(sql, "commit" | "rollback") {
-            self.in_transaction = false;
-        }
+        self.in_transaction = transaction_state_after(sql).unwrap_or(self.in_transaction);
         let response = tokio::time::timeout(STATEMENT_TIMEOUT, self.send(sql)).await;
         response.with_context(|| format!("statement timed out: {sql}"))?.or_else(|error| {
             let message = words(&error);
             let code = error.code().with_context(|| format!("{message}: {sql}"))?;
             Ok(Outcome { sqlstate: code.code().to_owned(), message, ..Outcome::default() })
+        })
+    }
+
+    /// Returns the response to a step, but leaves the session and the data as if the step had failed.
+    pub(super) async fn execute_and_abort(&mut self, sql: &str) -> Result<Outcome> {
+        if self.in_transaction && sql != "commit" {
+            let outcome = self.execute(sql).await?;
+            self.execute("select 1 / 0").await?;
+            return Ok(outcome);
+        }
+        let mut outcome = Outcome::success();
+        if !self.in_transaction {
+            self.execute("begin").await?;
+            outcome = self.execute(sql).await?;
+        }
+        let deferred_checks = self.execute("set constraints all immediate").await?;
+        self.roll_back().await?;
+        Ok(if outcome.is_success() && !deferred_checks.is_success() {
+            deferred_checks
+        } else {
+            outcome
         })
     }
 
@@ -101,13 +125,25 @@ impl Sandbox {
 
     async fn send(&self, sql: &str) -> Result<Outcome, tokio_postgres::Error> {
         let sql = sql.replace(":schema", &self.schema);
-        let mut outcome = Outcome { sqlstate: SUCCESS.to_owned(), ..Outcome::default() };
-        if let Some(sql) = sql.strip_prefix(EXTENDED_PREFIX) {
-            outcome.counts.push(self.session.execute(sql, &[]).await?);
-            return Ok(outcome);
+        let mut outcome = match sql.strip_prefix(EXTENDED_PREFIX) {
+            Some(sql) => extended::send(&self.session, sql).await?,
+            None => self.send_simple(&sql).await?,
+        };
+        if sql.contains(ORDERED) {
+            for (index, row) in outcome.rows.iter_mut().enumerate() {
+                *row = format!("row {:3}: {row}", index + 1);
+            }
         }
-        for message in self.session.simple_query(&sql).await? {
+        Ok(outcome)
+    }
+
+    async fn send_simple(&self, sql: &str) -> Result<Outcome, tokio_postgres::Error> {
+        let mut outcome = Outcome::success();
+        for message in self.session.simple_query(sql).await? {
             match message {
+                SimpleQueryMessage::RowDescription(columns) => {
+                    outcome.columns.extend(columns.iter().map(|column| column.name().to_owned()));
+                }
                 SimpleQueryMessage::Row(row) => {
                     let values = (0..row.len()).map(|column| row.get(column).unwrap_or("\\N"));
                     outcome.rows.push(values.collect::<Vec<_>>().join("|"));
@@ -118,6 +154,12 @@ impl Sandbox {
         }
         Ok(outcome)
     }
+}
+
+/// Whether a transaction block is open after the step, or `None` if the step neither starts nor ends a block.
+pub(super) fn transaction_state_after(sql: &str) -> Option<bool> {
+    let starts = sql.starts_with("begin") && !sql.contains(';');
+    (starts || matches!(sql, "commit" | "rollback")).then_some(starts)
 }
 
 /// Runs a query with a time limit.

@@ -5,8 +5,12 @@ use std::fmt;
 const COMPARE: &str = "-- compare";
 const SWITCHOVER: &str = "-- switchover";
 
-/// A statement with this prefix is sent in the extended query protocol, and only its row count is compared.
+/// A statement with this prefix is sent in the extended query protocol.
 pub(super) const EXTENDED_PREFIX: &str = "/* extended */ ";
+/// A statement with this prefix distributes tables. The script continues when their shards are in place.
+pub(super) const PLACEMENT_PREFIX: &str = "/* placement */ ";
+/// The order of the rows is compared for a statement that contains this comment.
+pub(super) const ORDERED: &str = "/* ordered */";
 
 /// One line of a script.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +28,20 @@ pub enum Step {
 pub struct Script {
     /// The steps, in order.
     pub steps: Vec<Step>,
+}
+
+impl Step {
+    pub(super) fn distributes_tables(&self) -> bool {
+        matches!(self, Self::Sql(sql) if sql.starts_with(PLACEMENT_PREFIX))
+    }
+
+    /// Whether the step looks like a query on which later steps do not depend. No check relies on this.
+    pub(super) fn is_read(&self) -> bool {
+        let Self::Sql(sql) = self else { return false };
+        let sql = sql.trim_start_matches(EXTENDED_PREFIX);
+        ["select", "with", "table", "values", "("].iter().any(|word| sql.starts_with(word))
+            && !["insert ", " set ", "delete ", "set_"].iter().any(|word| sql.contains(word))
+    }
 }
 
 impl Script {

@@ -36,6 +36,8 @@ pub(super) async fn shrink(
         };
     try_removing(&mut script, &|_, step| *step == Step::Switchover).await?;
     try_removing(&mut script, &|_, step| *step == Step::Compare).await?;
+    let last = script.steps.len().saturating_sub(1);
+    try_removing(&mut script, &|index, step| index < last && step.is_read()).await?;
     for group in GROUPS {
         try_removing(&mut script, &|_, step| starts_with_any(step, group)).await?;
     }

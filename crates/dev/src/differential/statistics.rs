@@ -4,7 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::sandbox::Outcome;
+use super::failure::Symptom;
+use super::refusals::FEATURE_NOT_SUPPORTED;
+use super::sandbox::{Outcome, SUCCESS};
+
+const REFUSED_PERCENT_MAX: usize = 5;
 
 /// The counts of one kind of statement.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,11 +30,46 @@ pub struct Statistics {
     pub comparisons: usize,
     /// The counts of all kinds together.
     pub total: Counts,
+    wrong_results: usize,
+    spurious_errors: usize,
+    /// By the manual's quotation of the message.
+    refusals: BTreeMap<String, usize>,
     kinds: BTreeMap<String, Counts>,
     sqlstates: BTreeMap<String, usize>,
 }
 
 impl Statistics {
+    /// Checks the share of refused statements.
+    ///
+    /// # Errors
+    /// When it exceeds the limit.
+    pub fn check_refusals(&self) -> anyhow::Result<()> {
+        let (refused, total) = (self.refused(), self.total.statements);
+        anyhow::ensure!(
+            refused * 100 <= total * REFUSED_PERCENT_MAX,
+            "the cluster refused {refused} of {total} statements, which is more than {REFUSED_PERCENT_MAX}%"
+        );
+        Ok(())
+    }
+
+    pub(super) fn record_refusal(&mut self, quotation: &str) {
+        *self.refusals.entry(quotation.to_owned()).or_default() += 1;
+    }
+
+    pub(super) fn record_failure(&mut self, symptom: &Symptom) {
+        match symptom {
+            Symptom::Sqlstate { actual, .. } => match actual.as_str() {
+                SUCCESS => self.wrong_results += 1,
+                FEATURE_NOT_SUPPORTED => self.record_refusal("(not in the manual)"),
+                _ => self.spurious_errors += 1,
+            },
+            Symptom::Results | Symptom::Definitions | Symptom::Rows | Symptom::Incident => {
+                self.wrong_results += 1
+            }
+            Symptom::Unavailable => self.spurious_errors += 1,
+        }
+    }
+
     pub(super) fn record(&mut self, kind: &str, outcome: &Outcome) {
         for counts in [&mut self.total, self.kinds.entry(kind.to_owned()).or_default()] {
             counts.statements += 1;
@@ -40,6 +79,10 @@ impl Statistics {
         if !outcome.is_success() {
             *self.sqlstates.entry(outcome.sqlstate.clone()).or_default() += 1;
         }
+    }
+
+    fn refused(&self) -> usize {
+        self.refusals.values().sum()
     }
 }
 
@@ -57,6 +100,31 @@ impl fmt::Display for Statistics {
         for (sqlstate, count) in sqlstates {
             write!(output, " {sqlstate} ({count})")?;
         }
-        write!(output, "\n{} switchovers, {} node comparisons", self.switchovers, self.comparisons)
+        writeln!(
+            output,
+            "\n{} switchovers, {} node comparisons",
+            self.switchovers, self.comparisons
+        )?;
+        let (wrong, spurious, refused) = (self.wrong_results, self.spurious_errors, self.refused());
+        write!(output, "{wrong} wrong results, {spurious} spurious errors, {refused} refusals")?;
+        self.refusals
+            .iter()
+            .try_for_each(|(message, count)| write!(output, "\n{count:7} {message}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn at_most_one_statement_in_twenty_may_be_refused() {
+        let mut statistics = Statistics::default();
+        statistics.record_refusal("PREPARE");
+        for _ in 0..20 {
+            assert!(statistics.check_refusals().is_err());
+            statistics.record("select", &Outcome::success());
+        }
+        assert!(statistics.check_refusals().is_ok());
     }
 }

@@ -3,6 +3,7 @@
 //! The comparison reads each server directly, and uses neither `verify` nor drift detection.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -73,6 +74,10 @@ impl Target {
         sandbox::query(&self.control, UNINSTALL).await.map(drop)
     }
 
+    pub(super) fn nodes(&self) -> usize {
+        self.members.len()
+    }
+
     pub(super) async fn sandbox(&self) -> Result<Sandbox> {
         let number = self.sandboxes.replace(self.sandboxes.get() + 1);
         // The conflict log outlives a run, so schema names must not repeat.
@@ -102,18 +107,20 @@ impl Target {
     pub(super) async fn catch_up(&self) -> Result<()> {
         let advance = "update differential_support.barrier set turn = turn + 1 returning turn";
         let turn = sandbox::query(&self.control, advance).await?.concat();
-        let start = Instant::now();
-        for member in &self.members {
-            let has_table = "select to_regclass('differential_support.barrier') is not null";
-            for condition in [has_table, &include_str!("sql/caught_up.sql").replace(":turn", &turn)]
-            {
-                while member.query(condition).await? != ["t"] {
-                    ensure!(start.elapsed() < TIMEOUT, "{} did not catch up", member.name);
-                    tokio::time::sleep(POLL_INTERVAL.max(start.elapsed() / 8)).await;
-                }
-            }
-        }
-        Ok(())
+        self.await_condition(
+            "select to_regclass('differential_support.barrier') is not null",
+            "catch up",
+        )
+        .await?;
+        self.await_condition(&include_str!("sql/caught_up.sql").replace(":turn", &turn), "catch up")
+            .await
+    }
+
+    /// Waits until no shard moves. Before that, a node could still return a correct result from its own rows.
+    pub(super) async fn await_placement(&self) -> Result<()> {
+        self.catch_up().await?;
+        let condition = include_str!("sql/placed.sql").replace(":nodes", &self.nodes().to_string());
+        self.await_condition(&condition, "finish moving its shards").await
     }
 
     /// Compares a scenario's schemas on all nodes.
@@ -132,7 +139,8 @@ impl Target {
         // Planning resolves the names in the functions that indexes call.
         let queries = format!("set local search_path = {schema}, {schema}_library; {queries}");
         let rows = self.members.iter().map(|member| member.query(&queries));
-        self.require_equal(&try_join_all(rows).await?, Symptom::Rows)
+        self.require_equal(&try_join_all(rows).await?, Symptom::Rows)?;
+        self.compare_replicas(schema).await
     }
 
     /// Returns the incident counters of all nodes, which cannot be attributed to a schema.
@@ -158,6 +166,36 @@ impl Target {
         causes.sort();
         causes.dedup();
         Ok(causes)
+    }
+
+    async fn await_condition(&self, condition: &str, goal: &str) -> Result<()> {
+        let start = Instant::now();
+        for member in &self.members {
+            while member.query(condition).await? != ["t"] {
+                ensure!(start.elapsed() < TIMEOUT, "{} did not {goal}", member.name);
+                tokio::time::sleep(POLL_INTERVAL.max(start.elapsed() / 8)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each row of a partially stored table is on exactly the nodes that store its shard.
+    async fn compare_replicas(&self, schema: &str) -> Result<(), Failure> {
+        for query in self.members[0].inspect("replica_queries", schema).await? {
+            let mut holders = BTreeMap::<String, Vec<i64>>::new();
+            for member in &self.members {
+                for row in member.query(&query).await? {
+                    holders.entry(row).or_default().push(member.id);
+                }
+            }
+            if let Some((row, nodes)) =
+                holders.iter().find(|(row, nodes)| !row.starts_with(&format!("{nodes:?}")))
+            {
+                let detail = format!("nodes {nodes:?} have a row that belongs on nodes {row:.400}");
+                return Err(Failure { symptom: Symptom::Rows, detail });
+            }
+        }
+        Ok(())
     }
 
     fn require_equal(&self, contents: &[Vec<String>], symptom: Symptom) -> Result<(), Failure> {

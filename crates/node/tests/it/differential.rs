@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use synapsedb_dev::differential::generator::Grammar;
+use synapsedb_dev::differential::generator::{Grammar, Storage};
 use synapsedb_dev::differential::{Campaign, Deployment, Harness, Script, Symptom};
 use synapsedb_dev::postgres::programs;
 
@@ -41,7 +41,7 @@ async fn generated_statements_match_a_plain_server_on_postgresql_18() {
 }
 
 async fn run_seeds(bin_dir: &Path, seed: u64) -> Harness {
-    let mut harness = Harness::start(Deployment::Temporary(binary()), bin_dir).await.unwrap();
+    let mut harness = Harness::start(Deployment::Temporary(binary(), 3), bin_dir).await.unwrap();
     for script in include_str!("differential.sql").split("\n\n") {
         if let Some(failure) = harness.replay(&Script::parse(script)).await.unwrap() {
             panic!("{script}\n{failure}");
@@ -56,7 +56,8 @@ async fn run_seeds(bin_dir: &Path, seed: u64) -> Harness {
         shrink_seconds: 30,
         output: Path::new(env!("CARGO_TARGET_TMPDIR")).join("differential"),
     };
-    let report = campaign.run(&mut harness, &Grammar::built_in().unwrap()).await.unwrap();
+    let report =
+        campaign.run(&mut harness, &Grammar::built_in(Storage::Replicated).unwrap()).await.unwrap();
     assert!(report.failed_seeds.is_empty(), "failed seeds: {:?}", report.failed_seeds);
     let (statistics, total) = (&report.statistics, report.statistics.total);
     assert!(total.statements >= STATEMENTS && statistics.switchovers > 0, "{statistics}");

@@ -16,6 +16,10 @@ use crate::sim::Chance;
 
 /// The share of boundary values among all values.
 const EDGE_PERCENT: u64 = 20;
+/// Stands for the argument of a fragment or lookup.
+const ARGUMENT: &str = "$@";
+/// Starts alternatives that are chosen last, and therefore separately for each copy of a repeated text.
+const SPELLINGS: &str = "~{";
 
 /// A table, column or data type. Tables and columns are rows of `catalog.sql`.
 #[derive(Debug, Deserialize)]
@@ -110,6 +114,7 @@ impl<'a> Expander<'a> {
             self.bindings.entities.extend(entity.map(|entity| ("table".to_owned(), entity)));
         }
         let text = self.choose(templates.iter().map(String::as_str).collect()).await?;
+        let text = self.expand(&text.unwrap_or_default().replace(SPELLINGS, "${")).await?;
         let text = single_line(&text.unwrap_or_default());
         let statements = text.split(";;").map(str::trim).filter(|sql| !sql.is_empty());
         Ok(statements.map(str::to_owned).collect())
@@ -189,17 +194,23 @@ impl<'a> Expander<'a> {
                 }
             }
             _ => match grammar.fragments.get(symbol) {
-                Some(fragment) => self.choose(fragment.iter().map(String::as_str).collect()).await,
-                None => self.look_up(symbol).await,
+                Some(fragment) => {
+                    let templates: Vec<_> =
+                        fragment.iter().map(|text| text.replace(ARGUMENT, argument)).collect();
+                    self.choose(templates.iter().map(String::as_str).collect()).await
+                }
+                None => self.look_up(symbol, argument).await,
             },
         }
     }
 
-    async fn look_up(&mut self, symbol: &str) -> Result<Option<String>> {
+    async fn look_up(&mut self, symbol: &str, argument: &str) -> Result<Option<String>> {
         let grammar = self.grammar;
         let query =
             grammar.lookups.get(symbol).with_context(|| format!("unknown symbol {symbol}"))?;
-        let Some(query) = self.expand(query).await? else { return Ok(None) };
+        let Some(query) = self.expand(&query.replace(ARGUMENT, argument)).await? else {
+            return Ok(None);
+        };
         let mut rows = self.sandbox.query(&query).await?;
         rows.sort();
         Ok((!rows.is_empty()).then(|| self.chance.one_of(&rows).clone()))

@@ -8,5 +8,5 @@ mod rules;
 mod scenario;
 mod template;
 
-pub use rules::Grammar;
+pub use rules::{Grammar, Storage};
 pub use scenario::generate;

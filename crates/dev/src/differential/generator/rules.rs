@@ -17,6 +17,27 @@ const FILES: [(&str, &str); 6] = [
     ("ddl.toml", include_str!("grammar/ddl.toml")),
 ];
 
+/// The files of the grammar for sharded tables.
+const SHARDING_FILES: [(&str, &str); 5] = [
+    ("sharding/scenario.toml", include_str!("grammar/sharding/scenario.toml")),
+    ("sharding/expressions.toml", include_str!("grammar/sharding/expressions.toml")),
+    ("sharding/queries.toml", include_str!("grammar/sharding/queries.toml")),
+    ("sharding/writes.toml", include_str!("grammar/sharding/writes.toml")),
+    ("sharding/ddl.toml", include_str!("grammar/sharding/ddl.toml")),
+];
+
+/// How the cluster stores a scenario's tables, which selects the grammar.
+#[derive(Clone, Copy, Debug)]
+pub enum Storage {
+    /// No table is distributed.
+    Replicated,
+    /// Most tables are distributed.
+    Sharded {
+        /// The number of nodes that store a shard, or `None` for all nodes.
+        replicas: Option<u16>,
+    },
+}
+
 /// Everything that determines the scenario of a seed, except the PostgreSQL version.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -40,9 +61,14 @@ pub(super) struct Shape {
     pub(super) opening: Vec<String>,
     pub(super) actions: usize,
     pub(super) weights: BTreeMap<Action, u64>,
+    pub(super) begin: Vec<String>,
     pub(super) transaction: Block,
     pub(super) migration: Block,
     pub(super) compare_after_ddl_percent: u64,
+    #[serde(default)]
+    pub(super) binary_results: bool,
+    #[serde(default)]
+    runs_alone: bool,
 }
 
 /// The contents of a transaction block or a migration.
@@ -89,26 +115,37 @@ pub(super) struct Rule {
     pub(super) sql: Vec<String>,
 }
 
+impl Storage {
+    fn files(self) -> &'static [(&'static str, &'static str)] {
+        match self {
+            Self::Replicated => &FILES,
+            Self::Sharded { .. } => &SHARDING_FILES,
+        }
+    }
+}
+
 impl Grammar {
     /// Returns the grammar that was compiled in.
     ///
     /// # Errors
     /// When it is invalid.
-    pub fn built_in() -> Result<Self> {
-        Self::parse(&FILES.map(|(_, text)| text).concat(), include_str!("grammar/catalog.sql"))
+    pub fn built_in(storage: Storage) -> Result<Self> {
+        let document: String = storage.files().iter().map(|(_, text)| *text).collect();
+        Self::parse(&document, include_str!("grammar/catalog.sql"), storage)
     }
 
     /// Reads a copy of the directory `grammar`.
     ///
     /// # Errors
     /// When a file is missing or invalid.
-    pub fn read(directory: &Path) -> Result<Self> {
+    pub fn read(directory: &Path, storage: Storage) -> Result<Self> {
         let read = |name: &str| {
             let path = directory.join(name);
             fs::read_to_string(&path).with_context(|| format!("could not read {}", path.display()))
         };
-        let document = FILES.iter().map(|(name, _)| read(name)).collect::<Result<String>>()?;
-        Self::parse(&document, &read("catalog.sql")?)
+        let document =
+            storage.files().iter().map(|(name, _)| read(name)).collect::<Result<String>>()?;
+        Self::parse(&document, &read("catalog.sql")?, storage)
     }
 
     /// Prevents a data type, or a rule named `group.rule`, from being chosen.
@@ -126,9 +163,18 @@ impl Grammar {
         Ok(())
     }
 
-    fn parse(document: &str, catalog_query: &str) -> Result<Self> {
-        let grammar: Self = toml::from_str(document).context("invalid grammar")?;
-        let Shape { transaction, migration, .. } = &grammar.scenario;
+    pub(crate) fn runs_alone(&self) -> bool {
+        self.scenario.runs_alone
+    }
+
+    fn parse(document: &str, catalog_query: &str, storage: Storage) -> Result<Self> {
+        let mut grammar: Self = toml::from_str(document).context("invalid grammar")?;
+        if let Storage::Sharded { replicas } = storage {
+            let replicas = replicas.map_or_else(|| "null".to_owned(), |count| count.to_string());
+            grammar.fragments.insert("replicas".to_owned(), vec![replicas]);
+        }
+        let Shape { begin, transaction, migration, .. } = &grammar.scenario;
+        ensure!(!begin.is_empty(), "invalid grammar: scenario.begin is empty");
         ensure!(
             !transaction.groups.is_empty() && !migration.groups.is_empty(),
             "invalid grammar: transactions and migrations need at least one group of rules"
@@ -147,7 +193,7 @@ mod tests {
 
     #[test]
     fn only_existing_names_can_be_omitted() -> Result<()> {
-        let mut grammar = Grammar::built_in()?;
+        let mut grammar = Grammar::built_in(Storage::Replicated)?;
         grammar.omit("ltree")?;
         grammar.omit("ddl.change_type")?;
         assert!(grammar.omit("ddl.ltree").is_err());

@@ -5,16 +5,10 @@ use anyhow::{Context as _, Result};
 use super::expansion::Expander;
 use super::rules::{Action, Block, Grammar};
 use crate::differential::reference::{Expectation, Reference};
-use crate::differential::sandbox::Outcome;
-use crate::differential::script::{EXTENDED_PREFIX, Step};
+use crate::differential::sandbox::{Outcome, transaction_state_after};
+use crate::differential::script::{EXTENDED_PREFIX, PLACEMENT_PREFIX, Step};
 use crate::sim::Chance;
 
-const BEGIN: [&str; 4] = [
-    "begin",
-    "begin",
-    "begin isolation level repeatable read",
-    "begin isolation level serializable",
-];
 const SAVEPOINT_PERCENT: u64 = 10;
 const ROLLBACK_PERCENT: u64 = 10;
 const EXTENDED_PERCENT: u64 = 25;
@@ -90,6 +84,10 @@ impl Scenario<'_> {
             },
             Action::Switchover => self.push(Step::Switchover),
         }
+        // A rule has failed in its own transaction block.
+        if self.expander.sandbox.in_transaction() {
+            self.execute(None, "rollback").await?;
+        }
         // Later statements can overwrite a difference.
         if matches!(action, Action::Ddl | Action::Migration)
             && self.chance().percent(shape.compare_after_ddl_percent)
@@ -101,7 +99,7 @@ impl Scenario<'_> {
 
     /// Adds a transaction block.
     async fn block(&mut self, block: &Block) -> Result<()> {
-        let begin = *self.chance().one_of(&BEGIN);
+        let begin = self.expander.chance.one_of(&self.grammar.scenario.begin);
         self.execute(None, begin).await?;
         for _ in 0..self.chance().between(2, block.rules_max + 1) {
             let group = self.chance().one_of(&block.groups);
@@ -178,13 +176,16 @@ impl Scenario<'_> {
                 self.expander.invalidate_catalog();
             }
             for mut sql in statements {
-                if !sql.contains(';')
-                    && !returns_rows(&sql)
+                let is_control = transaction_state_after(&sql).is_some();
+                if !is_control
+                    && !sql.contains(';')
+                    && !sql.starts_with(PLACEMENT_PREFIX)
+                    && (grammar.scenario.binary_results || !returns_rows(&sql))
                     && self.chance().percent(EXTENDED_PERCENT)
                 {
                     sql.insert_str(0, EXTENDED_PREFIX);
                 }
-                if !self.execute(Some(&kind), &sql).await? {
+                if !self.execute((!is_control).then_some(&kind), &sql).await? {
                     return Ok(false);
                 }
             }

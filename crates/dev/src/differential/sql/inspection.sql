@@ -21,12 +21,23 @@ union all
 (select format('conflict %s on %s: %s %s', type, table_name, resolution, left(detail, 300))
     from synapsedb.conflict where schema_name = any ($1) order by id limit 2);
 
--- A query for the rows of each table and materialized view, including generated columns.
+-- A query for the rows of each fully stored table and materialized view, including generated columns.
 prepare row_queries(name[]) as
 select format('select %L, left(r, 300), md5(r) from (select row(t.*)::text from only %s t offset 0) s (r)',
     relname, c.oid::regclass)
 from pg_class c join pg_namespace n on n.oid = relnamespace
-where nspname = any ($1) and relkind in ('r', 'm') and relispopulated;
+where nspname = any ($1) and relkind in ('r', 'm') and relispopulated
+    and c.oid not in (select relation from synapsedb.placement);
+
+-- A query for the rows of each partially stored table. Each row starts with the nodes that should store it.
+prepare replica_queries(name[]) as
+select format('select %L::jsonb -> synapsedb.shard_of(t.%I)::text, %L, row(t.*) from %s t',
+    (select jsonb_object_agg(shard, nodes) from (select shard, array_agg(node order by node) as nodes
+        from synapsedb.shard_replicas r where r.relation = p.relation group by shard) shards),
+    d.key, relname, p.relation)
+from synapsedb.placement p join synapsedb.distributed_tables d using (relation)
+join pg_class c on c.oid = p.relation join pg_namespace n on n.oid = relnamespace
+where nspname = any ($1);
 
 prepare definitions(name[]) as
 with schemas as (select oid from pg_namespace where nspname = any ($1)),
