@@ -83,6 +83,8 @@ pub static SCHEMA: InternalSchema = InternalSchema {
         sequences::SEQUENCE_COPIES,
         schema::MIGRATIONS,
         sharding::SHARD_VOTES,
+        sharding::COMMIT_GATE,
+        sharding::DRAWN_VALUES,
         sharding::SHARD_TRIGGERS,
         sharding::DISTRIBUTE,
         sharding::ROW_LOCKS,

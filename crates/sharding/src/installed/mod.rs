@@ -19,6 +19,8 @@ pub const SHARD_DEPENDENTS: Script =
 pub const SHARD_DEFINITIONS: Script =
     ("the digests of those dependents", include_str!("shard_definitions.sql"));
 pub const SHARD_VOTES: Script = ("the votes of shard owners", include_str!("shard_votes.sql"));
+pub const COMMIT_GATE: Script = ("the commit gate", include_str!("commit_gate.sql"));
+pub const DRAWN_VALUES: Script = ("the checks of serial keys", include_str!("drawn_values.sql"));
 pub const SHARD_TRIGGERS: Script =
     ("the triggers of distributed tables", include_str!("shard_triggers.sql"));
 pub const DISTRIBUTE: Script = ("the distribution of tables", include_str!("distribute.sql"));

@@ -111,21 +111,6 @@ begin
 end
 $serial$;
 
--- Rejects a value of a unique column that its sequence has not just returned.
-create or replace function synapsedb.require_drawn(target regclass, sequence oid, value bigint) returns void language plpgsql
-set search_path = pg_catalog, pg_temp as $drawn$
-declare
-    setting constant text := format('synapsedb.drawn_%s_%s', target::oid, sequence);
-begin
-    if not synapsedb.is_drawn(sequence, value) or value::text = current_setting(setting, true) then
-        raise exception 'the value % for table % must come from sequence %', value, target, sequence::regclass
-            using errcode = 'feature_not_supported', detail = 'The table is partially stored, so its uniqueness cannot be checked.',
-            hint = 'Use the default of the column, or add the shard key to the constraint.';
-    end if;
-    perform set_config(setting, value::text, false);
-end
-$drawn$;
-
 -- The statements that borrow the rows on which foreign keys make a written row depend: its parents, or else its children.
 -- PostgreSQL checks the parent of an updated row even if the key is unchanged, because this transaction has inserted the row.
 create or replace function synapsedb.borrowing_code(target regclass, is_child boolean) returns text language plpgsql stable

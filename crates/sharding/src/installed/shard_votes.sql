@@ -103,16 +103,6 @@ begin
 end
 $primary$;
 
--- Whether this session has just drawn the value. No other node draws it, and a node that specifies it asks all owners.
-create or replace function synapsedb.is_drawn(sequence oid, value bigint) returns boolean language plpgsql
-set search_path = pg_catalog, pg_temp as $drawn$
-begin
-    return value is null or currval(sequence) = value;
-exception when object_not_in_prerequisite_state then
-    return false;
-end
-$drawn$;
-
 -- Rejects a commit without the required votes, which prepare_global() requests. A second check fails too: it follows
 -- RESET ALL, which has erased the earlier votes, or a write during the commit.
 create or replace function synapsedb.check_votes() returns trigger language plpgsql security definer
@@ -162,5 +152,5 @@ end
 $lock$;
 
 revoke all on function synapsedb.queue_vote_check(boolean), synapsedb.require_votes(oid, bit), synapsedb.require_all_owners(oid),
-    synapsedb.require_primary(oid), synapsedb.is_drawn(oid, bigint), synapsedb.check_votes(), synapsedb.lock_all_shards()
+    synapsedb.require_primary(oid), synapsedb.check_votes(), synapsedb.lock_all_shards()
     from public;

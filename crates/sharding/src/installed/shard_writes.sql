@@ -53,26 +53,6 @@ begin
 end
 $complete$;
 
--- Rows are deleted immediately, and only queue the trigger that locks commit_gate.
-create unlogged table if not exists synapsedb.pending_gate ();
-
-create or replace function synapsedb.pass_commit_gate() returns trigger language plpgsql security definer
-set search_path = pg_catalog, pg_temp as $pass$
-begin
-    lock table synapsedb.commit_gate in row exclusive mode;
-    return null;
-end
-$pass$;
-
-do $trigger$
-begin
-    if not exists (select from pg_catalog.pg_trigger where tgrelid = 'synapsedb.pending_gate'::pg_catalog.regclass) then
-        create constraint trigger pass_commit_gate after insert on synapsedb.pending_gate deferrable initially deferred
-            for each row execute function synapsedb.pass_commit_gate();
-    end if;
-end
-$trigger$;
-
 -- Records a write to a shard of a partially stored table, and returns whether this node stores the shard.
 create or replace function synapsedb.note_shard_write(target regclass, shard integer, changes_shard boolean) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp as $note$
@@ -93,17 +73,6 @@ begin
     return (synapsedb.local_shards(target)).stored >> shard & 1 = 1;
 end
 $note$;
-
-create or replace function synapsedb.queue_commit_gate() returns void language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $queue$
-declare
-    place tid;
-begin
-    insert into synapsedb.pending_gate default values returning ctid into place;
-    delete from synapsedb.pending_gate where ctid = place;
-    perform set_config('synapsedb.awaits_gate', 'on', true);
-end
-$queue$;
 
 create or replace function synapsedb.track_written(target regclass, shard integer, old_key text, new_key text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $track$
@@ -293,4 +262,4 @@ set search_path = pg_catalog, pg_temp as $keys$
 $keys$;
 
 revoke all on function synapsedb.control_stream(text), synapsedb.write_locally(regclass, text), synapsedb.track_truncate(),
-    synapsedb.pass_commit_gate(), synapsedb.lend_rows(regclass, bigint, jsonb), synapsedb.return_borrowed() from public;
+    synapsedb.lend_rows(regclass, bigint, jsonb), synapsedb.return_borrowed() from public;
