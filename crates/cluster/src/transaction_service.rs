@@ -59,6 +59,21 @@ pub struct CommitFailure {
     pub detail: Option<String>,
     /// What the user can do.
     pub hint: Option<String>,
+    /// The constraint that a replica has found violated.
+    pub violation: Option<Box<Violation>>,
+}
+
+/// The fields of a server's error for a violated constraint.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Violation {
+    /// The schema of the table.
+    pub schema: String,
+    /// The table.
+    pub table: String,
+    /// The constraint or index.
+    pub constraint: String,
+    /// The keys, which the client may not be allowed to read.
+    pub detail: Option<String>,
 }
 
 /// The state of a global transaction on one node.

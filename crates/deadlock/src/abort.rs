@@ -73,6 +73,7 @@ async fn abort_here(agent: &Agent, request: &Abort) -> Result<bool> {
                 message: "deadlock detected".to_owned(),
                 detail: Some(detail),
                 hint: Some("The transaction was rolled back and can be retried.".to_owned()),
+                violation: None,
             };
             agent.dependencies.transactions.abort_with(gid, failure);
             Ok(true)

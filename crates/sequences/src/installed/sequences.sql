@@ -165,6 +165,7 @@ language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off 
 declare
     names text[];
     moved bigint;
+    misplaced synapsedb.sequence;
 begin
     if not exists (select from pg_sequence where seqrelid = target) then
         return false;
@@ -174,6 +175,7 @@ begin
     if (select low from synapsedb.sequence where sequence = target) is distinct from (plan #>> '{recorded,0}')::bigint then
         return false;
     end if;
+    misplaced := synapsedb.misplaced_run(target);
     if plan ->> 'set' is not null then
         execute format('select setval(tableoid, $1, $2) from %s where last_value between symmetric $3 and $4', target::regclass)
             into moved using (plan #> '{set,0}')::bigint, (plan #> '{set,1}')::boolean,
@@ -184,6 +186,7 @@ begin
     end if;
     perform synapsedb.note_run(target, (plan -> 'creator')::integer, (plan #> '{run,0}')::bigint, (plan #> '{run,1}')::bigint,
         (plan -> 'watch')::bigint);
+    perform synapsedb.leave_run(misplaced) where misplaced.sequence is not null;
     if plan -> 'reservations' = '[]' then
         return true;
     end if;
@@ -278,6 +281,7 @@ begin
         update synapsedb.sequence k set is_distributed = true where k.is_distributed is null and k.sequence in (
             select s.sequence from synapsedb.sequence_columns() s join synapsedb.distribution d on d.relation = s.relation);
     end if;
+    perform synapsedb.maintain_marks();
 end
 $track$;
 

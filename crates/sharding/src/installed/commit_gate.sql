@@ -3,9 +3,35 @@
 -- Rows are deleted immediately, and only queue the trigger that locks commit_gate.
 create unlogged table if not exists synapsedb.pending_gate ();
 
+create or replace function synapsedb.queue_gate_trigger() returns void language plpgsql
+set search_path = pg_catalog, pg_temp set enable_seqscan = off as $queue$
+declare
+    place tid;
+begin
+    insert into synapsedb.pending_gate default values returning ctid into place;
+    delete from synapsedb.pending_gate where ctid = place;
+end
+$queue$;
+
+-- SET CONSTRAINTS ALL IMMEDIATE fires the trigger before the commit. A probe then fires immediately too, and the
+-- trigger defers itself again.
 create or replace function synapsedb.pass_commit_gate() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $pass$
+declare
+    probe text := current_setting('synapsedb.gate_probe', true);
 begin
+    if probe = 'queued' and pg_trigger_depth() > 1 then
+        probe := set_config('synapsedb.gate_probe', 'fired', true);
+        return null;
+    elsif probe is distinct from 'queued' then
+        probe := set_config('synapsedb.gate_probe', 'queued', true);
+        perform synapsedb.queue_gate_trigger();
+        if current_setting('synapsedb.gate_probe') = 'fired' then
+            set constraints synapsedb.pass_commit_gate deferred;
+            perform synapsedb.queue_gate_trigger();
+            return null;
+        end if;
+    end if;
     lock table synapsedb.commit_gate in row exclusive mode;
     return null;
 end
@@ -20,14 +46,13 @@ begin
 end
 $trigger$;
 
+-- Queues the trigger once per transaction: a second one would mistake the deferral by the first for the commit.
 create or replace function synapsedb.queue_commit_gate() returns void language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $queue$
-declare
-    place tid;
+set search_path = pg_catalog, pg_temp as $queue$
 begin
-    insert into synapsedb.pending_gate default values returning ctid into place;
-    delete from synapsedb.pending_gate where ctid = place;
-    perform set_config('synapsedb.awaits_gate', 'on', true);
+    if current_setting('synapsedb.awaits_gate', true) is distinct from 'on' then
+        perform set_config('synapsedb.awaits_gate', 'on', true), synapsedb.queue_gate_trigger();
+    end if;
 end
 $queue$;
 

@@ -1,4 +1,12 @@
 -- The values of unique columns that only their sequence keeps distinct across shards.
+--
+-- No index detects a duplicate in a partially stored table, so its sequences are guarded against setval() and RESTART.
+-- Such a sequence must be within this node's run, and not before its *mark*: the last value that this node has inserted.
+-- Otherwise inserts fail until the agent has moved the sequence to an unused block. A mark is itself a sequence, which
+-- is independent of snapshots. Advisory lock (1398361620, OID of the guarded sequence) protects the mark and the run.
+
+-- The start of that unused block. Earlier values may have been drawn while the sequence was misplaced.
+call synapsedb.ensure_column('synapsedb.sequence', 'trusted_from', 'bigint');
 
 -- Whether this session has just drawn the value. No other node draws it, and a node that specifies it asks all owners.
 create or replace function synapsedb.is_drawn(sequence oid, value bigint) returns boolean language plpgsql
@@ -10,6 +18,61 @@ exception when object_not_in_prerequisite_state then
 end
 $drawn$;
 
+-- The mark of a sequence; null unless the sequence is guarded.
+create or replace function synapsedb.mark_of(sequence oid) returns regclass language sql stable
+    return pg_catalog.to_regclass('pg_synapsedb.mark_' || sequence::text);
+
+-- The value of a mark that rejects all inserts.
+create or replace function synapsedb.closed_mark(increment bigint) returns bigint language sql immutable
+    return case when increment > 0 then 9223372036854775807 else -9223372036854775808 end;
+
+-- The value before the next one.
+create or replace function synapsedb.used_value(sequence oid, out value bigint) language plpgsql
+set search_path = pg_catalog, pg_temp as $used$
+begin
+    value := pg_sequence_last_value(sequence);
+    if value is null then
+        execute format('select greatest(least(last_value - (not is_called)::integer * sign(seqincrement::numeric), $1), -$1 - 1) '
+            'from %s s join pg_sequence on seqrelid = s.tableoid', sequence::regclass) into value using 9223372036854775807;
+    end if;
+end
+$used$;
+
+-- Whether a position of the sequence is within this node's run, or just before it. A new sequence has no run yet.
+create or replace function synapsedb.is_in_run(run synapsedb.sequence, used bigint) returns boolean language sql immutable
+    return coalesce(used between symmetric (run).low - pg_catalog.sign((run).increment::numeric) and (run).high, true);
+
+-- Returns whether no node can have inserted a value that this session has drawn, and advances the mark if so.
+create or replace function synapsedb.accept_drawn(sequence oid, value bigint, out is_new boolean) language plpgsql
+set search_path = pg_catalog, pg_temp as $accept$
+declare
+    mark constant regclass := synapsedb.mark_of(sequence);
+    -- Two tables can share a value.
+    is_own constant boolean := current_setting('synapsedb.drawn_' || sequence, true) is not distinct from value::text;
+    run synapsedb.sequence;
+    step bigint;
+    used bigint;
+    marked numeric;
+begin
+    perform pg_advisory_xact_lock(1398361620, sequence::integer);
+    select * into run from synapsedb.sequence k where k.sequence = accept_drawn.sequence;
+    step := coalesce(run.increment, (pg_sequence_parameters(sequence)).increment);
+    marked := pg_sequence_last_value(mark);
+    used := synapsedb.used_value(sequence);
+    is_new := mark is not null and synapsedb.is_in_run(run, used)
+        and ((run.trusted_from::numeric - value) * step > 0 or (value::numeric - run.high) * step > 0) is not true;
+    if (marked - used) * step > 0 or marked = value and not is_own then
+        is_new := false;
+        marked := setval(mark, synapsedb.closed_mark(step));
+    elsif is_new and (marked is null or (value - marked) * step > 0) then
+        marked := setval(mark, value);
+    end if;
+    -- Rolling back the block releases the lock.
+    raise sqlstate 'SY900';
+exception when sqlstate 'SY900' then
+end
+$accept$;
+
 -- Rejects a value of a unique column that its sequence has not just returned.
 create or replace function synapsedb.require_drawn(target regclass, sequence oid, value bigint) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $drawn$
@@ -20,9 +83,132 @@ begin
         raise exception 'the value % for table % must come from sequence %', value, target, sequence::regclass
             using errcode = 'feature_not_supported', detail = 'The table is partially stored, so its uniqueness cannot be checked.',
             hint = 'Use the default of the column, or add the shard key to the constraint.';
+    elsif value is not null and not synapsedb.accept_drawn(sequence, value) then
+        -- The agent checks the sequences after a transaction has taken an ID.
+        perform pg_current_xact_id();
+        raise exception 'the value % of sequence % might already exist in table %', value, sequence::regclass, target
+            using errcode = 'serialization_failure',
+            detail = 'The table is partially stored, and the sequence was set back or has left the range of this node.',
+            hint = 'Retry the transaction. The agent moves the sequence to unused values.';
     end if;
-    perform set_config(setting, value::text, false);
+    perform set_config(setting, value::text, false), set_config('synapsedb.drawn_' || sequence, value::text, true);
 end
 $drawn$;
 
-revoke all on function synapsedb.is_drawn(oid, bigint) from public;
+-- Creates the marks of a table's sequences, if the table is partially stored.
+create or replace function synapsedb.guard_sequences(target regclass) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $guard$
+declare
+    s record;
+begin
+    for s in
+        select distinct c.sequence, sign(seqincrement) as direction
+        from synapsedb.placement p, synapsedb.cross_shard_constraints(p.relation, null) c join pg_sequence on seqrelid = c.sequence
+        where p.relation = target
+    loop
+        if synapsedb.mark_of(s.sequence) is null then
+            perform synapsedb.run_locally(format('create unlogged sequence pg_synapsedb.mark_%s increment %s '
+                'minvalue -9223372036854775808 maxvalue 9223372036854775807', s.sequence, s.direction));
+            perform setval(synapsedb.mark_of(s.sequence), synapsedb.used_value(s.sequence));
+        elsif (pg_sequence_parameters(synapsedb.mark_of(s.sequence))).increment <> s.direction and synapsedb.captures_ddl() then
+            perform synapsedb.refuse_placement(target, format('sequence %s would repeat its values', s.sequence::regclass));
+        end if;
+    end loop;
+    -- The type is AFTER TRUNCATE.
+    perform synapsedb.put_internal_trigger(target, 'synapsedb_restart_identity',
+        case when found then synapsedb.shard_trigger_function('perform synapsedb.restart_marks(tg_relid);') end, 32);
+end
+$guard$;
+
+-- After TRUNCATE ... RESTART IDENTITY, a sequence may repeat the values of this node's run, unless another table has them.
+-- Otherwise it continues after its mark. A rollback reverts both changes.
+create or replace function synapsedb.restart_marks(target regclass) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $restart$
+declare
+    s record;
+begin
+    for s in
+        select distinct c.sequence, k as run, synapsedb.mark_of(c.sequence) as mark from synapsedb.cross_shard_constraints(target, null) c
+        join pg_class r on r.oid = c.sequence and synapsedb.is_own_xid(r.xmin) left join synapsedb.sequence k using (sequence)
+        where pg_sequence_last_value(c.sequence) is null
+    loop
+        if synapsedb.is_in_run(s.run, synapsedb.used_value(s.sequence))
+            and not exists (select from synapsedb.sequence_columns() where sequence = s.sequence and relation <> target)
+        then
+            perform synapsedb.run_locally(format('alter sequence %s restart', s.mark));
+        else
+            perform setval(s.sequence, case when is_used then marked else (s.run).low end, is_used)
+            from pg_sequence_last_value(s.mark) marked, lateral (select marked between symmetric (s.run).low and (s.run).high) u (is_used)
+            where marked <> synapsedb.closed_mark((s.run).increment);
+        end if;
+    end loop;
+end
+$restart$;
+
+-- Locks a guarded sequence for the agent. Returns its run if the sequence must not continue at its position.
+create or replace function synapsedb.misplaced_run(target oid) returns synapsedb.sequence language plpgsql
+set search_path = pg_catalog, pg_temp as $misplaced$
+begin
+    if synapsedb.mark_of(target) is null then
+        return null;
+    end if;
+    perform pg_advisory_xact_lock(1398361620, target::integer);
+    return (select k from synapsedb.sequence k, synapsedb.used_value(target) used where k.sequence = target
+        and (not synapsedb.is_in_run(k, used) or (pg_sequence_last_value(synapsedb.mark_of(target)) - used::numeric) * k.increment > 0));
+end
+$misplaced$;
+
+-- Moves a sequence to a block of this node after both its position and the run. Without one, its inserts keep failing.
+create or replace function synapsedb.leave_run(run synapsedb.sequence) returns void language plpgsql strict
+set search_path = pg_catalog, pg_temp as $leave$
+declare
+    s constant pg_sequence := (select p from pg_sequence p where seqrelid = run.sequence);
+    length constant numeric := synapsedb.block_length(s, (select sequence_stride from synapsedb.node));
+    -- Clients keep drawing.
+    used constant numeric := synapsedb.used_value(run.sequence) + div(length, 2) * s.seqincrement;
+    first constant bigint := synapsedb.own_block_above(s, run.creator,
+        case when (used - run.high) * s.seqincrement > 0 then used else run.high end, length);
+begin
+    if first is null then
+        perform synapsedb.note_run(run.sequence, run.creator, run.low, run.high, run.watch);
+        perform setval(synapsedb.mark_of(run.sequence), synapsedb.closed_mark(s.seqincrement));
+        return;
+    end if;
+    perform synapsedb.begin_block(s, run.creator, first, length);
+    update synapsedb.sequence set trusted_from = first where sequence = run.sequence;
+    perform setval(synapsedb.mark_of(run.sequence), first - sign(s.seqincrement)::integer);
+end
+$leave$;
+
+-- Drops the marks that are no longer needed, restores those that a crash has erased, and reopens those that are closed.
+-- execute_sequence_plan() handles a sequence outside its run, because the other nodes must move too.
+create or replace function synapsedb.maintain_marks() returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $maintain$
+declare
+    m record;
+begin
+    for m in
+        select c.oid::regclass as mark, guarded, k as run from pg_class c
+        cross join lateral cast(substring(relname from '^mark_(\d{1,10})$') as bigint) guarded
+        left join synapsedb.sequence k on k.sequence::bigint = guarded
+        where relname between 'mark_0' and 'mark_:' and relnamespace = 'pg_synapsedb'::regnamespace
+    loop
+        if not exists (select from synapsedb.sequence_columns() c join synapsedb.placement p on p.relation = c.relation
+            where c.sequence = m.guarded::oid)
+        then
+            perform synapsedb.run_locally(format('drop sequence %s', m.mark));
+            update synapsedb.sequence set trusted_from = null where sequence = m.guarded::oid;
+        elsif pg_sequence_last_value(m.mark) is null then
+            perform pg_advisory_xact_lock(1398361620, m.guarded::oid::integer);
+            perform setval(m.mark, coalesce(pg_sequence_last_value(m.mark), synapsedb.used_value(m.guarded)));
+        elsif pg_sequence_last_value(m.mark) = synapsedb.closed_mark((m.run).increment) then
+            perform synapsedb.leave_run(synapsedb.misplaced_run(m.guarded))
+            where synapsedb.is_in_run(m.run, synapsedb.used_value(m.guarded));
+        end if;
+    end loop;
+end
+$maintain$;
+
+revoke all on function synapsedb.is_drawn(oid, bigint), synapsedb.accept_drawn(oid, bigint), synapsedb.guard_sequences(regclass),
+    synapsedb.restart_marks(regclass), synapsedb.misplaced_run(oid), synapsedb.leave_run(synapsedb.sequence),
+    synapsedb.maintain_marks() from public;

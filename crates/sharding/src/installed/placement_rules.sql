@@ -168,6 +168,7 @@ begin
         into serial from synapsedb.cross_shard_constraints(target, null) c
         join pg_attribute a on (a.attrelid, a.attnum) = (target, c.columns[1]) where c.kind = 'serial';
     end if;
+    perform synapsedb.guard_sequences(target);
     -- Triggers fire in the order of their names: the first before those of foreign keys, and the second after those of users.
     perform synapsedb.put_internal_trigger(target, '!synapsedb_placement',
         synapsedb.shard_trigger_function(nullif(concat(written, synapsedb.borrowing_code(target, false)), '')), 29);

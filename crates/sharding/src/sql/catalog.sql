@@ -7,6 +7,15 @@ with relation as (
     -- The omitted kinds can differ between nodes. Agents of earlier releases would take an insert for any use.
     select distinct replace(kind, 'insert', 'write') as kind, name, code
     from ({definitions}) d where kind not in ('stable', 'volatile', 'sequence')
+    -- Like the rows of an unlogged table, the row versions that a view or routine uses are valid only on the primary.
+    union select 'unlogged', 'row versions', ''
+    union select 'read', relname, 'select from "row versions"'
+    from relation v join pg_rewrite w on ev_class = v.oid join pg_depend on (classid, objid) = (w.tableoid, w.oid)
+    where refobjsubid in (-1, -2) and refobjid not in (select p.relation from synapsedb.placement p)
+    union select 'call', proname, 'select from "row versions"' from pg_proc p
+    where oid >= 16384 and pronamespace::regnamespace::text !~ '^(pg_)?synapsedb$' and prorettype <> 'trigger'::regtype
+        and not exists (select from synapsedb.placement)
+        and (prosrc ~* '[[:<:]]xmin[[:>:]]' or strpos(prosqlbody::text, ':varattno -2 ') > 0)
 )
 select jsonb_build_array(
     (select jsonb_object_agg(relname, jsonb_build_object('column', a.attname, 'type', synapsedb.key_type(a.atttypid),

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use synapsedb_cluster::postgres::as_owner;
+use synapsedb_cluster::transaction_service::{CommitFailure, Violation};
 use synapsedb_pg::quote;
 
 use super::batch::ROWS_MAX;
 use super::check_queue::CheckQueue;
-use super::refusal::Refusal;
+use super::refusal::{Refusal, violated};
 use super::session::{Access, Session, TextRow, text};
 use super::staging::LargeValues;
 use super::target::{
@@ -166,9 +167,12 @@ async fn probe(
 ) -> Result<bool> {
     let sql = probe_sql(target, constraint, locations);
     let before = index_reads(session, constraint).await?;
-    let rows = session.query_table(target.access(), &sql, &LargeValues::default(), 3).await?;
+    let rows = session.query_table(target.access(), &sql, &LargeValues::default(), 4).await?;
     let row = rows.first().context("the check of a constraint returned no row")?;
-    if text(row, 2)? != "0" {
+    if let Some(key) = row.try_get(2)? {
+        if target.filter.is_some() {
+            bail!(violation(target, constraint, key, text(row, 3)?));
+        }
         let (name, table) = (&constraint.name, &target.table);
         bail!(Refusal::Conflict(format!("it would violate constraint \"{name}\" of {table}")));
     }
@@ -178,15 +182,49 @@ async fn probe(
     Ok(!constraint.nulls_equal && index_reads(session, constraint).await? == expected)
 }
 
+/// The error that PostgreSQL reports for a key that conflicts with an `existing` one.
+fn violation(
+    target: &Target,
+    constraint: &DeferrableConstraint,
+    key: &str,
+    existing: &str,
+) -> CommitFailure {
+    let columns: Vec<_> = constraint.elements.iter().map(|element| &*element.expression).collect();
+    let (columns, name) = (columns.join(", "), &constraint.name);
+    let (sqlstate, message, cause) = match constraint.is_exclusion {
+        true => (
+            "23P01",
+            "conflicting key value violates exclusion constraint",
+            format!("conflicts with existing key ({columns})=({existing})"),
+        ),
+        false => {
+            ("23505", "duplicate key value violates unique constraint", "already exists".to_owned())
+        }
+    };
+    let violation = Violation {
+        schema: target.relation.schema.clone(),
+        table: target.relation.name.clone(),
+        constraint: name.clone(),
+        detail: Some(format!("Key ({columns})=({key}) {cause}.")),
+    };
+    violated(sqlstate, format!("{message} \"{name}\""), violation)
+}
+
 fn probe_sql(target: &Target, constraint: &DeferrableConstraint, locations: &[String]) -> String {
     let predicate = format!("({})", constraint.predicate.as_deref().unwrap_or("true"));
     let (mut elements, mut conflicts) = (Vec::new(), Vec::new());
+    let (mut key, mut existing) = (Vec::new(), Vec::new());
     let mut is_constrained = predicate.clone();
     // The table cannot have an alias, because an expression may refer to its whole row by name.
     let alias = if target.relation.name == "written" { "written_row" } else { "written" };
     for (number, element) in constraint.elements.iter().enumerate() {
         let (expression, written) = (&element.expression, format!("{alias}.e{number}"));
         elements.push(format!("{expression} as e{number}"));
+        for (values, value) in [(&mut key, &written), (&mut existing, expression)] {
+            values.push(format!(
+                "{value}, case pg_catalog.num_nulls({value}) when 1 then 'null' end"
+            ));
+        }
         let conflict = element.operator.apply(expression, &written, element.collation.as_deref());
         if constraint.nulls_equal {
             let nulls = format!("pg_catalog.num_nulls({expression}, {written}) = 2");
@@ -197,7 +235,9 @@ fn probe_sql(target: &Target, constraint: &DeferrableConstraint, locations: &[St
         }
     }
     let locations = quote::literal(&as_owner::array(locations.iter().map(Some)));
-    let parts: [(&str, &str); 7] = [
+    let parts: [(&str, &str); 9] = [
+        ("key", &key.join(", ")),
+        ("existing", &existing.join(", ")),
         ("written", alias),
         ("table", &target.table),
         ("locations", &locations),

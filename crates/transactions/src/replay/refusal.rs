@@ -1,5 +1,6 @@
 //! The reasons why a transaction cannot be replayed.
 
+use synapsedb_cluster::transaction_service::{CommitFailure, Violation};
 use synapsedb_replica::server_errors::is_transient;
 use tokio_postgres::error::DbError;
 
@@ -12,9 +13,9 @@ pub enum VoteError {
     /// The changes cannot be replayed on this node. The sentence contains no row values.
     #[error("{0}")]
     Unsupported(String),
-    /// A key exists in a partially stored table, where the origin may be unable to see it. The server's message.
+    /// A constraint of a partially stored table is violated by a row that the origin may be unable to see.
     #[error("{0}")]
-    Duplicate(String),
+    Violation(CommitFailure),
     /// The server or the agent failed, which says nothing about the transaction.
     #[error("{0:#}")]
     Failed(anyhow::Error),
@@ -38,6 +39,9 @@ impl Refusal {
 
 impl From<anyhow::Error> for VoteError {
     fn from(error: anyhow::Error) -> Self {
+        if let Some(failure) = error.downcast_ref::<CommitFailure>() {
+            return Self::Violation(failure.clone());
+        }
         let server = error.downcast_ref::<tokio_postgres::Error>();
         let refusal = server.and_then(tokio_postgres::Error::as_db_error).and_then(refusal_of);
         match refusal.as_ref().or_else(|| error.downcast_ref()) {
@@ -46,6 +50,25 @@ impl From<anyhow::Error> for VoteError {
             None => Self::Failed(error),
         }
     }
+}
+
+/// The client's error for a violated constraint.
+pub(super) fn violated(sqlstate: &str, message: String, violation: Violation) -> CommitFailure {
+    let (sqlstate, violation) = (sqlstate.to_owned(), Some(Box::new(violation)));
+    CommitFailure { sqlstate, message, detail: None, hint: None, violation }
+}
+
+/// The client's error, if the server reports a conflict with another row of the table.
+pub(super) fn duplicate(error: &DbError) -> Option<CommitFailure> {
+    let violation = Violation {
+        schema: error.schema()?.to_owned(),
+        table: error.table()?.to_owned(),
+        constraint: error.constraint()?.to_owned(),
+        detail: error.detail().map(str::to_owned),
+    };
+    let sqlstate = error.code().code();
+    matches!(sqlstate, "23505" | "23P01")
+        .then(|| violated(sqlstate, error.message().to_owned(), violation))
 }
 
 /// What an error of the server says about the transaction, if anything.

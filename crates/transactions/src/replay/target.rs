@@ -138,6 +138,7 @@ pub(super) struct DeferrableConstraint {
     pub(super) name: String,
     /// The OID of its index.
     pub(super) index: u32,
+    pub(super) is_exclusion: bool,
     pub(super) nulls_equal: bool,
     pub(super) predicate: Option<String>,
     pub(super) elements: Vec<IndexElement>,

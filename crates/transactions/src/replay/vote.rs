@@ -16,7 +16,7 @@ use synapsedb_replica::recent::RecentWrites;
 use synapsedb_replica::this_node::origin::parse_origin_name;
 
 use super::other_shards::OtherShards;
-use super::refusal::{Refusal, VoteError};
+use super::refusal::{Refusal, VoteError, duplicate};
 use super::session::{self, text};
 use super::transaction::Replay;
 use super::truncate::truncate;
@@ -174,11 +174,11 @@ impl VoteSession {
         };
         let server = error.downcast_ref::<tokio_postgres::Error>();
         let code = server.and_then(tokio_postgres::Error::code).map(|code| code.code());
-        if let Some(server) =
-            server.and_then(tokio_postgres::Error::as_db_error).filter(|_| code == Some("23505"))
+        if let Some(server) = server.and_then(tokio_postgres::Error::as_db_error)
             && server.table().is_some_and(|table| self.replay.is_partially_stored(table))
+            && let Some(failure) = duplicate(server)
         {
-            return Err(VoteError::Duplicate(server.message().to_owned()));
+            return Err(VoteError::Violation(failure));
         }
         if code.is_some_and(|code| !matches!(code, "23505" | "23P01" | "40P01")) {
             // DDL that ran on this node alone does not change the version of the catalog.

@@ -13,7 +13,13 @@ const USE_LOCAL: &str =
 
 fn failure(sqlstate: &str, message: &str, detail: String, hint: &str) -> CommitFailure {
     let (sqlstate, message) = (sqlstate.to_owned(), message.to_owned());
-    CommitFailure { sqlstate, message, detail: Some(detail), hint: Some(hint.to_owned()) }
+    CommitFailure {
+        sqlstate,
+        message,
+        detail: Some(detail),
+        hint: Some(hint.to_owned()),
+        violation: None,
+    }
 }
 
 /// The transaction conflicts with another one.
@@ -33,16 +39,6 @@ pub(super) fn aborted() -> CommitFailure {
 pub(super) fn unavailable(node: NodeId, reason: impl Display) -> CommitFailure {
     let message = "could not commit the transaction on enough nodes";
     failure(SERIALIZATION_FAILURE, message, format!("Node {node}: {reason}."), RETRY)
-}
-
-/// A replica has found a unique violation.
-pub(super) fn duplicate(node: NodeId, message: &str) -> CommitFailure {
-    failure(
-        "23505",
-        message,
-        format!("The key already exists on node {node}."),
-        "The transaction was rolled back.",
-    )
 }
 
 /// No retry can succeed.

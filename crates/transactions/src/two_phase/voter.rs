@@ -101,7 +101,7 @@ impl Vote<'_> {
             Some(Err(VoteError::Unsupported(detail))) => {
                 Some(failure::unsupported(format_args!("Node {here}: {detail}")))
             }
-            Some(Err(VoteError::Duplicate(message))) => Some(failure::duplicate(here, message)),
+            Some(Err(VoteError::Violation(failure))) => Some(failure.clone()),
             Some(Err(VoteError::Failed(error))) => {
                 Some(failure::unavailable(here, format_args!("{error:#}")))
             }

@@ -16,8 +16,8 @@ use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 use tokio_util::sync::CancellationToken;
 
-use super::CommitState;
 use super::scope::{Commit, Probe, ROLLED_BACK, USE_LOCAL, parse_scope};
+use super::{CommitState, violation};
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::servers::hidden_statements::{Ending, Responses};
@@ -106,13 +106,16 @@ impl CommitState {
             Err(failure) if failure.sqlstate == OUTCOME_UNKNOWN => "unknown",
             Err(_) => "aborted",
         });
-        Ok(Some(result.map_err(|mut failure| {
-            if failure.sqlstate == "23505" && attempt.shards.has_upsert() {
-                // The retry finds the row that was inserted concurrently.
-                "40001".clone_into(&mut failure.sqlstate);
-            }
-            encode(&failure)
-        })))
+        let mut failure = match result {
+            Ok(node) => return Ok(Some(Ok(node))),
+            Err(failure) => failure,
+        };
+        if failure.sqlstate.starts_with("23") && attempt.shards.has_upsert() {
+            // The retry finds the row that was inserted concurrently.
+            (failure.sqlstate, failure.violation) = ("40001".to_owned(), None);
+        }
+        let raised = violation::raise(attempt.server, &failure, &mut attempt.responses).await;
+        Ok(Some(Err(raised.unwrap_or_else(|| encode(&failure)))))
     }
 
     /// Prepares the transaction on its origin.
@@ -387,10 +390,11 @@ fn canceled() -> CommitFailure {
         message: "canceling statement due to user request".to_owned(),
         detail: Some(ROLLED_BACK.to_owned()),
         hint: None,
+        violation: None,
     }
 }
 
 fn encode(failure: &CommitFailure) -> Bytes {
-    let CommitFailure { sqlstate, message, detail, hint } = failure;
+    let CommitFailure { sqlstate, message, detail, hint, .. } = failure;
     messages::error(sqlstate, message, detail.as_deref(), hint.as_deref())
 }

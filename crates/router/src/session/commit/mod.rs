@@ -10,6 +10,7 @@ pub(super) mod outcome;
 pub(super) mod outcome_marker;
 pub(super) mod scope;
 pub(super) mod unknown_gid;
+mod violation;
 pub(super) mod warnings;
 mod wrapper;
 

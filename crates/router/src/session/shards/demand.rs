@@ -12,6 +12,7 @@ use synapsedb_pg::sql::traits::{Flags, Traits, contains};
 use synapsedb_pg::sql::{commits, effects};
 
 use super::bind::{Datum, Parameters};
+use super::row_versions;
 
 /// The statements that can run on any owner, apart from those that only set up a transaction.
 const PORTABLE: [&str; 18] = [
@@ -89,6 +90,7 @@ impl Demand {
             } else if !matches!(verb, "commit" | "end" | "rollback" | "abort") {
                 let traits = Traits::of(statement).flags;
                 self.needs_primary |= !PORTABLE.contains(&verb)
+                    || row_versions::need_primary(catalog, &names)
                     || verb != "call" && traits.has(Flags::MAY_HOLD.with(Flags::CREATES));
                 self.uses_start_time |=
                     names.iter().any(|name| START_TIME.contains(&name.as_str()));

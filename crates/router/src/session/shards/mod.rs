@@ -8,6 +8,7 @@ mod demand;
 mod placement;
 pub(super) mod remote;
 mod remote_shards;
+mod row_versions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -108,6 +108,7 @@ select pg_catalog.json_build_object(
         select pg_catalog.json_agg(pg_catalog.json_build_object(
             'name', i.conname,
             'index', i.indexrelid::bigint,
+            'is_exclusion', i.indisexclusion,
             'nulls_equal', i.indnullsnotdistinct,
             'predicate', pg_catalog.pg_get_expr(i.indpred, i.indrelid),
             'elements', (

@@ -1,0 +1,158 @@
+//! Violations, serial keys, immediate constraints, row versions and advisory locks behave as on one server.
+
+use futures_util::future::join_all;
+use synapsedb_dev::client::Session;
+
+use super::{await_owners, distribute};
+use crate::sharding::{Sharded, assert_refused, attempt, retry, run};
+
+const BOOKING: &str =
+    "(k int, id int, seat int, during int4range, later int4range, primary key (k, id),
+    unique (k, seat) deferrable, exclude using gist (k with =, during with &&),
+    exclude using gist (k with =, later with &&) deferrable)";
+const SETUP: &str = "create table ticket (id serial primary key, k int);
+    insert into ticket (k) select generate_series(1, 30);
+    create table item (k int primary key, n int); insert into item select generate_series(1, 99), 0;
+    create view versioned as select k, xmin as version from item;
+    create function bump(key int, version xid) returns int language sql
+        as 'update item set n = n + 1 where k = key and xmin = version returning 1';
+    select synapsedb.distribute('item', 'k')";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn errors_keys_and_locks_are_those_of_one_server() {
+    let sharded = Sharded::start(SETUP).await;
+    let session = sharded.session().await;
+    row_versions(&sharded, &session).await;
+    advisory_locks(&sharded).await;
+    retry(&session, &format!("create extension btree_gist; create table booking {BOOKING}")).await;
+    distribute(&sharded.cluster, &[("booking", "k"), ("ticket", "k")], 2).await;
+    await_owners(&sharded.cluster, 3).await;
+    violations(&sharded, &session).await;
+    immediate_constraints(&sharded, &session).await;
+    serial_keys(&sharded, &session).await;
+}
+
+async fn row_versions(sharded: &Sharded, session: &Session) {
+    for k in sharded.keys {
+        for read in [
+            format!("select xmin from item where k = {k}"),
+            format!("select xmin from item where k + 0 = {k}"),
+            format!("select version from versioned where k = {k}"),
+            format!("update item set n = 0 where k = {k} returning xmin"),
+        ] {
+            let version = retry(session, &read).await.concat();
+            let update =
+                format!("update item set n = 1 where k = {k} and xmin = '{version}' returning 1");
+            assert_eq!(retry(session, &update).await, ["1"], "{read}");
+            assert!(retry(session, &update).await.is_empty(), "{read}");
+        }
+        let key = format!("set local synapsedb.shard_key = {k}");
+        let read = format!("select version from versioned where k = {k}");
+        let version = attempt(session, &["begin", &key, &read, "commit"]).await.unwrap().concat();
+        let bump = format!("select bump({k}, '{version}')");
+        assert_eq!(attempt(session, &["begin", &key, &bump, "commit"]).await.unwrap(), ["1"]);
+    }
+}
+
+async fn advisory_locks(sharded: &Sharded) {
+    let callers = sharded.keys.into_iter().cycle().take(5).map(async |k| {
+        let session = sharded.session().await;
+        retry(&session, &format!("update item set n = 2 where k = {k}")).await;
+        retry(&session, "begin").await;
+        retry(&session, &format!("select n from item where k = {k}")).await;
+        (run(&session, "select pg_try_advisory_xact_lock(7)").await.unwrap().concat(), session)
+    });
+    let (mut results, _open): (Vec<_>, Vec<_>) = join_all(callers).await.into_iter().unzip();
+    results.sort();
+    assert_eq!(results, ["f", "f", "f", "f", "t"]);
+}
+
+/// The fields of a statement's error.
+async fn fields(session: &Session, sql: &str) -> [Option<String>; 8] {
+    for _ in 0..20 {
+        let error = session.batch_execute(sql).await.unwrap_err();
+        let error = error.as_db_error().unwrap();
+        let (code, message) = (Some(error.code().code()), Some(error.message()));
+        if code != Some("40001") {
+            let (schema, table, column) = (error.schema(), error.table(), error.column());
+            return [
+                code,
+                message,
+                error.detail(),
+                error.hint(),
+                schema,
+                table,
+                column,
+                error.constraint(),
+            ]
+            .map(|field| field.map(str::to_owned));
+        }
+    }
+    panic!("{sql} keeps failing with 40001");
+}
+
+/// A row with a computed key is written by the primary, which lacks its shard. With a literal, the owner reports the error.
+async fn violations(sharded: &Sharded, session: &Session) {
+    let lacking = format!(
+        "select min(k) from generate_series(1, 99) k, synapsedb.shards
+        where shard = synapsedb.shard_of(k) and {} <> all (replicas)",
+        sharded.nodes[0]
+    );
+    let k = retry(session, &lacking).await.concat();
+    retry(session, &format!("insert into booking values ({k}, 1, 1, '[1,5)', '[1,5)')")).await;
+    let computed =
+        |rest| format!("insert into booking select k, {rest} from item where k + 0 = {k}");
+    for rest in ["1", "2, 1", "2, 2, '[2,3)'", "2, 2, null, '[2,3)'", "null"] {
+        let expected = fields(session, &format!("insert into booking values ({k}, {rest})")).await;
+        assert!(expected[2].is_some() && expected[5].is_some(), "{expected:?}");
+        assert_eq!(fields(session, &computed(rest)).await, expected);
+    }
+    retry(session, "revoke select on booking from current_user").await;
+    let hidden = fields(session, &computed("1")).await;
+    assert_eq!((hidden[2].as_deref(), hidden[7].as_deref()), (None, Some("booking_pkey")));
+}
+
+async fn immediate_constraints(sharded: &Sharded, reader: &Session) {
+    let (writer, immediate) = (sharded.session().await, "set constraints all immediate");
+    let held = "select count(*) from pg_locks where relation = 'synapsedb.commit_gate'::regclass
+        and pid = pg_backend_pid()";
+    let insert = "insert into ticket (k) values (1)";
+    for (count, [first, second]) in (30..).zip([[insert, immediate], [immediate, insert]]) {
+        assert_eq!(
+            attempt(&writer, &["begin", first, second, immediate, held]).await.unwrap(),
+            ["0"]
+        );
+        assert_eq!(retry(reader, "select count(*) from ticket").await, [count.to_string()]);
+        run(&writer, "commit").await.unwrap();
+    }
+}
+
+async fn serial_keys(sharded: &Sharded, session: &Session) {
+    let primary = sharded.cluster.node(sharded.nodes[0]).session().await;
+    // These run on the primary, and on the owners.
+    let computed =
+        |k| format!("insert into ticket (k) select k from item where k + 0 = {k} returning id");
+    let keyed = |k| format!("insert into ticket (k) values ({k}) returning id");
+    let mut ids = retry(session, "select id from ticket").await;
+    let mut insert = async |sql: String| {
+        let id = retry(session, &sql).await.concat();
+        assert!(!ids.contains(&id), "{sql} repeats {id}");
+        ids.push(id.clone());
+        id
+    };
+    let mut positions = vec![insert(computed(1)).await, "1".to_owned()];
+    for k in sharded.keys {
+        positions.push(insert(keyed(k)).await);
+    }
+    for position in positions {
+        retry(&primary, &format!("select setval('ticket_id_seq', {position}, false)")).await;
+        for k in sharded.keys {
+            insert(computed(k)).await;
+            insert(keyed(k)).await;
+        }
+    }
+    assert_refused(session, "alter sequence ticket_id_seq increment -1", "repeat its values").await;
+    attempt(session, &["begin", "truncate ticket restart identity", &computed(1), "commit"])
+        .await
+        .unwrap();
+}

@@ -1,0 +1,30 @@
+//! Reports a constraint violation that a replica has found. The client's own server raises the error, because it knows
+//! the client's privileges and encoding.
+
+use bytes::Bytes;
+use synapsedb_cluster::transaction_service::CommitFailure;
+use synapsedb_pg::wire::backend;
+
+use crate::servers::connection::Connection;
+use crate::servers::hidden_statements::{Ending, Responses};
+use crate::wire::messages::{self, error_field};
+
+/// The fields that describe the RAISE statement instead of the violation: context, file, line and routine.
+const LOCATION: &[u8] = b"WFLR";
+
+/// The ErrorResponse for a violation. The connection must be outside a transaction.
+pub(super) async fn raise(
+    server: &mut Connection,
+    failure: &CommitFailure,
+    responses: &mut Responses,
+) -> Option<Bytes> {
+    failure.violation.as_ref()?;
+    let json = hex::encode(serde_json::to_vec(failure).ok()?);
+    let sql = include_str!("violation.sql").replace("$1", &json);
+    let body = server.run_hidden(&[&sql], Ending::Sync, responses).await.ok()??;
+    let fields = body.split_inclusive(|byte| *byte == 0);
+    let fields: Vec<_> =
+        fields.filter(|field| !LOCATION.contains(&field[0]) && *field != b"D\0").collect();
+    (error_field(&body, b'C') == Some(&failure.sqlstate))
+        .then(|| messages::message(backend::ERROR_RESPONSE, &fields))
+}
