@@ -249,6 +249,7 @@ fn serve_peers(overview: &Arc<Overview>, workers: &Arc<Workers>) {
         route::default_scopes::serve(&overview.cluster);
         route::schema_version::serve(&overview.cluster);
         route::snapshots::serve(&overview.cluster);
+        route::terminations::serve(&overview.cluster);
         stats::serve(overview, peers);
         session::drop_database::serve(workers, peers);
     }

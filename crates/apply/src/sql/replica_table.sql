@@ -14,7 +14,7 @@ select c.oid::text,
         where x.indrelid = c.oid and (x.indisunique or x.indisexclusion)
             and not (x.indisprimary and x.indimmediate and not x.indisexclusion)) as holds_more,
     exists (select from pg_catalog.pg_trigger t where t.tgrelid = c.oid and t.tgenabled in ('R', 'A')
-            and not synapsedb.is_settings_trigger(t.tgfoid))
+            and not synapsedb.is_settings_trigger(t.tgfoid) and (t.tgisinternal, t.tgname) <> (true, 'synapsedb_internal'))
         or exists (select from pg_catalog.pg_rewrite r
             where r.ev_class = c.oid and r.ev_type <> '1' and r.ev_enabled in ('R', 'A')) as fires,
     not coalesce(k.indimmediate, true) as key_is_deferrable,

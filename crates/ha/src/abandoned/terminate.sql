@@ -20,5 +20,5 @@ with named as materialized (
 select pid is not null,
     case when is_closed and is_left_alone
         or pid in (select pid from in_the_way) and exists (select from in_the_way where is_left_alone)
-    then pg_catalog.pg_terminate_backend(pid) else false end
+    then synapsedb.abort_backend(pid) else false end
 from named order by place

@@ -304,6 +304,31 @@ async fn join_and_restore_cover_all_databases() {
     assert_replicates(&cluster, "copy", 100).await;
 }
 
+/// Empties and drops a database as test suites do.
+async fn clean_and_drop(cluster: &Cluster, admin: &Server) {
+    let owner = router(cluster, 2);
+    owner.sql("create database cleaned").await;
+    let (inside, admin) = (owner.in_database("cleaned"), admin.in_database("cleaned"));
+    let forgotten = inside.session().await;
+    forgotten.rows("create table note (id serial primary key)").await.unwrap();
+    let listed = "select table_name from information_schema.tables
+        where table_type = 'BASE TABLE' and table_schema !~ '^(pg_|information_schema$)'";
+    for role in [&inside, &admin] {
+        assert_eq!(role.rows(listed).await, ["note"]);
+    }
+    for role in ["origin", "replica"] {
+        let sql =
+            format!("set session_replication_role = {role}; truncate note, synapsedb.node cascade");
+        assert_eq!(admin.sqlstate(&sql).await, "42501");
+    }
+    inside.sql("insert into note default values").await;
+    all_show(cluster, "cleaned", "table note", &["1"]).await;
+    let outside = owner.in_database("postgres").session().await;
+    let terminate = "select pg_terminate_backend(pid) from pg_stat_activity where datname = $1";
+    outside.execute(terminate, &[&"cleaned"]).await.unwrap();
+    outside.rows("drop database cleaned").await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn pg_dumpall_and_django_run_through_the_write_endpoint() {
     let cluster = cluster().await;
@@ -337,6 +362,7 @@ async fn pg_dumpall_and_django_run_through_the_write_endpoint() {
     all_show(&cluster, "latin", "select *, getdatabaseencoding() from t", &["é|LATIN1"]).await;
     all_show(&cluster, "shop", "show work_mem", &["7MB"]).await;
     assert_replicates(&cluster, "shop", 100).await;
+    clean_and_drop(&cluster, &admin).await;
 
     let Some(python) = drivers::python("django, psycopg2") else {
         return crate::skip("python3-django is not installed");

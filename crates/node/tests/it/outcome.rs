@@ -127,7 +127,7 @@ async fn what_is_told_of_an_interrupted_commit_is_the_truth() {
         // Sessions alone: the server lives on.
         let node = primary(&cluster).await;
         let ended =
-            "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'synapsedb'";
+            "select synapsedb.abort_backend(pid) from pg_stat_activity where usename = 'synapsedb'";
         let _ = agent(node).try_rows(ended).await;
     }
     let told = load.finish().await;
@@ -182,7 +182,7 @@ async fn a_connection_lost_during_a_catalog_refresh_ends_only_sessions_with_stat
         blocker.rows("begin; lock pg_language").await.unwrap();
         session.rows(&format!("{sql}; commit")).await.unwrap();
         blocker
-            .rows(&format!("select pg_terminate_backend({pid}, 30000); rollback"))
+            .rows(&format!("select synapsedb.abort_backend({pid}), pg_terminate_backend({pid}, 30000); rollback"))
             .await
             .unwrap();
         let next = session.rows("select 1").await;
@@ -297,7 +297,7 @@ async fn a_commit_that_fails_late_is_told_as_such_and_the_session_goes_on() {
     let session = cluster.write_endpoint().session().await;
     session.batch_execute("begin; insert into slow values (1)").await.unwrap();
     let told = interrupted(&cluster, &session, async |node, pid| {
-        agent(node).sql(&format!("select pg_terminate_backend({pid})")).await;
+        agent(node).sql(&format!("select synapsedb.abort_backend({pid})")).await;
     })
     .await;
     assert!(told.contains("40001") && told.contains("did not take effect"), "{told}");
@@ -313,7 +313,7 @@ async fn a_commit_that_fails_late_is_told_as_such_and_the_session_goes_on() {
 /// Ends the session whose commit is done and waits for other members before it is told.
 async fn end_the_waiting(node: &Node) {
     let ended =
-        "select pg_terminate_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'";
+        "select synapsedb.abort_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'";
     eventually("a commit waits for members", NOTICED, async || {
         match agent(node).try_rows(ended).await.unwrap_or_default().len() {
             0 => Err("none waits".to_owned()),
@@ -396,12 +396,14 @@ async fn a_commit_of_what_was_lost_before_is_no_success() {
     let node = primary(&cluster).await;
     let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
     let pid = wire.query("begin; select pg_backend_pid()").await[2].replace("D ", "");
-    let end = format!("select pg_terminate_backend({pid}, 5000)");
+    let end = format!("select synapsedb.abort_backend({pid}), pg_terminate_backend({pid}, 5000)");
     agent(node).sql(&end).await;
     let said = wire.query("commit").await;
     assert!(said[0].contains("C=40001") && said[1..] == ["Z I"], "{said:?}");
     let pid = wire.query("begin; select pg_backend_pid()").await[2].replace("D ", "");
-    agent(node).sql(&format!("select pg_terminate_backend({pid}, 5000)")).await;
+    agent(node)
+        .sql(&format!("select synapsedb.abort_backend({pid}), pg_terminate_backend({pid}, 5000)"))
+        .await;
     let mut commit = load::statement("commit", None, true);
     frontend::sync(&mut commit);
     wire.send(&commit).await;
@@ -409,7 +411,44 @@ async fn a_commit_of_what_was_lost_before_is_no_success() {
     assert_eq!(said[..3], ["1", "2", "n"]);
     assert!(said[3].contains("C=40001") && said[4..] == ["Z I"], "{said:?}");
     let pid = wire.query("begin; select pg_backend_pid()").await[2].replace("D ", "");
-    agent(node).sql(&format!("select pg_terminate_backend({pid}, 5000)")).await;
+    agent(node)
+        .sql(&format!("select synapsedb.abort_backend({pid}), pg_terminate_backend({pid}, 5000)"))
+        .await;
+    assert_eq!(wire.query("rollback").await, ["C ROLLBACK", "Z I"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_deliberate_termination_ends_the_session() {
+    let _turn = TURN.lock().await;
+    let cluster = shared().await;
+    let assert_ended = |lines: Vec<String>, sqlstate: &str| {
+        let [.., error, end] = &lines[..] else { panic!("{lines:?}") };
+        assert!(error.contains(sqlstate) && end == "the end", "{lines:?}");
+    };
+    for endpoint in [cluster.write_endpoint(), cluster.read_endpoint()] {
+        let (mut wire, _) = Wire::login(&endpoint, &[]).await;
+        assert_ended(wire.query("select pg_terminate_backend(pg_backend_pid())").await, "C=57P01");
+        let (mut wire, _) = Wire::login(&endpoint, &[]).await;
+        let by_login_id = format!("select pg_terminate_backend({})", wire.pid);
+        assert_ended(wire.query(&by_login_id).await, "C=57P01");
+        let (mut wire, _) = Wire::login(&endpoint, &[]).await;
+        wire.query("begin; set local idle_in_transaction_session_timeout = 200").await;
+        assert_ended(wire.answer(1).await, "C=25P03");
+    }
+    let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
+    let pid = wire.query("begin; select pg_backend_pid()").await[2].replace("D ", "");
+    let node = primary(&cluster).await;
+    node.sql(&format!("select pg_terminate_backend({pid})")).await;
+    assert_ended(wire.answer(1).await, "C=57P01");
+
+    // A fast shutdown sends the same error.
+    let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
+    wire.query("begin; select 1").await;
+    let lock = std::fs::read_to_string(node.pgdata().join("postmaster.pid")).unwrap();
+    process::send(lock.lines().next().unwrap().parse().unwrap(), Signal::INT);
+    let lines = wire.query("select pg_sleep(60)").await;
+    assert!(lines.concat().contains("C=40001"), "{lines:?}");
+    recovered(&cluster).await;
     assert_eq!(wire.query("rollback").await, ["C ROLLBACK", "Z I"]);
 }
 

@@ -14,6 +14,10 @@ pub const DEFINITION_LOCK: Script =
 pub const KEY_EQUALITY: Script = ("the equality of keys", include_str!("key_equality.sql"));
 pub const AS_OWNER: Script = ("the owner functions", include_str!("as_owner.sql"));
 pub const ADMIN: Script = ("the administrator", include_str!("admin.sql"));
+pub const ABORTED_BACKENDS: Script =
+    ("the termination of backends", include_str!("aborted_backends.sql"));
+pub const INTERNAL_TABLES: Script =
+    ("the protection of internal tables", include_str!("internal_tables.sql"));
 pub const POLICY: Script = ("the policies", include_str!("policy.sql"));
 pub const VECTORS: Script = ("the vector distance functions", include_str!("vectors.sql"));
 pub const STARTUP_ROLE_SETTINGS: Script =

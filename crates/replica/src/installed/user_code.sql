@@ -107,7 +107,7 @@ begin
         where c.oid = relation and c.relkind = 'r'
             and (c.relnamespace = 'synapsedb'::regnamespace
                 or not exists (select from pg_trigger where tgrelid = relation and tgenabled in ('R', 'A')
-                    and not (tgisinternal and synapsedb.is_settings_trigger(tgfoid))))
+                    and not (tgisinternal and (synapsedb.is_settings_trigger(tgfoid) or tgname = 'synapsedb_internal'))))
             and not exists (select from pg_rewrite where ev_class = relation and ev_enabled in ('R', 'A'))
             and not exists (select from pg_attribute
                 where attrelid = relation and case when atttypid >= 16384 then not synapsedb.is_plain_type(atttypid) end)

@@ -33,6 +33,7 @@ pub(crate) mod positions;
 pub(crate) mod schema_version;
 pub(crate) mod slots;
 pub(crate) mod snapshots;
+pub(crate) mod terminations;
 pub(crate) mod token;
 pub(crate) mod visibility;
 pub(crate) mod write_pause;

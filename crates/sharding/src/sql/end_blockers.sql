@@ -1,6 +1,6 @@
 -- Terminates the clients' transactions for whose rows an apply worker has been waiting. A commit that waits for its quorum ends
 -- by itself.
-select pg_terminate_backend(b.pid) from pg_stat_activity b
+select synapsedb.abort_backend(b.pid) from pg_stat_activity b
 where b.usename <> current_user and b.wait_event is distinct from 'SyncRep' and b.pid in (
     select unnest(pg_blocking_pids(a.pid)) from pg_stat_activity a join pg_locks l using (pid)
     where a.application_name like 'synapsedb apply %' and a.usename = current_user and a.datname = current_database()

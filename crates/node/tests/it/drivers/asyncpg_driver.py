@@ -12,6 +12,10 @@ async def prepared(conn):
         assert tuple(await statement.fetchrow(n, 1)) == (n + 1, "one")
     async with conn.transaction():
         assert await statement.fetchval(7, 1) == 8
+    named = await conn.prepare("select $1::int + 1 as next", name="increment")
+    assert await named.fetchval(1) == 2
+    assert dict(await conn.fetchrow("execute increment(2)")) == {"next": 3}
+    assert await (await conn.prepare("execute increment(3)", name="")).fetchval() == 4
     # What asyncpg prepares by itself and keeps.
     for n in range(20):
         assert await conn.fetchval("select $1::text", str(n)) == str(n)

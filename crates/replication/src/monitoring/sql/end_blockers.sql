@@ -1,6 +1,6 @@
 -- Terminates the clients' sessions whose locks block a session of the agent with an application name like $1.
 -- A commit that waits for its quorum is left alone: it ends as soon as the other nodes respond.
-select b.pid, pg_catalog.pg_terminate_backend(b.pid)
+select b.pid, synapsedb.abort_backend(b.pid)
 from pg_catalog.pg_stat_activity b
 where b.usename <> current_user and b.backend_type = 'client backend' and b.wait_event is distinct from 'SyncRep'
     and b.pid in (

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use super::{Checkout, Continuation, Phase, Session};
 use crate::metrics::EndedBy;
+use crate::route::terminations;
 use crate::servers::Servers;
 use crate::servers::connection::Connection;
 use crate::servers::pool::Pool;
@@ -235,8 +236,14 @@ impl Session {
         (lost, known)
     }
 
-    /// Handles a lost server connection: retries a read, or reports the transaction's outcome.
+    /// Handles a lost server connection: ends the session if a user has terminated it, retries a read, or reports the
+    /// transaction's outcome.
     pub(super) async fn lose(&mut self, checkout: Checkout, why: &dyn Display) -> Continuation {
+        if Box::pin(terminations::is_deliberate(self.context.cluster(), &checkout.server)).await {
+            let last = checkout.server.fatal.clone().unwrap_or_default();
+            self.close_checkout(checkout);
+            return Err(Termination { by: EndedBy::Killed, last, moves: false });
+        }
         if self.client.requeue_read(&self.context, self.settings.traits()) {
             self.statements.named.take_back();
             self.routing.reading.leaves = true;

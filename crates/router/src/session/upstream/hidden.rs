@@ -7,7 +7,7 @@ use crate::wire::messages::{HEADER_BYTES, put_message};
 
 /// The name of the router's portal, and of its statement where that is prepared for a single use.
 const NAME: &[u8] = b"__synapsedb_marker";
-/// The name of a statement that replaces the client's for one Bind.
+/// The name of a statement that replaces the client's for one Bind or Describe.
 const ANSWER: &[u8] = b"__synapsedb_answer";
 
 impl Forwarder<'_, '_> {
@@ -83,9 +83,8 @@ impl Forwarder<'_, '_> {
     pub(super) fn bind_other(&mut self, portal: &[u8], parse: &[u8], length: usize, values: usize) {
         let begin = self.at + HEADER_BYTES;
         self.splice.drop(self.at, begin + values);
+        self.parse_other(parse);
         let out = self.splice.output();
-        put_message(out, b'C', &[b"S", ANSWER, b"\0"]);
-        put_message(out, b'P', &[ANSWER, b"\0", parse]);
         out.put_u8(b'B');
         let names = portal.len() + ANSWER.len() + 2;
         out.put_u32((length - values + names + 4) as u32);
@@ -93,9 +92,23 @@ impl Forwarder<'_, '_> {
         out.put_u8(0);
         out.put_slice(ANSWER);
         out.put_u8(0);
-        self.server.expected.answer();
-        self.server.expected.answer();
         self.at = begin + values;
         self.client.inbox.set_passing(length - values);
+    }
+
+    /// Describes the statement with this Parse body in place of the client's.
+    pub(super) fn describe_other(&mut self, parse: &[u8], length: usize) {
+        self.splice.drop(self.at, self.at + HEADER_BYTES + length);
+        self.at += HEADER_BYTES + length;
+        self.parse_other(parse);
+        put_message(self.splice.output(), b'D', &[b"S", ANSWER, b"\0"]);
+    }
+
+    fn parse_other(&mut self, parse: &[u8]) {
+        let out = self.splice.output();
+        put_message(out, b'C', &[b"S", ANSWER, b"\0"]);
+        put_message(out, b'P', &[ANSWER, b"\0", parse]);
+        self.server.expected.answer();
+        self.server.expected.answer();
     }
 }

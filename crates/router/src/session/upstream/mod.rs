@@ -3,11 +3,13 @@
 
 mod dumps;
 mod hidden;
+mod signals;
 
 use std::rc::Rc;
 
 use bytes::BufMut as _;
 use synapsedb_pg::sql::effects::Effects;
+use synapsedb_pg::sql::prepared_names::Command;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::client::ClientStream;
@@ -404,6 +406,8 @@ impl<'a> Forwarder<'a, '_> {
                 self.server,
             )
             .or(remote);
+        let current = rewritten.as_deref().unwrap_or(text);
+        let rewritten = self.with_server_process_ids(current, traits).or(rewritten);
         self.with_own_view(rewritten.as_deref().unwrap_or(text), traits).or(rewritten)
     }
 
@@ -652,6 +656,11 @@ impl<'a> Forwarder<'a, '_> {
                     self.server.unnamed = None;
                 }
             } else if body.first() == Some(&b'S') {
+                let (parse, traits) =
+                    (self.statements.unnamed.shared_body(), self.statements.unnamed.traits());
+                if let Some(step) = self.describe_execute(&parse, traits, length) {
+                    return Ok(step);
+                }
                 self.ensure_unnamed();
             }
             return Ok(self.pass(length));
@@ -675,11 +684,27 @@ impl<'a> Forwarder<'a, '_> {
             self.replace(tag, length, NOBODY);
             return Ok(Step::Next);
         }
+        if let Some(step) = self.describe_execute(&statement.body, statement.traits, length) {
+            return Ok(step);
+        }
         let statement = self.resolve(name, statement);
         self.ensure(&statement);
         self.replace(tag, length, &statement.name);
         self.statements.named.note_used(statement);
         Ok(Step::Next)
+    }
+
+    /// Handles the Describe of a statement whose EXECUTE names a statement that the server knows by another name.
+    fn describe_execute(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Step> {
+        let text = statements::text(parse);
+        let mut references = self.references(text, traits);
+        references.retain(|reference| reference.command == Command::Execute);
+        if self.is_premature(references.first()?) {
+            return Some(self.wait());
+        }
+        let renamed = self.with_server_names(text, &references);
+        self.describe_other(&[&renamed, &parse[text.len()..]].concat(), length);
+        Some(Step::Next)
     }
 
     /// Puts a Describe or Close of another statement in place of the message.

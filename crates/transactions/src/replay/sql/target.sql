@@ -73,7 +73,7 @@ select pg_catalog.json_build_object(
     'generated_inputs', array(select pg_catalog.json_build_array(name, inputs) from synapsedb.generated_inputs(t.oid) order by name),
     'shards', synapsedb.row_filter(t.oid),
     'fires', exists (select from pg_catalog.pg_trigger g where g.tgrelid = t.oid and g.tgenabled in ('R', 'A')
-            and not synapsedb.is_settings_trigger(g.tgfoid))
+            and not synapsedb.is_settings_trigger(g.tgfoid) and (g.tgisinternal, g.tgname) <> (true, 'synapsedb_internal'))
         or exists (select from pg_catalog.pg_rewrite r where r.ev_class = t.oid and r.ev_enabled in ('R', 'A')),
     'immediate_indexes', (select pg_catalog.count(*) from indexes where indimmediate),
     'columns', coalesce((

@@ -91,7 +91,7 @@ async fn fields(session: &Session, sql: &str) -> [Option<String>; 8] {
     panic!("{sql} keeps failing with 40001");
 }
 
-/// A row with a computed key is written by the primary, which lacks its shard. With a literal, the owner reports the error.
+/// The primary writes a row with a computed key, and lacks its shard. With a literal, the owner reports the error.
 async fn violations(sharded: &Sharded, session: &Session) {
     let lacking = format!(
         "select min(k) from generate_series(1, 99) k, synapsedb.shards
