@@ -183,6 +183,9 @@ async fn with_parameters(session: &Session) -> Vec<i64> {
 }
 
 async fn a_blocked_read_times_out(sharded: &Sharded) {
+    // A node terminates a session whose lock blocks replicated DDL, so all DDL must have arrived.
+    retry(&sharded.session().await, "create schema last_ddl").await;
+    sharded.cluster.all_show("select to_regnamespace('last_ddl')", &["last_ddl"]).await;
     let mut lockers = Vec::new();
     for node in &sharded.nodes[1..] {
         lockers.push(sharded.cluster.node(*node).session().await);
