@@ -1,8 +1,8 @@
 //! Compares the token-based traits of statements with their actual effects on the server.
 
 use synapsedb_pg::client::{self, Client};
-use synapsedb_pg::sql::effects::{Analyzer, DEFINITIONS_SQL};
-use synapsedb_pg::sql::reads::{self, Names, Verdict};
+use synapsedb_pg::sql::effects::{Analyzer, Catalog, DEFINITIONS_SQL, Effect, Item};
+use synapsedb_pg::sql::reads::{self, Verdict};
 use synapsedb_pg::sql::traits::{Flags, Traits};
 use synapsedb_pg::{Config, Error};
 
@@ -101,11 +101,10 @@ async fn run(client: &Client, text: &str) -> Result<(), Option<String>> {
         .map_err(|error| error.sqlstate().map(str::to_owned))
 }
 
-/// The functions and views of a database, as they are loaded.
-async fn names(client: &Client) -> Names {
+async fn catalog(client: &Client) -> Catalog {
     let rows = client.query(DEFINITIONS_SQL, &[]).await.unwrap();
     let definitions = Vec::from_iter(rows.iter().map(|row| (row.get(0), row.get(1), row.get(2))));
-    Analyzer::default().analyze(&definitions).names().clone()
+    Analyzer::default().analyze(&definitions)
 }
 
 #[tokio::test]
@@ -141,7 +140,7 @@ async fn what_is_taken_for_a_read_is_none_that_the_server_refuses() {
     let server = server();
     let (config, admin) = server.database().await;
     admin.batch_execute(OBJECTS).await.unwrap();
-    let names = names(&admin).await;
+    let names = catalog(&admin).await.names().clone();
     let options = vec![("default_transaction_read_only".into(), "on".into())];
     let config = Config { options, ..config };
     let (mut reads, mut refused) = (0, 0);
@@ -175,5 +174,36 @@ async fn what_is_taken_for_a_read_is_none_that_the_server_refuses() {
         ),
     ] {
         assert_eq!(reads::decide(text, &names), verdict, "{text}");
+    }
+}
+
+#[tokio::test]
+async fn an_object_with_a_related_name_lends_a_statement_no_effects() {
+    let server = server();
+    let (_, client) = server.database().await;
+    let body = "language plpgsql as 'begin perform pg_advisory_xact_lock(1); end'";
+    let objects = format!(
+        "create table job (id serial); create view jobs as table job; create function job() returns void {body};
+        create function claim(job) returns void {body}; create function on_row() returns trigger {body};
+        create trigger on_row after insert on job execute function on_row();
+        create function on_ddl() returns event_trigger {body};
+        create event trigger on_ddl on ddl_command_end execute function on_ddl(); alter event trigger on_ddl disable"
+    );
+    client.batch_execute(&objects).await.unwrap();
+    let catalog = catalog(&client).await;
+    let effects =
+        |text: &str| catalog.effects_of(text.as_bytes(), Traits::of(text.as_bytes()).flags);
+    let draw = "select nextval(pg_get_serial_sequence('job', 'id'))";
+    assert!(matches!(effects(draw).items(), [Item::Sequence(_)]));
+    for (text, locks) in [
+        (draw, false),
+        ("insert into job default values", true),
+        ("table jobs", false),
+        ("select job()", true),
+        ("select claim from other", false),
+        ("select j.claim from job j", true),
+        ("drop table other", false),
+    ] {
+        assert_eq!(effects(text).has(&[Effect::AdvisoryLock]), locks, "{text}");
     }
 }

@@ -12,14 +12,14 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::effects::{Analyzer, Catalog, DEFINITIONS_SQL, FINGERPRINT_SQL};
+use tokio_util::sync::CancellationToken;
 
 use super::schema_version::SchemaVersion;
-use crate::servers::connection::{Connection, QueryError};
+use crate::servers::connection::{Connection, QueryError, Rejection};
 
 /// How long after its last login the catalogs of a database without sessions are retained.
 const RETENTION: Duration = Duration::from_secs(600);
-/// The `lock_timeout` of a validation.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_NOT_AVAILABLE: &str = "55P03";
 /// How long a validation that the server has rejected is not repeated.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The maximum number of names that are known not to be in a catalog.
@@ -135,21 +135,23 @@ impl NodeCatalog {
         &self,
         schema: &SchemaVersion,
         server: &mut Connection,
+        cancel: &CancellationToken,
     ) -> Result<(), QueryError> {
         let requested = Instant::now();
-        let locked = server.unless_failed(async |_| self.fingerprint.lock().await).await;
-        let (mut known, previous) =
-            (locked.map_err(QueryError::Broken)?, self.snapshot.load_full());
+        let turn = cancel.run_until_cancelled(self.fingerprint.lock());
+        let locked =
+            server.unless_failed(async |_| turn.await).await.map_err(QueryError::Broken)?;
+        let mut known = locked.ok_or_else(|| refused("57014", "the request was canceled"))?;
+        let previous = self.snapshot.load_full();
         if previous.validated.is_some_and(|(at, ..)| at > requested) {
             return Ok(());
         }
         if self.timed_out.lock().is_some_and(|at| at.elapsed() < RETRY_AFTER) {
-            return Err(QueryError::Refused("a recent attempt has timed out".to_owned()));
+            return Err(refused(LOCK_NOT_AVAILABLE, "a recent attempt has timed out"));
         }
-        let (snapshot, started) =
-            (Snapshot::new(Arc::clone(&previous.catalog), schema), Instant::now());
+        let snapshot = Snapshot::new(Arc::clone(&previous.catalog), schema);
         let result = self.load(snapshot, &mut known, server).await;
-        if matches!(result, Err(QueryError::Refused(_))) && started.elapsed() >= LOCK_TIMEOUT {
+        if matches!(&result, Err(QueryError::Refused(why)) if why.sqlstate == LOCK_NOT_AVAILABLE) {
             *self.timed_out.lock() = Some(Instant::now());
         }
         result
@@ -167,7 +169,7 @@ impl NodeCatalog {
         if fingerprint != *known {
             let rows = match server.ask(&query(DEFINITIONS_SQL)).await {
                 // Some bytes of other encodings have no equivalent in UTF-8.
-                Err(QueryError::Refused(why)) if why.contains("UTF8") => {
+                Err(QueryError::Refused(why)) if matches!(&*why.sqlstate, "22P05" | "22021") => {
                     let sql = format!("set local client_encoding = sql_ascii; {DEFINITIONS_SQL}");
                     server.ask(&query(&sql)).await?
                 }
@@ -179,11 +181,14 @@ impl NodeCatalog {
                 let definitions = rows.map(|row| row.map(Option::unwrap_or_default).into());
                 Arc::new(analyzer.lock().analyze(&Vec::from_iter(definitions)))
             });
-            snapshot.catalog =
-                analysis.await.map_err(|why| QueryError::Refused(why.to_string()))?;
+            snapshot.catalog = analysis.await.map_err(|why| refused("XX000", &why.to_string()))?;
             *known = fingerprint;
         }
         self.snapshot.store(Arc::new(snapshot));
         Ok(())
     }
+}
+
+fn refused(sqlstate: &str, message: &str) -> QueryError {
+    QueryError::Refused(Rejection { sqlstate: sqlstate.to_owned(), message: message.to_owned() })
 }

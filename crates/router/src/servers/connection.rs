@@ -210,12 +210,14 @@ impl Connection {
                 }
                 backend::DATA_ROW => rows.push(row(&body).map_err(QueryError::Broken)?),
                 backend::ERROR_RESPONSE => {
-                    failed = messages::error_field(&body, b'M').map(str::to_owned);
+                    let field =
+                        |tag| messages::error_field(&body, tag).unwrap_or_default().to_owned();
+                    failed = Some(Rejection { sqlstate: field(b'C'), message: field(b'M') });
                 }
                 backend::READY_FOR_QUERY => {
                     self.status = body.first().copied().unwrap_or(b'I');
                     self.hear(&mut buffer);
-                    return failed.map_or(Ok(rows), |text| Err(QueryError::Refused(text)));
+                    return failed.map_or(Ok(rows), |why| Err(QueryError::Refused(why)));
                 }
                 _ => {}
             }
@@ -286,7 +288,15 @@ pub(crate) enum QueryError {
     #[error("the connection was lost: {0}")]
     Broken(io::Error),
     #[error("{0}")]
-    Refused(String),
+    Refused(Rejection),
+}
+
+/// The error with which such a statement has failed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct Rejection {
+    pub(crate) sqlstate: String,
+    pub(crate) message: String,
 }
 
 /// Why the router could not authenticate to a server.

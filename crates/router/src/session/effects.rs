@@ -185,8 +185,9 @@ impl SessionEffects {
         context: &SessionContext,
         server: &mut Connection,
     ) -> Result<bool, QueryError> {
-        context.entry.commit.replace(Some(CancellationToken::new()));
-        let validated = self.validate(&context.worker, server).await;
+        let cancel = CancellationToken::new();
+        context.entry.commit.replace(Some(cancel.clone()));
+        let validated = self.validate(&context.worker, server, &cancel).await;
         let is_canceled = context.entry.commit.take().is_some_and(|token| token.is_cancelled());
         self.is_validated = validated? && !is_canceled;
         self.rejected_at.take_if(|_| is_canceled);
@@ -207,7 +208,8 @@ impl SessionEffects {
         let is_skipped = !self.is_deferred()
             && self.catalog.is_validating()
             && self.catalog.snapshot().staleness(&worker.schema) == Staleness::Relations;
-        let is_valid = !is_skipped && self.validate(worker, server).await?;
+        let is_valid =
+            !is_skipped && self.validate(worker, server, &CancellationToken::new()).await?;
         let (unverified, snapshot) =
             (self.unverified.take().unwrap_or_default(), self.catalog.snapshot());
         let mut effects = Effects::default();
@@ -265,9 +267,10 @@ impl SessionEffects {
         &mut self,
         worker: &Worker,
         server: &mut Connection,
+        cancel: &CancellationToken,
     ) -> Result<bool, QueryError> {
         if self.may_validate() {
-            self.rejected_at = match self.catalog.validate(&worker.schema, server).await {
+            self.rejected_at = match self.catalog.validate(&worker.schema, server, cancel).await {
                 Ok(()) => None,
                 Err(QueryError::Refused(why)) => {
                     tracing::debug!("could not load the catalog of effects: {why}");

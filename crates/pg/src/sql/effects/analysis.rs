@@ -95,6 +95,9 @@ impl Analysis {
                 _ if tokens.is(at + 1, &["("]) => self.refer(Access::Call, &name),
                 _ => self.refer(Access::Read, &name),
             }
+            if tokens.is(at.saturating_sub(1), &["."]) {
+                self.refer(Access::Read, &format!(".{name}"));
+            }
         }
         self.strings(&code);
     }
@@ -294,12 +297,14 @@ impl Analysis {
                 let call = open(sequence).1;
                 let is_serial = last_name(&call["funcname"]) == "pg_get_serial_sequence";
                 let relation = if is_serial { &call["args"][0] } else { sequence };
-                self.draw(template::constant(relation), function == "setval");
+                self.draw(template::constant(relation), is_serial, function == "setval");
             }
             ("FuncCall", function, _) => self.refer(Access::Call, function),
             // `row.name` and `(value).name` can call a function.
             ("ColumnRef", ..) => {
-                self.refer(Access::Read, names(&fields["fields"])[1..].last().unwrap_or(&""))
+                if let [_, .., field] = names(&fields["fields"])[..] {
+                    self.refer(Access::Read, &format!(".{field}"));
+                }
             }
             ("AIndirection", ..) => {
                 let fields = names(&fields["indirection"]).into_iter();
@@ -314,9 +319,10 @@ impl Analysis {
     }
 
     /// Records a call of `nextval` or `setval` with the name of the sequence or its table, if that is a constant.
-    pub(super) fn draw(&mut self, sequence: Option<&str>, sets: bool) {
+    pub(super) fn draw(&mut self, sequence: Option<&str>, is_table: bool, sets: bool) {
         let tokens = Tokens::of(sequence.unwrap_or_default().as_bytes());
         match tokens.qualified(0).filter(|(_, name)| !name.contains(COMPUTED)) {
+            Some((_, name)) if is_table => self.refer(Access::Insert, &format!("serial {name}")),
             Some((_, name)) => self.refer(Access::Insert, &name),
             None if sets => self.effects.insert(&[E::DrawsAny, E::SetsAnySequence]),
             None => self.effects.insert(&[E::DrawsAny]),

@@ -36,6 +36,8 @@ pub struct Catalog {
     /// A query can have effects although it neither writes nor visibly calls a function.
     pub(super) affects_reads: bool,
     pub(super) has_node_local: bool,
+    /// A function with effects can be called as `row.function`.
+    pub(super) has_row_functions: bool,
     total: Effects,
     names: Names,
 }
@@ -237,6 +239,7 @@ impl Graph {
             // The lexical traits take a function with the name of a keyword for a built-in one.
             catalog.affects_reads |= keyword::of(name.as_bytes()).is_some()
                 && !catalog.effects[position + Access::Call as usize].is_trivial();
+            catalog.has_row_functions |= name.starts_with('.') && *read != Effects::default();
             catalog.has_node_local |= read.has(&[Effect::NodeLocal]);
             // Only sharding needs to know about unlogged tables, and it examines every statement.
             catalog.affects_reads |= Effects::of(&[Effect::Volatile, Effect::NodeLocal]).add(read);
@@ -245,14 +248,16 @@ impl Graph {
     }
 }
 
-/// Parses a dependency, which has the form `[select from | update | insert] name [() | for update]`.
+/// Parses a dependency, which has the form `[select from | update | insert] [only] name [() | for update]`.
 fn dependency(code: &str) -> Analysis {
     let (tokens, mut analysis) = (Tokens::of(code.as_bytes()), Analysis::default());
     let has_verb = tokens.name(1).is_some();
-    let name =
-        tokens.qualified(tokens.skip(usize::from(has_verb), &["from"])).unwrap_or_default().1;
-    // Agents of earlier releases send functions without parentheses.
-    analysis.refer(Access::Call, &name);
+    let at = tokens.skip(usize::from(has_verb), &["from"]);
+    let name = tokens.qualified(tokens.skip(at, &["only"])).unwrap_or_default().1;
+    // Agents of earlier releases send functions like relations, and never send `only`.
+    if !tokens.is(at, &["only"]) {
+        analysis.refer(Access::Call, &name);
+    }
     if has_verb {
         let access = match code.split(' ').next() {
             Some("select") => Access::Read,

@@ -71,11 +71,11 @@ union all select 'routine', proname, case
         '|pg_stat_statements|pg_buffercache|pg_prewarm|pg_visibility|pg_freespacemap|pg_walinspect|pgstattuple',
         '|postgis-[0-9.]+|pgrowlocks|pageinspect|amcheck|sslinfo|tsm_system_rows|tsm_system_time)$')
 -- The notation row.function.
-union all select 'read', proname, format('%I()', proname) from routine
+union all select 'read', '.' || proname, format('%I()', proname) from routine
     where prokind = 'f' and pronargs - pronargdefaults <= 1
         and (select typtype from pg_type where oid = proargtypes[0]) in ('c', 'p')
 union all select 'write', 'event triggers', format('%I()', proname)
-    from pg_event_trigger join routine p on p.oid = evtfoid
+    from pg_event_trigger join routine p on p.oid = evtfoid where evtenabled <> 'D'
 union all select 'write', 'truncate triggers', format('%I()', proname)
     from pg_trigger join routine p on p.oid = tgfoid where tgtype & 32 <> 0
 -- Casts, and the operators behind IN, LIKE and similar syntax, can run in any statement.
@@ -87,16 +87,16 @@ union all select kind, name, format('%I()', proname)
     from dependency join pg_proc p on p.oid = case refclassid when 'pg_proc'::regclass then refobjid
         when 'pg_operator'::regclass then (select oprcode::oid from pg_operator where oid = refobjid) end
     where provolatile = 'v' or p.oid >= 16384
-union all select kind, name, format('select from %I', t.typname)
+union all select kind, name, format('select from only %I', t.typname)
     from dependency join pg_type a on (a.tableoid, a.oid) = (refclassid, refobjid)
     join pg_type t on t.oid = case a.typelem when 0 then a.oid else a.typelem end where t.typtype = 'd'
-union all select use, name, format('%s %I%s', verb, relname, case when locks then ' for update' end)
+union all select use, name, format('%s only %I%s', verb, relname, case when locks then ' for update' end)
     from dependency join relation r on ('pg_class'::regclass, r.oid) = (refclassid, refobjid), lateral (
         values (kind, case when writes or relkind = 'S' then 'insert' else 'select from' end),
             (case kind when 'view' then 'write' end, 'update'), (case kind when 'view' then 'insert' end, 'insert')
     ) u (use, verb)
     where use is not null and r.oid <> owner
-union all select kind, a.relname, format('%s %I', verb, b.relname)
+union all select kind, prefix || a.relname, format('%s only %I', verb, b.relname)
     from (
         select 'write', inhparent, 'update', inhrelid from pg_inherits
         union all select 'write', confrelid,
@@ -111,3 +111,5 @@ union all select kind, a.relname, format('%s %I', verb, b.relname)
                 and objid in (select seqrelid from pg_sequence)
     ) e (kind, owner, verb, used)
     join relation a on a.oid = owner join relation b on b.oid = used
+    -- The name with the prefix stands for the result of pg_get_serial_sequence.
+    join (values (''), ('serial ')) p (prefix) on prefix = '' or kind = 'insert'

@@ -135,6 +135,9 @@ impl Catalog {
             if is_call || access != Access::Read || self.affects_reads || self.has_node_local {
                 let name = identifier(piece);
                 self.look_up(access, &name, &mut effects);
+                if self.has_row_functions && previous[0] == Kind::Symbol(b'.') {
+                    self.look_up(Access::Read, &format!(".{name}"), &mut effects);
+                }
                 if is_call {
                     needs_parser |= self.call(&name, text, tokens.clone(), &mut effects);
                 } else if word.is_some() && precedes(b'(') {
@@ -182,6 +185,7 @@ impl Catalog {
                 let mut analysis = Analysis::default();
                 analysis.draw(
                     constant.as_deref().and_then(|it| str::from_utf8(it).ok()),
+                    is_serial,
                     name == "setval",
                 );
                 effects.add(&self.resolve(&analysis));

@@ -206,7 +206,12 @@ impl CatalogLoader {
             }
         };
         let catalog = worker.routes.cluster.effects.of(&self.account.database).on(address.node);
-        match tokio::time::timeout(timeout, catalog.validate(&worker.schema, &mut server)).await {
+        match tokio::time::timeout(
+            timeout,
+            catalog.validate(&worker.schema, &mut server, &Default::default()),
+        )
+        .await
+        {
             Ok(Err(QueryError::Refused(why))) => {
                 pool.give_back(server);
                 bail!(why);
