@@ -186,10 +186,8 @@ impl Finder<'_> {
     fn insert(&mut self, insert: &Value) -> Visited {
         let (name, is_upsert) =
             (text(&insert["relation"]["relname"]), !insert["on_conflict_clause"].is_null());
-        let (table, borrows_children) =
-            (self.schema.tables.get(name).and_then(Option::as_ref), self.found.borrows_children);
+        let table = self.schema.tables.get(name).and_then(Option::as_ref);
         self.note(name, Use::Write)?;
-        self.found.borrows_children &= borrows_children || is_upsert;
         self.found.has_upsert |= is_upsert;
         if let Some(reference) = self.add(
             insert,

@@ -16,7 +16,7 @@ use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::placement::{Members, Placements};
 use synapsedb_core::shard::{Change, ShardSet};
-use synapsedb_core::state::{ClusterState, Command, Outcome};
+use synapsedb_core::state::{ClusterState, Command, Level, Outcome};
 use synapsedb_core::version::VersionVector;
 use synapsedb_replication as replication;
 use tokio::sync::{Mutex, watch};
@@ -106,6 +106,16 @@ impl Agent {
 
     pub(crate) fn is_sharded(&self) -> bool {
         self.routing.is_sharded.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn has_partial_tables(&self) -> bool {
+        self.routing.catalog().is_some_and(|catalog| catalog.partial.is_some())
+    }
+
+    /// Whether the agents of all members support a protocol level.
+    pub(crate) fn all_support(&self, state: &ClusterState, level: Level) -> bool {
+        let supports = |node| node == self.node || self.cluster.peers.level_of(node) >= Some(level);
+        state.level >= level || state.present().all(|(node, _)| supports(node))
     }
 
     pub(crate) fn is_running(&self, node: NodeId) -> bool {

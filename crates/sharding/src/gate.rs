@@ -8,7 +8,7 @@ use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::shard::{Change, ShardSet, Transfer};
-use synapsedb_core::state::ClusterState;
+use synapsedb_core::state::{ClusterState, Level};
 use tokio::time::{sleep, timeout};
 
 use crate::agent::{ATTEMPT, Agent};
@@ -53,8 +53,9 @@ async fn reconcile(agent: &Agent, state: &ClusterState) -> Result<()> {
         .active_nodes()
         .map(|node| (number(node), state.shards_stored_on(node).0.cast_signed()))
         .unzip();
+    let is_updated = agent.all_support(state, Level::GAPS);
     let rows = client
-        .query_again(include_str!("sql/read_gate.sql"), &[&owners, &replicas, &stored])
+        .query_again(include_str!("sql/read_gate.sql"), &[&owners, &replicas, &stored, &is_updated])
         .await?;
     let row = rows.first().context("the server returned no gate")?;
     let current = (ShardSet(row.get::<_, i64>(0).cast_unsigned()), row.get::<_, bool>(1));

@@ -62,7 +62,7 @@ pub fn database(
 ) -> Component<Database> {
     let (mut metrics, routing) = (Registry::default(), handle.routing(cluster.raft.database()));
     let agent = Arc::new(Agent::new(cluster, postgres, replication, routing, &mut metrics));
-    let (relay, replica) = (handle.serve(&agent), replica::Replica::serve(&agent));
+    let ((relay, tickets), replica) = (handle.serve(&agent), replica::Replica::serve(&agent));
     report::serve(&agent);
     Component::new(Database(replica.clone())).with_metrics(metrics).with_loop(
         "shard ownership",
@@ -72,6 +72,7 @@ pub fn database(
             tokio::join!(
                 gate::run(&agent),
                 relay.run(),
+                tickets.follow_ddl(),
                 replica.run(),
                 report::run(&agent),
                 catalog::run(&agent)

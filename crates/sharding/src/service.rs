@@ -60,18 +60,16 @@ impl Handle {
     }
 
     /// Serves a database whose components are starting.
-    pub(crate) fn serve(&self, agent: &Arc<Agent>) -> Arc<Relay> {
+    pub(crate) fn serve(&self, agent: &Arc<Agent>) -> (Arc<Relay>, Arc<Tickets>) {
         catch_up::serve(agent);
         agent.cluster.peers.serve_json(CATCH_UP, agent, async |agent, _, request| {
             respond(&agent, request).await.map_err(|error| format!("{error:#}"))
         });
-        self.0.tickets.lock().insert(
-            agent.database,
-            Arc::downgrade(&Tickets::serve(agent, self.0.data_dir.clone())),
-        );
+        let tickets = Tickets::serve(agent, self.0.data_dir.clone());
+        self.0.tickets.lock().insert(agent.database, Arc::downgrade(&tickets));
         let relay = Relay::serve(agent);
         self.0.relays.lock().insert(agent.database, Arc::downgrade(&relay));
-        relay
+        (relay, tickets)
     }
 
     pub(crate) fn routing(&self, database: DatabaseId) -> Arc<Routing> {

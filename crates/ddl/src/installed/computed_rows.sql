@@ -93,11 +93,12 @@ begin
     if partial is null and not exists (select from unnest(rewritten) r where pg_relation_size(r) > 0)
         or synapsedb.is_immutable_rewrite(target, changes, source, role, path)
     then
+        perform synapsedb.note_conversion(relation, changes, source) from synapsedb.placement where relation = any (rewritten) and nodes <> '{}';
         return null;
     elsif partial is not null then
-        raise exception 'table % cannot be stored partially: this change must examine all rows', partial
-            using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
-            hint = 'To store a table on all nodes, call synapsedb.distribute() with replicas => null.';
+        raise exception 'cannot rewrite partially stored table % with values that are not immutable', partial
+            using errcode = 'feature_not_supported', detail = 'Its replicas could compute different values. Nothing was changed.',
+            hint = 'Add a column without a default, and fill it with UPDATE.';
     end if;
     select jsonb_agg(synapsedb.publish_computed_columns(relation, names, place, path) order by place) into tables from (
         select c.relation, array_agg(c.name order by c.number) as names, row_number() over (order by c.relation) as place

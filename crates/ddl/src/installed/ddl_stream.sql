@@ -27,6 +27,9 @@ begin
     insert into synapsedb.ddl (id, payload) overriding system value values (synapsedb.entry_number(), tell_ddl.payload)
         returning id, ctid into entry, place;
     delete from synapsedb.ddl where ctid = place;
+    if is_coordinated then
+        insert into synapsedb.trial_statement (id, payload) select entry, tell_ddl.payload where exists (select from synapsedb.placement);
+    end if;
     if is_replica then
         set local session_replication_role = replica;
     end if;

@@ -63,18 +63,28 @@ $clauses$;
 
 -- Whether PostgreSQL accepts an expression on these columns as a generation expression, and it has only immutable calls. Returns
 -- null if the expression needs a cast that does not exist. The statement's role parses it, and everything is rolled back.
-create or replace function synapsedb.probe_immutability(columns text, expression text, role text, path text) returns boolean
+-- With `must_commit`, DDL is rolled back only if the result is false.
+drop function if exists synapsedb.probe_immutability(text, text, text, text);
+create or replace function synapsedb.probe_immutability(columns text, expression text, role text, path text, must_commit boolean)
+returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp set session_replication_role = replica set client_min_messages = error
 as $probe$
 declare
     probe constant text := 'synapsedb.expression_probe_' || pg_backend_pid();
     is_immutable boolean := false;
 begin
+    perform from synapsedb.call_as(quote_ident(role)::regrole, path,
+        format('select %s from pg_catalog.json_to_recordset(''[]'') t (%s)', expression, columns), null) as r (n bigint) where must_commit;
     execute format('create table %s (%s); alter table %1$s owner to %3$I', probe, columns, role);
     perform from synapsedb.call_as(quote_ident(role)::regrole, path, format(
         'alter table %s add synapsedb_result integer generated always as (pg_catalog.num_nulls(%s)) stored', probe, expression), null)
         as r (n bigint);
     is_immutable := synapsedb.has_only_immutable_calls((select adbin::text from pg_attrdef where adrelid = probe::regclass));
+    if must_commit and is_immutable then
+        delete from synapsedb.altered where relation = probe::regclass;
+        execute 'drop table ' || probe;
+        return true;
+    end if;
     raise sqlstate 'SY002';
 exception
     when cannot_coerce then
@@ -97,6 +107,8 @@ $cast$;
 create or replace function synapsedb.is_immutable_rewrite(target oid, changes json, source text, role text, path text)
 returns boolean language plpgsql set search_path = pg_catalog, pg_temp as $rewrite$
 declare
+    is_partial constant boolean := exists (select from synapsedb.placement p
+        join synapsedb.changed_columns(changes) c on c.relation = p.relation where p.nodes <> '{}');
     old_columns text;
 begin
     if exists (select from synapsedb.changed_columns(changes) c where case
@@ -109,12 +121,9 @@ begin
         return false;
     end if;
     -- If a transaction reuses the location of a catalog row that it has rolled back, logical decoding gives the new row the command
-    -- ID of the old one, and can fail permanently. The probe is therefore used only if no other statement follows, or if the
-    -- table is partially stored and its rows cannot be sent.
-    if not (source = current_query() and strpos(rtrim(source, E'; \n\t'), ';') = 0 and statement_timestamp() = now()
-        or exists (select from synapsedb.placement p join synapsedb.changed_columns(changes) c on c.relation = p.relation
-            where p.nodes <> '{}'))
-    then
+    -- ID of the old one, and can fail permanently. The probe is therefore rolled back only if no other statement follows. It is
+    -- committed for a partially stored table, whose rows cannot be sent.
+    if not (source = current_query() and strpos(rtrim(source, E'; \n\t'), ';') = 0 and statement_timestamp() = now() or is_partial) then
         return not exists (select from synapsedb.changed_columns(changes) c
             where c.relation = target and not c.is_new and (
                 c.old_type <> c.new_type and not synapsedb.is_immutable_cast(c.old_type::regtype, c.new_type::regtype)
@@ -128,14 +137,14 @@ begin
         where a.attrelid = target and a.attnum > 0 and not a.attisdropped and c.is_new is not true;
     return not exists (select from synapsedb.changed_columns(changes) c
             where case when c.relation = target and c.old_type <> c.new_type
-                then not synapsedb.probe_immutability(old_columns, format('%I::%s', c.name, c.new_type), role, path) end)
+                then not synapsedb.probe_immutability(old_columns, format('%I::%s', c.name, c.new_type), role, path, is_partial) end)
         and not exists (select from synapsedb.using_clauses(source) u, synapsedb.changed_columns(changes) c
             where case when u.names is null then true
                 when c.relation = target and c.name = any (u.names) then synapsedb.has_clock_literal(u.expression)
-                    or synapsedb.probe_immutability(old_columns, format('(%s)::%s', u.expression, c.new_type), role, path)
+                    or synapsedb.probe_immutability(old_columns, format('(%s)::%s', u.expression, c.new_type), role, path, is_partial)
                         is not true end);
 end
 $rewrite$;
 
-revoke all on function synapsedb.probe_immutability(text, text, text, text),
+revoke all on function synapsedb.probe_immutability(text, text, text, text, boolean),
     synapsedb.is_immutable_rewrite(oid, json, text, text, text) from public;

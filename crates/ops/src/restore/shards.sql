@@ -4,11 +4,15 @@
 create unlogged table synapsedb.restore_wanted (relation oid, shards bigint, shard_key text, key_type text, primary_key text[]);
 -- A row with `reset` precedes the rows of the same position. `value` maps column numbers to text, and is null for a deletion.
 create unlogged table synapsedb.restore_version (relation oid, commit bigint, entry bigint, place bigint, reset bigint, shard integer,
-    key text collate "C", value jsonb);
+    key text collate "C", value jsonb, converted_at timestamptz);
 create unlogged table synapsedb.restore_committed (entry bigint, commit bigint);
+-- Entries that name their position count once the reset that ends them has committed. Those of the backup have entry zero.
 create view synapsedb.restore_valid as
-    select relation, array[coalesce(v.commit, c.commit), entry, place] as position, reset, shard, key, value
-    from synapsedb.restore_version v left join synapsedb.restore_committed c using (entry) where coalesce(v.commit, c.commit) is not null;
+    select relation, case when v.commit is null then array[c.commit, entry, place] else array[v.commit, 0, place] end as position,
+        reset, shard, key, value, converted_at
+    from synapsedb.restore_version v left join synapsedb.restore_committed c using (entry)
+    where entry = 0 or c.commit is not null and (v.commit is null or (relation, v.commit) in (
+        select relation, r.commit from synapsedb.restore_version r join synapsedb.restore_committed using (entry) where reset is not null));
 
 create function synapsedb.want_shards(shards bigint) returns void language sql set search_path = pg_catalog, pg_temp as $want$
     insert into synapsedb.restore_wanted
@@ -21,9 +25,9 @@ language sql set search_path = pg_catalog, pg_temp as $stage$
     insert into synapsedb.restore_committed select * from unnest(entries, commits);
     insert into synapsedb.restore_version
     select w.relation, e.position, u.entry, coalesce(r.place, 0), e.reset, s.shard,
-        array(select value ->> k from unnest(w.primary_key) k)::text, case when r.is_present then value end
+        array(select value ->> k from unnest(w.primary_key) k)::text, case when r.is_present then value end, e.converted_at
     from unnest(positions, texts) u (entry, body)
-    cross join jsonb_to_record(body::jsonb) e (relation oid, position bigint, reset bigint, columns text[], rows jsonb)
+    cross join jsonb_to_record(body::jsonb) e (relation oid, position bigint, reset bigint, columns text[], rows jsonb, converted_at timestamptz)
     join synapsedb.restore_wanted w using (relation)
     left join lateral (select place, (r -> 0)::boolean as is_present, jsonb_object(e.columns, array(select jsonb_array_elements_text(r -> 1))) as value
         from jsonb_array_elements(e.rows) with ordinality a (r, place) offset 0) r on true,
@@ -40,8 +44,14 @@ declare
     rows jsonb;
 begin
     analyze synapsedb.restore_version, synapsedb.restore_committed;
-    create unlogged table synapsedb.restore_start as select relation, n as shard, max(position) as position
-    from synapsedb.restore_valid, generate_series(0, 63) n where reset is not null and reset >> n & 1 = 1 group by 1, 2;
+    create unlogged table synapsedb.restore_start as select distinct on (1, 2) relation, n as shard, position, converted_at
+    from synapsedb.restore_valid, generate_series(0, 63) n where reset is not null and reset >> n & 1 = 1 order by 1, 2, 3 desc;
+    for t in select relation::regclass, converted_at from synapsedb.restore_start join synapsedb.restore_wanted using (relation)
+        where converted_at is not null and shards >> shard & 1 = 1
+    loop
+        raise exception 'table % was converted at %, and its shards had not been archived again; choose an earlier or a later recovery target',
+            t.relation, t.converted_at;
+    end loop;
     for t in select p.relation, p.initial_values, w.shards, c.* from synapsedb.placement p
         join synapsedb.restore_wanted w on w.relation = p.relation, synapsedb.stored_columns(p.relation) c
     loop

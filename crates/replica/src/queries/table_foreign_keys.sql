@@ -33,7 +33,7 @@ select pg_catalog.json_build_object(
     f.conrelid in (select oid from family) as is_child,
     f.confrelid in (select oid from family) as is_parent
 from pg_catalog.pg_constraint f
-where f.contype = 'f' and f.conparentid = 0 and synapsedb.is_enforced(f)
+where f.contype = 'f' and f.conparentid = 0 and synapsedb.is_enforced(f) and not synapsedb.lacks_parents(f)
     and (f.conrelid in (select oid from family) or f.confrelid in (select oid from family))
     -- Temporal foreign keys compare by more than equality.
     and pg_catalog.to_jsonb(f) ->> 'conperiod' is distinct from 'true'

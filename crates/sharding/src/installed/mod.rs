@@ -23,6 +23,12 @@ pub const COMMIT_GATE: Script = ("the commit gate", include_str!("commit_gate.sq
 pub const DRAWN_VALUES: Script = ("the checks of serial keys", include_str!("drawn_values.sql"));
 pub const SHARD_TRIGGERS: Script =
     ("the triggers of distributed tables", include_str!("shard_triggers.sql"));
+pub const ROW_FORMATS: Script = ("the formats of remote rows", include_str!("row_formats.sql"));
+pub const REMOTE_PARENTS: Script =
+    ("the foreign keys to remote shards", include_str!("remote_parents.sql"));
+pub const DDL_TRIALS: Script = ("the trial runs of DDL", include_str!("ddl_trials.sql"));
+pub const TABLE_RULES: Script =
+    ("the validation of partially stored tables", include_str!("table_rules.sql"));
 pub const DISTRIBUTE: Script = ("the distribution of tables", include_str!("distribute.sql"));
 pub const ROW_LOCKS: Script = ("the row locks across shard owners", include_str!("row_locks.sql"));
 pub const STARTUP_SHARD_TRIGGERS: Script =

@@ -11,6 +11,11 @@ create table if not exists synapsedb.placement (
     columns text[],
     initial_values jsonb not null default '{}'
 );
+-- See row_formats.sql. Null counts as zero.
+call synapsedb.ensure_column('synapsedb.placement', 'format', 'bigint');
+-- The backend and the start of the last CREATE INDEX CONCURRENTLY that had a trial run from this node.
+call synapsedb.ensure_column('synapsedb.placement', 'builder', 'integer');
+call synapsedb.ensure_column('synapsedb.placement', 'build_start', 'timestamptz');
 
 create or replace function synapsedb.shard_set(bits jsonb) returns bigint language sql immutable
     return ((bits::numeric + 9223372036854775808) % 18446744073709551616 - 9223372036854775808)::bigint;
@@ -188,9 +193,13 @@ begin
         select jsonb_object_agg(p.key, p.value || jsonb_build_object('replicas', replicas))
         from jsonb_each(jsonb_build_object(relation::text, '{"version": 0, "nodes": {}}'::jsonb) || known) p
         where p.key = relation::text or replicas is not null and p.value ->> 'replicas' is not null));
+    perform synapsedb.require_updated_agents(relation) from pg_constraint k
+    join synapsedb.placement parent on parent.relation = k.confrelid left join synapsedb.placement child on child.relation = k.conrelid
+    where parent.replicas is not null and child.replicas is null and synapsedb.is_enforced(k);
     if not known ? relation::text then
         perform synapsedb.refuse_placement(relation, synapsedb.placement_obstacle(relation));
         perform synapsedb.check_serial_keys(relation);
+        perform synapsedb.check_unvalidated(relation);
         perform synapsedb.refuse_unnamed_calls();
         for dependent in select * from synapsedb.consumer_slots() name loop
             raise exception 'table % cannot be stored partially: replication slot "%" would miss its changes', relation, dependent.name

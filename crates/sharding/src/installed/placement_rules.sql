@@ -1,24 +1,5 @@
 -- The restrictions on a partially stored table, and the triggers that it needs.
 
--- The properties of a table's columns and of their types that only a scan of all rows can establish, or on which the text of the rows
--- depends. Each starts with its subject, which is also listed alone.
-create or replace function synapsedb.column_rules(target regclass) returns text[] language sql stable
-set search_path = pg_catalog, pg_temp as $rules$
-    with recursive used (type) as (
-        select atttypid from pg_attribute where attrelid = target and atttypid >= 16384
-        union select part from used join pg_type t on t.oid = type, unnest(array[typbasetype, typelem]
-            || array(select atttypid from pg_attribute where attrelid = typrelid)
-            || array(select rngsubtype from pg_range where type in (rngtypid, rngmultitypid))) part where part >= 16384
-    )
-    select array(select distinct concat(subject, suffix) from (
-        select attnum::text, unnest(array[concat_ws(' ', atttypid, atttypmod, attcollation::regcollation), case when attnotnull then 'not null' end])
-            from pg_attribute where attrelid = target and attnum > 0 and not attisdropped
-        union all select 'label' || oid, enumlabel from pg_enum where enumtypid in (table used)
-        union all select 'type' || t.oid, unnest(array(select pg_get_constraintdef(oid) from pg_constraint where contypid = t.oid and contype = 'c')
-                || concat(typnotnull, array(select atttypid from pg_attribute where attrelid = typrelid order by attnum)))
-            from pg_type t where t.oid in (table used)) r (subject, rule), unnest(array['', ' ' || rule]) suffix order by 1)
-$rules$;
-
 -- Why the table cannot be stored partially; null if it can.
 create or replace function synapsedb.placement_obstacle(target regclass) returns text language plpgsql stable
 set search_path = pg_catalog, pg_temp as $obstacle$
@@ -44,14 +25,15 @@ begin
             when exists (select from pg_trigger where tgrelid = target and tgenabled in ('R', 'A') and not tgisinternal)
                 then 'it has a trigger that fires on replicas' end
         from pg_class where oid = target),
-        (select format(case kind when 'unique' then 'constraint "%s" does not include the key'
-                else 'foreign key "%s" references it, and does not connect the shard keys of both tables' end, name)
-            from synapsedb.cross_shard_constraints(target, null) where kind <> 'serial' limit 1),
-        (select format('table %s references it, and must be stored partially too', k.conrelid::regclass)
-            from pg_constraint k join synapsedb.placement parent on parent.relation = k.confrelid
-            left join synapsedb.placement child on child.relation = k.conrelid
-            where k.confrelid = target and synapsedb.is_enforced(k)
-                and (child.relation is null or child.replicas is null and parent.replicas is not null) limit 1));
+        (select format('constraint "%s" does not include the key', name)
+            from synapsedb.cross_shard_constraints(target, null) where kind = 'unique' limit 1),
+        (select format(case when c.relkind = 'r' and c.relpersistence = 'p'
+                then 'foreign key "%s" references it, and does not connect the shard keys of both tables'
+                else 'foreign key "%s" references it from a partitioned or unlogged table' end, k.conname)
+            from pg_constraint k join pg_class c on c.oid = k.conrelid join synapsedb.distribution parent on parent.relation = target
+            left join (synapsedb.placement join synapsedb.distribution using (relation)) child on child.relation = k.conrelid
+            where k.confrelid = target and synapsedb.is_enforced(k) and (c.relkind <> 'r' or c.relpersistence <> 'p'
+                or child.key is not null and k.conkey[array_position(k.confkey, parent.key)] is distinct from child.key) limit 1));
 end
 $obstacle$;
 
@@ -64,21 +46,6 @@ begin
         hint = 'To store a table on all nodes, call synapsedb.distribute() with replicas => null.';
 end
 $refuse$;
-
--- Whether the current transaction has changed the table in a way that the rows of other nodes could violate.
-create or replace function synapsedb.needs_all_rows(target regclass, known text[]) returns boolean language plpgsql
-set search_path = pg_catalog, pg_temp as $needs$
-begin
-    return exists (select from pg_constraint k
-            where conrelid = target and contype in ('c', 'f') and synapsedb.is_enforced(k) and synapsedb.is_own_xid(xmin))
-        or exists (select from pg_index where indrelid = target and synapsedb.is_own_xid(xmin)
-            and (indisunique or indisexclusion or indexprs is not null or indpred is not null))
-        or exists (select from unnest(synapsedb.column_rules(target)) rule
-            where split_part(rule, ' ', 1) = any (known) and rule <> all (known))
-        or exists (select from pg_attribute where attrelid = target and attnum > 0 and not attisdropped
-            and attnum::text <> all (known) and (atthasdef or attnotnull) and not atthasmissing);
-end
-$needs$;
 
 -- Nothing detects a duplicate in another shard, so no sequence may return a value that a row already has.
 create or replace function synapsedb.check_serial_keys(target regclass) returns void language plpgsql
@@ -113,13 +80,16 @@ $serial$;
 
 -- The statements that borrow the rows on which foreign keys make a written row depend: its parents, or else its children.
 -- PostgreSQL checks the parent of an updated row even if the key is unchanged, because this transaction has inserted the row.
-create or replace function synapsedb.borrowing_code(target regclass, is_child boolean) returns text language plpgsql stable
+-- `is_remote` selects the parents of remote_parents.sql.
+drop function if exists synapsedb.borrowing_code(regclass, boolean);
+create or replace function synapsedb.borrowing_code(target regclass, is_child boolean, is_remote boolean) returns text language plpgsql stable
 set search_path = pg_catalog, pg_temp as $code$
 begin
-    return string_agg(format('if (tg_op = %L or tg_op = ''UPDATE'' and (%L or record_image_ne(row(%s), row(%s)))) and num_nulls(%s) = 0 then '
-            'perform synapsedb.borrow_related(%s, %s, concat_ws('' and '', %s), tg_when); end if;',
-        case when is_child then 'INSERT' else 'DELETE' end, is_child, c.before, c.after, case when is_child then c.after else c.before end,
-        d.relation::oid, coalesce(c.shards, '-1'), c.conditions), E'\n' order by k.oid)
+    return string_agg(format('if (tg_op = %L or tg_op = ''UPDATE'' and (%s or record_image_ne(row(%s), row(%s)))) and num_nulls(%s) = 0 then '
+            'perform synapsedb.%s(%s, %s, concat_ws('' and '', %s), tg_when%s); end if;',
+        case when is_child then 'INSERT' else 'DELETE' end, case when is_remote then 'synapsedb.is_own_xid(old.xmin)' else is_child::text end,
+        c.before, c.after, case when is_child then c.after else c.before end, case when is_remote then 'borrow_parent' else 'borrow_related' end,
+        d.relation::oid, coalesce(c.shards, '-1'), c.conditions, case when is_remote then ', tg_relid' end), E'\n' order by k.oid)
     from pg_constraint k join synapsedb.distribution d on d.relation = case when is_child then k.confrelid else k.conrelid end
     join synapsedb.placement using (relation), lateral (
         select string_agg(format('old.%I', own.attname), ', ') as before, string_agg(format('new.%I', own.attname), ', ') as after,
@@ -135,33 +105,28 @@ begin
         join pg_attribute own on (own.attrelid, own.attnum) = (target, case when is_child then child else parent end)
         join pg_attribute other on (other.attrelid, other.attnum) = (d.relation, case when is_child then parent else child end),
             format('%s.%I', case when is_child then 'new' else 'old' end, own.attname) value) c
-    where k.contype = 'f' and synapsedb.is_enforced(k) and target = case when is_child then k.conrelid else k.confrelid end;
+    where k.contype = 'f' and synapsedb.is_enforced(k) and target = case when is_child then k.conrelid else k.confrelid end
+        and is_remote = (is_child and synapsedb.lacks_parents(k));
 end
 $code$;
 
 -- Validates a table after DDL, and updates the triggers that partially stored tables require on it.
 create or replace function synapsedb.refresh_placement(target regclass) returns void language plpgsql
-set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set extra_float_digits = 3 as $refresh$
+set search_path = pg_catalog, pg_temp as $refresh$
 declare
     placed constant synapsedb.placement := (select p from synapsedb.placement p where relation = target);
-    obstacle text;
+    related constant text := concat(synapsedb.borrowing_code(target, true, true), synapsedb.borrowing_code(target, false, false));
     written text;
     serial text;
 begin
     if placed.relation is not null then
-        obstacle := coalesce(synapsedb.placement_obstacle(target),
-            case when placed.nodes <> '{}' and synapsedb.needs_all_rows(target, placed.columns) then 'this change must examine all rows' end);
-        perform synapsedb.refuse_placement(target, obstacle) where synapsedb.captures_ddl();
-        update synapsedb.placement set columns = synapsedb.column_rules(target), initial_values = initial_values || (
-            select coalesce(jsonb_object_agg(attnum, array_to_string(attmissingval, '')), '{}') from pg_attribute
-            where attrelid = target and atthasmissing and not attisdropped)
-        where relation = target and columns <> synapsedb.column_rules(target);
+        perform synapsedb.refuse_placement(target, synapsedb.placement_obstacle(target)) where synapsedb.captures_ddl();
         perform synapsedb.prepare_branches(target);
         select format('shard := case tg_op when ''INSERT'' then %s else %s end; '
             'if not synapsedb.note_shard_write(tg_relid, shard, tg_op = ''UPDATE'' and shard <> %1$s) then '
             'perform synapsedb.track_written(tg_relid, shard, case when tg_op <> ''INSERT'' then %3$s end, '
             'case when tg_op <> ''DELETE'' then %4$s end); %5$s end if;',
-            n.shard, o.shard, o.key_text, n.key_text, synapsedb.borrowing_code(target, true))
+            n.shard, o.shard, o.key_text, n.key_text, synapsedb.borrowing_code(target, true, false))
         into written from synapsedb.row_sql(target, 'old') o, synapsedb.row_sql(target, 'new') n;
         select string_agg(distinct format('if new.%I is distinct from old.%1$I then '
             'perform synapsedb.require_drawn(tg_relid, %2$s, new.%1$I); end if;', a.attname, c.sequence), E'\n')
@@ -171,11 +136,11 @@ begin
     perform synapsedb.guard_sequences(target);
     -- Triggers fire in the order of their names: the first before those of foreign keys, and the second after those of users.
     perform synapsedb.put_internal_trigger(target, '!synapsedb_placement',
-        synapsedb.shard_trigger_function(nullif(concat(written, synapsedb.borrowing_code(target, false)), '')), 29);
+        synapsedb.shard_trigger_function(nullif(concat(written, related), '')), 29);
     perform synapsedb.put_internal_trigger(target, '~synapsedb_placement', synapsedb.shard_trigger_function(nullif(concat(
         'if tg_op <> ''DELETE'' then ' || serial || ' end if; ',
         'if current_setting(''synapsedb.ticket'', true) <> '''' then '
-            || nullif(concat(synapsedb.borrowing_code(target, true), synapsedb.borrowing_code(target, false)), '') || ' end if; '), '')
+            || nullif(concat(synapsedb.borrowing_code(target, true, false), related), '') || ' end if; '), '')
         || 'if tg_op = ''DELETE'' then return old; end if; return new;'), 31);
     perform synapsedb.put_internal_trigger(target, 'synapsedb_placement_truncate',
         case when written is not null then 'synapsedb.track_truncate'::regproc end, 34);

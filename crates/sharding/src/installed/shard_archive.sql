@@ -1,6 +1,8 @@
 -- A node that archives its WAL also writes the changes of the shards that it lacks there, as logical messages. A message is an
 -- *entry*: a JSON object with the OID of a `relation`, and either `reset`, the shards whose earlier entries are obsolete, or `rows`
 -- of the form [exists, [values]] with the numbers of their `columns`. A backup stores the initial rows as entries too.
+-- After a reset with `converted_at`, the shards cannot be restored until the agent has archived their rows again. Like those of a
+-- backup, these entries have the `position` at which it started to read them, and end with a reset.
 
 -- Any role can emit a message, so entries carry `secret`. `restores` counts the restores that this database has undergone.
 create table if not exists synapsedb.shard_archive (

@@ -73,6 +73,7 @@ begin
         union select 1259, conrelid, 1259, confrelid,
             case when confdeltype in ('a', 'r') and confupdtype in ('a', 'r') then 'key' else 'cascade' end
             from pg_constraint k where contype = 'f' and synapsedb.is_enforced(k)
+        union select 1259, confrelid, 1259, conrelid, 'key' from pg_constraint k where contype = 'f' and synapsedb.is_enforced(k)
     ), placed as (
         select relation::oid, synapsedb.row_filter(relation) ->> 'type' as key_type from synapsedb.placement
     ), reached (class, object, on_write, need, key_type) as (

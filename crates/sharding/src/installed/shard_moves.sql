@@ -167,8 +167,13 @@ $replace$;
 
 -- Empties the tables of which a new node stores no shard yet.
 create or replace function synapsedb.truncate_unstored() returns void language plpgsql set search_path = pg_catalog, pg_temp as $truncate$
+declare
+    tables constant regclass[] := array(select relation from synapsedb.placement where nodes <> '{}');
 begin
-    execute coalesce((select 'truncate ' || string_agg('only ' || relation, ', ') from synapsedb.placement where nodes <> '{}'), '');
+    -- TRUNCATE searches for referencing tables only if a table has triggers.
+    perform synapsedb.override_relation(t, has_triggers => false) from unnest(tables) t;
+    execute coalesce((select 'truncate ' || string_agg('only ' || t, ', ') from unnest(tables) t), '');
+    perform synapsedb.override_relation(t, has_triggers => true) from unnest(tables) t;
 end
 $truncate$;
 

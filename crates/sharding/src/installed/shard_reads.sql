@@ -58,7 +58,7 @@ begin
     then
         names := names || synapsedb.policy_settings(tables);
     end if;
-    return jsonb_build_object('role', caller, 'path', path, 'tables', tables::text[],
+    return jsonb_build_object('role', caller, 'path', path, 'tables', tables::text[], 'formats', synapsedb.row_formats(tables),
         'settings', (select jsonb_strip_nulls(jsonb_object_agg(name, current_setting(name, true))) from unnest(names) name));
 end
 $context$;
@@ -143,6 +143,7 @@ declare
     tables constant regclass[] := array(select jsonb_array_elements_text(branch -> 'tables')::regclass);
     role constant oid := quote_ident(branch ->> 'role')::regrole;
 begin
+    perform synapsedb.check_row_formats(tables, branch -> 'formats');
     if exists (select from unnest(tables) t where shards & ~(synapsedb.local_shards(t)).stored <> 0) then
         raise exception 'shards of table % have moved', tables[1] using errcode = 'serialization_failure';
     elsif branch ? 'export' then

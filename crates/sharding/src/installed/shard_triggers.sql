@@ -115,6 +115,9 @@ begin
     if pg_sequence_last_value('synapsedb.primary_gate'::regclass) is distinct from 1 then
         perform synapsedb.require_primary(tg_relid);
     end if;
+    if tg_op = 'TRUNCATE' then
+        perform set_config('synapsedb.has_truncated', 'on', true);
+    end if;
     return null;
 end
 $note$;
@@ -122,7 +125,7 @@ $note$;
 create or replace function synapsedb.note_distributed_truncate() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $note$
 begin
-    perform synapsedb.require_all_owners(tg_relid);
+    perform synapsedb.require_all_owners(tg_relid), set_config('synapsedb.has_truncated', 'on', true);
     return null;
 end
 $note$;
@@ -245,6 +248,12 @@ begin
     end if;
     if cardinality(tables) > 0 then
         perform synapsedb.refresh_shard_triggers(tables);
+    end if;
+    if cardinality(tables) > 0 and tg_event = 'ddl_command_end' then
+        perform synapsedb.validate_placed_tables(tg_tag,
+            (select min(objid) from pg_event_trigger_ddl_commands() where tg_tag = 'CREATE INDEX'));
+    elsif cardinality(tables) > 0 and tg_tag like 'DROP %' then
+        perform synapsedb.validate_placed_tables(tg_tag, null);
     end if;
     if is_relevant and tg_tag <> 'ALTER SEQUENCE' and exists (select from synapsedb.placement where nodes <> '{}') then
         perform synapsedb.refresh_definitions(true);

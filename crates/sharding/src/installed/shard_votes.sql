@@ -14,6 +14,7 @@ create unlogged table if not exists synapsedb.shard_map (
 );
 -- For each element of `replicas`, the shards that the node stores, one bit each.
 call synapsedb.ensure_column('synapsedb.shard_map', 'stored', 'bigint[]');
+call synapsedb.ensure_column('synapsedb.shard_map', 'are_agents_updated', 'boolean');
 call synapsedb.ensure_view('synapsedb.shards', $query$
     select shard, owners[shard + 1] as owner,
         array(select node from unnest(replicas, stored) r (node, shards) where shards >> shard & 1 = 1

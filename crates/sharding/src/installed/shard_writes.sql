@@ -238,8 +238,9 @@ declare
     incoming bigint;
     keys text[];
 begin
+    perform synapsedb.claim_parents();
     for target in select distinct relation from synapsedb.borrowed_row where xid = pg_current_xact_id() loop
-        perform synapsedb.archive_written(target);
+        perform synapsedb.check_index_builds(target), synapsedb.archive_written(target);
         incoming := (synapsedb.local_shards(target)).incoming;
         for keys in
             select array_agg(key) from (select key, row_number() over () as n from synapsedb.borrowed_row

@@ -3,7 +3,7 @@
 //! The backend connects to the socket of its `ticket` and speaks the protocol of `backend`. The agent passes the
 //! request over a `link` to a `session` on each other node, and streams the rows back.
 //!
-//! **Layers:** `protocol` · `socket` ← `session` · `backend` ← `link` ← `sources` ← `export` ← `ticket`
+//! **Layers:** `protocol` · `socket` ← `session` · `backend` ← `link` ← `sources` ← `export` · `trial` ← `ticket`
 
 mod backend;
 pub(crate) mod export;
@@ -13,3 +13,4 @@ mod session;
 mod socket;
 mod sources;
 pub(crate) mod ticket;
+mod trial;

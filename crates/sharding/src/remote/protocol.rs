@@ -19,6 +19,8 @@ pub(super) enum Command {
     ReleaseCommits,
     /// Calls `synapsedb.run_branch()`, with a new snapshot if there is none.
     Run(String, ShardSet),
+    /// Calls `synapsedb.run_trial()` in a transaction of its own, and rolls it back.
+    Try(String),
     /// Ends the transaction.
     End,
 }

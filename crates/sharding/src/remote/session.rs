@@ -119,6 +119,7 @@ impl Session {
                 self.connection.query(end).await?;
                 return Ok(response);
             }
+            Command::Try(trial) => return self.try_ddl(&trial, output).await,
             Command::End => {
                 let begin = if self.in_transaction { "" } else { BEGIN };
                 (self.in_transaction, self.patience) = (false, IDLE_MAX);
@@ -127,6 +128,18 @@ impl Session {
         };
         self.connection.query(&sql).await?;
         Ok(Response::Done)
+    }
+
+    async fn try_ddl(
+        &mut self,
+        trial: &str,
+        output: &mut (impl AsyncWrite + Unpin),
+    ) -> Result<Response> {
+        self.catch_up().await?;
+        let sql = format!("begin; select synapsedb.run_trial({})", quote::literal(trial));
+        let response = self.stream(&sql, output).await?;
+        self.connection.query("rollback").await?;
+        Ok(response)
     }
 
     /// Waits until the server shows every acknowledged commit, and no orphan.

@@ -40,11 +40,18 @@ impl Socket {
     /// Accepts a connection of the server. Any process can reach an abstract socket, so there it must come from `pid`.
     pub(super) async fn accept(&self, pid: i32) -> Result<UnixStream> {
         loop {
-            let (stream, _) = self.listener.accept().await?;
-            if self.dir.is_some() || stream.peer_cred()?.pid() == Some(pid) {
+            let (stream, peer) = self.accept_any().await?;
+            if peer.is_none_or(|peer| peer == pid) {
                 return Ok(stream);
             }
         }
+    }
+
+    /// Also returns the ID of the connecting process, unless only the server can reach the socket.
+    pub(super) async fn accept_any(&self) -> Result<(UnixStream, Option<i32>)> {
+        let (stream, _) = self.listener.accept().await?;
+        let pid = stream.peer_cred()?.pid().unwrap_or_default();
+        Ok((stream, self.dir.is_none().then_some(pid)))
     }
 }
 

@@ -18,6 +18,7 @@ use super::export::{self, Output};
 use super::link::Pool;
 use super::socket::Socket;
 use super::sources::Sources;
+use super::trial;
 use crate::agent::Agent;
 
 /// Takes the ID of a ticket and an [`Action`].
@@ -73,7 +74,19 @@ impl Tickets {
 
     /// Reads the shards of other nodes for a backup.
     pub(crate) async fn export(&self, output: &Output) -> Result<()> {
-        if self.pool.agent.is_sharded() { export::run(&self.pool, output).await } else { Ok(()) }
+        if self.pool.agent.is_sharded() {
+            export::run(&self.pool, None, output).await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Serves the trial runs of DDL, and archives the tables that it has converted. Never returns.
+    pub(crate) async fn follow_ddl(&self) {
+        tokio::join!(
+            trial::run(&self.pool, self.data_dir.as_deref()),
+            export::renew_archive(&self.pool)
+        );
     }
 
     async fn run(

@@ -113,7 +113,8 @@ pub(super) struct ForeignKeySide {
     pub(super) schema: String,
     pub(super) name: String,
     pub(super) is_partitioned: bool,
-    /// Whether it is the described table or one of its ancestors.
+    /// Whether it is the described table or one of its ancestors. False for a child whose parents some nodes lack:
+    /// its writer updates them instead.
     is_this: bool,
     pub(super) columns: Vec<ForeignKeyColumn>,
 }

@@ -3,6 +3,7 @@
 mod backups;
 mod errors;
 mod faults;
+mod migrations;
 mod reads;
 mod writes;
 

@@ -21,6 +21,7 @@ drop event trigger if exists synapsedb_large_objects;
 drop event trigger if exists synapsedb_large_objects_start;
 drop event trigger if exists synapsedb_shards;
 drop event trigger if exists synapsedb_shards_drop;
+drop event trigger if exists synapsedb_index_build;
 drop function if exists synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate() cascade;
 drop event trigger if exists synapsedb_writer_settings;
 drop event trigger if exists synapsedb_writer_settings_start;

@@ -31,7 +31,7 @@ family as (
     select oid from target union select relid from target, pg_catalog.pg_partition_ancestors(target.oid)
 ),
 foreign_keys as (
-    select f.* from pg_catalog.pg_constraint f
+    select f.*, synapsedb.lacks_parents(f) from pg_catalog.pg_constraint f
     where f.contype = 'f' and f.conparentid = 0
         and (f.conrelid in (select oid from family) or f.confrelid in (select oid from family))
         and synapsedb.is_enforced(f)
@@ -39,7 +39,7 @@ foreign_keys as (
 sides as (
     select f.oid, s.is_parent, pg_catalog.json_build_object(
         'schema', n.nspname, 'name', c.relname, 'is_partitioned', c.relkind = 'p',
-        'is_this', c.oid in (select oid from family),
+        'is_this', c.oid in (select oid from family) and (s.is_parent or not f.lacks_parents),
         'columns', (
             select pg_catalog.json_agg(pg_catalog.json_build_object(
                 'name', a.attname,
@@ -124,4 +124,4 @@ select pg_catalog.json_build_object(
                     or pg_catalog.concat(i.indexprs, i.indpred) ~ (':varattno (0|' || a.attnum || ') '))), '[]'))
             order by i.indexrelid)
         from indexes i where not i.indimmediate), '[]'))::text
-from target t
+from (select * from target offset 0) t where synapsedb.check_pending_indexes(t.oid)

@@ -5,24 +5,30 @@ use synapsedb_dev::{Cluster, HttpPort, eventually};
 use super::{assert_stored, await_owners, await_placement, distribute};
 use crate::NOTICED;
 use crate::sharding::faults::command;
-use crate::sharding::{Sharded, assert_refused, retry};
+use crate::sharding::{Sharded, retry};
 
 const SETUP: &str = "create type mood as enum ('calm');
     create extension citext;
     create table early (k text, at timestamptz default '2020-01-01', v int, note text, mood mood default 'calm',
         name citext default (array['a', 'B', 'c'])[1 + floor(3 * random())], primary key (name, k, at));
     create table blocked (id int primary key);
+    create type size as enum ('big');
+    create table converted (k int primary key, n int);
+    create table labeled (k int primary key, size size default 'big');
+    insert into converted select g, g from generate_series(1, 50) g;
+    insert into labeled select generate_series(1, 50);
     create table late (k int primary key, v int);
     insert into early (k, v, note) select g, g, e'a\\n\"\\\\é' from generate_series(1, 1200) g;
     insert into late select g, g from generate_series(1, 200) g;
     select synapsedb.distribute('early', 'k')";
-const ROWS: &str = "select t::text from renamed t union all select t::text from late t order by 1";
+const ROWS: &str = "select t::text from renamed t union all select t::text from late t
+    union all select t::text from converted t union all select t::text from labeled t order by 1";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_has_every_shard_as_of_its_target() {
     let sharded = Sharded::start(SETUP).await;
     let (cluster, session) = (&sharded.cluster, sharded.session().await);
-    distribute(cluster, &[("early", "k")], 2).await;
+    distribute(cluster, &[("early", "k"), ("converted", "k"), ("labeled", "k")], 2).await;
     // The primary archives its own writes to other shards, its votes, and the rows that it skips.
     command(cluster, &["backup", "now", "--node", &sharded.nodes[0].to_string()]).await;
     distribute(cluster, &[("late", "k")], 2).await;
@@ -39,12 +45,7 @@ async fn a_restore_has_every_shard_as_of_its_target() {
     ] {
         retry(&session, sql).await;
     }
-    assert_refused(
-        &session,
-        "alter type mood rename value 'calm' to 'quiet'",
-        "must examine all rows",
-    )
-    .await;
+    converts_rows(&sharded).await;
     let (expected, time) = (retry(&session, ROWS).await, retry(&session, "select now()").await);
     retry(&session, "truncate late").await;
     retry(&session, "insert into late select generate_series(1, 30)").await;
@@ -60,6 +61,31 @@ async fn a_restore_has_every_shard_as_of_its_target() {
     assert_stored(cluster, "renamed", 2).await;
     recovers_unapplied_changes(cluster).await;
     keeps_the_last_copy(cluster).await;
+}
+
+/// DDL changes the archived rows without writing them. `renamed` keeps the entries of the backup.
+async fn converts_rows(sharded: &Sharded) {
+    let (cluster, session) = (&sharded.cluster, sharded.session().await);
+    let archiver = cluster.node(sharded.nodes[0]).agent_server();
+    // The agent waits for this transaction before it archives the rows again.
+    let writer = archiver.session().await;
+    retry(
+        &writer,
+        "begin; select pg_current_xact_id(); lock synapsedb.stream_control in row exclusive mode",
+    )
+    .await;
+    retry(&session, "alter table converted alter n type bigint using n * 100").await;
+    command(cluster, &["backup", "point", "converting"]).await;
+    retry(&writer, "rollback").await;
+    retry(&session, "alter type size rename value 'big' to 'large'").await;
+    retry(&session, "delete from converted where k % 7 = 0").await;
+    eventually("the rows are archived again", NOTICED, async || {
+        archiver.shows("table synapsedb.stale_archive", &[]).await
+    })
+    .await;
+    let data = cluster.data().to_str().unwrap();
+    let dump = cluster.binary().output(&["backup", "dump", "converting", "--data", data]);
+    assert!(format!("{dump:?}").contains("had not been archived again"), "{dump:?}");
 }
 
 /// The archiving node has received updates of shards that it lacks, but has not applied them.

@@ -13,9 +13,7 @@ begin isolation level serializable ;; select count(*) from account
 insert into entry (id, k, n) values (1, 2, 77)
 select setval('entry_id_seq', 1)
 update account set k = k + 1000 where k >= 50
-alter table account add check (v >= 0)
 create unique index on entry (id, n)
-create table child (k int references account)
 select synapsedb.distribute('audit', 'what', 2)
 select pg_create_logical_replication_slot('changes', 'pgoutput')
 create operator ### (rightarg = int, function = deposit)

@@ -1,0 +1,10 @@
+#!/usr/bin/env python3
+"""Runs Django's commands for a multi-tenant task tracker. See docs/sharding-example.md."""
+
+import os
+import sys
+
+from django.core.management import execute_from_command_line
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "settings")
+execute_from_command_line(sys.argv)

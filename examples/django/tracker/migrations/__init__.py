@@ -1,0 +1,1 @@
+"""The migrations. All but 0002_shard come from makemigrations."""
