@@ -43,7 +43,7 @@ pub(super) fn split(template: &str) -> Result<Option<(&str, Placeholder<'_>, &st
     let placeholder = if !alternatives.is_empty() {
         alternatives.push(body);
         Placeholder::Alternatives(alternatives)
-    } else if let Some((low, high)) = body.split_once("..") {
+    } else if let Some((low, high)) = body.split_once("..").filter(|_| !body.contains(':')) {
         Placeholder::Range(low.parse()?, high.parse()?)
     } else if let Some(percent) = body.strip_suffix('%') {
         Placeholder::Percent(percent.parse()?)
