@@ -1,44 +1,67 @@
 //! Analyzes one statement, and determines the shards that an execution needs.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde_json::Value;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::schema::{Schema, Use};
-use synapsedb_pg::sql::tree::{self, lacks, list, open, text};
+use synapsedb_pg::sql::traits::contains;
+use synapsedb_pg::sql::tree::{self, list, open, text};
 use synapsedb_pg::sql::{TEXT_BYTES_MAX, effects};
 
+use crate::encoding::Encoding;
+use crate::names::{self, Names};
 use crate::parameters::{Key, Parameters};
 use crate::pushdown::Pushdown;
-use crate::references::{self, Access, Finder, Reference, References};
+use crate::references::{Access, Finder, Reference, References};
 use crate::refusal::Refusal;
 use crate::system_columns;
+use crate::tokens::Tokens;
 
 /// How deeply views are expanded.
 const DEPTH_MAX: usize = 32;
 /// The server truncates longer names.
-pub(crate) const NAME_BYTES_MAX: usize = 63;
+const NAME_BYTES_MAX: usize = 63;
+/// The statements that return or store no rows of the tables for which they call the planner, apart from `CREATE`.
+const UTILITIES: &str = "alter analyse analyze cluster comment drop grant import reassign reindex \
+    revoke security truncate vacuum";
 
 /// What a statement does with partially stored tables.
 #[derive(Debug, Default)]
 pub struct Analysis {
     pub(crate) text: String,
+    encoding: Encoding,
     pub(crate) references: References,
     /// The analysis of each reference that is a view.
     pub(crate) views: BTreeMap<usize, Analysis>,
     pub(crate) pushdown: Option<Pushdown>,
-    /// Where the query of an EXPLAIN starts.
-    pub(crate) query_start: usize,
+    /// The part of the text that EXPLAIN accepts.
+    pub(crate) query: Option<Range<usize>>,
     /// The number and the position of each use of a parameter.
     parameters: Vec<(usize, usize)>,
     /// The tables and positions of the columns that are qualified by a schema.
     pub(crate) qualified_columns: Vec<(String, usize)>,
     /// Whether it is an EXPLAIN without ANALYZE.
     is_only_planned: bool,
+    /// Whether it is a `COPY TO` of a table.
+    pub(crate) is_export: bool,
+    /// Whether it comes from [`Self::resolve`].
+    pub(crate) is_resolved: bool,
+    /// For each table, the shards that scans without a reference may need.
+    pub(crate) hidden: BTreeMap<String, ShardSet>,
+    /// Whether it must not be compared with the router's catalog, because the server has resolved it.
+    pub is_current: bool,
+    /// False for DDL and maintenance commands.
+    pub is_query: bool,
     /// Whether it declares a cursor, whose rows are read later.
     pub is_cursor: bool,
-    /// Whether it creates or renames an object through which later statements could reach the tables.
+    /// Whether it may define an object that the router's catalog lacks until the commit.
     pub defines_object: bool,
+    /// Whether that object may be temporary.
+    pub defines_temporary: bool,
+    /// The prepared statement that it executes.
+    pub executed: Option<String>,
 }
 
 /// The shards that an execution uses.
@@ -57,111 +80,136 @@ pub struct Needs {
 }
 
 impl Analysis {
-    /// `None` if the statement does not concern partially stored tables.
+    /// Analyzes a statement with the router's catalog.
     ///
     /// # Errors
-    /// Its result could be incomplete on a node that lacks shards.
-    pub fn of(schema: &Schema, statement: &[u8]) -> Result<Option<Self>, Refusal> {
-        let (words, lowercase) =
-            (effects::names(statement), String::from_utf8_lossy(statement).to_lowercase());
-        let (verb, has) = (words.first().map_or("", String::as_str), |word: &str| {
-            words.iter().any(|it| it == word)
-        });
+    /// It is not supported.
+    pub fn of(schema: &Schema, statement: &[u8], encoding: Encoding) -> Result<Self, Refusal> {
+        let words = effects::names(statement);
+        let verb = words.first().map_or("", String::as_str);
+        let has = |word: &str| words.iter().any(|it| it == word);
+        let hint = "Store the tables on all nodes first, with replicas => null.";
+        let text = || String::from_utf8_lossy(statement).to_lowercase();
         if (has("setval") || has("restart") && verb == "alter")
-            && schema.serials.iter().any(|name| mentions(&lowercase, name))
+            && schema.serials.iter().any(|name| mentions(&text(), name))
         {
-            return Err(Refusal::of(
-                "setting the sequence of a unique column",
-                "Store the table on all nodes first, with replicas => null.",
-            ));
-        }
-        if has("pg_create_logical_replication_slot")
+            return Err(Refusal::of("setting the sequence of a unique column", hint));
+        } else if has("pg_create_logical_replication_slot")
             || verb == "create_replication_slot" && has("logical")
         {
-            return Err(Refusal::of(
-                "logical decoding",
-                "Store the tables on all nodes first, with replicas => null.",
-            ));
+            return Err(Refusal::of("logical decoding", hint));
         }
-        // The names in a routine's body are inside a string.
-        let has_code = verb == "do"
-            || verb == "create" && (has("function") || has("procedure")) && !has("trigger");
-        let mut known =
-            schema.tables.keys().chain(schema.views.keys()).chain(schema.dependents.keys());
-        let is_relevant = lowercase.contains("u&\"")
-            || has_code
-                && (mentions(&lowercase, "execute")
-                    || known.any(|name| mentions(&lowercase, name)))
+        let is_query = is_query(verb, statement);
+        let is_unreadable = encoding != Encoding::Utf8 && !words.iter().all(|word| word.is_ascii());
+        let is_relevant = is_unreadable
+            || verb == "copy"
+            || has("execute")
+            || contains(statement, b"u&\"")
             || words.iter().any(|word| is_known(schema, word));
-        if !is_relevant {
-            return Ok(None);
+        let mut this = Self::default();
+        if is_relevant && (is_query || verb == "truncate") {
+            this = Self::parse(Names { schema, resolved: None }, statement, encoding)?;
+            this.references.is_opaque |= is_unreadable;
+            this.references.is_opaque &= is_query;
+        } else if is_query {
+            this.references.names = words.iter().cloned().collect();
         }
-        let text = std::str::from_utf8(statement).map_err(|_| Refusal::unreadable())?;
-        let analysis = Self::parse(schema, text, Access::Read, 0)?;
-        if analysis.defines_object && (has("temp") || has("temporary") || has("pg_temp")) {
-            return Err(Refusal::of("a temporary view or routine", "Create a permanent one."));
-        }
-        Ok((analysis.defines_object || analysis.has_uses()).then_some(analysis))
+        this.is_query = is_query;
+        this.defines_object = matches!(verb, "create" | "alter" | "drop" | "do");
+        this.defines_temporary = (this.defines_object || verb == "select" && has("into"))
+            && ["temp", "temporary", "pg_temp"].iter().any(|word| mentions(&text(), word));
+        Ok(this)
     }
 
     /// The shards for these parameters.
     pub fn needs(&self, parameters: &Parameters<'_>) -> Needs {
-        let References { all, local, borrows_children, has_upsert, has_others, .. } =
-            &self.references;
-        let written = if *borrows_children { ShardSet::ALL } else { ShardSet::default() };
+        let References { local, writes_anywhere, has_upsert, has_others, .. } = &self.references;
+        let written = if *writes_anywhere { ShardSet::ALL } else { ShardSet::default() };
         let mut needs =
             Needs { written, local: local.clone(), has_upsert: *has_upsert, ..Needs::default() };
-        for (place, reference) in all.iter().enumerate() {
-            match (self.views.get(&place).map(|view| view.needs(&[])), reference.access) {
-                (Some(view), _) => {
-                    (needs.read, needs.written) =
-                        (needs.read.with(view.read), needs.written.with(view.written));
-                    needs.local = needs.local.or(view.local);
-                }
-                (None, Access::Read) => {
-                    needs.read = needs.read.with(self.shards(reference, parameters))
-                }
-                (None, _) => needs.written = needs.written.with(self.shards(reference, parameters)),
-            }
+        let tables = self.tables();
+        for reference in &tables {
+            let shards =
+                if reference.access == Access::Read { &mut needs.read } else { &mut needs.written };
+            *shards = shards.with(self.shards(reference, parameters));
         }
         if self.is_only_planned {
             needs.written = ShardSet::default();
         }
-        needs.is_single_read =
-            all.len() == 1 && self.views.is_empty() && !has_others && needs.read.len() == 1;
+        needs.is_single_read = tables.len() == 1 && !has_others && needs.read.len() == 1;
         needs
     }
 
-    /// Checks the statement for a node that has the shards `stored`.
-    ///
-    /// # Errors
-    /// It uses a system column of rows that other nodes store.
-    pub fn check_system_columns(
-        &self,
-        parameters: &Parameters<'_>,
-        stored: ShardSet,
-    ) -> Result<(), Refusal> {
-        for (place, reference) in self.references.all.iter().enumerate() {
-            let mut used = reference.system_columns.iter();
-            if let Some(view) = self.views.get(&place) {
-                view.check_system_columns(&[], stored)?;
-            } else if let Some(column) =
-                used.find(|it| reference.access == Access::Read || !it.accepts_copy)
-                && !self.shards(reference, parameters).without(stored).is_empty()
+    /// Whether the server must resolve the statement. It need not if the text shows all scans, and the node stores
+    /// their keys, or the statement only inserts, has one table with known keys, or is pushed down as a whole.
+    pub fn needs_plan(&self, lacks_shards: bool) -> bool {
+        let References { all, is_opaque, has_function, has_others, limits, .. } = &self.references;
+        let is_listed = || match &all[..] {
+            _ if !self.views.is_empty() || self.encoding != Encoding::Utf8 => false,
+            [] => true,
+            [only] if only.access >= Access::Insert => only.table.is_some(),
+            [only]
+                if only.keys.is_some()
+                    && limits.is_empty()
+                    && !has_others
+                    && !contains(self.text.as_bytes(), b"exists") =>
             {
-                return Err(Refusal::system_column(&reference.name, &column.name));
+                true
             }
-        }
-        Ok(())
+            _ => self.pushdown.is_some(),
+        };
+        *is_opaque
+            || self.is_export
+            || *has_function && !all.is_empty()
+            || lacks_shards && !is_listed()
+    }
+
+    /// Whether it names the tables, or an object that may use them.
+    pub fn may_have_uses(&self) -> bool {
+        self.has_uses() || self.references.is_opaque
+    }
+
+    /// Whether it reads or writes their rows.
+    pub(crate) fn has_uses(&self) -> bool {
+        !self.tables().is_empty()
+            || self.references.local.is_some()
+            || self.references.writes_anywhere
+    }
+
+    /// The references to tables, including those in views.
+    pub(crate) fn tables(&self) -> Vec<&Reference> {
+        let own = self.references.all.iter().filter(|it| it.query.is_none());
+        own.chain(self.views.values().flat_map(Self::tables)).collect()
+    }
+
+    pub(crate) fn tables_mut(&mut self) -> Vec<&mut Reference> {
+        let own = self.references.all.iter_mut().filter(|it| it.query.is_none());
+        own.chain(self.views.values_mut().flat_map(Self::tables_mut)).collect()
+    }
+
+    /// The values to which the text restricts the shard key.
+    pub(crate) fn keys(
+        &self,
+        reference: &Reference,
+        parameters: &Parameters<'_>,
+    ) -> Option<Vec<String>> {
+        let values = reference
+            .keys
+            .as_ref()?
+            .iter()
+            .map(|key| key.value(parameters, |it| self.has_one_type(it)));
+        values
+            .map(|value| value.filter(|it| it.is_ascii() || self.encoding == Encoding::Utf8))
+            .collect()
     }
 
     pub(crate) fn shards(&self, reference: &Reference, parameters: &Parameters<'_>) -> ShardSet {
-        let shards = |keys: &Vec<Key>| {
-            keys.iter()
-                .map(|key| key.shard(parameters, |number| self.has_one_type(number)))
-                .collect()
-        };
-        reference.keys.as_ref().and_then(shards).unwrap_or(ShardSet::ALL)
+        let shard = |key: &String| reference.table.as_ref()?.r#type.shard_of_text(key.as_bytes());
+        let named: Option<ShardSet> =
+            self.keys(reference, parameters).and_then(|keys| keys.iter().map(shard).collect());
+        named
+            .unwrap_or(ShardSet::ALL)
+            .within(reference.planned.as_ref().map_or(ShardSet::ALL, |it| it.shards))
     }
 
     /// Whether every use of a parameter gives it the same type: there is only one, or each is a shard key.
@@ -177,23 +225,20 @@ impl Analysis {
             })
     }
 
-    /// Whether it reads or writes their rows.
-    pub fn has_uses(&self) -> bool {
-        !self.references.all.is_empty()
-            || self.references.local.is_some()
-            || self.references.borrows_children
-            || self.references.without_policies.is_some()
+    pub(crate) fn parse(
+        known: Names<'_>,
+        statement: &[u8],
+        encoding: Encoding,
+    ) -> Result<Self, Refusal> {
+        Ok(Self {
+            encoding,
+            is_query: true,
+            ..Self::expand(known, &encoding.decode(statement)?, Access::Read, 0)?
+        })
     }
 
-    /// A query that fails if the statement must be refused for the session's role.
-    pub fn precondition(&self) -> Option<String> {
-        let table = synapsedb_pg::quote::literal(self.references.without_policies.as_ref()?);
-        Some(format!("select synapsedb.require_no_policy({table})"))
-    }
-
-    fn parse(schema: &Schema, sql: &str, access: Access, depth: usize) -> Result<Self, Refusal> {
-        let mut this = Self { text: sql.to_owned(), ..Self::default() };
-        let tree = match (sql.len() <= TEXT_BYTES_MAX && depth < DEPTH_MAX)
+    fn expand(known: Names<'_>, sql: &str, access: Access, depth: usize) -> Result<Self, Refusal> {
+        let mut tree = match (sql.len() <= TEXT_BYTES_MAX && depth < DEPTH_MAX)
             .then(|| pg_query::parse(sql, 0))
         {
             Some(Ok(parsed)) => tree::of(&parsed.protobuf),
@@ -202,23 +247,39 @@ impl Analysis {
             }
             _ => return Err(Refusal::unreadable()),
         };
-        let mut statement = &tree[0]["stmt"];
-        if let Some(explain) = tree::fields(statement, "ExplainStmt") {
-            this.is_only_planned = !list(&explain["options"])
-                .iter()
-                .any(|option| open(option).1["defname"] == "analyze");
-            this.query_start = sql.to_ascii_lowercase().find("select").unwrap_or_default();
-            statement = &explain["query"];
-        }
+        names::mark_ctes(&mut tree, &mut Vec::new());
+        let (mut this, tokens) =
+            (Self { text: sql.to_owned(), ..Self::default() }, &Tokens::of(sql)?);
+        let statement = this.classify(&tree[0]["stmt"], tokens);
         let compared =
             system_columns::may_occur(sql).then(|| system_columns::compared_locations(statement));
-        this.examine(Finder { schema, found: References::default(), access, compared }, statement)?;
-        for (place, reference) in this.references.all.iter().enumerate() {
-            if let Some(query) = schema.views.get(&reference.name) {
-                this.views.insert(place, Self::parse(schema, query, reference.access, depth + 1)?);
+        let mut finder =
+            Finder { known, statement, tokens, found: References::default(), access, compared };
+        match open(statement) {
+            ("TruncateStmt", fields) => {
+                list(&fields["relations"])
+                    .iter()
+                    .for_each(|it| finder.note(text(&open(it).1["relname"]), Use::Write));
             }
+            ("RefreshMatViewStmt", fields) => {
+                finder.note(text(&fields["relation"]["relname"]), Use::Write)
+            }
+            _ => finder.visit(statement, None)?,
         }
-        this.pushdown = Pushdown::of(schema, statement);
+        this.references = finder.found;
+        this.references.is_opaque |= this.executed.is_some();
+        for (place, reference) in this.references.all.iter().enumerate() {
+            let Some(query) = &reference.query else { continue };
+            let mut view = Self::expand(known, query, reference.access, depth + 1)?;
+            for table in view.tables_mut() {
+                (table.is_in_view, table.is_fixed) =
+                    (true, table.is_fixed || reference.access != Access::Read);
+            }
+            this.views.insert(place, view);
+        }
+        this.views.values().for_each(|view| this.references.include(&view.references));
+        this.check_destination(statement)?;
+        this.pushdown = Pushdown::of(known, statement);
         let parameter = |fields: &Value| {
             (fields["number"].as_u64().unwrap_or_default() as usize, tree::location(fields))
         };
@@ -232,52 +293,48 @@ impl Analysis {
         Ok(this)
     }
 
-    fn examine(&mut self, mut finder: Finder<'_>, statement: &Value) -> Result<(), Refusal> {
-        let (kind, fields) = open(statement);
-        match kind {
-            "SelectStmt" | "InsertStmt" | "UpdateStmt" | "DeleteStmt" | "MergeStmt"
-            | "CopyStmt" | "CallStmt" | "DeclareCursorStmt" | "ExecuteStmt" | "PrepareStmt"
-            | "CreateTableAsStmt" => finder.visit(statement, None)?,
-            "AlterTableStmt" => tree::find(statement, "FuncCall")
-                .into_iter()
-                .try_for_each(|call| finder.visit(call, None))?,
-            "RefreshMatViewStmt" => {
-                finder.note(text(&fields["relation"]["relname"]), Use::Write)?
-            }
-            "TruncateStmt" => {
-                list(&fields["relations"]).iter().try_for_each(|table| {
-                    finder.note(text(&open(table).1["relname"]), Use::Write)
-                })?;
-            }
-            // Later statements would call these routines without naming them.
-            "DefineStmt"
-            | "CreateCastStmt"
-            | "CreateDomainStmt"
-            | "AlterDomainStmt"
-            | "CreateEventTrigStmt" => {
-                tree::find(statement, "String")
-                    .into_iter()
-                    .try_for_each(|name| finder.note(text(&name["sval"]), Use::Call))?;
-                finder.found.local = None;
-            }
-            "DoStmt" => {
-                return Err(Refusal::of(
-                    "a DO block that may use their rows",
-                    "Send its statements separately.",
-                ));
-            }
-            "ViewStmt" | "CreateFunctionStmt" | "RuleStmt" | "CreateTrigStmt"
-            | "CreatePolicyStmt" | "AlterPolicyStmt" | "RenameStmt" | "CreateSchemaStmt" => {
-                self.defines_object = true
-            }
-            _ => {}
+    /// Records the kind of the statement, and returns it without EXPLAIN.
+    fn classify<'a>(&mut self, mut statement: &'a Value, tokens: &Tokens<'_>) -> &'a Value {
+        let mut first = 0;
+        if let Some(explain) = tree::fields(statement, "ExplainStmt") {
+            let options = list(&explain["options"]);
+            self.is_only_planned =
+                !options.iter().any(|option| open(option).1["defname"] == "analyze");
+            first = 1 + if !options.is_empty() && tokens.is(1, "(") {
+                tokens.closing(1)
+            } else {
+                options.len()
+            };
+            statement = &explain["query"];
         }
-        (self.references, self.is_cursor) = (finder.found, kind == "DeclareCursorStmt");
+        let (kind, fields) = open(statement);
+        self.executed =
+            tree::find(statement, "ExecuteStmt").first().map(|it| text(&it["name"]).to_owned());
+        self.is_cursor = kind == "DeclareCursorStmt";
+        self.is_export =
+            kind == "CopyStmt" && fields["is_from"] != true && fields["query"].is_null();
+        self.query = match kind {
+            "SelectStmt" | "InsertStmt" | "UpdateStmt" | "DeleteStmt" | "MergeStmt"
+            | "DeclareCursorStmt" | "CreateTableAsStmt" => {
+                Some(tokens.start(first)..self.text.len())
+            }
+            "CopyStmt" if !fields["query"].is_null() => {
+                Some(tokens.start(2)..tokens.start(tokens.closing(1)))
+            }
+            _ => None,
+        };
+        statement
+    }
+
+    /// Refuses the statements whose text is kept or replicated, and therefore cannot be rewritten.
+    fn check_destination(&self, statement: &Value) -> Result<(), Refusal> {
+        let mut created =
+            tree::find(statement, "into_clause").into_iter().chain([&open(statement).1["into"]]);
         if !self.has_uses() {
             Ok(())
-        } else if kind == "PrepareStmt" {
+        } else if open(statement).0 == "PrepareStmt" {
             Err(Refusal::of("PREPARE", "Use the prepared statements of the client's driver."))
-        } else if kind == "CreateTableAsStmt" || !lacks(fields, &["into_clause"]) {
+        } else if created.any(|into| into.is_object() && into["rel"]["relpersistence"] != "t") {
             Err(Refusal::of(
                 "creating a relation from a query",
                 "Create a table, and fill it with INSERT ... SELECT.",
@@ -288,31 +345,26 @@ impl Analysis {
     }
 }
 
-/// Whether an identifier may denote a partially stored table or an object that depends on one.
-fn is_known(schema: &Schema, name: &str) -> bool {
-    schema.tables.contains_key(name)
-        || schema.views.contains_key(name)
-        || schema.dependents.contains_key(name)
-        || references::runs_sql(name)
-        || name.len() > NAME_BYTES_MAX
-        || name.contains(char::REPLACEMENT_CHARACTER)
+pub(crate) fn is_query(verb: &str, statement: &[u8]) -> bool {
+    match verb {
+        "create" => effects::runs_code(statement),
+        _ => !UTILITIES.split(' ').any(|known| known == verb),
+    }
 }
 
 /// Whether a text in lower case contains the name as a whole word.
-fn mentions(text: &str, name: &str) -> bool {
+pub(crate) fn mentions(text: &str, name: &str) -> bool {
     let is_word = |character: char| character.is_alphanumeric() || character == '_';
     text.match_indices(&name.to_lowercase()).any(|(at, found)| {
         !text[..at].ends_with(is_word) && !text[at + found.len()..].starts_with(is_word)
     })
 }
 
-/// Whether a statement runs no query, so that it may follow one with [`Analysis::defines_object`] before the commit.
-pub fn is_definition(statement: &[u8]) -> bool {
-    let parsed = std::str::from_utf8(statement)
-        .ok()
-        .filter(|sql| sql.len() <= TEXT_BYTES_MAX)
-        .and_then(|sql| pg_query::parse(sql, 0).ok());
-    let verbs = ["create", "alter", "drop", "grant", "revoke", "comment", "begin", "commit", "set"];
-    effects::names(statement).first().is_some_and(|verb| verbs.contains(&verb.as_str()))
-        && parsed.is_some_and(|parsed| parsed.statement_types() != ["CreateTableAsStmt"])
+/// Whether an identifier may denote a partially stored table or an object that depends on one.
+fn is_known(schema: &Schema, name: &String) -> bool {
+    schema.tables.contains_key(name)
+        || schema.views.contains_key(name)
+        || schema.dependents.contains_key(name)
+        || schema.children.contains(name)
+        || name.len() > NAME_BYTES_MAX
 }

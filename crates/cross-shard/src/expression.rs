@@ -3,17 +3,20 @@
 //! Parameters and functions such as `now()` are enclosed in [`LOCAL`]. The executing node evaluates them, and sends
 //! their values.
 
-use pg_query::protobuf::{AExprKind, BoolExprType, NullTestType, SqlValueFunctionOp};
+use pg_query::protobuf::{
+    AExprKind, BoolExprType, BoolTestType, NullTestType, SortByDir, SortByNulls, SqlValueFunctionOp,
+};
 use serde_json::Value;
+use synapsedb_core::shard::schema::Schema;
 use synapsedb_pg::quote;
-use synapsedb_pg::sql::tree::{built_in, fields, lacks, list, names, open, text, variant};
+use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
 
 /// No SQL text contains this character.
 pub(crate) const LOCAL: char = '\0';
 const FUNCTIONS: &str = "abs btrim ceil cosine_distance date_part date_trunc extract floor inner_product l2_distance \
     left length like_escape lower mod power right round sqrt substr substring timezone trunc upper";
 /// The types to which a column can be cast regardless of the output settings.
-const TYPES: &str = "bool date float4 float8 int2 int4 int8 numeric timestamp timestamptz";
+const TYPES: &str = "bool date float4 float8 int2 int4 int8 numeric timestamp timestamptz uuid";
 /// Input whose value depends on the start of the transaction.
 const RELATIVE_TIMES: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
 
@@ -48,6 +51,7 @@ pub(crate) fn print(node: &Value, hook: &Hook<'_>) -> Option<String> {
             format!("({} is null)", part("arg")?)
         }
         "NullTest" => format!("({} is not null)", part("arg")?),
+        "BooleanTest" => format!("({} is {})", part("arg")?, truth(&fields["booltesttype"])?),
         "CaseExpr" => format!(
             "case {} {} {} end",
             optional("", "arg")?,
@@ -97,7 +101,42 @@ pub(crate) fn parameters(sql: &str) -> impl Iterator<Item = usize> {
     sql.split(LOCAL).skip(1).step_by(2).filter_map(|piece| piece.strip_prefix('$')?.parse().ok())
 }
 
-fn join(nodes: &Value, separator: &str, hook: &Hook<'_>) -> Option<String> {
+/// Whether a function or operator of the expression may be a user's, although it has a listed name.
+pub(crate) fn is_overloaded(schema: &Schema, node: &Value) -> bool {
+    let has = |kind, field: &str| {
+        tree::find(node, kind)
+            .iter()
+            .any(|it| schema.overloaded.iter().any(|name| name == built_in(&it[field])))
+    };
+    !schema.overloaded.is_empty() && (has("FuncCall", "funcname") || has("AExpr", "name"))
+}
+
+/// What follows the expression of a `SortBy`.
+pub(crate) fn direction(sort: &Value) -> Option<String> {
+    let direction = match variant(&sort["sortby_dir"])? {
+        SortByDir::SortbyUsing => return None,
+        SortByDir::SortbyDesc => " desc",
+        _ => "",
+    };
+    let nulls = match variant(&sort["sortby_nulls"])? {
+        SortByNulls::SortbyNullsFirst => " nulls first",
+        SortByNulls::SortbyNullsLast => " nulls last",
+        _ => "",
+    };
+    Some([direction, nulls].concat())
+}
+
+/// Empty without items.
+pub(crate) fn clause(
+    keyword: &str,
+    items: impl IntoIterator<Item = String>,
+    separator: &str,
+) -> String {
+    let items = Vec::from_iter(items);
+    if items.is_empty() { String::new() } else { format!(" {keyword} {}", items.join(separator)) }
+}
+
+pub(crate) fn join(nodes: &Value, separator: &str, hook: &Hook<'_>) -> Option<String> {
     Some(
         list(nodes)
             .iter()
@@ -105,6 +144,16 @@ fn join(nodes: &Value, separator: &str, hook: &Hook<'_>) -> Option<String> {
             .collect::<Option<Vec<_>>>()?
             .join(separator),
     )
+}
+
+fn truth(test: &Value) -> Option<&'static str> {
+    Some(match variant(test)? {
+        BoolTestType::IsTrue => "true",
+        BoolTestType::IsNotTrue => "not true",
+        BoolTestType::IsFalse => "false",
+        BoolTestType::IsNotFalse => "not false",
+        _ => return None,
+    })
 }
 
 fn constant(fields: &Value) -> Option<String> {
@@ -118,6 +167,14 @@ fn constant(fields: &Value) -> Option<String> {
         "Ival" => Some(format!("({})", value["ival"])),
         "Fval" => Some(format!("({})", text(&value["fval"]))),
         "Boolval" => Some(value["boolval"].to_string()),
+        // Its meaning as an array depends on `array_nulls`.
+        "Sval"
+            if ["{", "null"]
+                .iter()
+                .all(|part| text(&value["sval"]).to_ascii_lowercase().contains(part)) =>
+        {
+            None
+        }
         "Sval" if !text(&value["sval"]).split(|it: char| !it.is_alphabetic()).any(is_relative) => {
             Some(quote::literal(text(&value["sval"])))
         }
@@ -128,13 +185,19 @@ fn constant(fields: &Value) -> Option<String> {
 fn operation(fields: &Value, hook: &Hook<'_>) -> Option<String> {
     // Concatenation converts its operands to text.
     let operator = Some(built_in(&fields["name"])).filter(|name| !matches!(*name, "" | "||"))?;
-    let left =
-        if fields["lexpr"].is_null() { String::new() } else { print(&fields["lexpr"], hook)? };
+    let operand = |node: &Value| match open(node) {
+        ("RowExpr", row) => Some(format!("row({})", join(&row["args"], ", ", hook)?)),
+        _ => print(node, hook),
+    };
+    let left = if fields["lexpr"].is_null() { String::new() } else { operand(&fields["lexpr"])? };
     let right = &fields["rexpr"];
     Some(match variant(&fields["kind"])? {
         AExprKind::AexprOp | AExprKind::AexprLike | AExprKind::AexprIlike => {
-            format!("{left} {operator} {}", print(right, hook)?)
+            format!("{left} {operator} {}", operand(right)?)
         }
+        AExprKind::AexprDistinct => format!("{left} is distinct from {}", operand(right)?),
+        AExprKind::AexprNotDistinct => format!("{left} is not distinct from {}", operand(right)?),
+        AExprKind::AexprNullif => format!("nullif({left}, {})", print(right, hook)?),
         AExprKind::AexprOpAny => format!("{left} {operator} any ({})", print(right, hook)?),
         AExprKind::AexprOpAll => format!("{left} {operator} all ({})", print(right, hook)?),
         AExprKind::AexprIn if operator == "=" => {

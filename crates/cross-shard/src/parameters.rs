@@ -1,6 +1,5 @@
 //! The values of shard keys: literals, and the parameters of one execution.
 
-use synapsedb_core::shard::Shard;
 use synapsedb_core::shard::key::KeyType;
 
 /// A parameter as the client has sent it.
@@ -20,7 +19,7 @@ pub type Parameters<'a> = [Parameter<'a>];
 /// The value of a key in a statement.
 #[derive(Clone, Debug)]
 pub(crate) enum Key {
-    Literal(Shard),
+    Literal(String),
     Parameter {
         /// Counted from 1.
         number: usize,
@@ -31,14 +30,15 @@ pub(crate) enum Key {
 }
 
 impl Key {
-    /// `is_only_key` tells whether a parameter has no other use, from which the server could infer another type.
-    pub(crate) fn shard(
+    /// The value in text format. `is_only_key` tells whether a parameter has no other use, from which the
+    /// server could infer another type.
+    pub(crate) fn value(
         &self,
         parameters: &Parameters<'_>,
         is_only_key: impl Fn(usize) -> bool,
-    ) -> Option<Shard> {
+    ) -> Option<String> {
         let (number, key) = match *self {
-            Self::Literal(shard) => return Some(shard),
+            Self::Literal(ref value) => return Some(value.clone()),
             Self::Parameter { number, r#type, .. } => (number, r#type),
         };
         let Parameter { r#type, is_binary, value } = *parameters.get(number.checked_sub(1)?)?;
@@ -49,8 +49,17 @@ impl Key {
             | (2950, KeyType::Uuid) => true,
             _ => false,
         };
-        let value = value
-            .filter(|value| fits && (key != KeyType::Text || std::str::from_utf8(value).is_ok()))?;
-        if is_binary { key.shard_of_binary(value) } else { key.shard_of_text(value) }
+        let value = value.filter(|_| fits)?;
+        match (key, value) {
+            _ if !is_binary => String::from_utf8(value.to_vec()).ok(),
+            (KeyType::Text, _) => String::from_utf8(value.to_vec()).ok(),
+            (KeyType::Uuid, _) => {
+                Some(format!("{:032x}", u128::from_be_bytes(value.try_into().ok()?)))
+            }
+            (KeyType::Integer, &[a, b]) => Some(i16::from_be_bytes([a, b]).to_string()),
+            (KeyType::Integer, &[a, b, c, d]) => Some(i32::from_be_bytes([a, b, c, d]).to_string()),
+            (KeyType::Integer, _) => Some(i64::from_be_bytes(value.try_into().ok()?).to_string()),
+        }
+        .filter(|text| !text.contains('\0'))
     }
 }

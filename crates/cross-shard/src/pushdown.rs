@@ -5,13 +5,14 @@
 
 use std::cell::RefCell;
 
-use pg_query::protobuf::{LimitOption, SortByDir, SortByNulls};
+use pg_query::protobuf::{AExprKind, LimitOption};
 use serde_json::Value;
 use synapsedb_core::shard::schema::Schema;
 use synapsedb_pg::quote;
-use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
+use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text};
 
-use crate::expression::{self, local, remote};
+use crate::expression::{self, clause, local, remote};
+use crate::names::Names;
 use crate::scope::Scope;
 
 #[derive(Debug)]
@@ -42,10 +43,12 @@ struct Splitter<'a> {
 
 impl Pushdown {
     /// `None` if the statement has another shape, or would gain nothing.
-    pub(crate) fn of(schema: &Schema, statement: &Value) -> Option<Self> {
-        let select = fields(statement, "SelectStmt")?;
+    pub(crate) fn of(known: Names<'_>, statement: &Value) -> Option<Self> {
+        let schema = known.schema;
+        let select =
+            fields(statement, "SelectStmt").filter(|it| !expression::is_overloaded(schema, it))?;
         let from: Vec<_> = list(&select["from_clause"]).iter().collect();
-        let scope = Scope::new(schema, &from, &select["where_clause"], None);
+        let scope = Scope::new(known, &from, &select["where_clause"], None);
         let is_simple = lacks(
             select,
             &["distinct_clause", "into_clause", "window_clause", "locking_clause", "with_clause"],
@@ -92,6 +95,7 @@ impl Splitter<'_> {
                 false,
             );
         }
+        let key_count = self.parts.borrow().len();
         let target = |(name, node): &(String, Value)| {
             Some(format!("{} as {}", self.combining_sql(node)?, quote::ident(name)))
         };
@@ -114,14 +118,18 @@ impl Splitter<'_> {
         if parts.iter().any(|part| part.is_aggregate)
             || !lacks(select, &["group_clause", "having_clause"])
         {
-            // A column that is not a key depends on one, or else the original query is invalid.
+            let (keys, others) = parts.split_at(key_count);
+            others
+                .iter()
+                .all(|part| part.is_aggregate || self.depends_on(keys, part))
+                .then_some(())?;
             let keys = || (1..).zip(&parts).filter(|(_, part)| !part.is_aggregate).map(|(n, _)| n);
             branch.push_str(&clause("group by", keys().map(|n: usize| n.to_string()), ", "));
             clauses.insert_str(0, &clause("group by", keys().map(|n| format!("parts.c{n}")), ", "));
         } else if !limit.is_empty() {
             let offset = if offset.is_empty() { "0" } else { &offset };
             branch.push_str(&format!(
-                "{} limit {limit}::bigint + {offset}::bigint",
+                "{} limit least({limit}::bigint::numeric + {offset}::bigint, 1e18)",
                 self.order(select, Self::branch_sql)?
             ));
         } else if self.scope.items.len() == 1 {
@@ -135,6 +143,21 @@ impl Splitter<'_> {
             targets,
             clauses,
         })
+    }
+
+    /// Whether a part is a column of a table whose primary key is among the keys, so that it splits no group.
+    fn depends_on(&self, keys: &[Part], part: &Part) -> bool {
+        self.scope.all().filter_map(|place| Some((place, self.scope.items[place].table?))).any(
+            |(place, table)| {
+                table
+                    .primary_key()
+                    .all(|name| keys.iter().any(|key| key.sql == column_sql((place, name))))
+                    && table
+                        .columns
+                        .iter()
+                        .any(|it| !it.lacks_equality && part.sql == column_sql((place, &it.name)))
+            },
+        )
     }
 
     /// The branch up to its WHERE clause.
@@ -167,17 +190,7 @@ impl Splitter<'_> {
             let sort = open(sort).1;
             let node = Some(self.output(&sort["node"]).unwrap_or(&sort["node"]))
                 .filter(|node| fields(node, "AConst").is_none())?;
-            let direction = match variant(&sort["sortby_dir"])? {
-                SortByDir::SortbyUsing => return None,
-                SortByDir::SortbyDesc => " desc",
-                _ => "",
-            };
-            let nulls = match variant(&sort["sortby_nulls"])? {
-                SortByNulls::SortbyNullsFirst => " nulls first",
-                SortByNulls::SortbyNullsLast => " nulls last",
-                _ => "",
-            };
-            Some(print(self, node)? + direction + nulls)
+            Some(print(self, node)? + &expression::direction(sort)?)
         };
         Some(clause(
             "order by",
@@ -203,7 +216,8 @@ impl Splitter<'_> {
         expression::print(node, &|node| match self.branch_sql(node) {
             Some(sql) => {
                 let is_part = fields(node, "ColumnRef").is_some()
-                    || self.parts.borrow().iter().any(|part| part.sql == sql);
+                    || fields(node, "AConst").is_none()
+                        && self.parts.borrow().iter().any(|part| part.sql == sql);
                 is_part.then(|| self.part(sql, false))
             }
             None => self.aggregate(fields(node, "FuncCall")?),
@@ -256,12 +270,6 @@ fn column_sql((place, name): (usize, &str)) -> String {
     format!("synapsedb_{}.{}", place + 1, quote::ident(name))
 }
 
-/// Empty without items.
-fn clause(keyword: &str, items: impl IntoIterator<Item = String>, separator: &str) -> String {
-    let items = Vec::from_iter(items);
-    if items.is_empty() { String::new() } else { format!(" {keyword} {}", items.join(separator)) }
-}
-
 /// Whether the rows of each result row are on the same nodes.
 fn is_colocated(schema: &Schema, scope: &Scope<'_>) -> Option<bool> {
     let nodes = |place: usize| {
@@ -307,6 +315,7 @@ fn outputs(scope: &Scope<'_>, target: &Value) -> Option<Vec<(String, Value)>> {
         ("", "ColumnRef") => parts.last()?,
         ("", "FuncCall") => built_in(&fields["funcname"]),
         ("", "CoalesceExpr") => "coalesce",
+        ("", "AExpr") if fields["kind"] == AExprKind::AexprNullif as i32 => "nullif",
         ("", "AExpr" | "AConst") => "?column?",
         ("", _) => return None,
         (name, _) => name,

@@ -1,68 +1,109 @@
 //! Finds every use of a partially stored table in a statement.
 
-use serde_json::Value;
-use synapsedb_core::shard::schema::{Need, Schema, Table, Use};
-use synapsedb_pg::quote;
-use synapsedb_pg::sql::tree::{self, fields, lacks, list, names, open, text};
+use std::collections::BTreeSet;
 
-use crate::expression;
+use pg_query::protobuf::{
+    CmdType, LimitOption, LockClauseStrength, LockWaitPolicy, MergeMatchKind,
+};
+use serde_json::Value;
+use synapsedb_core::shard::key::KeyType;
+use synapsedb_core::shard::schema::{Need, Table, Use};
+use synapsedb_pg::quote;
+use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
+
+use crate::grouping::Grouping;
+use crate::names::{Names, is_cte};
+use crate::origins::{self, Tracer};
 use crate::parameters::Key;
+use crate::plan::Selection;
 use crate::refusal::Refusal;
 use crate::scope::{self, Item, Scope};
 use crate::system_columns::{self, SystemColumn};
+use crate::tokens::{Edit, Tokens};
+
+/// The functions in FROM that are known to add no scan to a plan.
+const GENERATORS: &str = "generate_series generate_subscripts json_array_elements json_each json_to_recordset \
+    jsonb_array_elements jsonb_array_elements_text jsonb_each jsonb_each_text jsonb_to_recordset regexp_matches \
+    regexp_split_to_table string_to_table unnest";
 
 /// What a statement does with the rows of a relation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Access {
+    #[default]
     Read,
-    /// It changes or locks them, or its new rows may conflict with them.
     Change,
+    Lock,
     Insert,
+    /// Its new rows may conflict with them.
+    Upsert,
 }
 
-/// One occurrence of a partially stored table, or of a view that reads one.
-#[derive(Debug)]
+/// One occurrence of a partially stored table, or of a view that may read one.
+#[derive(Debug, Default)]
 pub(crate) struct Reference {
     pub(crate) name: String,
     /// The name as the statement qualifies it, quoted.
     pub(crate) sql: String,
+    /// Absent for a view, and for a name that only the server can resolve.
+    pub(crate) table: Option<Table>,
+    /// The query of a view.
+    pub(crate) query: Option<String>,
     pub(crate) location: usize,
     pub(crate) has_alias: bool,
     pub(crate) access: Access,
+    /// See [`crate::names::Relation`].
+    pub(crate) is_restricted: bool,
+    pub(crate) is_in_view: bool,
+    /// It is in a view that is written or locked, so that it cannot be replaced.
+    pub(crate) is_fixed: bool,
     pub(crate) keys: Option<Vec<Key>>,
     /// See [`Scope::filters`].
     pub(crate) filters: Vec<String>,
+    /// See [`Tracer::joins`], also for the next field.
+    pub(crate) joins: Vec<String>,
+    pub(crate) selected_by: Option<usize>,
+    /// The rows that the plan needs.
+    pub(crate) planned: Option<Selection>,
     /// The columns that a `COPY` of the table returns.
     pub(crate) copied: Option<String>,
-    /// See [`Scope::dependent_columns`].
-    pub(crate) grouped: Option<(usize, String)>,
+    /// See [`Grouping::edits`].
+    pub(crate) grouped: Vec<Edit>,
     pub(crate) system_columns: Vec<SystemColumn>,
 }
 
+/// Apart from the first two, the fields include the statement's views.
 #[derive(Debug, Default)]
 pub(crate) struct References {
     pub(crate) all: Vec<Reference>,
+    /// The quoted names of all relations.
+    pub(crate) relations: BTreeSet<String>,
+    /// The unqualified names of the relations and routines.
+    pub(crate) names: BTreeSet<String>,
     /// An object that needs a node with the statement's keys.
     pub(crate) local: Option<String>,
-    /// A copied table whose policies must not apply.
-    pub(crate) without_policies: Option<String>,
-    pub(crate) borrows_children: bool,
+    /// An object whose source text suggests that it uses the tables.
+    pub(crate) indirect: Option<String>,
+    /// Whether the plan may have scans that belong to no reference.
+    pub(crate) is_opaque: bool,
+    /// Whether FROM has a function that the planner might replace with its query.
+    pub(crate) has_function: bool,
+    /// Whether it may write to any shard without a condition: by triggers that borrow rows, or by a `MERGE`.
+    pub(crate) writes_anywhere: bool,
     pub(crate) has_upsert: bool,
     /// Whether the statement names other relations.
     pub(crate) has_others: bool,
-}
-
-/// Whether a function runs SQL that it receives as text.
-pub(crate) fn runs_sql(name: &str) -> bool {
-    name.contains("_to_xml")
-        || name.starts_with("crosstab")
-        || matches!(name, "ts_stat" | "ts_rewrite" | "connectby")
+    /// The LIMIT and OFFSET of each query that has either, if they bound its rows.
+    pub(crate) limits: Vec<Option<Vec<Key>>>,
+    /// The locking clauses, without their tables.
+    pub(crate) locking: Vec<String>,
 }
 
 pub(crate) struct Finder<'a> {
-    pub(crate) schema: &'a Schema,
+    pub(crate) known: Names<'a>,
+    pub(crate) statement: &'a Value,
+    pub(crate) tokens: &'a Tokens<'a>,
     pub(crate) found: References,
-    /// The access of the tables in a FROM clause.
+    /// The access of the tables in the next FROM clause.
     pub(crate) access: Access,
     /// See [`system_columns::compared_locations`]; `None` if the statement names no system column.
     pub(crate) compared: Option<Vec<usize>>,
@@ -70,216 +111,263 @@ pub(crate) struct Finder<'a> {
 
 type Visited = Result<(), Refusal>;
 
+impl Reference {
+    pub(crate) fn qualified(&self) -> &str {
+        self.table.as_ref().map_or(&self.sql, |table| &table.qualified)
+    }
+}
+
+impl References {
+    pub(crate) fn include(&mut self, view: &Self) {
+        self.names.extend(view.names.iter().cloned());
+        self.limits.extend(view.limits.iter().cloned());
+        self.locking.extend(view.locking.iter().cloned());
+        self.local = self.local.take().or_else(|| view.local.clone());
+        self.indirect = self.indirect.take().or_else(|| view.indirect.clone());
+        self.is_opaque |= view.is_opaque;
+        self.has_function |= view.has_function;
+        self.has_others |= view.has_others;
+        self.writes_anywhere |= view.writes_anywhere;
+    }
+}
+
 impl Finder<'_> {
     pub(crate) fn visit(&mut self, node: &Value, outer: Option<&Scope<'_>>) -> Visited {
         let (kind, fields) = open(node);
         match kind {
             "SelectStmt" => return self.select(fields, outer),
-            "UpdateStmt" => return self.query(fields, "from_clause", "where_clause", None),
-            "DeleteStmt" => return self.query(fields, "using_clause", "where_clause", None),
-            "MergeStmt" => return self.query(fields, "source_relation", "", None),
-            "InsertStmt" => self.insert(fields)?,
-            "CopyStmt" if !fields["relation"].is_null() => self.copy(fields)?,
-            "LockingClause" => return Ok(()),
-            "RangeVar" if self.is_partial(text(&fields["relname"])) => {
-                return Err(Refusal::of("TABLESAMPLE", "Use WHERE random() < fraction."));
+            "UpdateStmt" => return self.query(fields, "from_clause", None),
+            "DeleteStmt" => return self.query(fields, "using_clause", None),
+            "MergeStmt" => return self.query(fields, "source_relation", None),
+            "InsertStmt" => self.insert(fields),
+            "CopyStmt" if !fields["relation"].is_null() => self.copy(fields),
+            "LockingClause" => {
+                self.found.locking.push(locking_sql(fields));
+                return Ok(());
             }
-            "RangeVar" => self.note(text(&fields["relname"]), Use::Read)?,
-            "CommonTableExpr" if self.is_partial(text(&fields["ctename"])) => {
-                return Err(Refusal::of(
-                    "a WITH query with the name of a table",
-                    "Rename the WITH query.",
-                ));
+            "RangeVar" if self.add(&Value::Null, fields, Access::Read).is_some() => {
+                return Err(Refusal::of("TABLESAMPLE", "Use WHERE random() < fraction."));
             }
             // `row.function` is a call too.
             "ColumnRef" | "AIndirection" => {
                 let parts = names(&fields["fields"]).into_iter().skip(1).last();
-                parts
-                    .into_iter()
-                    .chain(names(&fields["indirection"]))
-                    .try_for_each(|name| self.note(name, Use::Call))?;
+                for name in parts.into_iter().chain(names(&fields["indirection"])) {
+                    if self.known.schema.dependents.contains_key(name) {
+                        self.note(name, Use::Call);
+                    }
+                }
             }
             _ => {}
         }
         if let Some(name) = names(&fields["funcname"]).last() {
-            self.note(name, Use::Call)?;
+            self.note(name, Use::Call);
         }
         tree::children(fields).try_for_each(|child| self.visit(child, outer))
     }
 
     /// Records the use of an object that may depend on a partially stored table.
-    pub(crate) fn note(&mut self, name: &str, used: Use) -> Visited {
-        if used == Use::Call && runs_sql(name) {
-            return Err(Refusal::indirect(name));
-        }
-        for (_, need) in
-            self.schema.dependents.get(name).into_iter().flatten().filter(|(when, _)| *when == used)
+    pub(crate) fn note(&mut self, name: &str, used: Use) {
+        self.found.names.insert(name.to_owned());
+        for (_, need) in self
+            .known
+            .schema
+            .dependents
+            .get(name)
+            .into_iter()
+            .flatten()
+            .filter(|(when, _)| *when == used)
         {
             match need {
-                Need::Children => self.found.borrows_children = true,
+                Need::Children => self.found.writes_anywhere = true,
                 Need::Local => self.found.local = Some(name.to_owned()),
-                Need::Refused => return Err(Refusal::indirect(name)),
+                Need::Refused => {
+                    self.found.indirect = Some(name.to_owned());
+                    self.found.is_opaque |= used != Use::Call;
+                }
             }
         }
-        Ok(())
-    }
-
-    fn is_partial(&self, name: &str) -> bool {
-        self.schema.tables.contains_key(name) || self.schema.views.contains_key(name)
     }
 
     fn select(&mut self, select: &Value, outer: Option<&Scope<'_>>) -> Visited {
-        let access = self.access;
-        if !lacks(select, &["locking_clause"]) {
-            self.access = Access::Change;
+        if !lacks(select, &["limit_count", "limit_offset"]) {
+            let offset = Some(&select["limit_offset"]).filter(|offset| !offset.is_null());
+            let keys = offset
+                .into_iter()
+                .chain([&select["limit_count"]])
+                .map(|it| scope::key(it, KeyType::Integer));
+            let keys: Option<_> = keys.collect();
+            self.found
+                .limits
+                .push(keys.filter(|_| select["limit_option"] != LimitOption::WithTies as i32));
         }
         for operand in
             [&select["larg"], &select["rarg"]].into_iter().filter(|operand| !operand.is_null())
         {
             self.select(operand, outer)?;
         }
-        self.query(select, "from_clause", "where_clause", outer)?;
-        self.access = access;
-        Ok(())
+        self.query(select, "from_clause", outer)
     }
 
-    /// Visits a query level whose FROM and WHERE clauses are in the fields with these names.
-    fn query(
-        &mut self,
-        query: &Value,
-        from: &str,
-        condition: &str,
-        outer: Option<&Scope<'_>>,
-    ) -> Visited {
-        let target = &query["relation"];
+    /// Visits a query level whose FROM clause is in the field with this name.
+    fn query(&mut self, query: &Value, from: &str, outer: Option<&Scope<'_>>) -> Visited {
+        let (target, inherited) = (&query["relation"], std::mem::take(&mut self.access));
         let items: Vec<_> = [target, &query[from]]
             .into_iter()
             .filter(|item| item.is_object())
             .chain(list(&query[from]))
             .collect();
-        let scope = Scope::new(self.schema, &items, &query[condition], outer);
-        self.found.has_upsert |= !lacks(query, &["merge_when_clauses"]);
-        self.note(text(&target["relname"]), Use::Write)?;
-        for (place, Item { kind, fields, keys, .. }) in scope.items.iter().enumerate() {
-            if *kind == "RangeVar" {
-                let access =
-                    if place == 0 && target.is_object() { Access::Change } else { self.access };
-                if let Some(reference) = self.add(query, fields, access)? {
-                    (reference.keys, reference.filters) = (keys.clone(), scope.filters(place));
-                    reference.grouped = scope.dependent_columns(place, query);
-                }
-            } else {
-                self.visit(fields, None)?;
-            }
+        let mut scope = Scope::new(self.known, &items, &query["where_clause"], outer);
+        let conditions = scope.conditions.clone();
+        let actions = || list(&query["merge_when_clauses"]).iter().map(|action| open(action).1);
+        if actions()
+            .all(|it| it["match_kind"] != MergeMatchKind::MergeWhenNotMatchedBySource as i32)
+        {
+            scope.restrict_target(&query["join_condition"]);
         }
-        for condition in &scope.conditions {
+        let inserts = actions().any(|it| it["command_type"] == CmdType::CmdInsert as i32);
+        self.found.has_upsert |= inserts;
+        self.found.writes_anywhere |=
+            inserts && (self.known.is_partial(target) || self.known.view(target).is_some());
+        for (place, item) in scope.items.iter().enumerate() {
+            let access = match place {
+                0 if target.is_object() => Access::Change,
+                _ if is_locked(query, item.fields) => Access::Lock,
+                _ => inherited,
+            };
+            self.item(query, &scope, place, access)?;
+        }
+        for condition in conditions {
             self.visit(condition.node, Some(&scope).filter(|_| condition.visible == scope.all()))?;
         }
         for (name, clause) in query.as_object().into_iter().flatten() {
-            if ![from, condition, "larg", "rarg"].contains(&name.as_str()) {
+            if ![from, "where_clause", "larg", "rarg"].contains(&name.as_str()) {
                 self.visit(clause, Some(&scope).filter(|_| name == "target_list"))?;
             }
         }
         Ok(())
     }
 
-    fn insert(&mut self, insert: &Value) -> Visited {
-        let (name, is_upsert) =
-            (text(&insert["relation"]["relname"]), !insert["on_conflict_clause"].is_null());
-        let table = self.schema.tables.get(name).and_then(Option::as_ref);
-        self.note(name, Use::Write)?;
-        self.found.has_upsert |= is_upsert;
-        if let Some(reference) = self.add(
-            insert,
-            &insert["relation"],
-            if is_upsert { Access::Change } else { Access::Insert },
-        )? && let Some(table) = table
-            && let Some(values) = inserted_keys(insert, table)
+    fn item(&mut self, query: &Value, scope: &Scope<'_>, place: usize, access: Access) -> Visited {
+        let Item { kind, fields, keys, alias, table, .. } = &scope.items[place];
+        let (statement, tokens, schema) = (self.statement, self.tokens, self.known.schema);
+        for function in list(&fields["functions"]).iter().filter_map(|it| list(it).first()) {
+            let name = &open(function).1["funcname"];
+            self.found.has_function |= !GENERATORS.split(' ').any(|known| known == built_in(name));
+            let needs = names(name).pop().and_then(|name| schema.dependents.get(name));
+            self.found.is_opaque |=
+                needs.is_some_and(|needs| needs.contains(&(Use::Call, Need::Refused)));
+        }
+        if *kind != "RangeVar" {
+            self.access = if *kind == "RangeSubselect" { access } else { Access::Read };
+            return self.visit(fields, None);
+        }
+        // The conditions of a view do not restrict the rows that are inserted through it.
+        if let Some(reference) = self.add(query, fields, access).filter(|_| access < Access::Insert)
+            && let Some(table) = table
         {
-            reference.keys = values.iter().map(|value| scope::key(value, table.r#type)).collect();
-            let printed: Option<Vec<_>> =
-                values.iter().map(|value| expression::print(value, &|_| None)).collect();
-            let printed = printed.filter(|_| is_upsert && reference.keys.is_some());
-            reference.filters.extend(printed.map(|values| {
-                format!("t.{} in ({})", quote::ident(&table.key), values.join(", "))
-            }));
+            (reference.keys, reference.filters) = (keys.clone(), scope.filters(place));
+            (reference.joins, reference.selected_by) = Tracer::new(statement).joins(scope, place);
+            let is_only_item = scope.items.len() == 1;
+            let grouping =
+                Grouping { query, table, alias, is_only_item, aggregates: &schema.aggregates };
+            reference.grouped = grouping.edits(tokens).unwrap_or_default();
         }
         Ok(())
     }
 
-    fn copy(&mut self, copy: &Value) -> Visited {
+    fn insert(&mut self, insert: &Value) {
+        let is_upsert = !insert["on_conflict_clause"].is_null();
+        let (table, tracer) = (self.known.table(&insert["relation"]), Tracer::new(self.statement));
+        self.found.has_upsert |= is_upsert;
+        let access = if is_upsert { Access::Upsert } else { Access::Insert };
+        if let Some((reference, table)) = self.add(insert, &insert["relation"], access).zip(table) {
+            reference.keys = inserted_keys(insert, table);
+            reference.joins.extend(is_upsert.then(|| tracer.conflicts(insert, table)).flatten());
+        }
+    }
+
+    fn copy(&mut self, copy: &Value) {
         let (relation, mut columns) = (&copy["relation"], names(&copy["attlist"]));
         if copy["is_from"] == true {
             return self.insert(copy);
         }
-        if let Some(Some(table)) =
-            self.schema.tables.get(text(&relation["relname"])).filter(|_| columns.is_empty())
-        {
+        if let Some(table) = self.known.table(relation).filter(|_| columns.is_empty()) {
             columns.extend(
-                table
-                    .columns
-                    .iter()
-                    .filter(|column| !column.is_generated)
-                    .map(|column| column.name.as_str()),
+                table.columns.iter().filter(|it| !it.is_generated).map(|it| it.name.as_str()),
             );
         }
         let columns: Vec<_> = columns.into_iter().map(quote::ident).collect();
-        if self
-            .schema
-            .dependents
-            .get(text(&relation["relname"]))
-            .is_some_and(|needs| needs.iter().any(|need| need.0 == Use::Read))
-        {
-            self.found.without_policies = Some(tree::relation_sql(relation));
-        }
-        if let Some(reference) = self.add(copy, relation, Access::Read)? {
+        if let Some(reference) = self.add(copy, relation, Access::Read) {
             reference.copied =
                 Some(if columns.is_empty() { "*".to_owned() } else { columns.join(", ") });
         }
-        Ok(())
     }
 
-    fn add(
-        &mut self,
-        query: &Value,
-        relation: &Value,
-        access: Access,
-    ) -> Result<Option<&mut Reference>, Refusal> {
-        let name = text(&relation["relname"]);
-        if self.found.without_policies.is_none() {
-            self.note(name, Use::Read)?;
+    fn add(&mut self, query: &Value, relation: &Value, access: Access) -> Option<&mut Reference> {
+        let (name, sql) = (text(&relation["relname"]), tree::relation_sql(relation));
+        if is_cte(relation) {
+            return None;
         }
-        if !self.is_partial(name) {
+        self.note(name, Use::Read);
+        if !matches!(access, Access::Read | Access::Lock) {
+            // A new row has no children.
+            let may_borrow = self.found.writes_anywhere || access != Access::Insert;
+            self.note(name, Use::Write);
+            self.found.writes_anywhere &= may_borrow;
+            self.found.writes_anywhere |=
+                self.known.schema.children.iter().any(|child| child == name);
+        }
+        self.found.relations.insert(sql.clone());
+        if !self.known.is_partial(relation) && self.known.view(relation).is_none() {
             self.found.has_others = true;
-            return Ok(None);
+            return None;
         }
+        let system_columns =
+            self.compared.iter().flat_map(|it| system_columns::of(query, relation, it)).collect();
         self.found.all.push(Reference {
             name: name.to_owned(),
-            sql: tree::relation_sql(relation),
+            sql,
+            table: self.known.table(relation).cloned(),
+            query: self.known.view(relation).cloned(),
             location: tree::location(relation),
             has_alias: !relation["alias"].is_null(),
             access,
-            keys: None,
-            filters: Vec::new(),
-            copied: None,
-            grouped: None,
-            system_columns: self
-                .compared
-                .iter()
-                .flat_map(|compared| system_columns::of(query, relation, compared))
-                .collect(),
+            is_restricted: self.known.relation(relation).is_some_and(|it| it.is_restricted),
+            system_columns,
+            ..Reference::default()
         });
-        Ok(self.found.all.last_mut())
+        self.found.all.last_mut()
+    }
+}
+
+/// Whether a locking clause applies to this FROM item.
+fn is_locked(query: &Value, item: &Value) -> bool {
+    let alias = item["alias"]["aliasname"].as_str().unwrap_or(text(&item["relname"]));
+    let mut lists =
+        list(&query["locking_clause"]).iter().map(|clause| list(&open(clause).1["locked_rels"]));
+    lists.any(|tables| {
+        tables.is_empty() || tables.iter().any(|table| open(table).1["relname"] == alias)
+    })
+}
+
+fn locking_sql(clause: &Value) -> String {
+    let strength = match variant(&clause["strength"]) {
+        Some(LockClauseStrength::LcsForkeyshare) => "key share",
+        Some(LockClauseStrength::LcsForshare) => "share",
+        Some(LockClauseStrength::LcsFornokeyupdate) => "no key update",
+        _ => "update",
+    };
+    match variant(&clause["wait_policy"]) {
+        Some(LockWaitPolicy::LockWaitSkip) => format!("for {strength} skip locked"),
+        Some(LockWaitPolicy::LockWaitError) => format!("for {strength} nowait"),
+        _ => format!("for {strength}"),
     }
 }
 
 /// The shard key of each row of an `INSERT … VALUES`.
-fn inserted_keys<'a>(insert: &'a Value, table: &Table) -> Option<Vec<&'a Value>> {
-    let place = match list(&insert["cols"]) {
-        [] => table.columns.iter().position(|column| column.name == table.key),
-        columns => columns.iter().position(|column| open(column).1["name"] == table.key),
-    }?;
-    let rows = list(&fields(&insert["select_stmt"], "SelectStmt")?["values_lists"]);
-    rows.first()?;
-    rows.iter().map(|row| list(row).get(place)).collect()
+fn inserted_keys(insert: &Value, table: &Table) -> Option<Vec<Key>> {
+    let place = origins::inserted_position(insert, table, &table.key)?;
+    let rows = &fields(&insert["select_stmt"], "SelectStmt")?["values_lists"];
+    list(rows).first().filter(|_| tree::find(rows, "AStar").is_empty())?;
+    list(rows).iter().map(|row| scope::key(list(row).get(place)?, table.r#type)).collect()
 }

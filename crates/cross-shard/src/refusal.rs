@@ -55,6 +55,15 @@ impl Refusal {
         }
     }
 
+    /// The same as `synapsedb.reject_unplanned()`.
+    pub(crate) fn unplanned(table: &str) -> Self {
+        Self {
+            sqlstate: UNSUPPORTED,
+            message: format!("cannot use partially stored table {table} indirectly"),
+            hint: "Name the table in the statement, and not in a function, policy, rule or updated view.",
+        }
+    }
+
     pub(crate) fn indirect(name: &str) -> Self {
         Self {
             sqlstate: UNSUPPORTED,

@@ -1,15 +1,18 @@
 //! Generates the SQL with which a statement runs on a node that lacks some of its shards.
 
-use std::ops::Range;
+use std::collections::BTreeSet;
 
 use synapsedb_core::shard::ShardSet;
+use synapsedb_core::shard::key::KeyType;
 use synapsedb_pg::quote;
 
 use crate::analysis::Analysis;
 use crate::expression::{self, LOCAL, local, remote};
 use crate::parameters::Parameters;
+use crate::pushdown::Pushdown;
 use crate::references::{Access, Reference};
 use crate::refusal::Refusal;
+use crate::tokens::{Edit, Tokens};
 
 /// One execution of a statement.
 #[derive(Clone, Copy)]
@@ -24,190 +27,268 @@ pub struct Execution<'a> {
     pub has_borrowed: bool,
 }
 
-impl Execution<'_> {
+impl<'a> Execution<'a> {
+    /// The tables that the rewritten statement may scan on its node; `None` for all that it names.
+    pub(crate) fn scanned_tables(&self) -> Result<Option<BTreeSet<&'a str>>, Refusal> {
+        let mut tables = BTreeSet::new();
+        for reference in self.analysis.tables() {
+            let (name, is_collected) = (reference.qualified(), self.is_collected(reference));
+            let is_missing = !self.missing(reference).is_empty();
+            if let Some(column) = reference
+                .system_columns
+                .iter()
+                .find(|it| is_collected || is_missing && !it.accepts_copy)
+            {
+                return Err(Refusal::system_column(&reference.name, &column.name));
+            } else if is_collected || reference.access == Access::Insert {
+                continue;
+            } else if reference.access == Access::Read && is_missing
+                || self
+                    .analysis
+                    .hidden
+                    .get(name)
+                    .is_some_and(|it| !it.without(self.stored).is_empty())
+            {
+                return Err(Refusal::unplanned(name));
+            }
+            tables.insert(name);
+        }
+        self.add_pushed_down(self.analysis, &mut tables);
+        Ok(self.analysis.is_resolved.then_some(tables))
+    }
+
     /// The statement, reading the missing shards through a ticket.
     ///
     /// # Errors
     /// Its text cannot be scanned.
     pub fn reading(&self, ticket: &str) -> Result<String, Refusal> {
-        let Analysis { text, references, pushdown, query_start, qualified_columns, .. } =
-            self.analysis;
-        if let Some(pushdown) =
-            pushdown.as_ref().filter(|pushdown| pushdown.tables.len() == 1 || !self.has_borrowed)
-        {
-            let (explain, query) = text.split_at(*query_start);
-            return Ok(explain.to_owned()
-                + &pushdown.sql(
-                    query,
-                    ticket,
-                    self.analysis.needs(self.parameters).read.0.cast_signed(),
-                ));
-        }
-        let (tokens, mut edits) = (Tokens::of(text)?, Vec::new());
-        for (place, reference) in references.all.iter().enumerate() {
-            let Some(source) = self.source(place, reference, ticket)? else { continue };
-            edits.push(tokens.replace(reference, source));
-            edits.extend(reference.grouped.clone().map(|(at, columns)| (at..at, columns)));
-            for (_, location) in
-                qualified_columns.iter().filter(|(table, _)| *table == reference.name)
-            {
-                edits.push((*location..tokens.end(tokens.at(*location) + 1), String::new()));
-            }
-        }
-        edits.sort_by_key(|(range, _)| (range.start, range.end));
-        edits.dedup();
-        let mut sql = text.clone();
-        edits
-            .into_iter()
-            .rev()
-            .for_each(|(range, replacement)| sql.replace_range(range, &replacement));
-        Ok(sql)
+        self.rewrite(self.analysis, ticket)
     }
 
     /// The expressions that borrow the rows that the statement may change, each preceded by a comma. They refer to the
     /// parameters whose numbers are added to `used`, by their positions there.
     pub fn borrowing(&self, used: &mut Vec<usize>) -> String {
         let mut sql = String::new();
-        for (place, reference) in self.analysis.references.all.iter().enumerate() {
-            if let Some(view) = self.view(place) {
-                sql.push_str(&view.borrowing(used));
-            } else if let Some(shards) = self.missing(reference, Access::Change) {
-                let condition = renumber(&self.condition(reference), used);
-                if condition.contains(LOCAL) {
-                    sql.push_str(&format!(
-                        ", exists (select from {} t where false and {})",
-                        reference.sql,
-                        local(&condition)
-                    ));
-                }
-                let (table, condition) = (quote::literal(&reference.sql), remote(&condition));
-                let path = "pg_catalog.current_setting('search_path')";
-                sql.push_str(&format!(
-                    ", synapsedb.borrow({table}, '{shards}', {condition}, {path})"
-                ));
+        for reference in self.analysis.tables() {
+            let (shards, planned) = (self.shards(reference), reference.planned.as_ref());
+            if self.missing(reference).is_empty()
+                || matches!(reference.access, Access::Read | Access::Insert)
+                || planned.is_some_and(|rows| rows.condition == "false")
+            {
+                continue;
             }
+            let condition = renumber(&self.condition(reference), used);
+            if expression::parameters(&condition).next().is_some() {
+                // This gives the parameters their types.
+                sql += &format!(
+                    ", exists (select from {} t where false and {})",
+                    reference.sql,
+                    local(&condition)
+                );
+            }
+            let arguments =
+                format!("{}, '{shards}', {}", quote::literal(&reference.sql), remote(&condition));
+            sql += &match planned.and_then(|rows| rows.first.as_ref()) {
+                Some((order, count)) => {
+                    let locking = self
+                        .analysis
+                        .references
+                        .locking
+                        .first()
+                        .filter(|_| reference.access == Access::Lock);
+                    let locking = locking.map_or("", String::as_str);
+                    format!(
+                        ", synapsedb.borrow_first({arguments}, {}, {count}, '{locking}')",
+                        remote(order)
+                    )
+                }
+                None => format!(
+                    ", synapsedb.borrow({arguments}, pg_catalog.current_setting('search_path'))"
+                ),
+            };
         }
         sql
     }
 
-    fn view(&self, place: usize) -> Option<Self> {
-        Some(Self { analysis: self.analysis.views.get(&place)?, ..*self })
-    }
-
-    /// The shards of a reference with this access, if the node lacks any.
-    fn missing(&self, reference: &Reference, access: Access) -> Option<i64> {
-        let shards = self.analysis.shards(reference, self.parameters);
-        (reference.access == access && !shards.without(self.stored).is_empty())
-            .then_some(shards.0.cast_signed())
-    }
-
-    /// What replaces a reference in a FROM clause.
-    fn source(
-        &self,
-        place: usize,
-        reference: &Reference,
-        ticket: &str,
-    ) -> Result<Option<String>, Refusal> {
-        let name = &reference.sql;
-        if let Some(view) = self.view(place) {
-            if view.analysis.needs(&[]).read.without(self.stored).is_empty() {
-                return Ok(None);
-            }
-            // The first operand checks the privileges on the view.
-            return Ok(Some(format!(
-                "(select * from {name} where false union all ({}))",
-                view.reading(ticket)?
-            )));
+    /// Rewrites the statement or one of its views.
+    fn rewrite(&self, part: &'a Analysis, ticket: &str) -> Result<String, Refusal> {
+        if let Some(pushdown) = self.pushdown(part) {
+            let (explain, query) =
+                part.text.split_at(part.query.as_ref().map_or(0, |range| range.start));
+            let shards = part.tables().iter().fold(0, |all, it| all | self.shards(it));
+            return Ok(format!("{explain} {}", pushdown.sql(query, ticket, shards)));
         }
-        // The first argument returns no row. It gives the table and the parameters their types.
-        Ok(self.missing(reference, Access::Read).map(|shards| {
-            let condition = self.condition(reference);
-            let example = format!(
-                "(select coalesce(t.*) from {name} t where false and {})",
+        let (tokens, mut edits) = (Tokens::of(&part.text)?, Vec::new());
+        for (place, reference) in part.references.all.iter().enumerate() {
+            let source = match part.views.get(&place) {
+                Some(view) if !view.tables().iter().any(|it| self.is_collected(it)) => continue,
+                Some(view) if self.analysis.is_resolved => {
+                    format!("({})", self.rewrite(view, ticket)?)
+                }
+                // Without a plan, the first operand checks the privileges on the view.
+                Some(view) => {
+                    format!(
+                        "(select * from {} where false union all ({}))",
+                        reference.sql,
+                        self.rewrite(view, ticket)?
+                    )
+                }
+                None if self.is_collected(reference) => self.scan(reference, ticket),
+                None => continue,
+            };
+            edits.push(replace(&tokens, reference, source));
+            edits.extend(reference.grouped.iter().cloned());
+            for (_, location) in
+                part.qualified_columns.iter().filter(|(table, _)| *table == reference.name)
+            {
+                edits.push((*location..tokens.start(tokens.at(*location) + 2), String::new()));
+            }
+        }
+        edits.sort_by_key(|(range, _)| {
+            (range.start, !range.is_empty(), std::cmp::Reverse(range.end))
+        });
+        let (mut sql, mut done) = (String::new(), 0);
+        for (range, replacement) in edits {
+            if range.start >= done {
+                sql.extend([&part.text[done..range.start], &replacement]);
+                done = range.end;
+            }
+        }
+        Ok(sql + &part.text[done..])
+    }
+
+    /// A view is pushed down unless the enclosing query restricts its rows further.
+    fn pushdown(&self, part: &'a Analysis) -> Option<&'a Pushdown> {
+        let is_restricted = |it: &Reference| {
+            let conditions = |sql: &str| sql.matches(" and ").count();
+            let own: usize = it.filters.iter().map(|sql| 1 + conditions(sql)).sum();
+            it.is_in_view
+                && it.planned.as_ref().is_some_and(|rows| conditions(&rows.condition) > own)
+        };
+        part.pushdown.as_ref().filter(|pushdown| {
+            (pushdown.tables.len() == 1 || !self.has_borrowed)
+                && !self.analysis.references.is_opaque
+                && !part.references.all.iter().any(is_restricted)
+        })
+    }
+
+    /// The query that combines branches names their tables to obtain the types of the columns.
+    fn add_pushed_down(&self, part: &'a Analysis, tables: &mut BTreeSet<&'a str>) {
+        if self.pushdown(part).is_some() {
+            tables.extend(part.references.all.iter().map(Reference::qualified));
+        }
+        part.views.values().for_each(|view| self.add_pushed_down(view, tables));
+    }
+
+    fn shards(&self, reference: &Reference) -> i64 {
+        self.analysis.shards(reference, self.parameters).0.cast_signed()
+    }
+
+    fn missing(&self, reference: &Reference) -> ShardSet {
+        self.analysis.shards(reference, self.parameters).without(self.stored)
+    }
+
+    /// Whether a function replaces the reference. With a plan, that applies to all reads of a table or to none, so that
+    /// the guard rejects any that remains.
+    fn is_collected(&self, reference: &Reference) -> bool {
+        let is_read = |it: &Reference| it.access == Access::Read && !it.is_fixed;
+        let lacks_rows = |it: &Reference| {
+            is_read(it) && it.qualified() == reference.qualified() && !self.missing(it).is_empty()
+        };
+        lacks_rows(reference)
+            || is_read(reference)
+                && self.analysis.is_resolved
+                && reference.system_columns.is_empty()
+                && self.analysis.tables().into_iter().any(lacks_rows)
+    }
+
+    /// What replaces a table in a FROM clause.
+    fn scan(&self, reference: &Reference, ticket: &str) -> String {
+        let (mut condition, shards) = (self.condition(reference), self.shards(reference));
+        let example = match &reference.planned {
+            Some(rows) => {
+                condition.extend(
+                    rows.first.iter().map(|(order, count)| format!("{order} limit {count}")),
+                );
+                format!("null::{}", reference.qualified())
+            }
+            // It returns no row, and gives the table and the parameters their types.
+            None => format!(
+                "(select coalesce(t.*) from {} t where false and {})",
+                reference.sql,
                 local(&condition)
-            );
-            format!(
-                "synapsedb.scan_shards({example}, '{ticket}', '{shards}', {})",
-                remote(&condition)
-            )
-        }))
+            ),
+        };
+        format!("synapsedb.scan_shards({example}, '{ticket}', '{shards}', {})", remote(&condition))
     }
 
     fn condition(&self, reference: &Reference) -> String {
         let is_typed = |number: usize| {
-            self.parameters
-                .get(number.wrapping_sub(1))
-                .is_some_and(|known| known.r#type != 0 || self.analysis.has_one_type(number))
+            let is_inferred = reference.access != Access::Read || reference.planned.is_none();
+            let parameter = self.parameters.get(number.wrapping_sub(1));
+            parameter.is_some_and(|it| {
+                it.r#type != 0 || is_inferred && self.analysis.has_one_type(number)
+            })
         };
-        let filters =
-            reference.filters.iter().filter(|sql| expression::parameters(sql).all(is_typed));
-        filters.fold("true".to_owned(), |all, sql| all + " and " + sql)
+        let planned = reference.planned.as_ref().map_or("true", |rows| &rows.condition);
+        let filters = reference
+            .filters
+            .iter()
+            .filter(|_| reference.planned.is_none())
+            .chain(&reference.joins);
+        let filters = filters.filter(|sql| expression::parameters(sql).all(is_typed));
+        filters
+            .chain(&self.key_condition(reference))
+            .fold(planned.to_owned(), |all, sql| all + " and " + sql)
+    }
+
+    /// A key can come from a join or an enclosing query, and is then in no other condition.
+    fn key_condition(&self, reference: &Reference) -> Option<String> {
+        let table = reference.table.as_ref()?;
+        let literal = |value: &String| match table.r#type {
+            KeyType::Integer => Some(value.trim().parse::<i64>().ok()?.to_string()),
+            KeyType::Text | KeyType::Uuid => Some(quote::literal(value)),
+        };
+        let values: Option<Vec<_>> =
+            self.analysis.keys(reference, self.parameters)?.iter().map(literal).collect();
+        Some(format!("t.{} in ({})", quote::ident(&table.key), values?.join(", ")))
     }
 }
 
 fn renumber(sql: &str, used: &mut Vec<usize>) -> String {
+    let start = used.len();
+    used.extend(BTreeSet::from_iter(expression::parameters(sql)));
     let piece = |(place, piece): (usize, &str)| match piece
         .strip_prefix('$')
         .and_then(|digits| digits.parse().ok())
     {
         Some(number) if place % 2 == 1 => {
-            used.push(number);
-            format!("${}", used.len())
+            format!("${}", start + used[start..].partition_point(|it| *it <= number))
         }
         _ => piece.to_owned(),
     };
     sql.split(LOCAL).enumerate().map(piece).collect::<Vec<_>>().join(&LOCAL.to_string())
 }
 
-/// The tokens of a statement, without comments.
-struct Tokens<'a> {
-    text: &'a str,
-    spans: Vec<Range<usize>>,
-}
-
-impl<'a> Tokens<'a> {
-    fn of(text: &'a str) -> Result<Self, Refusal> {
-        let tokens = pg_query::scan(text).map_err(|_| Refusal::unreadable())?.tokens;
-        let spans = tokens.iter().map(|token| token.start as usize..token.end as usize);
-        let is_code = |span: &Range<usize>| {
-            !matches!(text.get(span.start..span.start + 2), Some("--" | "/*"))
-        };
-        Ok(Self { text, spans: spans.filter(is_code).collect() })
+/// The edit that replaces a reference by `source`.
+fn replace(tokens: &Tokens<'_>, reference: &Reference, mut source: String) -> Edit {
+    let mut first = tokens.at(reference.location);
+    let mut next = tokens.after_name(first);
+    if !reference.has_alias {
+        source = format!("{source} as {}", quote::ident(&reference.name));
     }
-
-    fn at(&self, location: usize) -> usize {
-        self.spans.partition_point(|span| span.start < location)
+    if tokens.is(first.wrapping_sub(1), "(") && tokens.is(first.wrapping_sub(2), "only") {
+        (first, next) = (first - 1, next + 1);
     }
-
-    fn end(&self, at: usize) -> usize {
-        self.spans.get(at).map_or(self.text.len(), |span| span.end.max(span.start))
-    }
-
-    fn is(&self, at: usize, word: &str) -> bool {
-        self.spans
-            .get(at)
-            .and_then(|span| self.text.get(span.clone()))
-            .is_some_and(|it| it.eq_ignore_ascii_case(word))
-    }
-
-    /// The edit that replaces a reference by `source`.
-    fn replace(&self, reference: &Reference, mut source: String) -> (Range<usize>, String) {
-        let (mut first, mut last) = (self.at(reference.location), self.at(reference.location));
-        while self.is(last + 1, ".") {
-            last += 2;
+    first -= usize::from(tokens.is(first.wrapping_sub(1), "only"));
+    next += usize::from(tokens.is(next, "*"));
+    if let Some(columns) = &reference.copied {
+        source = format!("(select {columns} from {source})");
+        if tokens.is(next, "(") {
+            next = tokens.closing(next) + 1;
         }
-        if !reference.has_alias {
-            source = format!("{source} as {}", quote::ident(&reference.name));
-        }
-        first -= usize::from(self.is(first.wrapping_sub(1), "only"));
-        if let Some(columns) = &reference.copied {
-            source = format!("(select {columns} from {source})");
-            if self.is(last + 1, "(") {
-                last = (last..self.spans.len()).find(|at| self.is(*at, ")")).unwrap_or(last);
-            }
-        } else if self.is(first.wrapping_sub(1), "table") {
-            (first, source) = (first - 1, format!("select * from {source}"));
-        }
-        (self.spans.get(first).map_or(0, |span| span.start)..self.end(last), format!(" {source} "))
+    } else if tokens.is(first.wrapping_sub(1), "table") {
+        (first, source) = (first - 1, format!("select * from {source}"));
     }
+    (tokens.start(first)..tokens.start(next), format!(" {source} "))
 }

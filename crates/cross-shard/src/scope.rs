@@ -7,11 +7,12 @@ use std::ops::Range;
 use pg_query::protobuf::{AExprKind, JoinType};
 use serde_json::Value;
 use synapsedb_core::shard::key::KeyType;
-use synapsedb_core::shard::schema::{Schema, Table};
+use synapsedb_core::shard::schema::Table;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
 
 use crate::expression;
+use crate::names::Names;
 use crate::parameters::Key;
 
 /// A table, subquery or function.
@@ -24,7 +25,7 @@ pub(crate) struct Item<'a> {
     pub(crate) table: Option<&'a Table>,
     /// Whether an outer join can replace its rows by nulls.
     is_nullable: bool,
-    conditions: Vec<Condition<'a>>,
+    pub(crate) conditions: Vec<Condition<'a>>,
     /// The values to which its shard key is restricted.
     pub(crate) keys: Option<Vec<Key>>,
 }
@@ -42,15 +43,16 @@ pub(crate) struct Scope<'a> {
     pub(crate) conditions: Vec<Condition<'a>>,
     /// Whether all joins are inner joins with plain conditions.
     pub(crate) is_product: bool,
-    /// Whether an unqualified name can denote the merged column of an outer join.
-    merges_columns: bool,
+    /// The columns of USING, whose types can differ from those of both tables. An empty name stands for any.
+    merged: Vec<&'a str>,
+    known: Names<'a>,
     outer: Option<&'a Scope<'a>>,
 }
 
 impl<'a> Scope<'a> {
     /// `from` has nodes, or the bare fields of a `RangeVar`.
     pub(crate) fn new(
-        schema: &'a Schema,
+        known: Names<'a>,
         from: &[&'a Value],
         condition: &'a Value,
         outer: Option<&'a Self>,
@@ -59,25 +61,20 @@ impl<'a> Scope<'a> {
             items: Vec::new(),
             conditions: Vec::new(),
             is_product: true,
-            merges_columns: false,
+            merged: Vec::new(),
+            known,
             outer,
         };
-        from.iter().for_each(|node| scope.add(schema, node));
+        from.iter().for_each(|node| scope.add(node));
         scope.restrict(tree::conjuncts(condition), scope.all(), scope.all());
-        while let Some((place, keys)) =
-            scope.all().filter(|place| scope.items[*place].keys.is_none()).find_map(|place| {
-                Some((
-                    place,
-                    scope.items[place]
-                        .conditions
-                        .iter()
-                        .find_map(|condition| scope.keys_in(place, condition))?,
-                ))
-            })
-        {
-            scope.items[place].keys = Some(keys);
-        }
+        scope.find_keys();
         scope
+    }
+
+    /// Adds the join condition of a `MERGE`, which restricts only its target.
+    pub(crate) fn restrict_target(&mut self, condition: &'a Value) {
+        self.restrict(tree::conjuncts(condition), self.all(), 0..1);
+        self.find_keys();
     }
 
     pub(crate) fn all(&self) -> Range<usize> {
@@ -88,20 +85,35 @@ impl<'a> Scope<'a> {
     pub(crate) fn column<'n>(
         &self,
         node: &'n Value,
-        mut visible: Range<usize>,
+        visible: Range<usize>,
     ) -> Option<(usize, &'n str)> {
-        let (alias, name) = match names(&fields(node, "ColumnRef")?["fields"])[..] {
-            [name] if !self.merges_columns => (None, name),
-            [.., alias, name] => (Some(alias), name),
-            _ => return None,
-        };
+        let (alias, name) = self.qualified_name(node)?;
         let has_it = |item: &Item<'_>| {
             alias.is_none_or(|alias| alias == item.alias)
-                && item
-                    .table
-                    .is_some_and(|table| table.columns.iter().any(|column| column.name == name))
+                && item.table.is_some_and(|table| table.column(name).is_some())
         };
-        Some((visible.find(|place| has_it(&self.items[*place]))?, name))
+        // Tables of different schemas can have the same name.
+        (self.items.iter().filter(|item| Some(item.alias) == alias).count() <= 1).then_some(())?;
+        Some((visible.into_iter().find(|place| has_it(&self.items[*place]))?, name))
+    }
+
+    /// The alias and the name in a reference to a column, unless a join may have merged it with a different one.
+    pub(crate) fn qualified_name<'n>(&self, node: &'n Value) -> Option<(Option<&'n str>, &'n str)> {
+        let is_common_key = |name: &str| {
+            self.items
+                .iter()
+                .all(|item| !item.is_nullable && item.table.is_some_and(|table| table.key == name))
+        };
+        match names(&fields(node, "ColumnRef")?["fields"])[..] {
+            [name]
+                if !self.merged.contains(&name) && !self.merged.contains(&"")
+                    || is_common_key(name) =>
+            {
+                Some((None, name))
+            }
+            [.., alias, name] => Some((Some(alias), name)),
+            _ => None,
+        }
     }
 
     /// The conditions on an item that other nodes can evaluate for its rows `t`.
@@ -113,36 +125,11 @@ impl<'a> Scope<'a> {
                 Some(format!("t.{}", quote::ident(name)))
             })
         };
-        self.items[place].conditions.iter().filter_map(print).collect()
-    }
-
-    /// If a query groups by the primary key of an item, its other columns need no aggregate. Only a table has a key, so
-    /// this returns a position in GROUP BY, and the columns to insert there for the function that replaces the table.
-    pub(crate) fn dependent_columns(&self, place: usize, query: &Value) -> Option<(usize, String)> {
-        let (item, targets) = (&self.items[place], list(&query["target_list"]));
-        let location_of = |name: &str| {
-            let is_it = |key: &&Value| {
-                let target = tree::integer(key)
-                    .and_then(|number| targets.get(usize::try_from(number - 1).ok()?));
-                self.column(target.map_or(key, |target| &open(target).1["val"]), self.all())
-                    == Some((place, name))
-            };
-            list(&query["group_clause"]).iter().find(is_it).map(|key| tree::location(open(key).1))
-        };
-        let (key, others): (Vec<_>, Vec<_>) =
-            item.table?.columns.iter().partition(|column| column.is_primary);
-        let location = key.iter().map(|column| location_of(&column.name)).min()??;
-        let used: Vec<_> = tree::find(query, "ColumnRef")
-            .into_iter()
-            .filter_map(|column| names(&column["fields"]).pop())
-            .collect();
-        let others = others
-            .iter()
-            .filter(|column| used.contains(&"") || used.contains(&column.name.as_str()));
-        Some((
-            location,
-            others.map(|column| quote::qualified(item.alias, &column.name) + ", ").collect(),
-        ))
+        let conditions = self.items[place].conditions.iter();
+        conditions
+            .filter(|it| !tree::find(it.node, "ColumnRef").is_empty())
+            .filter_map(print)
+            .collect()
     }
 
     /// The two items whose shard keys a condition equates.
@@ -165,16 +152,25 @@ impl<'a> Scope<'a> {
         (self.items[pair[0]].table?.r#type == self.items[pair[1]].table?.r#type).then_some(pair)
     }
 
-    fn add(&mut self, schema: &'a Schema, node: &'a Value) {
+    fn find_keys(&mut self) {
+        while let Some((place, keys)) =
+            self.all().filter(|place| self.items[*place].keys.is_none()).find_map(|place| {
+                Some((
+                    place,
+                    self.items[place].conditions.iter().find_map(|it| self.keys_in(place, it))?,
+                ))
+            })
+        {
+            self.items[place].keys = Some(keys);
+        }
+    }
+
+    fn add(&mut self, node: &'a Value) {
         let (kind, fields) =
             if node["relname"].is_string() { ("RangeVar", node) } else { open(node) };
         if kind != "JoinExpr" {
             let alias = fields["alias"]["aliasname"].as_str().unwrap_or(text(&fields["relname"]));
-            let table = schema
-                .tables
-                .get(text(&fields["relname"]))
-                .and_then(Option::as_ref)
-                .filter(|_| lacks(&fields["alias"], &["colnames"]));
+            let table = self.known.table(fields).filter(|_| lacks(&fields["alias"], &["colnames"]));
             self.items.push(Item {
                 kind,
                 fields,
@@ -187,9 +183,9 @@ impl<'a> Scope<'a> {
             return;
         }
         let start = self.items.len();
-        self.add(schema, &fields["larg"]);
+        self.add(&fields["larg"]);
         let middle = self.items.len();
-        self.add(schema, &fields["rarg"]);
+        self.add(&fields["rarg"]);
         let end = self.items.len();
         let (restricted, nullable) = match variant(&fields["jointype"]) {
             Some(JoinType::JoinInner) => (start..end, 0..0),
@@ -199,7 +195,11 @@ impl<'a> Scope<'a> {
         };
         let merges = !lacks(fields, &["is_natural", "using_clause"]);
         self.is_product &= nullable.is_empty() && !merges;
-        self.merges_columns |= !nullable.is_empty() && merges;
+        self.merged.extend(
+            names(&fields["using_clause"])
+                .into_iter()
+                .chain((fields["is_natural"] == true).then_some("")),
+        );
         self.restrict(
             tree::conjuncts(&fields["quals"]).into_iter().chain(list(&fields["using_clause"])),
             start..end,
@@ -219,7 +219,10 @@ impl<'a> Scope<'a> {
     ) {
         for node in nodes {
             let condition = Condition { node, visible: visible.clone() };
-            for item in self.items[items.clone()].iter_mut().filter(|item| !item.is_nullable) {
+            let is_usable = !expression::is_overloaded(self.known.schema, node);
+            for item in
+                self.items[items.clone()].iter_mut().filter(|item| is_usable && !item.is_nullable)
+            {
                 item.conditions.push(condition.clone());
             }
             self.conditions.push(condition);
@@ -261,7 +264,7 @@ impl<'a> Scope<'a> {
 }
 
 /// The operands of `=` or `IN`.
-fn equality(node: &Value) -> Option<(&Value, &[Value])> {
+pub(crate) fn equality(node: &Value) -> Option<(&Value, &[Value])> {
     let fields = fields(node, "AExpr").filter(|fields| built_in(&fields["name"]) == "=")?;
     match variant(&fields["kind"])? {
         AExprKind::AexprOp => Some((&fields["lexpr"], std::slice::from_ref(&fields["rexpr"]))),
@@ -284,18 +287,25 @@ pub(crate) fn key(node: &Value, key_type: KeyType) -> Option<Key> {
                 .as_deref()
                 .or(fields["val"]["Fval"]["fval"].as_str())
                 .filter(|_| key_type == KeyType::Integer);
-            key_type
-                .shard_of_text(number.or(fields["val"]["Sval"]["sval"].as_str())?.as_bytes())
-                .map(Key::Literal)
+            Some(Key::Literal(number.or(fields["val"]["Sval"]["sval"].as_str())?.to_owned()))
         }
-        ("TypeCast", fields) if lacks(&fields["type_name"], &["typmods", "array_bounds"]) => {
-            match (built_in(&fields["type_name"]["names"]), key_type) {
-                ("int2" | "int4" | "int8", KeyType::Integer)
-                | ("text" | "varchar", KeyType::Text)
-                | ("uuid", KeyType::Uuid) => key(&fields["arg"], key_type),
-                _ => None,
-            }
+        ("TypeCast", fields)
+            if lacks(&fields["type_name"], &["array_bounds"])
+                && is_key_type(&fields["type_name"], key_type) =>
+        {
+            key(&fields["arg"], key_type)
         }
         _ => None,
     }
+}
+
+/// Whether a cast to this type, or to an array of it, preserves keys.
+pub(crate) fn is_key_type(name: &Value, key_type: KeyType) -> bool {
+    lacks(name, &["typmods"])
+        && matches!(
+            (built_in(&name["names"]), key_type),
+            ("int2" | "int4" | "int8", KeyType::Integer)
+                | ("text" | "varchar", KeyType::Text)
+                | ("uuid", KeyType::Uuid)
+        )
 }

@@ -4,7 +4,7 @@
 use serde_json::json;
 use synapsedb_core::shard::schema::Schema;
 
-use crate::{Analysis, check_fast_path};
+use crate::{Analysis, Encoding, check_fast_path};
 
 fn schema() -> Schema {
     let column = |name| json!({ "name": name, "is_generated": false, "is_primary": name == "k" });
@@ -32,7 +32,7 @@ fn only_conditions_that_restrict_a_table_select_its_shards() {
         ("insert into t (v, k) values (1, 2), (3, 2)", 0, 1),
         ("insert into t (v) values (1)", 0, 64),
     ] {
-        let needs = Analysis::of(&schema(), sql.as_bytes()).unwrap().unwrap().needs(&[]);
+        let needs = Analysis::of(&schema(), sql.as_bytes(), Encoding::Utf8).unwrap().needs(&[]);
         assert_eq!((needs.read.len(), needs.written.len()), (read, written), "{sql}");
     }
 }
@@ -48,7 +48,7 @@ fn only_combinable_queries_are_pushed_down() {
         ("select sum(v) over () from t limit 1", false),
         ("select count(*) from t where v < random()", false),
     ] {
-        let analysis = Analysis::of(&schema(), sql.as_bytes()).unwrap().unwrap();
+        let analysis = Analysis::of(&schema(), sql.as_bytes(), Encoding::Utf8).unwrap();
         assert_eq!(analysis.pushdown.is_some(), is_pushed, "{sql}");
     }
 }

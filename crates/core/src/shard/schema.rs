@@ -24,6 +24,18 @@ pub struct Schema {
     pub key_types: BTreeMap<String, Vec<KeyType>>,
     /// The sequences that alone keep a column unique, and their tables.
     pub serials: Vec<String>,
+    /// Whether the server rejects unplanned reads. That of release 0.3.0 does not, and lacks the following fields.
+    #[serde(default)]
+    pub is_guarded: bool,
+    /// The fully stored tables that reference a partially stored table.
+    #[serde(default)]
+    pub children: Vec<String>,
+    /// The aggregate functions.
+    #[serde(default)]
+    pub aggregates: Vec<String>,
+    /// The operators and built-in functions whose names can denote user code that other nodes must not run.
+    #[serde(default)]
+    pub overloaded: Vec<String>,
 }
 
 impl Schema {
@@ -44,6 +56,21 @@ pub struct Table {
     pub r#type: KeyType,
     /// All columns, in order.
     pub columns: Vec<Column>,
+    /// For each unique index, the columns in which a conflicting row equals the values of an `INSERT`.
+    #[serde(default)]
+    pub unique: Vec<Vec<String>>,
+}
+
+impl Table {
+    /// The column with this name.
+    pub fn column(&self, name: &str) -> Option<&Column> {
+        self.columns.iter().find(|column| column.name == name)
+    }
+
+    /// The names of the columns of the primary key.
+    pub fn primary_key(&self) -> impl Iterator<Item = &str> {
+        self.columns.iter().filter(|column| column.is_primary).map(|column| column.name.as_str())
+    }
 }
 
 /// A column of a table.
@@ -55,6 +82,11 @@ pub struct Column {
     pub is_generated: bool,
     /// Whether it is part of the primary key.
     pub is_primary: bool,
+    /// Its type as SQL, if that is built in or an enumeration.
+    pub r#type: Option<String>,
+    /// Whether `GROUP BY` may be unable to compare its values.
+    #[serde(default)]
+    pub lacks_equality: bool,
 }
 
 /// What a statement does with an object.

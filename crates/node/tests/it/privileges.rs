@@ -38,6 +38,11 @@ async fn every_function_pins_its_search_path() {
             and (prosqlbody is null or prosecdef)
         order by 1";
     let exceptions = [
+        // An aggregate.
+        "any_value|f|t",
+        // These resolve the names of the caller's query, with the caller's privileges.
+        "begin_plan|f|t",
+        "borrow_first|f|t",
         // Contains only qualified names.
         "canonical|f|t",
         // Like capture_ddl.
@@ -50,6 +55,8 @@ async fn every_function_pins_its_search_path() {
         // These evaluate the expressions of a table as its writer.
         "fill_generated_columns|f|f",
         "fill_row|f|t",
+        // Contains no names.
+        "first_argument|f|t",
         // Runs a part of the caller's query, with the caller's privileges.
         "gather_shards|f|t",
         // Commits, which a SET clause forbids. Only the agent can call it.

@@ -82,6 +82,8 @@ pub static SCHEMA: InternalSchema = InternalSchema {
         sharding::TABLE_RULES,
         sharding::SHARD_DEPENDENTS,
         sharding::SHARD_DEFINITIONS,
+        sharding::SHARD_GUARD,
+        sharding::SHARD_PLANS,
         transactions::GLOBAL,
         router::SEQUENCE_VALUES,
         sequences::UNDIVIDED_SEQUENCES,

@@ -33,6 +33,7 @@ pub(super) fn text(cluster: &Cluster, node: &Node) -> String {
         read = cluster.read_port,
         write = cluster.write_port,
         split = split,
+        fetch_limit = if cluster.limits_fetches { "enforce_fetch_rows_max = true\n" } else { "" },
         raft = ports.raft,
         gossip = ports.gossip,
         deadlock = ports.deadlock,

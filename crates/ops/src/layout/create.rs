@@ -183,6 +183,7 @@ fn save_intent(
         http_token,
         quorum_by_default: true,
         rejects_incomplete: true,
+        limits_fetches: true,
         data: options.data.clone(),
     };
     write_json(&cluster.data.join(CLUSTER_FILE), &cluster, 0o600)?;

@@ -91,6 +91,9 @@ pub struct Cluster {
     /// The same for `failover.incomplete = "reject"`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     rejects_incomplete: bool,
+    /// The same for `router.enforce_fetch_rows_max`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    limits_fetches: bool,
     /// The nodes, node 1 first.
     pub nodes: Vec<Node>,
     /// The cluster's directory: where the file was found.

@@ -61,6 +61,8 @@ struct Words<'a> {
     start: usize,
     /// The offset after its last token.
     end: usize,
+    /// Like `start`, including the opening parentheses before the verb.
+    outer_start: Option<usize>,
     count: usize,
     previous: &'a [u8],
     concurrently: bool,
@@ -83,6 +85,7 @@ fn statements(text: &[u8]) -> impl Iterator<Item = Words<'_>> {
                 if words.count == 0 {
                     words.start = token.start;
                 }
+                words.outer_start.get_or_insert(token.start);
                 words.end = token.end;
                 words.push(token.kind, &text[token.start..token.end]);
             } else if words.count > 0 {
@@ -96,6 +99,11 @@ fn statements(text: &[u8]) -> impl Iterator<Item = Words<'_>> {
 /// The texts of the statements of a query string, without opening parentheses before their verbs.
 pub fn texts(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     statements(text).map(|words| &text[words.start..words.end])
+}
+
+/// Like [`texts`], with those parentheses.
+pub fn full_texts(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    statements(text).map(|words| &text[words.outer_start.unwrap_or(words.start)..words.end])
 }
 
 impl CommitPoint {

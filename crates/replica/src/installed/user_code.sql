@@ -119,7 +119,8 @@ begin
                     union all
                     select indpred::text from pg_index where indrelid = relation
                     union all
-                    select stxexprs::text from pg_statistic_ext where stxrelid = relation
+                    select stxexprs::text from pg_statistic_ext
+                    where stxrelid = relation and stxnamespace is distinct from to_regnamespace('pg_synapsedb')
                     union all
                     select d.adbin::text from pg_attrdef d join pg_attribute a on (a.attrelid, a.attnum) = (d.adrelid, d.adnum)
                     where d.adrelid = relation and a.attgenerated <> ''

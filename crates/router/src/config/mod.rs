@@ -32,6 +32,10 @@ pub struct Config {
     pub split_names_max_age_ms: u64,
     /// Texts whose verdict the split endpoint keeps, of one database on one worker.
     pub split_texts_max: usize,
+    /// How many rows of partially stored tables a statement can fetch from other nodes; 0 for any number.
+    pub fetch_rows_max: u32,
+    /// Whether a statement that fetches more rows fails, instead of receiving a warning.
+    pub enforce_fetch_rows_max: bool,
     /// Load balancers, as addresses or networks: what they say of a client's address by the PROXY protocol is believed.
     #[serde(deserialize_with = "networks")]
     pub proxy_protocol_from: Vec<IpNet>,
@@ -129,6 +133,8 @@ impl Default for Config {
             split_listen: None,
             split_names_max_age_ms: 10_000,
             split_texts_max: 4_096,
+            fetch_rows_max: 100_000,
+            enforce_fetch_rows_max: false,
             proxy_protocol_from: Vec::new(),
             clients_max: 2_000,
             user_clients_max: 0,

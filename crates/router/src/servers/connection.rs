@@ -63,6 +63,7 @@ pub(crate) struct Connection {
     pub(crate) trailing_call: Option<TrailingCall>,
     /// Its session has opened an endpoint bracket in the WAL, which the router must close.
     pub(crate) is_bracketed: bool,
+    pub(crate) routine_plans: RoutinePlans,
     /// Whether `synapsedb.commit_scope` was other than `local` when it was opened, from whatever source.
     pub(crate) starts_global: bool,
     /// Its initial `default_transaction_isolation` is `serializable`.
@@ -333,6 +334,15 @@ pub(crate) fn row(body: &Bytes) -> io::Result<Vec<Option<String>>> {
     Ok(row.values().iter().map(|value| value.as_ref().map(text)).collect())
 }
 
+/// Whether a session has cached plans of routines that read partially stored tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RoutinePlans {
+    None,
+    Cached,
+    /// DISCARD PLANS was sent.
+    Discarded,
+}
+
 /// A newly opened server connection, with the server's notices for the client.
 pub(crate) struct NewConnection {
     pub(crate) server: Connection,
@@ -468,6 +478,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         expected: PendingResponses::default(),
         trailing_call: None,
         is_bracketed: false,
+        routine_plans: RoutinePlans::None,
         starts_global: false,
         starts_serializable: false,
         sequence_function: None,

@@ -101,9 +101,9 @@ impl ResponseForwarder<'_> {
             let is_own = server.expected.is_marking()
                 || server.expected.is_prelude()
                 || self.commit.wrapper.is_ending();
-            let is_trailing =
-                server.trailing_call.as_ref().is_some_and(TrailingCall::is_responding);
-            if !is_trailing && (whole > EXAMINED_BYTES_MAX || !is_examined(tag) && !is_own) {
+            let is_awaited = is_own && self.shards.awaits_plan()
+                || server.trailing_call.as_ref().is_some_and(TrailingCall::is_responding);
+            if !is_awaited && (whole > EXAMINED_BYTES_MAX || !is_examined(tag) && !is_own) {
                 let here = whole.min(data.len() - at);
                 if is_dropped {
                     splice.drop(at, at + here);
@@ -207,6 +207,7 @@ impl ResponseForwarder<'_> {
     }
 
     fn error(&mut self, server: &mut Connection, body: &[u8]) -> Action {
+        let of_shards = self.shards.note_error(server, body);
         if let Some(action) = self.commit.warnings.take_error(body) {
             return action;
         }
@@ -225,7 +226,7 @@ impl ResponseForwarder<'_> {
         self.client.copy_changed(server);
         let Action::Pass = action else { return action };
         let replacement = unknown_gid::error_for(body, &self.context.cluster().state.borrow());
-        replacement.map_or(Action::Pass, Action::Replace)
+        replacement.or(of_shards).map_or(Action::Pass, Action::Replace)
     }
 
     fn notice(&mut self, body: &[u8]) -> Action {
@@ -328,6 +329,10 @@ impl ResponseForwarder<'_> {
                 true
             }
             backend::DATA_ROW if self.completion.maintenance.takes_row(body) => true,
+            backend::DATA_ROW if self.shards.awaits_plan() => {
+                self.shards.note_plan_row(body);
+                true
+            }
             backend::DATA_ROW if self.commit.scope.is_probing() => {
                 self.commit.scope.note_row(body);
                 true

@@ -1,7 +1,7 @@
 //! The state that the sessions of one worker share. A worker runs on one thread and does not share this state with
 //! others.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use synapsedb_pg::sql::traits_cache::TraitsCache;
 use super::commit::outcome::Markers;
 use super::pid;
 use super::split::catalog::Catalogs;
-use super::statements::shared::Statements;
+use super::statements::shared::{Statement, Statements};
 use crate::config::Config;
 use crate::config::reload::{ActiveConfig, CachedConfig};
 use crate::route::Routes;
@@ -48,6 +48,9 @@ pub(crate) struct Worker {
     pub(super) spliced: RefCell<Vec<u8>>,
     /// The digests of statements whose transactions later needed the primary.
     pub(super) on_primary: RefCell<std::collections::HashSet<u64>>,
+    /// What statements do with partially stored tables.
+    pub(super) analyses: RefCell<synapsedb_cross_shard::Cache>,
+    pub(super) permit_statement: OnceCell<Rc<Statement>>,
     /// The split endpoint's classifications of statements.
     pub(super) catalogs: Catalogs,
     pub(super) schema: Arc<SchemaVersion>,
@@ -70,6 +73,8 @@ impl Worker {
             scratch: RefCell::new(vec![0; READ_BYTES].into()),
             spliced: RefCell::default(),
             on_primary: RefCell::default(),
+            analyses: RefCell::default(),
+            permit_statement: OnceCell::new(),
             catalogs: Catalogs::default(),
             // Not where those of the agent before began, which may be handed over.
             next_session: Cell::new(rand::random()),

@@ -128,6 +128,16 @@ pub(crate) fn error_field(body: &[u8], field: u8) -> Option<&str> {
     None
 }
 
+/// The ErrorResponse with this body, in which a field has another value.
+pub(crate) fn with_error_field(body: &[u8], field: u8, value: &str) -> bytes::Bytes {
+    let (replacement, mut message) = ([&[field], value.as_bytes(), b"\0"].concat(), Vec::new());
+    let fields = body
+        .split_inclusive(|byte| *byte == 0)
+        .map(|it| if it[0] == field { &replacement[..] } else { it });
+    put_message(&mut message, b'E', &Vec::from_iter(fields));
+    message.into()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -12,7 +12,7 @@ use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::maintenance_service::MaintenanceService;
 use synapsedb_cluster::replication_service::ReplicationService;
 use synapsedb_core::ids::NodeId;
-use synapsedb_cross_shard::{Analysis, is_definition};
+use synapsedb_cross_shard::Unguarded;
 use synapsedb_jobs::{Liveness, StepError};
 use synapsedb_pg::sql::script::Kind;
 
@@ -120,24 +120,19 @@ impl Member {
     /// Checks what can be checked before anything runs: that no applied file has changed, that no statement needs the
     /// shards of other nodes, and that the nodes that respond have the extensions.
     pub(super) async fn check(&self, scripts: &[Script], history: &History) -> Result<()> {
-        let (mut extensions, mut has_new_object) = (Vec::new(), false);
+        let (mut extensions, mut unguarded) = (Vec::new(), Unguarded::default());
         let partial = self.server.partial_schema().await?;
         for script in scripts {
             let start = history.resume_at(script)?.unwrap_or(script.statements.len());
             for statement in &script.statements[start..] {
                 if let Some(schema) = &partial {
-                    let analysis = Analysis::of(schema, statement.text.as_bytes());
                     anyhow::ensure!(
-                        analysis
-                            .as_ref()
-                            .is_ok_and(|found| !found.as_ref().is_some_and(Analysis::has_uses))
-                            && (!has_new_object || is_definition(statement.text.as_bytes())),
+                        unguarded.check(schema, statement.text.as_bytes()) == Ok(false),
                         "{}, line {}: the statement may use the rows of a partially stored table; run it at the write \
                          endpoint instead",
                         script.name,
                         statement.line
                     );
-                    has_new_object |= matches!(analysis, Ok(Some(_)));
                 }
                 if let Kind::Extension { name, version } = &statement.kind {
                     extensions.push((name.clone(), version.clone()));

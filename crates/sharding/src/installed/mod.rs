@@ -18,6 +18,9 @@ pub const SHARD_DEPENDENTS: Script =
     ("the dependents of partially stored tables", include_str!("shard_dependents.sql"));
 pub const SHARD_DEFINITIONS: Script =
     ("the digests of those dependents", include_str!("shard_definitions.sql"));
+pub const SHARD_GUARD: Script =
+    ("the guards against unplanned reads", include_str!("shard_guard.sql"));
+pub const SHARD_PLANS: Script = ("the resolution of names", include_str!("shard_plans.sql"));
 pub const SHARD_VOTES: Script = ("the votes of shard owners", include_str!("shard_votes.sql"));
 pub const COMMIT_GATE: Script = ("the commit gate", include_str!("commit_gate.sql"));
 pub const DRAWN_VALUES: Script = ("the checks of serial keys", include_str!("drawn_values.sql"));

@@ -124,6 +124,7 @@ begin
     perform synapsedb.run_locally(format('alter table %s replica identity full', oid::regclass))
     from pg_class where oid = any (tables) and relreplident <> 'f';
     perform synapsedb.refresh_shard_triggers(synapsedb.with_neighbors(tables));
+    perform synapsedb.refresh_guards();
     perform synapsedb.refresh_definitions(false) where not exists (select from synapsedb.placement where nodes = '{}');
 end
 $set$;
@@ -200,14 +201,13 @@ begin
         perform synapsedb.refuse_placement(relation, synapsedb.placement_obstacle(relation));
         perform synapsedb.check_serial_keys(relation);
         perform synapsedb.check_unvalidated(relation);
-        perform synapsedb.refuse_unnamed_calls();
         for dependent in select * from synapsedb.consumer_slots() name loop
             raise exception 'table % cannot be stored partially: replication slot "%" would miss its changes', relation, dependent.name
                 using errcode = 'feature_not_supported', detail = 'Nothing was changed.', hint = 'Drop the slot.';
         end loop;
     end if;
     for dependent in select distinct name from synapsedb.shard_dependents() where need = 'refused' and class = 'pg_proc'::regclass loop
-        raise notice 'routine % may use a partially stored table, so the endpoints refuse it', quote_ident(dependent.name)
+        raise notice 'routine % may use a partially stored table, which the endpoints would refuse', quote_ident(dependent.name)
             using hint = 'If it uses only the rows of one key, call synapsedb.set_shard_local().';
     end loop;
 end

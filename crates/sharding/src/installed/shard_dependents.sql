@@ -1,4 +1,5 @@
--- Finds the objects through which a statement can reach a partially stored table.
+-- Finds the objects through which a statement can reach a partially stored table. The source text of routines decides only which
+-- statements call a shard-local routine, and what is refused where no guard applies: in migration files, and by release 0.3.0.
 
 -- The routines that use only the rows of one key. A renamed routine must be declared again.
 create table if not exists synapsedb.shard_local_routine (signature text primary key);
@@ -33,7 +34,7 @@ $local$;
 create or replace function synapsedb.name_pattern(name text) returns text language sql immutable
     return e'(?<!\\w)' || pg_catalog.regexp_replace(pg_catalog.replace(name, '"', '""'), e'(\\W)', e'\\\\\\1', 'g') || e'(?!\\w)';
 
--- Refuses a statement of PREPARE that names one of these objects.
+-- For routers of release 0.3.0: refuses a statement of PREPARE that names one of these objects.
 create or replace function synapsedb.check_prepared(prepared text, objects text[]) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $check$
 begin
@@ -98,26 +99,9 @@ begin
     select r.class, r.object, coalesce(p.proname, c.relname)::text collate "default", r.on_write, r.need, r.key_type from reached r
     left join pg_proc p on (p.tableoid, p.oid) = (r.class, r.object) left join pg_class c on (c.tableoid, c.oid) = (r.class, r.object)
     -- The children of a partially stored table are in the shard of their parent.
-    where not (r.need = 'children' and r.object in (select relation from synapsedb.placement));
+    where not (r.need = 'children' and r.object in (select relation from synapsedb.placement)) and c.relpersistence is distinct from 't';
 end
 $dependents$;
-
--- A router finds only the routines that a statement names, or that its tables and views use.
-create or replace function synapsedb.refuse_unnamed_calls() returns void language plpgsql set search_path = pg_catalog, pg_temp as $unnamed$
-declare
-    caller text;
-begin
-    select pg_describe_object(d.classid, d.objid, 0) into caller from synapsedb.shard_dependents() r
-    join pg_depend d on (d.refclassid, d.refobjid) = (r.class, r.object)
-    where r.need = 'refused' and r.class = 'pg_proc'::regclass and (d.classid = any ('{pg_operator, pg_cast, pg_event_trigger, pg_type}'::regclass[])
-        or (d.classid, d.objid) in (select tableoid, oid from pg_constraint where contypid <> 0));
-    if found then
-        raise exception '% may use a partially stored table, and would see only some of its rows', caller
-            using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
-            hint = 'If its function reads no such table, call synapsedb.set_shard_local().';
-    end if;
-end
-$unnamed$;
 
 -- The JSON of synapsedb_core::shard::schema::Schema; null if every table is stored on all nodes.
 create or replace function synapsedb.partial_schema() returns jsonb language plpgsql stable
@@ -128,7 +112,8 @@ begin
     end if;
     return (with dependent as materialized (
         select d.*, c.relkind, exists (select from pg_class o
-            where o.relname = c.relname and o.oid <> c.oid and o.relkind in ('r', 'p', 'v', 'm', 'f')) as is_ambiguous
+            where o.relname = c.relname and o.oid <> c.oid and o.relkind in ('r', 'p', 'v', 'm', 'f') and o.relpersistence <> 't')
+            as is_ambiguous
         from synapsedb.shard_dependents() d left join pg_class c on (c.tableoid, c.oid) = (d.class, d.object)
     ), view as (
         -- A router expands a view with the caller's privileges, which must not select other policies than those of the view's owner.
@@ -139,13 +124,19 @@ begin
         from dependent where relkind = 'v' and need = 'rows'
     )
     select jsonb_build_object('placements', synapsedb.placements(), 'digests', synapsedb.definition_digests(),
-        'tables', (select jsonb_object_agg(t.name, case when not t.is_ambiguous then jsonb_build_object(
-                'qualified', d.relation::text, 'key', k.attname, 'type', synapsedb.key_type(k.atttypid),
-                'columns', array(select jsonb_build_object('name', attname, 'is_generated', attgenerated <> '', 'is_primary', attnum = any (conkey))
-                    from pg_attribute join pg_constraint on conrelid = attrelid and contype = 'p'
-                    where attrelid = d.relation and attnum > 0 and not attisdropped order by attnum)) end)
-            from dependent t join synapsedb.distribution d on d.relation = t.object
-            join pg_attribute k on (k.attrelid, k.attnum) = (d.relation, d.key) where t.need = 'rows'),
+        'is_guarded', true, 'aggregates', array(select distinct proname from pg_proc where prokind = 'a' order by 1),
+        'overloaded', array(
+            select proname from pg_proc p where oid >= 16384 and (prokind = 'a' or provolatile <> 'i')
+                and exists (select from pg_proc where proname = p.proname and oid < 16384)
+                and not exists (select from pg_depend where (classid, objid, deptype) = (p.tableoid, p.oid, 'e'))
+            union select oprname from pg_operator o join pg_proc p on p.oid = oprcode
+            where o.oid >= 16384 and provolatile <> 'i' and not exists (select from pg_depend
+                where (classid, objid, deptype) = (o.tableoid, o.oid, 'e')) order by 1),
+        'children', array(select distinct relname from pg_constraint k join pg_class c on c.oid = conrelid
+            where confrelid in (select relation from synapsedb.placement) and synapsedb.is_enforced(k)
+                and conrelid not in (select relation from synapsedb.placement) order by 1),
+        'tables', (select jsonb_object_agg(name, case when not is_ambiguous then synapsedb.describe_table(object) end)
+            from dependent where need = 'rows' and object in (select relation from synapsedb.placement)),
         'views', (select coalesce(jsonb_object_agg(name, rtrim(pg_get_viewdef(object), ';')), '{}') from view where is_expandable),
         'dependents', (select coalesce(jsonb_object_agg(name, needs), '{}') from (
             select name, jsonb_agg(jsonb_build_array(use, need) order by use, need) as needs from (

@@ -27,6 +27,7 @@ begin
     select string_agg(source, ' ') into code from reached;
     rest := lower(regexp_replace(code, setting, '', 'gi'));
     obstacle := coalesce(
+        case when current_setting('synapsedb.ddl_epoch', true) not in ('', 'none') then 'definitions that this transaction may have changed' end,
         substring(rest from '\m(current_(?:date|time\w*)\M|localtime\w*|(?:session|system)_user\M|age(?=\s*\()|(?<='')(?:now|today)(?=''))'),
         (select proname || '()' from regexp_matches(rest, '(\w+)"?\s*\(', 'g') m join pg_proc on proname = m[1]::name and oid < 16384
             where proname !~ '^(concat|format$|to_(char|date|json|number)|json|array_to_|row_to_|pg_has_role|current_database)'
@@ -47,7 +48,7 @@ begin
 end
 $settings$;
 
--- Called by a router for a table whose policies may read a partially stored table.
+-- Called by routers of release 0.3.0 for a table whose policies may read a partially stored table.
 create or replace function synapsedb.require_no_policy(target regclass) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $require$
 begin

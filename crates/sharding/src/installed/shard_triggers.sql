@@ -230,9 +230,6 @@ begin
         then
             tables := array(select tgrelid from pg_trigger where tgname = 'synapsedb_shard_row' union select relation from synapsedb.distribution);
         end if;
-    elsif tg_tag in ('CREATE FUNCTION', 'CREATE VIEW') then
-        perform synapsedb.refuse_unnamed_calls()
-        where synapsedb.captures_ddl() and exists (select from synapsedb.placement);
     elsif tg_tag in ('ALTER TYPE', 'ALTER DOMAIN') then
         tables := array(select relation from synapsedb.placement);
     elsif tg_tag = 'ALTER SEQUENCE' then
@@ -255,11 +252,13 @@ begin
     elsif cardinality(tables) > 0 and tg_tag like 'DROP %' then
         perform synapsedb.validate_placed_tables(tg_tag, null);
     end if;
+    perform synapsedb.refresh_guards() where tg_tag ~ '^CREATE.* (TABLE|SCHEMA)$' and exists (select from synapsedb.placement);
     if is_relevant and tg_tag <> 'ALTER SEQUENCE' and exists (select from synapsedb.placement where nodes <> '{}') then
         perform synapsedb.refresh_definitions(true);
     end if;
 end
 $after$;
+drop function if exists synapsedb.refuse_unnamed_calls();
 
 revoke all on function synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate(),
     synapsedb.shard_trigger_function(text), synapsedb.refresh_shard_triggers(oid[]) from public;

@@ -76,7 +76,14 @@ $note$;
 
 create or replace function synapsedb.track_written(target regclass, shard integer, old_key text, new_key text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $track$
+declare
+    depth text;
 begin
+    -- The planner calls no guard for the target of an INSERT. Without a ticket, the router has not expected this write.
+    if coalesce(current_setting('synapsedb.ticket', true), '') = '' and current_setting('synapsedb.permit', true) <> '' then
+        depth := current_setting('synapsedb.permit')::jsonb ->> 'depth';
+        perform synapsedb.reject_unplanned(target) where depth is null or depth = 'top' and pg_trigger_depth() > 1;
+    end if;
     perform synapsedb.require_votes(null, synapsedb.vote(shard));
     insert into synapsedb.borrowed_row (relation, key, shard, is_written)
     select target, k, track_written.shard, true from (values (old_key), (nullif(new_key, old_key))) v (k) where k is not null
@@ -105,7 +112,8 @@ begin
     if branch ->> 'condition' <> 'true' then
         select format('t.ctid = any (%L::tid[])', array_agg(place)) into condition
         from synapsedb.call_as(quote_ident(branch ->> 'role')::regrole, branch ->> 'path',
-            format('select t.ctid from %s t where %s', target, branch ->> 'condition'), 'place tid') as r (place tid);
+            format('with synapsedb_1 as not materialized (select t.ctid from %s t where %s) table synapsedb_1', target, branch ->> 'condition'),
+            'place tid') as r (place tid);
     end if;
     return query select * from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
         format('select array[%s, %s::text, row(t.*)::text]::text from %s t where %s and %s',
@@ -140,10 +148,25 @@ when query_canceled or others then
 end
 $insert$;
 
+-- Fails if rows have changed since an earlier statement borrowed them, because this statement could skip their copies.
+create or replace function synapsedb.require_current_copies(target regclass, keys text[], rows text[]) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $current$
+begin
+    if (select n > 0 from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
+        format('select from unnest(%L::text[], %L::text[]) k (k, r) where k.r::%s::text <> (select row(t.*)::text from %3$s t where %4$s)',
+            keys, rows, target, synapsedb.has_key(target)), null) as r (n bigint))
+    then
+        raise serialization_failure using message = format('could not serialize access due to a concurrent change of table %s', target);
+    end if;
+exception when query_canceled or others then
+    raise exception using errcode = sqlstate, message = sqlerrm;
+end
+$current$;
+
 -- The caller may not be allowed to read the rows. Their reader is not a UUID, so branch_rows() cannot return them.
 drop function if exists synapsedb.borrow_rows(regclass, bigint, text, jsonb);
 create or replace function synapsedb.borrow_rows(caller name, target regclass, shards bigint, path text, selection jsonb) returns void
-language plpgsql set search_path = pg_catalog, pg_temp set datestyle = iso as $borrow$
+language plpgsql set search_path = pg_catalog, pg_temp set datestyle = iso set array_nulls = on set xmloption = content as $borrow$
 declare
     ticket constant uuid := nullif(current_setting('synapsedb.ticket', true), '');
     batch record;
@@ -157,14 +180,18 @@ begin
     perform from synapsedb.call_agent(ticket, 'borrower', shards,
         synapsedb.branch_context(caller, array[target], path, selection ->> 'condition' <> 'true') || selection);
     for batch in
-        select array_agg(r[1]) as keys, array_agg(r[2]::integer) as shards, array_agg(r[3]) as rows
+        select array_agg(r[1]) as keys, array_agg(r[2]::integer) as shards, array_agg(r[3]) as rows, is_written
         from (select b::text[] as r, sum(octet_length(b)) over (rows unbounded preceding) as bytes
-            from synapsedb.call_agent(ticket, 'borrower', 0, null) b where b <> '') lent
-        where not exists (select from synapsedb.borrowed_row
-            where (xid, relation, key) = (pg_current_xact_id(), target, r[1] collate "C") offset 0)
-        group by bytes / 1000000
+            from synapsedb.call_agent(ticket, 'borrower', 0, null) b) lent
+        left join lateral (select is_written from synapsedb.borrowed_row
+            where (xid, relation, key) = (pg_current_xact_id(), target, r[1] collate "C") offset 0) known on true
+        group by bytes / 1000000, is_written
     loop
-        perform synapsedb.insert_borrowed(target, batch.keys, batch.shards, batch.rows);
+        if batch.is_written is null then
+            perform synapsedb.insert_borrowed(target, batch.keys, batch.shards, batch.rows);
+        elsif not batch.is_written and selection ? 'condition' then
+            perform synapsedb.require_current_copies(target, batch.keys, batch.rows);
+        end if;
     end loop;
 end
 $borrow$;
@@ -194,6 +221,54 @@ begin
     perform synapsedb.borrow_rows(caller, target, shards, path, jsonb_build_object('condition', condition));
 end
 $borrow$;
+
+-- What borrow_first() needs of tables that its caller cannot read.
+create or replace function synapsedb.candidate_sql(target regclass, out name text, out shard text, out key_text text, out stored bigint)
+language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $sql$
+begin
+    select target::text, s.shard, s.key_text, synapsedb.complete_shards(target) into name, shard, key_text, stored
+    from synapsedb.row_sql(target, 't') s;
+end
+$sql$;
+
+-- Like borrow(), for a query with the ORDER BY clause `sorting`, LIMIT `wanted` and the clause `locking`. It locks the rows as the query
+-- will, because only that shows which of them count.
+create or replace function synapsedb.borrow_first(target regclass, shards bigint, condition text, sorting text, wanted bigint, locking text)
+returns void language plpgsql strict set array_nulls = on as $first$
+declare
+    -- A second borrower of a row would wait for the first. Advisory locks prevent that, but need shared memory.
+    skips constant boolean := locking like '%update skip locked' and wanted <= 1000;
+    s constant record := synapsedb.candidate_sql(target);
+    name constant text := s.name;
+    candidate record;
+    seen text[] := '{}';
+    chosen text[];
+    missing bigint;
+    listed bigint;
+    taken bigint;
+begin
+    while wanted > 0 loop
+        select '{}', 0, wanted + cardinality(seen) * 2 + skips::integer * 4 into chosen, missing, listed;
+        for candidate in execute format('select %s as key, 1::bigint << %s & ~$5 as missing '
+                'from synapsedb.scan_shards(null::%s, $1, $2, $3) t where %1$s not in (select unnest($4)) %4$s limit %5$s',
+                s.key_text, s.shard, name, sorting, listed - cardinality(seen))
+            using current_setting('synapsedb.ticket')::uuid, shards, concat_ws(' ', condition, sorting, 'limit', listed), seen, s.stored
+        loop
+            seen := seen || candidate.key::text;
+            continue when case when skips and candidate.missing <> 0
+                then not pg_try_advisory_xact_lock(1398361606, hashtext(name || candidate.key)) end;
+            chosen := chosen || candidate.key::text;
+            missing := missing | candidate.missing;
+            exit when cardinality(chosen) = wanted;
+        end loop;
+        exit when not found;
+        perform synapsedb.borrow(target, missing, synapsedb.has_keys(target, chosen) || ' and ' || condition, current_setting('search_path'));
+        execute format('with synapsedb_1 as not materialized (select from %s t where %s and %s %s %s) select count(*) from synapsedb_1',
+            name, synapsedb.has_keys(target, chosen), condition, sorting, locking) into taken;
+        wanted := wanted - taken;
+    end loop;
+end
+$first$;
 
 -- Borrows the rows that a foreign key connects with a written row, once per transaction. BEFORE triggers only collect the
 -- conditions, so that a statement needs few requests.

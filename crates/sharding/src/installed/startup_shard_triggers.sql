@@ -1,2 +1,3 @@
--- pg_upgrade does not keep internal triggers.
-select synapsedb.refresh_shard_triggers(null) where exists (select from synapsedb.distribution)
+-- pg_upgrade keeps neither internal triggers nor guards, and earlier releases have no guards.
+select synapsedb.refresh_shard_triggers(null), synapsedb.refresh_guards(), synapsedb.test_guard()
+where exists (select from synapsedb.distribution)

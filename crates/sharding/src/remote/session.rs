@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_cluster::peers::messages::{read_json, write_json};
 use synapsedb_cluster::postgres::settings;
+use synapsedb_core::shard::ShardSet;
 use synapsedb_pg::conn::Connection;
 use synapsedb_pg::quote;
 use synapsedb_pg::wire::backend::{self, ServerError};
@@ -24,6 +25,8 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(20);
 const HOLD_MAX: Duration = Duration::from_secs(5);
 /// The size at which rows are sent.
 const BATCH_BYTES: usize = 64 << 10;
+/// The SQLSTATE of a branch that needs a session in which an earlier branch has not defined a setting.
+const HAS_SETTING: &str = "SY0B1";
 const BEGIN: &str = "begin isolation level repeatable read;";
 
 struct Session {
@@ -48,10 +51,7 @@ async fn run(
     input: &mut (impl AsyncRead + Unpin),
     output: &mut (impl AsyncWrite + Unpin),
 ) -> Result<()> {
-    let options =
-        [("client_connection_check_interval", "1s"), ("session_replication_role", "replica")];
-    let config = settings::with(&agent.server.named("synapsedb shard reader"), &options);
-    let connection = Connection::connect(&config, false).await?;
+    let connection = connect(&agent).await?;
     let mut session = Session {
         agent,
         connection,
@@ -68,6 +68,16 @@ async fn run(
         };
         write_json(output, &response).await?;
     }
+}
+
+async fn connect(agent: &Agent) -> Result<Connection> {
+    let options = [
+        ("client_connection_check_interval", "1s"),
+        ("session_replication_role", "replica"),
+        ("synapsedb.permit", "{}"),
+    ];
+    let config = settings::with(&agent.server.named("synapsedb shard reader"), &options);
+    Ok(Connection::connect(&config, false).await?)
 }
 
 impl Session {
@@ -100,24 +110,16 @@ impl Session {
             }
             Command::ReleaseCommits => {
                 self.patience = Duration::MAX;
-                "rollback to gate".to_owned()
+                "rollback to gate; release gate".to_owned()
             }
             Command::Run(branch, shards) => {
-                let (begin, end) = match self.in_transaction {
-                    true => ("savepoint branch;", "rollback to branch; release branch"),
-                    false => self.catch_up().await.map(|()| (BEGIN, "rollback"))?,
-                };
-                let (branch, shards) = (quote::literal(&branch), shards.0.cast_signed());
-                let response = self
-                    .stream(
-                        &format!(
-                            "{begin} select * from synapsedb.run_branch({branch}, '{shards}')"
-                        ),
-                        output,
-                    )
-                    .await?;
-                self.connection.query(end).await?;
-                return Ok(response);
+                let response = self.run_branch(&branch, shards, output).await?;
+                if !matches!(&response, Response::Failed(failure) if failure.sqlstate == HAS_SETTING)
+                {
+                    return Ok(response);
+                }
+                self.reconnect().await?;
+                return self.run_branch(&branch, shards, output).await;
             }
             Command::Try(trial) => return self.try_ddl(&trial, output).await,
             Command::End => {
@@ -140,6 +142,38 @@ impl Session {
         let response = self.stream(&sql, output).await?;
         self.connection.query("rollback").await?;
         Ok(response)
+    }
+
+    async fn run_branch(
+        &mut self,
+        branch: &str,
+        shards: ShardSet,
+        output: &mut (impl AsyncWrite + Unpin),
+    ) -> Result<Response> {
+        let (begin, end) = match self.in_transaction {
+            true => ("savepoint branch;", "rollback to branch; release branch"),
+            false => self.catch_up().await.map(|()| (BEGIN, "rollback"))?,
+        };
+        let (branch, shards) = (quote::literal(branch), shards.0.cast_signed());
+        let sql = format!("{begin} select * from synapsedb.run_branch({branch}, '{shards}')");
+        let response = self.stream(&sql, output).await?;
+        self.connection.query(end).await?;
+        Ok(response)
+    }
+
+    /// Continues on a new connection with the same snapshot.
+    async fn reconnect(&mut self) -> Result<()> {
+        let mut connection = connect(&self.agent).await?;
+        if self.in_transaction {
+            let rows = self.connection.query("select pg_catalog.pg_export_snapshot()").await?;
+            let name =
+                rows.first().and_then(|row| row.text(0)).context("no snapshot was exported")?;
+            connection
+                .query(&format!("{BEGIN} set transaction snapshot {}", quote::literal(name)))
+                .await?;
+        }
+        self.connection = connection;
+        Ok(())
     }
 
     /// Waits until the server shows every acknowledged commit, and no orphan.

@@ -81,7 +81,7 @@ select row('policy', polrelid::regclass, polname, polcmd, pg_get_expr(polqual, p
 from pg_policy where polrelid = any (array(table ids))
 union all
 select row('statistics', pg_get_statisticsobjdef(oid))::text
-from pg_statistic_ext where stxrelid = any (array(table ids))
+from pg_statistic_ext where stxrelid = any (array(table ids)) and stxnamespace::regnamespace::text <> 'pg_synapsedb'
 union all
 select row('type', t.oid::regtype, typtype, format_type(typbasetype, typtypmod), typnotnull,
     pg_get_expr(typdefaultbin, 0), array(select enumlabel from pg_enum where enumtypid = t.oid order by enumsortorder))::text

@@ -4,6 +4,7 @@ mod backups;
 mod errors;
 mod faults;
 mod migrations;
+mod plans;
 mod reads;
 mod writes;
 

@@ -124,7 +124,8 @@ impl ScopeState {
         self.is_suspect &= status != b'I';
     }
 
-    pub(super) fn start_probe(&mut self) {
+    /// Holds the client's messages back until the hidden statements have their responses.
+    pub(crate) fn start_probe(&mut self) {
         (self.is_probing, self.probe) = (true, None);
     }
 

@@ -5,7 +5,9 @@
 
 mod bind;
 mod demand;
+mod permit;
 mod placement;
+mod plans;
 pub(super) mod remote;
 mod remote_shards;
 mod row_versions;
@@ -17,6 +19,7 @@ use std::time::{Duration, Instant};
 use synapsedb_cluster::shard_service::Catalog;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::Shard;
+use synapsedb_cross_shard::Permit;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::{commits, targets};
 
@@ -44,7 +47,8 @@ pub(crate) struct ShardState {
     /// The rows that the statements of SQL's PREPARE lock.
     prepared_locks: BTreeSet<String>,
     channels: BTreeSet<Arc<str>>,
-    analyses: remote::Analyses,
+    /// It may have created a temporary object, which can hide or read a partially stored table.
+    has_temporary: bool,
 }
 
 /// What is known about the current transaction.
@@ -109,7 +113,11 @@ impl ShardState {
         let claim = || {
             format!("select synapsedb.claim_row_locks({})", quote::literal(&format!("[{locks}]")))
         };
-        triggers.into_iter().chain((!locks.is_empty()).then(claim)).collect()
+        let has_routine = triggers.is_some()
+            && self.transaction.remote.has_routine
+            && self.has_deferrable_triggers();
+        let permit = has_routine.then(|| Permit::ROUTINES_SQL.to_owned());
+        permit.into_iter().chain(triggers).chain((!locks.is_empty()).then(claim)).collect()
     }
 
     /// Whether the database has distributed tables.
@@ -173,6 +181,10 @@ impl ShardState {
                 self.channels.remove(channel.as_str());
             }
         }
+    }
+
+    fn has_deferrable_triggers(&self) -> bool {
+        self.catalog.as_ref().is_some_and(|catalog| catalog.has_deferred_triggers)
     }
 
     /// Returns false if the node no longer takes writes.

@@ -1,7 +1,5 @@
 //! The session's access to shards that its node does not store.
 
-use std::collections::HashMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,29 +7,18 @@ use anyhow::Context as _;
 use synapsedb_cluster::shard_service::{Catalog, Ticket, TicketRequest};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::ShardSet;
-use synapsedb_core::shard::schema::Schema;
-use synapsedb_cross_shard::{Analysis, Refusal};
+use synapsedb_cross_shard::{Refusal, Unguarded};
 
+use super::permit::Preamble;
+use super::plans::Plans;
 use super::{NOT_EXECUTED, RETRY, ShardState};
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
 use crate::session::routing::router_settings::raise;
 
-/// How many bytes of statements a session's cache holds.
-const CACHED_BYTES_MAX: usize = 32 << 10;
 /// How many cursors of one transaction can read other nodes.
 const CURSORS_MAX: usize = 8;
-
-type Analyzed = Result<Option<Rc<Analysis>>, Refusal>;
-
-/// The analyses of a session's recent statements.
-#[derive(Default)]
-pub(crate) struct Analyses {
-    schema: Option<Arc<Schema>>,
-    known: HashMap<Vec<u8>, Analyzed>,
-    bytes: usize,
-}
 
 /// The state of the current transaction on one backend.
 #[derive(Default)]
@@ -49,8 +36,11 @@ pub(crate) struct Remote {
     pub(super) has_snapshot: bool,
     pub(super) has_borrowed: bool,
     pub(super) has_upsert: bool,
-    /// It has defined an object that the catalog lacks.
+    /// It may have defined an object that the catalog lacks.
     pub(super) has_new_object: bool,
+    /// It has used a shard-local routine.
+    pub(super) has_routine: bool,
+    pub(super) unguarded: Unguarded,
 }
 
 /// What has been done for the current message.
@@ -63,10 +53,8 @@ pub(crate) struct RemoteMessage {
     pub(super) failure: Option<String>,
     /// The text that replaces the client's.
     pub(super) rewritten: Option<Vec<u8>>,
-    /// The statements that must precede a Query.
-    pub(super) preamble: Vec<String>,
-    /// The last statement before a Query or Bind.
-    pub(super) definition_check: Option<String>,
+    pub(super) plans: Plans,
+    pub(super) preamble: Option<Preamble>,
 }
 
 /// What a message waits for.
@@ -80,20 +68,17 @@ pub(crate) enum Wait {
     Snapshots(ShardSet),
 }
 
-impl Analyses {
-    pub(crate) fn of(&mut self, schema: &Arc<Schema>, statement: &[u8]) -> Analyzed {
-        if !self.schema.as_ref().is_some_and(|known| Arc::ptr_eq(known, schema)) {
-            *self = Self { schema: Some(schema.clone()), ..Self::default() };
-        }
-        if let Some(known) = self.known.get(statement) {
-            return known.clone();
-        }
-        if self.bytes > CACHED_BYTES_MAX {
-            (self.known, self.bytes) = Default::default();
-        }
-        self.bytes += statement.len();
-        let analyzed = Analysis::of(schema, statement).map(|analysis| analysis.map(Rc::new));
-        self.known.entry(statement.to_vec()).or_insert(analyzed).clone()
+/// Why a message does not continue now.
+pub(super) enum Stop {
+    Wait(Wait),
+    /// The server is resolving one of its statements.
+    Plan,
+    Refuse(Refusal),
+}
+
+impl From<Refusal> for Stop {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refuse(refusal)
     }
 }
 
@@ -133,14 +118,6 @@ impl ShardState {
 
     pub(crate) fn rewritten(&self) -> Option<Vec<u8>> {
         self.message.remote.rewritten.clone()
-    }
-
-    pub(crate) fn preamble(&self) -> Vec<String> {
-        self.message.remote.preamble.clone()
-    }
-
-    pub(crate) fn definition_check(&self) -> Option<&String> {
-        self.message.remote.definition_check.as_ref()
     }
 
     pub(crate) fn note_move_attempt(&mut self) {

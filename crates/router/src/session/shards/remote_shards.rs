@@ -7,15 +7,14 @@ use std::sync::Arc;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::schema::Schema;
 use synapsedb_cross_shard::{
-    Analysis, Execution, Needs, Refusal, check_fast_path, check_replication, definition_check,
-    is_definition,
+    Analysis, Encoding, Execution, Needs, Permit, Refusal, check_fast_path, check_replication,
 };
-use synapsedb_pg::quote;
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::{commits, effects, schema_lock};
 
 use super::bind::Parameters;
-use super::remote::Wait;
+use super::permit::Preamble;
+use super::remote::{Stop, Wait};
 use super::{NOT_EXECUTED, ShardWait};
 use crate::config::Endpoint;
 use crate::session::commit::interception::QUERY_BYTES_MAX;
@@ -29,25 +28,17 @@ use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
 const WITHOUT_SNAPSHOT: &str = "abort begin checkpoint commit end fetch listen lock move notify release reset \
     rollback savepoint set show start unlisten";
 
-/// Why a message does not continue now.
-enum Stop {
-    Wait(Wait),
-    Refuse(Refusal),
-}
-
-impl From<Refusal> for Stop {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refuse(refusal)
-    }
-}
-
-/// A statement that needs shards of other nodes.
+/// A statement that needs a permit.
 struct Statement {
     /// Its position in the query string.
     number: usize,
+    /// The analysis with the router's catalog.
+    outline: Rc<Analysis>,
     analysis: Rc<Analysis>,
     /// Only the missing shards.
     needs: Needs,
+    /// The stored shards too.
+    shards: ShardSet,
 }
 
 fn verb(statement: &[u8]) -> String {
@@ -60,6 +51,15 @@ fn verb(statement: &[u8]) -> String {
 fn takes_snapshot(statement: &[u8]) -> bool {
     let verb = verb(statement);
     !WITHOUT_SNAPSHOT.split(' ').any(|known| known == verb)
+}
+
+/// Whether a statement can call the planner.
+fn needs_permit(statement: &[u8]) -> bool {
+    match &*verb(statement) {
+        "close" | "deallocate" | "discard" => false,
+        "prepare" => effects::names(statement) != ["prepare", "transaction"],
+        _ => takes_snapshot(statement),
+    }
 }
 
 impl Forwarder<'_, '_> {
@@ -77,6 +77,12 @@ impl Forwarder<'_, '_> {
         } else if self.is_busy() {
             return Some(self.wait());
         }
+        if self.shards.awaits_plan() {
+            self.commit.scope.message_done();
+            if self.server.expected.is_skipping() {
+                return (tag == b'Q').then(|| self.skip_query(length));
+            }
+        }
         self.shards.transaction.remote.follow(self.server);
         let mut error = self.shards.message.remote.failure.take();
         let outcome = match error {
@@ -92,6 +98,7 @@ impl Forwarder<'_, '_> {
             Err(Stop::Wait(wait)) => {
                 return Some(self.stop_for(StopReason::Placement(ShardWait::Remote(wait))));
             }
+            Err(Stop::Plan) => return Some(self.wait()),
             Err(Stop::Refuse(refusal)) => {
                 error = Some(raise(refusal.sqlstate, &refusal.message, NOT_EXECUTED, refusal.hint));
             }
@@ -127,19 +134,33 @@ impl Forwarder<'_, '_> {
             }
             at += HEADER_BYTES + length;
         };
-        let statement =
-            commits::texts(statements::text(&parse)).find(|statement| takes_snapshot(statement))?;
-        let needs = self
-            .shards
-            .analyses
-            .of(schema, statement)
-            .ok()??
-            .needs(&Parameters::of(&parse, bind).0);
+        let statement = commits::full_texts(statements::text(&parse))
+            .find(|statement| takes_snapshot(statement))?;
+        let (_, needs) = self.outline(schema, statement, &Parameters::of(&parse, bind)).ok()?;
         let shards = needs.read.with(
             needs.local.and_then(|_| self.named_shard(schema, statement)).unwrap_or_default(),
         );
         (needs.written.is_empty() && !shards.without(self.stored(schema)).is_empty())
             .then_some(shards)
+    }
+
+    pub(super) fn encoding(&self) -> Encoding {
+        let name = self.settings.reported.values().get("client_encoding");
+        name.map_or(Encoding::Utf8, |name| Encoding::of(name))
+    }
+
+    fn outline(
+        &self,
+        schema: &Arc<Schema>,
+        statement: &[u8],
+        parameters: &Parameters<'_>,
+    ) -> Result<(Rc<Analysis>, Needs), Refusal> {
+        self.context.worker.analyses.borrow_mut().outline(
+            schema,
+            statement,
+            self.encoding(),
+            &parameters.0,
+        )
     }
 
     fn partial_schema(&self) -> Option<Arc<Schema>> {
@@ -188,7 +209,7 @@ impl Forwarder<'_, '_> {
         .to_vec();
         let text = statements::text(&parse);
         if self.context.is_replication() {
-            return Ok(commits::texts(text)
+            return Ok(commits::full_texts(text)
                 .try_for_each(|statement| check_replication(schema, statement))?);
         }
         if commits::texts(text).any(takes_snapshot) {
@@ -196,19 +217,7 @@ impl Forwarder<'_, '_> {
             if tag != b'P' {
                 let parameters =
                     if tag == b'B' { Parameters::of(&parse, body) } else { Parameters::default() };
-                let statements = self.remote_statements(schema, text, &parameters)?;
-                self.plan_definition_check(schema, tag, text)?;
-                let checks = self.preconditions(schema, text)?;
-                if !statements.is_empty() {
-                    self.check_request(tag, text, &statements)?;
-                    self.rewrite(schema, text, &parameters, &statements)?;
-                }
-                for sql in checks.into_iter().chain(self.route_notice(schema, text, &parameters)) {
-                    match tag {
-                        b'B' => self.run_once(&sql),
-                        _ => self.shards.message.remote.preamble.push(sql),
-                    }
-                }
+                self.examine_request(schema, text, &parameters, body.len() == length)?;
             }
             self.shards.transaction.remote.has_snapshot = true;
         }
@@ -218,81 +227,167 @@ impl Forwarder<'_, '_> {
         Ok(())
     }
 
-    /// Refuses the query strings that no statement can precede.
-    fn plan_definition_check(
-        &mut self,
-        schema: &Schema,
-        tag: u8,
-        text: &[u8],
-    ) -> Result<(), Refusal> {
-        let has_portal_name = tag == b'B' && self.data.get(self.at + HEADER_BYTES) != Some(&0);
-        let Some(check) = definition_check(schema, text, has_portal_name) else { return Ok(()) };
-        let starts_block = self.server.status == b'I' && matches!(&*verb(text), "begin" | "start");
-        if tag == b'Q' && self.client.inbox.is_batch_open()
-            || commits::texts(text).nth(1).is_some()
-                && (self.has_failed() || !starts_block && schema_lock::sets_characteristics(text))
-        {
-            return Err(Refusal::not_alone());
-        }
-        self.shards.message.remote.definition_check = Some(check);
-        Ok(())
-    }
-
-    /// Returns the checks that only the server can make. EXECUTE cannot be rewritten, and its statement may have been
-    /// prepared while all nodes stored the tables.
-    fn preconditions(&mut self, schema: &Arc<Schema>, text: &[u8]) -> Result<Vec<String>, Refusal> {
-        let mut checks = Vec::new();
-        for copy in commits::texts(text).filter(|statement| verb(statement) == "copy") {
-            checks.extend(
-                self.shards.analyses.of(schema, copy)?.and_then(|analysis| analysis.precondition()),
-            );
-        }
-        for statement in
-            commits::texts(text).filter(|it| matches!(&*verb(it), "execute" | "explain" | "create"))
-        {
-            let Some(name) =
-                effects::names(statement).into_iter().skip_while(|word| word != "execute").nth(1)
-            else {
-                continue;
-            };
-            if let Some(known) = self.statements.named.get(name.as_bytes())
-                && Analysis::of(schema, statements::text(&known.body))?.is_some()
-            {
-                return Err(Refusal::of(
-                    "EXECUTE",
-                    "Execute the statement through the client's driver.",
-                ));
-            }
-            let objects =
-                schema.tables.keys().chain(schema.views.keys()).chain(schema.dependents.keys());
-            let objects = objects.map(|name| quote::literal(name)).collect::<Vec<_>>().join(", ");
-            checks.push(format!(
-                "select synapsedb.check_prepared({}, array[{objects}]::text[])",
-                quote::literal(&name)
-            ));
-        }
-        Ok(checks)
-    }
-
-    /// For an EXPLAIN, the statement that reports where its shards are.
-    fn route_notice(
+    /// Determines the preamble and the text of a Query or Bind. `is_complete` means that all parameters have arrived.
+    fn examine_request(
         &mut self,
         schema: &Arc<Schema>,
         text: &[u8],
         parameters: &Parameters<'_>,
-    ) -> Option<String> {
-        let statement =
-            commits::texts(text).next().filter(|statement| verb(statement) == "explain")?;
-        let needs = self.shards.analyses.of(schema, statement).ok()??.needs(&parameters.0);
-        let (node, all) = (
-            self.server.node(),
-            Some(needs.read.with(needs.written)).filter(|all| !all.is_empty())?,
+        is_complete: bool,
+    ) -> Result<(), Stop> {
+        let all: Vec<_> = commits::full_texts(text).collect();
+        if all.len() == 1 && self.has_failed() {
+            return Ok(());
+        } else if self.settings.reads_differently(self.context.worker.traits(text)) {
+            return Err(Refusal::unreadable().into());
+        }
+        let mut statements = Vec::new();
+        for (number, _) in all.iter().enumerate().filter(|(_, statement)| needs_permit(statement)) {
+            statements.push(self.analyze(
+                schema,
+                text,
+                &all[..=number],
+                parameters,
+                is_complete,
+            )?);
+        }
+        let Some(first) = statements.first() else { return Ok(()) };
+        let (stored, mut permit) = (self.stored(schema), Permit::default());
+        let writes = statements.iter().any(|statement| !statement.needs.written.is_empty());
+        let has_borrowed = writes || self.shards.transaction.remote.has_borrowed;
+        let execution = Execution {
+            analysis: &first.analysis,
+            parameters: &parameters.0,
+            stored,
+            has_borrowed,
+        };
+        for Statement { analysis, shards, .. } in &statements {
+            permit.add(Execution { analysis, ..execution }, !shards.without(stored).is_empty())?;
+        }
+        self.check_request(text, &all, &statements)?;
+        let (config, encoding) = (self.context.worker.config(), self.encoding());
+        let mut preamble = Preamble {
+            permit: encoding.encode(permit.json(
+                schema,
+                config.fetch_rows_max,
+                config.enforce_fetch_rows_max,
+            )?)?,
+            covers_routines: permit.covers_routines(),
+            statements: Vec::new(),
+            shares_transaction: writes
+                || all.len() == 1
+                    && first.analysis.is_query
+                    && !matches!(&*verb(text), "call" | "do"),
+        };
+        let mut hidden = Vec::from_iter(
+            self.route_notice(all[first.number], first.shards, stored).map(|sql| (sql, Vec::new())),
         );
-        let (local, remote) =
-            (all.within(self.stored(schema)).len(), all.without(self.stored(schema)).len());
-        Some(format!(
-            "do $$ begin raise notice 'route: node {node}, with {local} local and {remote} remote shard(s)'; end $$"
-        ))
+        hidden.extend(self.rewrite(&all, &statements, execution)?);
+        if !schema.is_guarded {
+            for statement in &statements {
+                self.shards.transaction.remote.unguarded.check(schema, all[statement.number])?;
+            }
+            hidden.push((permit.definition_check(schema), Vec::new()));
+        }
+        for (sql, used) in hidden {
+            preamble.statements.push((encoding.encode(sql)?, parameters.encode(&used)));
+        }
+        self.shards.message.remote.preamble = Some(preamble);
+        self.note_statements(&statements);
+        Ok(())
+    }
+
+    fn note_statements(&mut self, statements: &[Statement]) {
+        for Statement { outline, needs, .. } in statements {
+            self.shards.has_temporary |= outline.defines_temporary;
+            self.shards.transaction.remote.has_new_object |= outline.defines_object;
+            self.shards.transaction.remote.has_upsert |= needs.has_upsert || needs.local.is_some();
+        }
+    }
+
+    /// Analyzes the last of these statements, which are the first of the query string `text`.
+    fn analyze(
+        &mut self,
+        schema: &Arc<Schema>,
+        text: &[u8],
+        texts: &[&[u8]],
+        parameters: &Parameters<'_>,
+        is_complete: bool,
+    ) -> Result<Statement, Stop> {
+        let (number, stored) = (texts.len() - 1, self.stored(schema));
+        let (mut outline, mut needs) = self.outline(schema, texts[number], parameters)?;
+        if outline.is_query && !self.can_precede(text) {
+            return Err(Refusal::not_alone().into());
+        }
+        self.check_execute(schema, &outline)?;
+        let lacks_shards = !needs.read.with(needs.written).without(stored).is_empty();
+        if lacks_shards {
+            outline = self.context.worker.analyses.borrow_mut().exact(
+                schema,
+                texts[number],
+                self.encoding(),
+            )?;
+            needs = outline.needs(&parameters.0);
+        }
+        let is_private = self.shards.has_temporary || self.shards.transaction.remote.has_new_object;
+        let mut analysis = outline.clone();
+        if (outline.is_query && is_private || outline.needs_plan(lacks_shards))
+            && schema.is_guarded
+            && is_complete
+            && texts[..number].iter().all(|earlier| self.is_neutral(earlier))
+            && let Some(resolved) =
+                self.resolved(schema, (number, texts[number]), parameters, is_private)?
+        {
+            (needs, analysis) = (resolved.needs(&parameters.0), resolved);
+        }
+        let shards = needs.read.with(needs.written);
+        if let Some(name) = &needs.local {
+            let all = shards.with(self.named_shard(schema, texts[number]).unwrap_or_default());
+            if all.is_empty() || !all.without(stored).is_empty() {
+                return Err(Refusal::not_local(name).into());
+            }
+        }
+        (needs.read, needs.written) = (needs.read.without(stored), needs.written.without(stored));
+        Ok(Statement { number, outline, analysis, needs, shards })
+    }
+
+    /// Whether a hidden statement can run before this query string.
+    fn can_precede(&self, text: &[u8]) -> bool {
+        let starts_block =
+            || self.server.status == b'I' && matches!(&*verb(text), "begin" | "start");
+        self.data[self.at] != b'Q'
+            || !self.client.inbox.is_batch_open()
+                && !self.has_failed()
+                && (!self.context.worker.traits(text).has(Flags::SEVERAL)
+                    || starts_block()
+                    || !schema_lock::sets_characteristics(text))
+    }
+
+    /// A statement of the client's driver can have a cached plan, which the guard does not see.
+    fn check_execute(&self, schema: &Arc<Schema>, analysis: &Analysis) -> Result<(), Refusal> {
+        if let Some(known) =
+            analysis.executed.as_ref().and_then(|name| self.statements.named.get(name.as_bytes()))
+            && self
+                .outline(schema, statements::text(&known.body), &Parameters::default())?
+                .0
+                .may_have_uses()
+        {
+            return Err(Refusal::of(
+                "EXECUTE",
+                "Execute the statement through the client's driver.",
+            ));
+        }
+        Ok(())
+    }
+
+    /// For an EXPLAIN, the statement that reports where its shards are.
+    fn route_notice(&self, statement: &[u8], shards: ShardSet, stored: ShardSet) -> Option<String> {
+        let (node, local, remote) =
+            (self.server.node(), shards.within(stored).len(), shards.without(stored).len());
+        let route =
+            || format!("route: node {node}, with {local} local and {remote} remote shard(s)");
+        (!shards.is_empty() && verb(statement) == "explain")
+            .then(|| format!("do $$ begin raise notice '{}'; end $$", route()))
     }
 
     /// Chooses the node of a read, obtains its catalog, and takes the snapshots of a transaction that keeps them.
@@ -346,114 +441,71 @@ impl Forwarder<'_, '_> {
         is_repeatable && !self.shards.transaction.imports_snapshot
     }
 
-    fn remote_statements(
-        &mut self,
-        schema: &Arc<Schema>,
-        text: &[u8],
-        parameters: &Parameters<'_>,
-    ) -> Result<Vec<Statement>, Refusal> {
-        let (stored, mut found) = (self.stored(schema), Vec::new());
-        if self.settings.reads_differently(self.context.worker.traits(text)) {
-            return Err(Refusal::unreadable());
-        }
-        for (number, statement) in
-            commits::texts(text).enumerate().filter(|(_, statement)| takes_snapshot(statement))
-        {
-            let shards = &mut *self.shards;
-            if shards.transaction.remote.has_new_object && !is_definition(statement) {
-                return Err(Refusal::of(
-                    "a query after DDL in the same transaction",
-                    "Commit the DDL first.",
-                ));
-            }
-            let Some(analysis) = shards.analyses.of(schema, statement)? else { continue };
-            let mut needs = analysis.needs(&parameters.0);
-            shards.transaction.remote.has_new_object |= analysis.defines_object;
-            shards.transaction.remote.has_upsert |= needs.has_upsert || needs.local.is_some();
-            if let Some(name) = &needs.local {
-                let all = needs
-                    .read
-                    .with(needs.written)
-                    .with(self.named_shard(schema, statement).unwrap_or_default());
-                if all.is_empty() || !all.without(stored).is_empty() {
-                    return Err(Refusal::not_local(name));
-                }
-            }
-            (needs.read, needs.written) =
-                (needs.read.without(stored), needs.written.without(stored));
-            if !needs.read.with(needs.written).is_empty() {
-                analysis.check_system_columns(&parameters.0, stored)?;
-                found.push(Statement { number, analysis, needs });
-            }
-        }
-        Ok(found)
+    /// Whether a statement leaves the transaction open, and the meaning of later statements unchanged.
+    fn is_neutral(&self, statement: &[u8]) -> bool {
+        let verbs =
+            "begin delete insert merge release savepoint select start table update values with";
+        let (verb, changes) =
+            (verb(statement), Flags::MAY_SET.with(Flags::SETS_LOCALLY).with(Flags::CREATES));
+        verbs.split(' ').any(|known| known == verb)
+            && !self.context.worker.traits(statement).has(changes)
     }
 
-    /// Snapshots are taken and rows are borrowed before a query string, so nothing in it may invalidate them.
-    fn check_request(&self, tag: u8, text: &[u8], statements: &[Statement]) -> Result<(), Refusal> {
-        let all: Vec<_> = commits::texts(text).collect();
-        let is_neutral = |statement: &&[u8]| {
-            matches!(
-                &*verb(statement),
-                "begin"
-                    | "start"
-                    | "savepoint"
-                    | "release"
-                    | "select"
-                    | "insert"
-                    | "update"
-                    | "delete"
-            ) && !self
-                .context
-                .worker
-                .traits(statement)
-                .has(Flags::MAY_SET.with(Flags::SETS_LOCALLY))
+    /// The preamble and the snapshots precede a query string, so nothing in it may invalidate them.
+    fn check_request(
+        &self,
+        text: &[u8],
+        all: &[&[u8]],
+        statements: &[Statement],
+    ) -> Result<(), Refusal> {
+        let before = |has: fn(&Statement) -> bool| {
+            Some(&all[..statements.iter().rfind(|it| has(it))?.number])
         };
-        let reader = statements.iter().rfind(|statement| !statement.needs.read.is_empty());
-        let writer = statements.iter().rfind(|statement| !statement.needs.written.is_empty());
-        let is_refused = reader.is_some_and(|reader| {
-            all[..reader.number].iter().any(|statement| takes_snapshot(statement))
-        }) || writer.is_some_and(|writer| {
-            !all[..writer.number].iter().all(is_neutral)
-                || tag == b'Q'
-                    && (self.client.inbox.is_batch_open()
-                        || schema_lock::sets_characteristics(text))
-        });
+        let is_refused = before(|it| !it.needs.read.is_empty())
+            .is_some_and(|all| all.iter().any(|it| takes_snapshot(it)))
+            || before(|it| !it.needs.written.is_empty()).is_some_and(|all| {
+                !all.iter().all(|it| self.is_neutral(it)) || schema_lock::sets_characteristics(text)
+            })
+            || before(|it| !it.shards.is_empty())
+                .is_some_and(|all| all.iter().any(|it| effects::names(it) == ["reset", "all"]));
         if is_refused { Err(Refusal::not_alone()) } else { Ok(()) }
     }
 
+    /// Rewrites the first statement if it reads other nodes. Returns the statement that borrows rows, and the numbers
+    /// of its parameters.
     fn rewrite(
         &mut self,
-        schema: &Schema,
-        text: &[u8],
-        parameters: &Parameters<'_>,
+        all: &[&[u8]],
         statements: &[Statement],
-    ) -> Result<(), Stop> {
-        let (stored, is_bind) = (self.stored(schema), self.data[self.at] == b'B');
-        let shards = &mut *self.shards;
+        execution: Execution<'_>,
+    ) -> Result<Option<(String, Vec<usize>)>, Stop> {
+        let (encoding, shards) = (self.encoding(), &mut *self.shards);
         let (remote, message) = (&mut shards.transaction.remote, &mut shards.message.remote);
         let reader = statements.first().filter(|statement| !statement.needs.read.is_empty());
-        let writes = statements.iter().any(|statement| !statement.needs.written.is_empty());
+        let writers: Vec<_> =
+            statements.iter().filter(|statement| !statement.needs.written.is_empty()).collect();
         let consistent = reader.filter(|reader| {
             !remote.is_repeatable && (!reader.needs.is_single_read || reader.analysis.is_cursor)
         });
-        if remote.ticket.is_none() && (writes || consistent.is_none()) {
+        if remote.ticket.is_none()
+            && (!writers.is_empty() || reader.is_some() && consistent.is_none())
+        {
             return Err(Stop::Wait(Wait::TransactionTicket(None)));
         } else if let Some(reader) = consistent.filter(|_| message.snapshots.is_none()) {
             return Err(Stop::Wait(Wait::Snapshots(reader.needs.read)));
         }
-        remote.has_borrowed |= writes;
-        let (ticket, has_borrowed) =
-            (remote.ticket.as_ref().map_or("", |ticket| ticket.id()), remote.has_borrowed);
-        let execution =
-            |analysis| Execution { analysis, parameters: &parameters.0, stored, has_borrowed };
+        remote.has_borrowed = execution.has_borrowed;
+        let ticket = remote.ticket.as_ref().map_or("", |ticket| ticket.id());
         if let Some(Statement { number, analysis, .. }) = reader {
-            let sql = execution(analysis)
-                .reading(message.snapshots.as_ref().map_or(ticket, |ticket| ticket.id()))?;
-            let mut all: Vec<_> = commits::texts(text).collect();
-            all[*number] = sql.as_bytes();
-            message.rewritten = Some(all.join(&b';'));
-            let has_portal_name = is_bind && self.data.get(self.at + HEADER_BYTES) != Some(&0);
+            let sql =
+                encoding
+                    .encode(execution.reading(
+                        message.snapshots.as_ref().map_or(ticket, |ticket| ticket.id()),
+                    )?)?;
+            message.rewritten =
+                Some([&all[..*number], &[&sql], &all[number + 1..]].concat().join(&b';'));
+            let has_portal_name =
+                self.data[self.at] == b'B' && self.data.get(self.at + HEADER_BYTES) != Some(&0);
             remote.statements.extend(
                 message
                     .snapshots
@@ -461,24 +513,19 @@ impl Forwarder<'_, '_> {
                     .map(|ticket| (ticket, analysis.is_cursor || has_portal_name)),
             );
         }
-        if writes {
-            let (mut sql, mut used) = (
-                format!("select pg_catalog.set_config('synapsedb.ticket', '{ticket}', true)"),
-                Vec::new(),
-            );
-            statements.iter().for_each(|statement| {
-                sql.push_str(&execution(&statement.analysis).borrowing(&mut used))
-            });
-            // Deferred constraints must see the borrowed rows.
-            shards.transaction.has_deferred_triggers = true;
-            self.commit.marking.note_write();
-            if is_bind {
-                let (types, values) = parameters.encode(&used);
-                self.run_once_with(&sql, &types, &values);
-            } else {
-                message.preamble.push(sql);
-            }
+        if writers.is_empty() {
+            return Ok(None);
         }
-        Ok(())
+        let (mut sql, mut used) = (
+            format!("select pg_catalog.set_config('synapsedb.ticket', '{ticket}', true)"),
+            Vec::new(),
+        );
+        for Statement { analysis, .. } in writers {
+            sql += &Execution { analysis, ..execution }.borrowing(&mut used);
+        }
+        // Deferred constraints must see the borrowed rows.
+        shards.transaction.has_deferred_triggers = true;
+        self.commit.marking.note_write();
+        Ok(Some((sql, used)))
     }
 }

@@ -1,5 +1,5 @@
 //! Inserts hidden statements before a client's statement: the DDL lock before DDL that reads the database first, a
-//! query for the context of a maintenance command, and the borrowing of rows from other nodes.
+//! query for the context of a maintenance command, and the permit and borrowed rows of partially stored tables.
 //!
 //! They are sent by the extended protocol without a Sync. If one fails, the client receives its error, and the server
 //! skips the client's statement. Outside a transaction block they run in a transaction of their own where they would
@@ -21,8 +21,6 @@ use crate::session::upstream::{Forwarder, NOBODY, Step};
 use crate::wire::messages::{put_message, second_text};
 
 const LOCK_SCHEMA: &str = include_str!("lock_schema.sql");
-/// Commits the preceding statements without the warning of a lone COMMIT.
-const END_TRANSACTION: [&str; 2] = ["begin", "commit"];
 
 /// The preamble of the current Query.
 #[derive(Default)]
@@ -39,8 +37,6 @@ struct Preamble {
     maintenance: Vec<Maintenance>,
     /// The query string must be the first to take a snapshot in its transaction.
     sets_characteristics: bool,
-    /// The statements must run in the transaction of the query string.
-    shares_transaction: bool,
 }
 
 impl PreambleState {
@@ -68,12 +64,9 @@ impl Forwarder<'_, '_> {
     /// Determines the preamble of a Query. Returns false if the Query must wait for earlier responses.
     pub(crate) fn plan_preamble(&mut self, text: &[u8], seen: Flags) -> bool {
         let mut preamble = self.preamble_of(text, seen);
-        for sql in self.shards.preamble() {
-            let preamble = preamble.get_or_insert_default();
-            preamble.statements.push(sql);
-            preamble.shares_transaction = true;
+        if self.shards.preamble_shares_transaction().is_some() {
+            preamble.get_or_insert_default();
         }
-        let preamble = self.with_definition_check(preamble);
         let waits = preamble.is_some() && self.is_busy();
         self.statements.preamble.due = preamble.filter(|_| !waits);
         !waits
@@ -86,7 +79,8 @@ impl Forwarder<'_, '_> {
         let in_block = self.server.status == b'T'
             || matches!(plan, Plan::Wrapper { .. })
             || self.commit.wrapper.is_hidden_for_scope();
-        if preamble.statements.is_empty()
+        let shares_transaction = self.shards.preamble_shares_transaction();
+        if preamble.statements.is_empty() && shares_transaction.is_none()
             || self.server.status == b'E'
             || self.client.inbox.is_batch_open()
             || self.server.expected.is_copying()
@@ -94,7 +88,7 @@ impl Forwarder<'_, '_> {
         {
             return;
         }
-        self.run_all(&preamble.statements, !in_block && !preamble.shares_transaction);
+        self.run_all(&preamble.statements, !in_block && shares_transaction != Some(true));
         put_message(self.splice.output(), b'C', &[b"S", NOBODY, b"\0"]);
         self.server.expected.fence();
         self.statements.preamble.lacks_sync = true;
@@ -115,7 +109,10 @@ impl Forwarder<'_, '_> {
             b'B' => self.statements.prepared_text(second_text(self.received(self.at, length))?)?,
             _ => return None,
         };
-        let preamble = self.with_definition_check(self.preamble_of(text, traits))?;
+        let shares_transaction = self.shards.preamble_shares_transaction();
+        let preamble = self
+            .preamble_of(text, traits)
+            .or_else(|| shares_transaction.map(|_| Preamble::default()))?;
         let must_be_first = !preamble.maintenance.is_empty() || Shape::of(text).runs_routine;
         if self.is_busy() {
             return Some(self.wait());
@@ -124,9 +121,12 @@ impl Forwarder<'_, '_> {
         let (in_block, is_first) =
             (self.is_in_block() == Some(true), !self.commit.marking.has_bound());
         if in_block || is_first || !must_be_first {
-            let is_separate = !in_block && is_first && (must_be_first || tag == b'P');
+            let is_separate = !in_block
+                && is_first
+                && shares_transaction.map_or(must_be_first || tag == b'P', |shares| !shares);
             self.run_all(&preamble.statements, is_separate);
         }
+        self.send_shard_preamble();
         None
     }
 
@@ -146,18 +146,19 @@ impl Forwarder<'_, '_> {
         Some(self.wait())
     }
 
-    fn run_all(&mut self, statements: &[String], is_separate: bool) {
-        statements.iter().for_each(|sql| self.run_once(sql));
-        if is_separate && !statements.is_empty() {
-            END_TRANSACTION.iter().for_each(|sql| self.run_once(sql));
-        }
+    /// Commits the preceding hidden statements without the warning of a lone COMMIT.
+    pub(crate) fn end_hidden_transaction(&mut self) {
+        self.run_once("begin");
+        self.run_once("commit");
     }
 
-    fn with_definition_check(&self, mut preamble: Option<Preamble>) -> Option<Preamble> {
-        if let Some(check) = self.shards.definition_check() {
-            preamble.get_or_insert_default().statements.push(check.clone());
+    fn run_all(&mut self, statements: &[String], is_separate: bool) {
+        let has_any = !statements.is_empty() || self.shards.preamble_shares_transaction().is_some();
+        statements.iter().for_each(|sql| self.run_once(sql));
+        self.send_shard_preamble();
+        if is_separate && has_any {
+            self.end_hidden_transaction();
         }
-        preamble
     }
 
     /// What must precede a query string with these traits.
@@ -189,7 +190,6 @@ impl Forwarder<'_, '_> {
             statements,
             maintenance,
             sets_characteristics: schema_lock::sets_characteristics(text),
-            shares_transaction: false,
         })
     }
 }

@@ -35,14 +35,14 @@ impl Forwarder<'_, '_> {
 
     /// Inserts a statement into the batch, and leaves nothing of it on the connection.
     pub(crate) fn run_once(&mut self, sql: &str) {
-        self.run_once_with(sql, &[0; 2], &[0; 6]);
+        self.run_once_with(sql.as_bytes(), &[0; 2], &[0; 6]);
     }
 
     /// Like [`run_once`](Self::run_once), with the ends of the Parse and Bind messages that hold the parameters.
-    pub(crate) fn run_once_with(&mut self, sql: &str, types: &[u8], values: &[u8]) {
+    pub(crate) fn run_once_with(&mut self, sql: &[u8], types: &[u8], values: &[u8]) {
         let out = self.splice.output_at(self.at);
         put_message(out, b'C', &[b"S", NAME, b"\0"]);
-        put_message(out, b'P', &[NAME, b"\0", sql.as_bytes(), b"\0", types]);
+        put_message(out, b'P', &[NAME, b"\0", sql, b"\0", types]);
         self.server.expected.answer();
         self.server.expected.answer();
         self.run_with(NAME, values);
@@ -57,7 +57,8 @@ impl Forwarder<'_, '_> {
         self.run_with(statement, &[0; 6]);
     }
 
-    fn run_with(&mut self, statement: &[u8], values: &[u8]) {
+    /// Like [`run`](Self::run), with the end of the Bind message.
+    pub(crate) fn run_with(&mut self, statement: &[u8], values: &[u8]) {
         let out = self.splice.output_at(self.at);
         put_message(out, b'C', &[b"P", NAME, b"\0"]);
         put_message(out, b'B', &[NAME, b"\0", statement, b"\0", values]);

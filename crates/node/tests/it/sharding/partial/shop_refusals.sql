@@ -8,7 +8,15 @@ select count(*) from account tablesample system (50)
 create table snapshot as table account
 create materialized view snapshot as table account
 prepare counting as select count(*) from account
-begin ;; create view fresh as table account ;; table fresh
+create view fresh as table account; table fresh
+create view xml as select query_to_xml('table account', true, true, '') ;; table xml
+do 'begin perform count_all(); exception when others then end'
+do 'begin insert into account (k) select generate_series(300, 330) on conflict do nothing; end'
+create function accounts() returns setof account stable language sql as 'table account' ;; select from account a, accounts() where a.k = 1
+update account set v = (select count(*) from accounts()) where k = 1
+begin ;; create function v_of(int) returns int stable language sql as 'select v from account where k = $1' ;;
+    alter table memo alter v type bigint using v_of(k)
+begin ;; alter table account rename v to w ;; select sum(w) from account
 begin isolation level serializable ;; select count(*) from account
 insert into entry (id, k, n) values (1, 2, 77)
 select setval('entry_id_seq', 1)
@@ -16,20 +24,19 @@ update account set k = k + 1000 where k >= 50
 create unique index on entry (id, n)
 select synapsedb.distribute('audit', 'what', 2)
 select pg_create_logical_replication_slot('changes', 'pgoutput')
-create operator ### (rightarg = int, function = deposit)
+create operator #### (rightarg = int, function = deposit) ;; select #### 1
 begin ;; create view fresh as table account ;; create table snapshot as table fresh
-table memo
+begin ;; alter table memo force row level security ;; table memo
 begin ;; insert into kind values (3) ;; table secret
 alter policy own on secret using (tenant < claim('tenant')) ;; table secret
 alter policy own on secret using (n < extract(second from now())) ;; delete from secret where n = 5
 alter policy own on secret using (tenant = session_user) ;; select count(*) from secret
 alter policy own on secret using (true) ;; begin ;; alter table memo force row level security ;; copy memo to stdout
 create function size(int) returns bigint return 0 ;; create operator ### (rightarg = int, function = size) ;;
-    create or replace function size(int) returns bigint return count_all()
+    create or replace function size(int) returns bigint return count_all() ;; select ### 1
 create table imported (id serial primary key, k int) ;; insert into imported values (7, 1) ;; select synapsedb.distribute('imported', 'k', 2)
 -- System columns of rows that other nodes store.
-delete from label where ctid in (select ctid from label where k < 50 limit 10)
-update label set n = 9 where ctid = any (array(select ctid from label limit 10))
+select count(distinct ctid) from label
 delete from label where ctid = '(0,1)'
 delete from label a using label b where a.n = b.n and a.ctid < b.ctid
 select from kind where exists (select from label where xmin = kind.xmin)

@@ -63,3 +63,22 @@ insert into labeled select k, 'a' from generate_series(51, 90, 3) k on conflict 
 select count(*) from kind where ctid in (select c.ctid from kind c join label on n = id)
 select count(*) from label where n in (select id from kind where ctid <> '(9,9)')
 select min(k) as xmin from label group by n order by xmin
+delete from label where ctid in (select ctid from label where k < 50 order by k limit 10) ;; select count(*), sum(k) from label
+update label set n = 9 where ctid = any (array(select ctid from label order by k limit 10)) ;; select sum(k * n) from label
+-- The server resolves names and types.
+(select count(*) from account) union all (select k from account order by k limit 2) order by 1
+(select sum(k) from account)
+select cast(k / 10.0 as integer), count(*) from account group by (k / 10.0)::int4 order by 1
+select k, v, note from account group by k, rollup (v) order by 1, 2
+select l.*, to_json(l), list[1] from label l where k < 60 group by color, name, path, list, k order by k
+select k from account join (select generate_series(1, 30)::numeric as k) z using (k) where k / 2 = 4.5 or k / 2 = 5.5 or k / 2 = 6.5 order by 1
+select count(*) from account join (select generate_series(1, 30)::numeric as k) z using (k) where k / 100 > 0
+begin ;; set local array_nulls = off ;; select note, count(*), min(note) from account group by 1 ;;
+    select count(*) from account where coalesce(note, 'NULL') = any ('{NULL}') ;; commit
+with account as (select k + 1 as k from account) select sum(k) from account
+select count(*) from only (account) a, entry * e where a.k < e.k
+begin ;; create view fresh as table account ;; select sum(k) from fresh ;; rollback
+create table twin (like account including all) ;; table twin ;; drop table twin
+do 'begin execute ''insert into audit values (1)''; end' ;; select query_to_xml('select 1', true, true, '')
+begin ;; create temp view mine as table account ;; create temp table account as select -k as k from mine ;;
+    select (select sum(k) from mine), (select sum(k) from account), count(*) from public.account ;; rollback

@@ -26,11 +26,13 @@ async fn statements_give_the_results_of_one_server_or_are_refused() {
         [("entry", "k"), ("account", "k"), ("secret", "tenant"), ("labeled", "k"), ("label", "k")];
     distribute(cluster, &keys, 2).await;
     compare(&session, &plain, &entries(include_str!("shop_statements.sql"))).await;
+    // A session that has had temporary objects resolves every statement.
+    let session = sharded.session().await;
     assert_eq!(with_parameters(&session).await, with_parameters(&plain).await);
     refusals(&session).await;
     concurrent_definitions(&session, &earlier).await;
     a_blocked_read_times_out(&sharded).await;
-    assert_refused(&earlier, "execute counting", "EXECUTE is not supported").await;
+    assert_refused(&earlier, "execute counting", "indirectly").await;
     let file = cluster.data().join("001_backfill.sql");
     std::fs::write(&file, "update account set v = 0;").unwrap();
     let applied = cluster.binary().output(&[
@@ -133,15 +135,15 @@ async fn concurrent_definitions(definer: &Session, user: &Session) {
         )
     };
     retry(definer, &total("0")).await;
-    for (ddl, query) in [
-        ("create view recent as table entry", "table recent"),
-        ("alter view recent rename to newer", "select count(*) from newer"),
-        (&total("count(*) from entry"), "select entry_total()"),
+    for (ddl, query, sqlstate) in [
+        ("create view recent as table entry", "table recent", "40001"),
+        ("alter view recent rename to newer", "select count(*) from newer", "40001"),
+        (&total("count(*) from entry"), "select entry_total()", "0A000"),
     ] {
         retry(user, "begin; select 1").await;
         retry(definer, ddl).await;
         let error = user.query(query, &[]).await.unwrap_err();
-        assert_eq!(error.code().unwrap().code(), "40001", "{query}: {error:?}");
+        assert_eq!(error.code().unwrap().code(), sqlstate, "{query}: {error:?}");
         retry(user, "rollback").await;
     }
     // The DDL starts between the router's analysis and the call.
@@ -173,6 +175,11 @@ async fn with_parameters(session: &Session) -> Vec<i64> {
         "select sum(v) from account where k < $1",
         "select v::bigint from account where k = $1",
         "select count(distinct v) from account where k between $1 and $1 + 9",
+        "select count(*) from (select from rich where k >= $1 order by k limit 3) page",
+        "with changed as (update account set v = x from (values ($1::int, 1), (150, 2)) c (i, x)
+            where k = i returning k) select sum(k) from changed",
+        "insert into account (k) values (151), ($1) on conflict (k) do update set v = 3 where account.k < 151
+            returning v::bigint",
     ] {
         let statement = session.prepare(sql).await.unwrap();
         for key in 100..107 {

@@ -1,0 +1,110 @@
+//! Tells the server which reads of partially stored tables a request's router has planned (`shard_guard.sql`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::json;
+use synapsedb_core::shard::schema::Schema;
+use synapsedb_pg::quote;
+
+use crate::analysis::Analysis;
+use crate::refusal::Refusal;
+use crate::rewrite::Execution;
+
+/// The permit for the statements of one request.
+#[derive(Default)]
+pub struct Permit<'a> {
+    statements: Vec<&'a Analysis>,
+    tables: Option<BTreeSet<&'a str>>,
+}
+
+impl<'a> Permit<'a> {
+    /// Sets the permit to its parameter. It applies to the session, because a request can have several transactions.
+    pub const SQL: &'static str = "select pg_catalog.set_config('synapsedb.permit', $1, false), \
+        pg_catalog.set_config('synapsedb.fetched_rows', '0', true)";
+    /// Permits the deferred triggers that are shard-local routines.
+    pub const ROUTINES_SQL: &'static str =
+        r#"select pg_catalog.set_config('synapsedb.permit', '{"depth": "any"}', true)"#;
+
+    /// Adds a statement. Unless it `lacks_shards`, its analysis can be an outline.
+    ///
+    /// # Errors
+    /// A scan would miss rows, or it uses a system column of rows that other nodes store.
+    pub fn add(&mut self, execution: Execution<'a>, lacks_shards: bool) -> Result<(), Refusal> {
+        let tables = if lacks_shards || execution.analysis.is_resolved {
+            execution.scanned_tables()?
+        } else {
+            None
+        };
+        self.tables = tables.filter(|_| self.statements.is_empty());
+        self.statements.push(execution.analysis);
+        Ok(())
+    }
+
+    /// Whether routines may read the tables. The plans that they cache then bypass the guard.
+    pub fn covers_routines(&self) -> bool {
+        self.statements.iter().any(|it| it.references.local.is_some())
+    }
+
+    /// The value of the setting. With `is_enforced`, fetching more than `rows_max` rows is an error.
+    ///
+    /// # Errors
+    /// It would also cover a read that is not planned.
+    pub fn json(
+        &self,
+        schema: &Schema,
+        rows_max: u32,
+        is_enforced: bool,
+    ) -> Result<String, Refusal> {
+        let (known, others) = self.digests(schema);
+        let mut permit = json!({ "digests": [known, array(others)] });
+        let mut all = self.statements.iter().map(|it| &it.references);
+        if self.covers_routines() {
+            if let Some(name) = all.find_map(|it| it.indirect.as_ref()) {
+                return Err(Refusal::indirect(name));
+            }
+            permit["depth"] = "any".into();
+        } else if self.statements.iter().any(|it| !it.is_query || !it.tables().is_empty()) {
+            if let Some(tables) = &self.tables {
+                permit["tables"] = json!(tables);
+            } else if all.any(|it| it.is_opaque) {
+                return Err(Refusal::not_alone());
+            }
+            permit["depth"] = "top".into();
+        }
+        if !self.statements.iter().any(|it| it.is_export) {
+            permit["rows_max"] = rows_max.into();
+            permit["rejects_excess"] = is_enforced.into();
+        }
+        Ok(permit.to_string())
+    }
+
+    /// The statement that takes the place of the permit on a server of release 0.3.0.
+    pub fn definition_check(&self, schema: &Schema) -> String {
+        let (known, others) = self.digests(schema);
+        let names = quote::literal(&array(known.keys().copied().chain(others)));
+        format!(
+            "select synapsedb.check_definitions({names}, {}, true)",
+            quote::literal(&json!(known).to_string())
+        )
+    }
+
+    /// The digests on which the analyses rely, and the names for which they rely on the absence of one.
+    fn digests(&self, schema: &Schema) -> (BTreeMap<&str, i64>, Vec<&str>) {
+        let (mut known, mut others) = (BTreeMap::new(), Vec::new());
+        for name in
+            self.statements.iter().filter(|it| !it.is_current).flat_map(|it| &it.references.names)
+        {
+            match schema.digests.get(name) {
+                Some(digest) => _ = known.insert(name.as_str(), *digest),
+                None => others.push(name.as_str()),
+            }
+        }
+        (known, others)
+    }
+}
+
+/// The text of an array.
+fn array<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    let element = |name: &str| format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\""));
+    format!("{{{}}}", Vec::from_iter(names.into_iter().map(element)).join(","))
+}

@@ -1,0 +1,86 @@
+//! Checks by their text the requests that no permit precedes.
+
+use synapsedb_core::shard::schema::{Need, Schema, Use};
+use synapsedb_pg::sql::effects;
+
+use crate::analysis::{Analysis, is_query, mentions};
+use crate::encoding::Encoding;
+use crate::refusal::{Refusal, UNSUPPORTED};
+
+/// The statements of a migration file, or of a transaction on a server of release 0.3.0.
+#[derive(Default)]
+pub struct Unguarded {
+    /// An earlier statement may have defined an object through which the tables can be reached.
+    has_new_object: bool,
+}
+
+impl Unguarded {
+    /// Takes the next statement, and returns whether it uses the rows of a table that it names.
+    ///
+    /// # Errors
+    /// It may use such rows indirectly.
+    pub fn check(&mut self, schema: &Schema, statement: &[u8]) -> Result<bool, Refusal> {
+        let (analysis, words) =
+            (Analysis::of(schema, statement, Encoding::Utf8)?, effects::names(statement));
+        let (text, verb) = (
+            String::from_utf8_lossy(statement).to_lowercase(),
+            words.first().map_or("", String::as_str),
+        );
+        let has = |list: &str| list.split(' ').any(|word| words.iter().any(|it| it == word));
+        let mut known =
+            schema.tables.keys().chain(schema.views.keys()).chain(schema.dependents.keys());
+        let is_related = known.any(|name| mentions(&text, name))
+            || mentions(&text, "execute") && !has("trigger");
+        let is_reader = |name: &&String| {
+            name.contains("_to_xml")
+                || name.starts_with("crosstab")
+                || matches!(name.as_str(), "ts_stat" | "ts_rewrite" | "connectby")
+                || schema
+                    .dependents
+                    .get(*name)
+                    .is_some_and(|it| it.contains(&(Use::Call, Need::Refused)))
+        };
+        if is_query(verb, statement)
+            || verb == "alter" && has("table") && has("using default check")
+        {
+            if let Some(name) =
+                analysis.references.indirect.as_ref().or(words.iter().find(is_reader))
+            {
+                return Err(Refusal::indirect(name));
+            } else if self.has_new_object || verb == "do" && is_related {
+                return Err(Refusal::of(
+                    "a DO block or a query after DDL",
+                    "Update all nodes first.",
+                ));
+            }
+        }
+        self.has_new_object |= is_related
+            && matches!(verb, "create" | "alter")
+            && has("view function procedure rule trigger policy rename");
+        Ok(analysis.has_uses())
+    }
+}
+
+/// A replication connection cannot reach other nodes. Its own commands are not valid SQL.
+///
+/// # Errors
+/// The request could see only some rows.
+pub fn check_replication(schema: &Schema, statement: &[u8]) -> Result<(), Refusal> {
+    match Unguarded::default().check(schema, statement) {
+        Ok(true) => Err(Refusal::of("a replication connection", "Use an ordinary connection.")),
+        Err(refusal) if refusal.sqlstate == UNSUPPORTED => Err(refusal),
+        _ => Ok(()),
+    }
+}
+
+/// A FunctionCall has only the OID of its function, which must be a built-in one.
+///
+/// # Errors
+/// The request could see only some rows.
+pub fn check_fast_path(body: &[u8]) -> Result<(), Refusal> {
+    const FIRST_NORMAL_OID: u32 = 16_384;
+    match body.first_chunk().is_some_and(|oid| u32::from_be_bytes(*oid) >= FIRST_NORMAL_OID) {
+        true => Err(Refusal::of("a fast-path call of a user's function", "Call it with SELECT.")),
+        false => Ok(()),
+    }
+}

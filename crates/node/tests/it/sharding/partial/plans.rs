@@ -1,0 +1,153 @@
+//! The rows that statements fetch, and the guard against reads that no router has planned.
+
+use std::process::{Command, Stdio};
+
+use synapsedb_dev::Cluster;
+use synapsedb_dev::client::Session;
+use synapsedb_dev::postgres::programs;
+
+use super::{distribute, entries};
+use crate::sharding::{Sharded, assert_refused, attempt, retry, run};
+
+/// Keeps a transaction on the primary.
+const BEGIN: &str = "begin; select now() where false";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_fetch_only_planned_rows_at_any_table_size() {
+    let setup = format!("{}; select synapsedb.distribute('job', 'id')", include_str!("jobs.sql"));
+    let sharded = Sharded::start(&setup).await;
+    let (session, other) = (sharded.session().await, sharded.session().await);
+    grow(&session, 1, 100).await;
+    distribute(&sharded.cluster, &[("job", "id"), ("usage", "tenant"), ("visible", "id")], 2).await;
+    let remote = async |key: &str| {
+        let sql = format!(
+            "select {key} from generate_series(1, 100) g, synapsedb.shards
+            where shard = synapsedb.shard_of({key}) and {} <> all (replicas) order by g",
+            sharded.nodes[0]
+        );
+        retry(&session, &sql).await
+    };
+    let (ids, tenants) = (remote("g").await, remote("'Ã©' || g % 10").await);
+    let script =
+        include_str!("job_statements.sql").replace(":id", &ids[0]).replace(":tenant", &tenants[0]);
+    let small = fetched_rows(&session, &script).await;
+    grow(&session, 101, 1000).await;
+    assert_eq!(fetched_rows(&session, &script).await, small);
+    assert!(small.iter().all(|(_, rows)| (1..30).contains(rows)), "{small:#?}");
+
+    the_limit_rejects_large_fetches(&session).await;
+    workers_take_different_jobs([&session, &other], &ids).await;
+    copies_do_not_hide_later_commits(&session, &other, &ids[0]).await;
+    cached_plans_do_not_bypass_the_guard(&session).await;
+    policies_do_not_see_the_settings_of_other_clients(&sharded).await;
+    keys_are_compared_in_the_encoding_of_the_database(&sharded.cluster);
+}
+
+async fn grow(session: &Session, first: u32, last: u32) {
+    let sql = format!(
+        "insert into job select generate_series({first}, {last});
+        insert into usage select 'Ã©' || g % 10, date '2020-01-01' + g / 10, 1 from generate_series({first}, {last}) g"
+    );
+    retry(session, &sql).await;
+    retry(session, "analyze job, usage").await;
+}
+
+async fn fetched_rows(session: &Session, script: &str) -> Vec<(String, u32)> {
+    let mut counts = Vec::new();
+    for sql in entries(script) {
+        let rows = attempt(session, &[BEGIN, &sql, "show synapsedb.fetched_rows", "rollback"])
+            .await
+            .expect(&sql);
+        counts.push((sql, rows.last().unwrap().parse().unwrap()));
+    }
+    counts
+}
+
+async fn the_limit_rejects_large_fetches(session: &Session) {
+    retry(session, "set synapsedb.fetch_rows_max = 50").await;
+    for sql in ["table job", "update job set state = 1"] {
+        assert_refused(session, sql, "fetches more than 50 rows").await;
+    }
+    assert_eq!(retry(session, "select count(*), sum(state) from job").await, ["1000|0"]);
+    retry(session, "reset synapsedb.fetch_rows_max").await;
+}
+
+async fn workers_take_different_jobs(workers: [&Session; 2], ids: &[String]) {
+    retry(workers[0], &format!("update job set note = 'due' where id in ({})", ids.join(", ")))
+        .await;
+    let pop = "update job set note = 'done'
+        where id = (select id from job where note = 'due' order by id limit 1 for update skip locked) returning id";
+    for (worker, id) in workers.iter().zip(ids) {
+        assert_eq!(attempt(worker, &[BEGIN, pop]).await.unwrap(), [id.as_str()]);
+    }
+    for worker in workers {
+        run(worker, "commit").await.unwrap();
+    }
+    assert_eq!(retry(workers[0], pop).await, ids[2..3]);
+}
+
+async fn copies_do_not_hide_later_commits(borrower: &Session, writer: &Session, id: &str) {
+    attempt(borrower, &[BEGIN, "delete from job where id < 50 and random() > 1"]).await.unwrap();
+    retry(writer, &format!("update job set state = 7 where id = {id}")).await;
+    assert_eq!(run(borrower, "select count(*), sum(state) from job").await.unwrap(), ["1000|7"]);
+    assert_eq!(run(borrower, "delete from job where state = 7").await.unwrap_err().0, "40001");
+    retry(borrower, "rollback").await;
+}
+
+async fn cached_plans_do_not_bypass_the_guard(session: &Session) {
+    retry(session, "select synapsedb.set_shard_local('declared()')").await;
+    for reset in ["select", "reset all", "rollback to s"] {
+        let calls = [
+            "begin",
+            "set local synapsedb.shard_key = 1",
+            "select declared()",
+            "savepoint s",
+            reset,
+        ];
+        attempt(session, &calls).await.unwrap();
+        assert_eq!(run(session, "select count_jobs()").await.unwrap_err().0, "0A000", "{reset}");
+        retry(session, "rollback").await;
+    }
+    // The first line of each context is the guard's own.
+    let translated = r#"select synapsedb.is_internal_read('job',
+            e'PL/pgSQL-Funktion synapsedb.guard(oid) Zeile 9\n' || line)
+        from unnest(array['SQL-Anweisung »SELECT 1 FROM ONLY "public"."job" x WHERE "id" OPERATOR(pg_catalog.=) $1«',
+            e'SQL-Anweisung »table job«\nPL/pgSQL-Funktion count_jobs() Zeile 1']) line"#;
+    assert_eq!(retry(session, translated).await, ["t", "f"]);
+}
+
+async fn policies_do_not_see_the_settings_of_other_clients(sharded: &Sharded) {
+    let (reader, setter, count) =
+        (sharded.session().await, sharded.session().await, "select count(*) from visible");
+    retry(&reader, BEGIN).await;
+    for _ in 0..3 {
+        assert_eq!(
+            attempt(&setter, &[BEGIN, "set local app.id = 3", count, "commit"]).await.unwrap(),
+            ["1"]
+        );
+        assert_eq!(run(&reader, count).await.unwrap(), ["50"]);
+    }
+}
+
+/// In LATIN1, the bytes of these keys are also valid UTF-8.
+fn keys_are_compared_in_the_encoding_of_the_database(cluster: &Cluster) {
+    let (server, file) = (cluster.write_endpoint(), cluster.data().join("latin1.sql"));
+    let query = |n| {
+        format!(
+            "select count(*) from usage where tenant = 'Ã©{n}' {};",
+            ["", "and tenant <> 'ü'"][n % 2]
+        )
+    };
+    std::fs::write(
+        &file,
+        Vec::from_iter(String::from_iter((0..10_usize).map(query)).chars().map(|it| it as u8)),
+    )
+    .unwrap();
+    let output = Command::new(programs(None).unwrap().join("psql"))
+        .envs([("PGPASSWORD", server.password.as_str()), ("PGCLIENTENCODING", "LATIN1")])
+        .args(["-XAt", &server.url()])
+        .stdin(Stdio::from(std::fs::File::open(file).unwrap()))
+        .output()
+        .unwrap();
+    assert_eq!(output.stdout, b"100\n".repeat(10), "{output:?}");
+}

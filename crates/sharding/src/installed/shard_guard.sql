@@ -1,0 +1,92 @@
+-- Rejects every read of a partially stored table that no router has planned (docs/decisions/066-planned-reads.md). Each table has a
+-- statistics object on guard(), which the planner evaluates for every reference to the table. A router precedes each statement with a
+-- permit, which is the JSON of synapsedb_cross_shard::Permit in the setting synapsedb.permit.
+
+create or replace function synapsedb.guard(target oid) returns boolean language plpgsql immutable parallel safe
+set search_path = pg_catalog, pg_temp as $guard$
+declare
+    permit constant jsonb := nullif(current_setting('synapsedb.permit', true), '');
+    stack text;
+begin
+    if permit is null and current_setting('synapsedb.endpoint', true) is distinct from 'on' then
+        return true;
+    end if;
+    get diagnostics stack = pg_context;
+    if strpos(stack, chr(10)) > 0 and permit ->> 'depth' is distinct from 'any' then
+        if synapsedb.is_internal_read(target, stack) then
+            return true;
+        end if;
+    elsif permit is null then
+        raise exception 'the placement of table % has changed', target::regclass
+            using errcode = 'serialization_failure', detail = 'The statement was not executed.', hint = 'Retry the transaction.';
+    elsif synapsedb.require_definitions(permit -> 'digests') and permit ? 'depth'
+        and coalesce(permit -> 'tables' ? target::regclass::text, true)
+    then
+        return true;
+    end if;
+    return synapsedb.reject_unplanned(target);
+end
+$guard$;
+
+-- WHEN OTHERS does not catch this error. Routers report it as 0A000.
+create or replace function synapsedb.reject_unplanned(target regclass) returns boolean language plpgsql stable parallel safe
+set search_path = pg_catalog, pg_temp as $reject$
+begin
+    raise assert_failure using message = format('cannot use partially stored table %s indirectly', target),
+        detail = 'A routine, policy, rule, view or statement of PREPARE would see only the rows of one node.',
+        hint = 'Name the table in the statement. If a routine uses only the rows of one key, call synapsedb.set_shard_local().';
+end
+$reject$;
+
+-- Whether a nested query is a branch, enforces a foreign key, or belongs to a function of this schema. `stack` is the guard's context,
+-- whose second line has the start of the query. Only the parts that no translation changes are examined.
+create or replace function synapsedb.is_internal_read(target regclass, stack text) returns boolean language plpgsql stable parallel safe
+set search_path = pg_catalog, pg_temp as $internal$
+declare
+    branch constant text := 'with synapsedb_1 as not materialized (';
+    statement constant text := split_part(stack, chr(10), 2);
+begin
+    if strpos(stack, branch) > 0 then
+        return strpos(statement, branch) > 0 and strpos(statement, format(' from %s t where ', target)) > 0;
+    end if;
+    return statement ~ '(SELECT 1 FROM|AS r FROM|DELETE FROM|UPDATE|SELECT fk[.].*) ONLY ".* OPERATOR[(]'
+        or substr(stack, strpos(stack, chr(10))) ~ '(?n)^(?=.*PL/pgSQL).*synapsedb"?[.]"?[a-z0-9_]+"?[(]';
+end
+$internal$;
+
+-- Creates the missing guards, and drops the obsolete ones and the copies that CREATE TABLE (LIKE) has made.
+create or replace function synapsedb.refresh_guards() returns void language plpgsql set search_path = pg_catalog, pg_temp as $refresh$
+declare
+    target regclass;
+begin
+    perform synapsedb.run_locally(format('drop statistics %s.%I', stxnamespace::regnamespace, stxname))
+    from pg_depend d join pg_statistic_ext s on (s.tableoid, s.oid) = (d.classid, d.objid)
+    where (d.refclassid, d.refobjid) = ('pg_proc'::regclass, 'synapsedb.guard'::regproc)
+        and stxrelid not in (select relation from synapsedb.placement);
+    for target in
+        select relation from synapsedb.placement join pg_class c on c.oid = relation where nodes <> '{}' and relkind = 'r'
+            and not exists (select from pg_statistic_ext where (stxrelid, stxnamespace) = (relation, 'pg_synapsedb'::regnamespace))
+    loop
+        perform synapsedb.run_locally(format('create statistics pg_synapsedb.guard_%s on (synapsedb.guard(%1$L)) from %s; '
+            'alter statistics pg_synapsedb.guard_%1$s set statistics 0', target::oid, target));
+    end loop;
+end
+$refresh$;
+
+-- PostgreSQL does not document that the planner evaluates the expression, so every start tests it: the guard cannot parse this permit.
+create or replace function synapsedb.test_guard() returns void language plpgsql set search_path = pg_catalog, pg_temp as $test$
+declare
+    target regclass;
+begin
+    for target in select stxrelid from pg_statistic_ext where stxnamespace = 'pg_synapsedb'::regnamespace limit 1 loop
+        perform set_config('synapsedb.permit', 'invalid', true), set_config('lock_timeout', '10ms', true);
+        perform from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
+            format('select from %s limit 0', target), null) as r (n bigint);
+        raise exception 'this version of PostgreSQL does not evaluate the guard of partially stored table %', target
+            using errcode = 'feature_not_supported', hint = 'Use a version of PostgreSQL that this release supports.';
+    end loop;
+exception when invalid_text_representation or lock_not_available or syntax_error_or_access_rule_violation then
+end
+$test$;
+
+revoke all on function synapsedb.refresh_guards(), synapsedb.test_guard() from public;
