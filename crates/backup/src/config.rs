@@ -21,6 +21,8 @@ pub struct Config {
     pub s3_key_file: Option<PathBuf>,
     /// Whether credentials may be requested from the instance metadata service.
     pub s3_instance_role: bool,
+    /// Whether uploads have a SHA-256 checksum header, which Object Lock requires.
+    pub s3_checksums: bool,
     /// The file with the encryption keys. Without it, backups are not encrypted.
     pub key_file: Option<PathBuf>,
     /// Whether unencrypted objects are read although a key is set.
@@ -81,6 +83,7 @@ impl Default for Config {
             s3_region: "us-east-1".to_owned(),
             s3_key_file: None,
             s3_instance_role: false,
+            s3_checksums: true,
             key_file: None,
             allow_unencrypted: false,
             every_hours: 0,

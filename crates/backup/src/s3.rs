@@ -1,8 +1,8 @@
-//! The clients for an S3 bucket: credentials and timeouts.
+//! The clients for an S3 bucket: endpoint, credentials and timeouts.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use object_store::ClientConfigKey::{ReadTimeout, Timeout};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, Checksum};
 
 use super::config::Config;
 
@@ -16,8 +16,14 @@ const UPLOAD_TIMEOUT: &str = "20min";
 pub(super) fn clients(config: &Config, bucket: &str) -> Result<(AmazonS3, AmazonS3)> {
     // Fails harmlessly if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut builder =
-        AmazonS3Builder::from_env().with_bucket_name(bucket).with_region(config.s3_region.trim());
+    // Objects are deleted one at a time anyway, and some stores lack DeleteObjects.
+    let mut builder = from_environment(config)
+        .with_bucket_name(bucket)
+        .with_region(config.s3_region.trim())
+        .with_config(Setting::DisableBulkDelete, "true");
+    if config.s3_checksums {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
     let endpoint = config.s3_endpoint.trim().trim_end_matches('/');
     if !endpoint.is_empty() {
         let url = reqwest::Url::parse(endpoint)
@@ -63,6 +69,24 @@ pub(super) fn clients(config: &Config, bucket: &str) -> Result<(AmazonS3, Amazon
         .build()
         .with_context(failed)?;
     Ok((general, uploads))
+}
+
+/// Applies the `AWS_*` variables, except those that are empty or that the configuration replaces.
+fn from_environment(config: &Config) -> AmazonS3Builder {
+    let is_replaced = |setting: &Setting| match setting {
+        Setting::Endpoint | Setting::S3Endpoint => !config.s3_endpoint.trim().is_empty(),
+        Setting::Token | Setting::SkipSignature => config.s3_key_file.is_some(),
+        _ => false,
+    };
+    std::env::vars_os()
+        .filter_map(|(name, value)| {
+            let name = name.to_str().filter(|name| name.starts_with("AWS_"))?;
+            Some((name.to_ascii_lowercase().parse::<Setting>().ok()?, value.into_string().ok()?))
+        })
+        .filter(|(setting, value)| !value.is_empty() && !is_replaced(setting))
+        .fold(AmazonS3Builder::new(), |builder, (setting, value)| {
+            builder.with_config(setting, value)
+        })
 }
 
 /// Without one of these combinations, the client falls back to the instance metadata service.

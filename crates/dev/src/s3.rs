@@ -1,5 +1,6 @@
 //! Stores that speak like S3. The one in this process has directories for buckets, and is as awkward as a store may be:
-//! it answers late, lists one name a page, and refuses conditional writes. The other one is moto.
+//! it answers late, lists one name a page, refuses conditional writes and bulk deletion, and requires checksums as with
+//! Object Lock. The other one is moto.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -29,6 +30,9 @@ use crate::ports::PortBase;
 
 /// The key id and the secret key that it takes.
 pub const KEY: (&str, &str) = ("synapsedb-dev", "a secret of the tests");
+
+/// The only session token that belongs to [`KEY`].
+const SESSION_TOKEN: &str = "session";
 
 /// How late every answer is.
 const LATE: Duration = Duration::from_millis(30);
@@ -129,10 +133,15 @@ async fn answer(
     let started = std::time::Instant::now();
     let is_conditional =
         ["if-match", "if-none-match"].iter().any(|name| request.headers().contains_key(*name));
+    let has_checksum = request.headers().contains_key("x-amz-checksum-sha256");
+    let has_foreign_token =
+        request.headers().get("x-amz-security-token").is_some_and(|token| token != SESSION_TOKEN);
     let status = match fails {
         Ok(_) => StatusCode::SERVICE_UNAVAILABLE,
         Err(_) if matches!(fault(), Some(UploadFault::Forbidden)) => StatusCode::FORBIDDEN,
         Err(_) if is_conditional && request.method() == "PUT" => StatusCode::NOT_IMPLEMENTED,
+        Err(_) if url.contains("?delete") => StatusCode::METHOD_NOT_ALLOWED,
+        Err(_) if has_foreign_token || is_upload && !has_checksum => StatusCode::BAD_REQUEST,
         Err(_) => match service.call(request.map(s3s::Body::from)).await {
             Ok(answer) => {
                 // The body has been read: a client drops a connection that accepts no data at all.
@@ -175,7 +184,8 @@ pub async fn mock_instance_metadata() -> Result<(String, Arc<AtomicU32>)> {
     let respond = hyper::service::service_fn(move |request: Request<Incoming>| {
         counter.fetch_add(1, Ordering::SeqCst);
         let credentials = serde_json::json!({
-            "AccessKeyId": KEY.0, "SecretAccessKey": KEY.1, "Token": "session", "Expiration": "2100-01-01T00:00:00Z"
+            "AccessKeyId": KEY.0, "SecretAccessKey": KEY.1, "Token": SESSION_TOKEN,
+            "Expiration": "2100-01-01T00:00:00Z"
         });
         // The same word serves as the session token and as the name of the role.
         let body = if request.uri().path().ends_with("/mock") {

@@ -18,7 +18,8 @@ pub(in crate::cli) struct StoreArguments {
     /// With --key-file: also read objects that were written before encryption was enabled
     #[arg(long, requires = "key_file")]
     allow_unencrypted: bool,
-    /// With --from: the URL of an S3-compatible service [default: $AWS_ENDPOINT_URL, or Amazon S3]
+    /// With --from: the URL of an S3-compatible service [default: $AWS_ENDPOINT_URL_S3, $AWS_ENDPOINT_URL, or
+    /// Amazon S3]
     #[arg(long, value_name = "URL", requires = "from")]
     endpoint: Option<String>,
     /// With --from: the region of the bucket [default: $AWS_REGION, or us-east-1]
@@ -40,6 +41,7 @@ impl StoreArguments {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let region =
             self.region.clone().or(variable("AWS_REGION")).or(variable("AWS_DEFAULT_REGION"));
+        let endpoint = variable("AWS_ENDPOINT_URL_S3").or(variable("AWS_ENDPOINT_URL"));
         let defaults = Config::default();
         let config = Config {
             store: if from.contains("://") {
@@ -47,7 +49,7 @@ impl StoreArguments {
             } else {
                 absolute(from)?.display().to_string()
             },
-            s3_endpoint: self.endpoint.clone().or(variable("AWS_ENDPOINT_URL")).unwrap_or_default(),
+            s3_endpoint: self.endpoint.clone().or(endpoint).unwrap_or_default(),
             s3_region: region.unwrap_or(defaults.s3_region),
             s3_key_file: self.s3_key_file.as_ref().map(absolute).transpose()?,
             s3_instance_role: self.instance_role,

@@ -91,10 +91,10 @@ async fn failed_uploads_are_aborted_and_instance_roles_are_explicit() {
     await_upload(".upload", false).await;
     done(&cluster, &["backup", "now"], &[]);
     done(&cluster, &["backup", "verify"], &[]);
-    list_with_instance_role(&cluster, &store).await;
+    list_with_each_credential(&cluster, &store).await;
 }
 
-async fn list_with_instance_role(cluster: &Cluster, store: &S3) {
+async fn list_with_each_credential(cluster: &Cluster, store: &S3) {
     let (metadata, requests) = mock_instance_metadata().await.unwrap();
     let list = |options: &[&str]| {
         let mut command = Command::new(crate::binary().path());
@@ -102,6 +102,10 @@ async fn list_with_instance_role(cluster: &Cluster, store: &S3) {
         command
             .env_clear()
             .env("AWS_METADATA_ENDPOINT", &metadata)
+            // The options replace these two variables, and an empty variable counts as unset.
+            .env("AWS_ENDPOINT_URL_S3", &metadata)
+            .env("AWS_SESSION_TOKEN", "of another key")
+            .env("AWS_ACCESS_KEY_ID", "")
             .env("AWS_WEB_IDENTITY_TOKEN_FILE", "token");
         command.args(["backup", "ls", "--from", "s3://backups/of/ours", "--region", "eu-west-1"]);
         let output =
@@ -110,6 +114,8 @@ async fn list_with_instance_role(cluster: &Cluster, store: &S3) {
     };
     let error = list(&[]);
     assert!(error.contains("no credentials"), "{error}");
+    let listed = list(&["--s3-key-file", cluster.data().join("s3.key").to_str().unwrap()]);
+    assert!(listed.contains(&names(cluster)[0]), "{listed}");
     assert_eq!(requests.load(Ordering::SeqCst), 0);
     let listed = list(&["--instance-role"]);
     assert!(listed.contains(&names(cluster)[0]), "{listed}");
