@@ -3,6 +3,7 @@
 set -e
 
 data=/var/lib/synapsedb
+previous_version=${2:-}
 
 # Drains and restarts each running node of this host. If the cluster cannot spare a node, the node keeps its previous
 # version, and the installation still succeeds.
@@ -23,10 +24,9 @@ update_nodes() {
 [ -d "$data" ] || install -d -o postgres -g postgres -m 0711 "$data"
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
-    # The unit does not start until a cluster exists.
-    systemctl enable synapsedb.service >/dev/null 2>&1 || true
+    # The unit does not start until a cluster exists. An upgrade keeps the administrator's choice.
+    [ -n "$previous_version" ] || systemctl enable synapsedb.service >/dev/null 2>&1 || true
 fi
-# The second argument is the previously installed version.
-if [ -n "${2:-}" ] && [ ! -e /etc/synapsedb/no-restart ]; then
+if [ -n "$previous_version" ] && [ ! -e /etc/synapsedb/no-restart ]; then
     update_nodes
 fi

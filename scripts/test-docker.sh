@@ -224,7 +224,14 @@ the_package_runs() {
     local package
     package=$(DPKG_DEB_COMPRESSOR_TYPE=none scripts/package.sh "$program") || return 1
     docker run --rm --user root --entrypoint bash -v "$PWD/$package:/package.deb:ro" synapsedb-postgres1 -euc '
+        # Only the first installation enables the unit.
+        mkdir -p /run/systemd/system
+        printf "#!/bin/sh\necho \$* >>/tmp/systemctl.log\n" >/usr/local/sbin/systemctl
+        chmod +x /usr/local/sbin/systemctl
         dpkg -i /package.deb >/dev/null
+        dpkg -i /package.deb >/dev/null
+        test "$(grep -c "^enable synapsedb" /tmp/systemctl.log)" = 1
+        rm -r /run/systemd/system /usr/local/sbin/systemctl
         test ! -e /var/lib/synapsedb/cluster.json
         POSTGRES_PASSWORD=word synapsedb init --host 127.0.0.1 >/dev/null
         command=$(sed -n "s/^ExecStart=//p" /lib/systemd/system/synapsedb.service)
