@@ -24,6 +24,7 @@ struct Gate(Vec<Session>);
 async fn files_are_planned_applied_once_and_resumed_after_errors() {
     let project = Project::start().await;
     directory_runs_in_order_and_once(&project).await;
+    repeatable_files_run_after_each_change(&project).await;
     invalid_files_change_nothing(&project).await;
     failed_step_reports_how_to_continue(&project).await;
     maintenance_commands_reach_all_nodes(&project).await;
@@ -129,6 +130,25 @@ async fn directory_runs_in_order_and_once(project: &Project) {
     assert_eq!(project.succeeds(&["plan", &directory])["files"][0]["state"], "applied");
     project.write("all/V2__utf16.sql", "alter table item add cost int");
     project.fails(&["apply", &directory], &["V2__utf16.sql has changed"]);
+    project.fails(&["apply", &project.path("all/V2__utf16.down.sql")], &["undoes a migration"]);
+}
+
+async fn repeatable_files_run_after_each_change(project: &Project) {
+    project.write("repeated/V20__runs.sql", "create table runs as select '' as versions");
+    let write = |version: &str, rest: &str| {
+        let sql = format!("update runs set versions = versions || '{version}'; {rest}");
+        project.write("repeated/R__runs.sql", sql)
+    };
+    for version in ["a", "b", "b", "a"] {
+        write(version, "");
+        project.succeeds(&["apply", &project.path("repeated")]);
+    }
+    // A failed run starts over if its applied part has changed, and continues otherwise.
+    for (version, run) in [("c", "R__runs.sql#4"), ("d", "R__runs.sql#5")] {
+        project.fails(&["apply", &write(version, "commit; select 1 / 0")], &[run, "22012"]);
+    }
+    project.succeeds(&["apply", &write("d", "commit; select 1")]);
+    project.cluster.all_show("select versions from runs", &["abacd"]).await;
 }
 
 async fn invalid_files_change_nothing(project: &Project) {

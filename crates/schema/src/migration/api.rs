@@ -87,9 +87,9 @@ async fn list_migrations(
 ))]
 async fn plan_migration(
     State(member): State<Arc<Member>>,
-    Json(submission): Json<Submission>,
+    Json(mut submission): Json<Submission>,
 ) -> Result<Json<PlanBody>, Rejection> {
-    let (scripts, history) = validate(&member, &submission).await?;
+    let (scripts, history) = validate(&member, &mut submission).await?;
     plan::plan(&member, &submission, &scripts, &history).await.map(Json).map_err(unavailable)
 }
 
@@ -103,9 +103,9 @@ async fn plan_migration(
 ))]
 async fn submit_migration(
     State(member): State<Arc<Member>>,
-    Json(submission): Json<Submission>,
+    Json(mut submission): Json<Submission>,
 ) -> Result<Response, Rejection> {
-    let (scripts, _) = validate(&member, &submission).await?;
+    let (scripts, _) = validate(&member, &mut submission).await?;
     let id = synapsedb_jobs::new_id();
     distribute(&member, &id, submission).await.map_err(unavailable)?;
     let title = match &scripts[..] {
@@ -127,18 +127,23 @@ async fn submit_migration(
     })
 }
 
+/// Also names the repeatable files after their runs.
 async fn validate(
     member: &Member,
-    submission: &Submission,
+    submission: &mut Submission,
 ) -> Result<(Vec<Script>, History), Rejection> {
     if !member.server.authenticate(submission).await.map_err(unavailable)? {
         let error = anyhow::anyhow!("authentication failed for role \"{}\"", submission.role);
         return Err(Rejection(StatusCode::FORBIDDEN, "authentication_failed", error));
     }
     let scripts = script::parse_all(submission.files.clone()).await;
-    let scripts =
+    let mut scripts =
         scripts.map_err(|error| Rejection(StatusCode::BAD_REQUEST, "invalid_migration", error))?;
     let history = member.history().await.map_err(unavailable)?;
+    for (script, file) in scripts.iter_mut().zip(&mut submission.files) {
+        history.assign_run(script);
+        file.name.clone_from(&script.name);
+    }
     let checked = member.check(&scripts, &history).await;
     checked.map_err(|error| Rejection(StatusCode::CONFLICT, "refused", error))?;
     Ok((scripts, history))

@@ -9,10 +9,13 @@ use utoipa::ToSchema;
 
 use super::script::Script;
 
+/// Flyway's prefix for a file that runs again whenever it has changed.
+const REPEATABLE_PREFIX: &str = "R__";
+
 /// A migration that is applied, completely or in part.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MigrationBody {
-    /// The name of the file.
+    /// The name of the file. Later runs of a repeatable file have a suffix, as in `R__views.sql#2`.
     pub name: String,
     /// SHA-256 of the file in UTF-8, with LF line endings and without trailing white space.
     pub checksum: String,
@@ -53,23 +56,43 @@ impl History {
             .is_some_and(|one| one.complete || (!is_complete && one.statements >= statements))
     }
 
+    /// Names a repeatable file after its latest run, or after the next run if the file has changed. To a job, each run
+    /// is a migration of its own, which is applied exactly once.
+    pub(super) fn assign_run(&self, script: &mut Script) {
+        while self.resume_at(script).is_err()
+            && let Some(next) = next_run(&script.name)
+        {
+            script.name = next;
+        }
+    }
+
     /// The number of applied statements after which a file continues; `None` if it is complete.
     ///
     /// # Errors
-    /// The applied part of the file has been changed.
+    /// The applied part of the file has been changed, or a repeatable file has a later run.
     pub(super) fn resume_at(&self, script: &Script) -> Result<Option<usize>> {
         let Some(applied) = self.0.get(&script.name) else { return Ok(Some(0)) };
         let MigrationBody { name, statements, applied_at, .. } = applied;
+        let is_unchanged = match applied.complete {
+            true => applied.checksum == script.checksum,
+            false => {
+                script.prefix_checksum(*statements) == Some(applied.statements_checksum.as_str())
+            }
+        };
+        ensure!(
+            next_run(name).is_none_or(|next| is_unchanged && !self.0.contains_key(&next)),
+            "a concurrent job has applied another version of {name}; run `synapsedb schema apply` again"
+        );
         if applied.complete {
             ensure!(
-                applied.checksum == script.checksum,
+                is_unchanged,
                 "{name} has changed since it was applied at {applied_at}; restore the file and put the change into a \
                  new one"
             );
             return Ok(None);
         }
         ensure!(
-            script.prefix_checksum(*statements) == Some(applied.statements_checksum.as_str()),
+            is_unchanged,
             "the applied part of {name} has changed since {applied_at}; restore it up to statement {statements}, \
              and edit only the later statements"
         );
@@ -99,4 +122,12 @@ impl History {
         };
         format!("{state}{others}. Run `synapsedb schema apply` again to apply what remains")
     }
+}
+
+/// The name of the run after this one; `None` unless the file is repeatable.
+fn next_run(name: &str) -> Option<String> {
+    let numbered =
+        name.rsplit_once('#').and_then(|(file, run)| Some((file, run.parse::<u32>().ok()?)));
+    let (file, run) = numbered.unwrap_or((name, 1));
+    name.starts_with(REPEATABLE_PREFIX).then(|| format!("{file}#{}", u64::from(run) + 1))
 }

@@ -55,6 +55,11 @@ pub(super) async fn parse_all(files: Vec<File>) -> Result<Vec<Script>> {
             let is_valid =
                 (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
             ensure!(is_valid, "invalid migration name {name:?}");
+            ensure!(
+                !File::is_undo(name),
+                "cannot apply {name}: it undoes a migration, which the history would still list as applied; put its \
+                 statements into a new migration"
+            );
             ensure!(names.insert(name), "more than one migration is named \"{name}\"");
         }
         ensure!(!files.is_empty(), "no migration files were submitted");

@@ -30,6 +30,16 @@ pub struct File {
     pub sql: String,
 }
 
+impl File {
+    /// Whether a file of this name undoes a migration: `*.down.sql`, `down.sql` or Flyway's `U1__name.sql`.
+    pub fn is_undo(name: &str) -> bool {
+        let name = name.rsplit('/').next().unwrap_or(name);
+        let lower = name.to_ascii_lowercase();
+        let is_flyway = matches!(name.as_bytes(), [b'U', b'0'..=b'9', ..]) && name.contains("__");
+        is_flyway || lower.ends_with(".down.sql") || lower == "down.sql"
+    }
+}
+
 impl Submission {
     /// A submission by a role that has logged in with `keys`.
     pub fn new(role: String, keys: &Keys, files: Vec<File>) -> Self {

@@ -60,11 +60,8 @@ fn search(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<()
     Ok(())
 }
 
-/// Excludes the files that undo a migration: `*.down.sql`, `down.sql` and Flyway's `U1__name.sql`.
 fn is_migration(name: &str) -> bool {
-    let lower = name.to_ascii_lowercase();
-    let is_undo = name.strip_prefix('U').is_some_and(starts_with_digit) && name.contains("__");
-    lower.ends_with(".sql") && !lower.ends_with(".down.sql") && lower != "down.sql" && !is_undo
+    name.to_ascii_lowercase().ends_with(".sql") && !File::is_undo(name)
 }
 
 fn file_name(path: &Path) -> String {
