@@ -65,11 +65,13 @@ use_postgresql() {
     export SYNAPSEDB_TEST_BIN_DIR PGBIN=$SYNAPSEDB_TEST_BIN_DIR PATH=$SYNAPSEDB_TEST_BIN_DIR:$PATH
 }
 
-# PostgreSQL 18, a second S3 server, and two major versions for an upgrade. Both of those come from conda-forge, so that
-# they are equally recent: pg_upgrade may refuse what a later minor release has written.
+# PostgreSQL 12 and 18, a second S3 server, and two major versions for an upgrade. Both of those come from conda-forge, so
+# that they are equally recent: pg_upgrade may refuse what a later minor release has written.
 prepare_peers() {
-    local old new moto latest
+    local old new moto latest oldest
     old=$(conda_programs postgresql-15 postgresql=15) && new=$(conda_programs postgresql-17 postgresql=17) &&
         moto=$(conda_programs moto moto) && latest=$(postgresql_programs 18) || return 1
     export SYNAPSEDB_TEST_UPGRADE=$old:$new SYNAPSEDB_TEST_MOTO=$moto/moto_server SYNAPSEDB_TEST_POSTGRES_18=$latest
+    oldest=$(conda_programs postgresql-12 postgresql=12 tzdata) || return 1
+    export SYNAPSEDB_TEST_POSTGRES_12=$oldest
 }

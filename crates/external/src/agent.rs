@@ -16,6 +16,7 @@ use synapsedb_core::job::{Job, Placement};
 use synapsedb_pg::Config;
 use synapsedb_pg::client::{self, Client};
 use synapsedb_replication::databases::{self, InUse};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use crate::request::Request;
@@ -66,7 +67,9 @@ pub(crate) struct Context {
     pub(crate) request: Request,
     /// The name of its sessions, and of what it creates.
     pub(crate) name: String,
+    /// Sessions use [`Context::remote_login`].
     pub(crate) remote: Config,
+    remote_login: OnceCell<Config>,
     pub(crate) local: Config,
 }
 
@@ -157,7 +160,14 @@ impl Context {
         let mut remote = settings::pinned(&request.remote()?.named(&name));
         // Servers before version 14 reject it.
         remote.options.retain(|(setting, _)| setting != "idle_session_timeout");
-        Ok(Self { agent: agent.clone(), request, name, remote, local })
+        Ok(Self {
+            agent: agent.clone(),
+            request,
+            name,
+            remote,
+            remote_login: OnceCell::new(),
+            local,
+        })
     }
 
     /// Calls a service of a node for this job, or runs `here` if that is this node.
@@ -186,8 +196,20 @@ impl Context {
         Ok(Some(self.agent.databases.open(id).await?.1))
     }
 
+    /// A login that is exempt from the timeouts of the remote server, which depend on its version.
+    pub(crate) async fn remote_login(&self) -> Result<&Config> {
+        let probe = || async {
+            let client = client::connect(&self.remote).await?;
+            let rows = client.query_typed(include_str!("timeouts.sql"), &[]).await?;
+            let lifted: Vec<(&str, &str)> =
+                rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+            Ok(settings::with(&self.remote, &lifted))
+        };
+        self.remote_login.get_or_try_init(probe).await
+    }
+
     pub(crate) async fn remote(&self) -> Result<Client> {
-        Ok(client::connect(&self.remote).await?)
+        Ok(client::connect(self.remote_login().await?).await?)
     }
 
     pub(crate) async fn local(&self) -> Result<Client> {

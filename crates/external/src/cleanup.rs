@@ -110,7 +110,7 @@ async fn here(context: &Context) -> Result<()> {
 }
 
 async fn on_remote(context: &Context) -> Result<()> {
-    let client = session(&context.remote).await?;
+    let client = session(context.remote_login().await?).await?;
     match context.request.task {
         Task::Import(_) => import::drop_remote(context, &client).await,
         Task::Link(_) => link::drop_remote(context, &client).await,

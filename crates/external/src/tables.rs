@@ -4,7 +4,7 @@ use anyhow::Result;
 use synapsedb_pg::client::Client;
 
 /// How many names a message lists.
-const NAMES_MAX: usize = 8;
+pub(crate) const NAMES_MAX: usize = 8;
 
 pub(crate) struct Table {
     /// Qualified and quoted.
@@ -59,7 +59,11 @@ pub(crate) fn hash(columns: &str) -> String {
 
 /// The first few of a list of names.
 pub(crate) fn enumerate(names: &[String]) -> String {
-    match names.split_at_checked(NAMES_MAX) {
+    enumerate_first(names, NAMES_MAX)
+}
+
+pub(crate) fn enumerate_first(names: &[String], count: usize) -> String {
+    match names.split_at_checked(count) {
         Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
         _ => names.join(", "),
     }

@@ -1,14 +1,19 @@
-//! Finds everything that prevents an import, before anything is changed.
+//! Finds everything that prevents an import or would not be carried over, before anything is changed.
 
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use synapsedb_pg::client::Client;
+use synapsedb_pg::Config;
+use synapsedb_pg::client::{self, Client};
 use synapsedb_pg::conn::Connection;
 use tokio_postgres::error::SqlState;
 
+use super::findings::Findings;
+use super::logins::Logins;
+use super::trial;
 use crate::agent::{Agent, Context};
-use crate::tables::{self, Table, enumerate, texts};
+use crate::request::ImportOptions;
+use crate::tables::{self, Table, texts};
 
 /// Returns the extensions that are available on the called node.
 const EXTENSIONS: &str = "import.extensions";
@@ -17,70 +22,92 @@ pub(super) fn serve(agent: &Arc<Agent>) {
     agent.serve(EXTENSIONS, async |context, ()| extensions(&context).await);
 }
 
-pub(super) async fn run(context: &Context, may_replace: bool) -> Result<String> {
+pub(super) async fn run(context: &Context, options: &ImportOptions) -> Result<String> {
     let (remote, local) = (context.remote().await?, context.local().await?);
     context.agent.postgres.binaries().context("the agent needs pg_dump")?;
     context.refuse_cluster(&remote).await?;
-    let tables = tables::list(&remote).await?;
+    let (tables, mut findings) = (tables::list(&remote).await?, Findings::default());
     let names: Vec<_> = tables.iter().map(|table| &table.name).collect();
-    let sql = "select current_setting('server_version_num')::integer / 10000, datcollate::text
-        from pg_database where datname = current_database()";
-    let row = local.query_one(sql, &[]).await?;
-    let (version, collation, extensions) =
-        (row.get::<_, i32>(0), row.get::<_, &str>(1), common_extensions(context).await?);
-    let (mut errors, mut warnings) = (Vec::new(), Vec::new());
-    for row in remote
-        .query(include_str!("checks.sql"), &[&version, &extensions, &collation, &names])
-        .await?
-    {
-        let finding =
-            format!("{}: {}.", row.get::<_, &str>(1), enumerate(&row.get::<_, Vec<String>>(2)));
-        if row.get(0) {
-            errors.push(finding)
-        } else {
-            warnings.push(format!("\nWarning: {finding}"))
+    locale(&remote, &local, &mut findings).await?;
+    Logins::read(&remote, &local).await?.check_import(&mut findings);
+    incomparable(&remote, &tables, &mut findings).await?;
+    let version = texts(&local, "show server_version_num").await?.concat().parse::<i32>()? / 10_000;
+    let extensions = common_extensions(context).await?;
+    for row in remote.query(include_str!("checks.sql"), &[&version, &extensions, &names]).await? {
+        match row.get(0) {
+            true => findings.error(row.get(1), row.get(2)),
+            false => findings.warn(row.get(1), row.get(2)),
         }
     }
-    match Connection::connect(&context.remote, true).await {
+    let (mut settings, own) =
+        (server_settings(&context.remote).await?, server_settings(&context.local).await?);
+    settings.retain(|setting| !own.contains(setting));
+    findings.warn("These server settings are not copied; set them with ALTER DATABASE", settings);
+    match Connection::connect(context.remote_login().await?, true).await {
         Ok(connection) => connection.close().await,
-        Err(error) => {
-            errors.push(format!("The role needs REPLICATION and a free WAL sender: {error}."))
-        }
+        Err(error) => findings
+            .error("The role needs REPLICATION and a free WAL sender", vec![error.to_string()]),
     }
-    errors.extend(clashes(&remote, &local, &names, may_replace).await?);
-    ensure!(errors.is_empty(), "cannot import the database:\n- {}", errors.join("\n- "));
-    warnings.extend(incomparable(&remote, &tables).await?);
+    if !options.clean {
+        clashes(&remote, &local, &names, &mut findings).await?;
+    }
+    if !texts(&local, "select '' from synapsedb.distribution").await?.is_empty() {
+        let database = vec![context.local.database.clone()];
+        findings.error(
+            "The cluster's database has distributed tables; use --database. Current target",
+            database,
+        );
+    }
+    trial::expressions(&remote, &names, &mut findings).await?;
+    if !findings.has_errors()
+        && let Err(error) = trial::definitions(context, options, &mut findings).await
+    {
+        let cause = Context::describe(&error).trim_end_matches('.').to_owned();
+        findings.error("The schema cannot be created in the cluster", vec![cause]);
+    }
+    ensure!(!findings.has_errors(), "cannot import the database:{}", findings.report());
     let size = tables.iter().map(|table| table.bytes).sum::<u64>().div_ceil(1 << 20);
-    Ok(format!("The checks have passed: {} tables, {size} MiB.{}", tables.len(), warnings.concat()))
+    Ok(format!("The checks have passed: {} tables, {size} MiB.{}", tables.len(), findings.report()))
+}
+
+async fn locale(remote: &Client, local: &Client, findings: &mut Findings) -> Result<()> {
+    let sql = include_str!("locale.sql");
+    let (source, target) = (texts(remote, sql).await?.concat(), texts(local, sql).await?.concat());
+    if source.replace(".utf8", ".UTF-8") != target.replace(".utf8", ".UTF-8") {
+        findings.warn(
+            "The target has another collation or encoding, so text can sort differently. To keep the source's, use \
+             --database after",
+            vec![format!("CREATE DATABASE name TEMPLATE template0 {source}")],
+        );
+    }
+    Ok(())
+}
+
+/// Logs in without the agent's settings, which would hide those of the server.
+async fn server_settings(login: &Config) -> Result<Vec<String>> {
+    let session = client::connect(&Config { options: Vec::new(), ..login.clone() }).await?;
+    session.batch_execute("set statement_timeout = 0; set search_path = pg_catalog").await?;
+    let rows = session.query_typed(include_str!("server_settings.sql"), &[]).await?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
 }
 
 async fn clashes(
     remote: &Client,
     local: &Client,
     names: &[&String],
-    may_replace: bool,
-) -> Result<Vec<String>> {
+    findings: &mut Findings,
+) -> Result<()> {
     let sql = "select array(select name from unnest($1::text[]) name where to_regclass(name) is not null)";
-    let (existing, mut errors) =
-        (local.query_one(sql, &[&names]).await?.get::<_, Vec<String>>(0), Vec::new());
-    if !existing.is_empty() && !may_replace {
-        errors.push(format!(
-            "The cluster has these tables; use --database, or --clean: {}.",
-            enumerate(&existing)
-        ));
-    }
-    let sql = "select '' from pg_largeobject_metadata limit 1";
-    if !may_replace && !texts(remote, sql).await?.is_empty() && !texts(local, sql).await?.is_empty()
-    {
-        errors.push(
-            "Both databases have large objects, whose OIDs can clash; use --database, or --clean."
-                .to_owned(),
+    let existing = local.query_one(sql, &[&names]).await?.get(0);
+    findings.error("The cluster has these tables; use --database, or --clean", existing);
+    let sql = "select count(*)::text from pg_largeobject_metadata having count(*) > 0";
+    if !texts(remote, sql).await?.is_empty() {
+        findings.error(
+            "Both databases have large objects, whose OIDs can clash; use --database, or --clean. Count in the cluster",
+            texts(local, sql).await?,
         );
     }
-    if !texts(local, "select '' from synapsedb.distribution").await?.is_empty() {
-        errors.push("The cluster's database has distributed tables; use --database.".to_owned());
-    }
-    Ok(errors)
+    Ok(())
 }
 
 async fn extensions(context: &Context) -> Result<Vec<String>> {
@@ -99,7 +126,7 @@ async fn common_extensions(context: &Context) -> Result<Vec<String>> {
 }
 
 /// Without a key, the subscription finds a row by comparing all of its columns.
-async fn incomparable(remote: &Client, tables: &[Table]) -> Result<Option<String>> {
+async fn incomparable(remote: &Client, tables: &[Table], findings: &mut Findings) -> Result<()> {
     let mut names = Vec::new();
     for Table { name, columns, .. } in tables.iter().filter(|table| table.key.is_none()) {
         let key = "select from pg_index where indrelid = $1::text::regclass and indisprimary and indimmediate";
@@ -110,11 +137,10 @@ async fn incomparable(remote: &Client, tables: &[Table]) -> Result<Option<String
             names.push(name.clone());
         }
     }
-    Ok((!names.is_empty()).then(|| {
-        format!(
-            "\nWarning: An UPDATE or DELETE would stop the import, because these tables have no key, and a type \
-             without equality such as json: {}.",
-            enumerate(&names)
-        )
-    }))
+    findings.warn(
+        "An UPDATE or DELETE would stop the import, because these tables have no key, and a type without equality such \
+         as json",
+        names,
+    );
+    Ok(())
 }

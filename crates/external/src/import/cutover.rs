@@ -8,6 +8,7 @@ use synapsedb_core::job::{Ending, Job, JobTable, State};
 use synapsedb_jobs::{Assignment, StepError};
 use tokio::time::timeout;
 
+use super::logins::Logins;
 use super::verify::Sessions;
 use super::{fence, large_objects, schema, sequences, subscription};
 use crate::agent::Context;
@@ -66,6 +67,7 @@ async fn cut_over(context: &Context, step: &Assignment, ignores_schema: bool) ->
     // An interrupted attempt may have closed it.
     fence::open(context, remote).await?;
     fence::refuse_subscriptions(remote).await?;
+    let warning = Logins::read(remote, local).await?.check_cutover()?;
     step.report(0, 0, "comparing the schemas");
     let check_schema =
         async || if ignores_schema { Ok(()) } else { schema::check_unchanged(context).await };
@@ -94,7 +96,7 @@ async fn cut_over(context: &Context, step: &Assignment, ignores_schema: bool) ->
         .context("the other nodes did not catch up in time")?;
     sessions.check_quarantine().await?;
     Ok(format!(
-        "{verified}\nCopied {sequences} sequences and {large_objects} large objects. \
+        "{warning}{verified}\nCopied {sequences} sequences and {large_objects} large objects. \
          Writes were paused for {:.2} s.\n\
          The source refuses writes until `DROP SCHEMA {} CASCADE`.\nConnect the applications to the write endpoint.",
         paused.elapsed().as_secs_f64(),

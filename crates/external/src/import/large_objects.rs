@@ -25,7 +25,7 @@ pub(super) async fn copy(context: &Context, remote: &Client, local: &Client) -> 
             .await?;
     }
     let binaries = context.agent.postgres.binaries()?;
-    let mut dump = context.remote.command(&binaries.program("pg_dump"));
+    let mut dump = context.remote_login().await?.command(&binaries.program("pg_dump"));
     dump.args(["--data-only", "--blobs", "--exclude-table-data=*.*"]);
     let mut dump = dump.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let pipe: Stdio = dump.stdout.take().context("pg_dump has no output")?.try_into()?;

@@ -3,19 +3,23 @@
 //! The agent copies the rows from the snapshot of the slot. A subscription would copy each table in one transaction of
 //! unlimited size, and would need the indexes first.
 //!
-//! **Layers:** `checks` · `fence` · `large_objects` · `script` · `sequences` · `subscription` ←
-//! `roles` · `schema` · `verify` ← `copy` · `cutover`
+//! **Layers:** `fence` · `findings` · `large_objects` · `publication` · `script` · `sequences` ←
+//! `logins` · `roles` · `schema` · `subscription` ← `trial` · `verify` ← `checks` · `copy` · `cutover`
 
 mod checks;
 mod copy;
 pub(crate) mod cutover;
 mod fence;
+mod findings;
 mod large_objects;
+mod logins;
+mod publication;
 mod roles;
 mod schema;
 mod script;
 mod sequences;
 mod subscription;
+mod trial;
 mod verify;
 
 use std::sync::Arc;
@@ -47,9 +51,25 @@ pub(crate) async fn run(
     name: &str,
 ) -> Result<String> {
     match name {
-        "check" => checks::run(context, options.clean).await,
+        "check" => checks::run(context, options).await,
         "roles" => roles::create(context, step).await,
         "schema" => schema::create_tables(context, step, options.clean).await,
+        _ => tokio::select! {
+            biased;
+            result = transfer(context, options, step, name) => result,
+            result = publication::guard(context) => result,
+        },
+    }
+}
+
+/// The steps during which the source has the publication.
+async fn transfer(
+    context: &Context,
+    options: &ImportOptions,
+    step: &Assignment,
+    name: &str,
+) -> Result<String> {
+    match name {
         "copy" => {
             step.report(
                 0,

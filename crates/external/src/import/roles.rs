@@ -13,7 +13,7 @@ pub(super) async fn create(context: &Context, step: &Assignment) -> Result<Strin
     Ok(format!("Created {} roles.", statements.iter().filter(|it| it.tag == "CREATE ROLE").count()))
 }
 
-async fn generate(context: &Context) -> Result<String> {
+pub(super) async fn generate(context: &Context) -> Result<String> {
     let database = format!("--database={}", context.remote.database);
     let mut arguments =
         vec!["--roles-only", "--quote-all-identifiers", "--no-security-labels", &database];

@@ -12,6 +12,7 @@ use crate::agent::Context;
 use crate::tables;
 
 const SECTIONS: [&str; 2] = ["pre-data", "post-data"];
+const CLEAN: [&str; 3] = ["--schema-only", "--clean", "--if-exists"];
 /// What `--clean` keeps, or drops together with a table.
 const NOT_DROPPED: [&str; 5] =
     ["DROP EXTENSION", "DROP INDEX", "DROP POLICY", "DROP RULE", "DROP SCHEMA"];
@@ -23,40 +24,27 @@ pub(super) async fn create_tables(
 ) -> Result<String> {
     step.report(0, 0, "reading the schema");
     table_names(context).await?;
-    let (mut statements, _) =
+    let (definitions, _) =
         (section(context, SECTIONS[0]).await?, section(context, SECTIONS[1]).await?);
     if must_clean {
-        let mut drops = script::stored(
-            context,
-            "clean",
-            dump(context, &["--schema-only", "--clean", "--if-exists"]),
-        )
-        .await?;
-        drops.retain(|it| {
-            it.tag.starts_with("DROP ")
-                && it.tag != "DROP TRIGGER"
-                && !NOT_DROPPED.contains(&it.tag)
-        });
-        drops
-            .iter_mut()
-            .filter(|it| it.tag != "DROP USER MAPPING")
-            .for_each(|it| it.text.push_str(" CASCADE"));
-        script::run(&context.local().await?, step, "clean", &drops).await?;
+        let clean = script::stored(context, "clean", dump(context, &CLEAN)).await?;
+        script::run(&context.local().await?, step, "clean", &drops(clean)).await?;
     }
-    for statement in statements.iter_mut().filter(|it| it.tag == "CREATE SCHEMA") {
-        statement.text = statement.text.replacen("SCHEMA", "SCHEMA IF NOT EXISTS", 1);
-    }
-    let properties = async {
-        Ok(context
-            .remote()
-            .await?
-            .query_one(include_str!("database.sql"), &[&context.local.database])
-            .await?
-            .get(0))
-    };
-    statements.extend(script::stored(context, "database", properties).await?);
+    let mut statements = reuse_schemas(definitions);
+    statements.extend(script::stored(context, "database", properties(context)).await?);
     script::run(&without_draining(context).await?, step, SECTIONS[0], &statements).await?;
     Ok("Created the schema.".to_owned())
+}
+
+/// The definitions that [`create_tables`] and [`create_indexes`] would run now. Stores nothing.
+pub(super) async fn preview(context: &Context, must_clean: bool) -> Result<Vec<ScriptStatement>> {
+    let mut statements = Vec::new();
+    if must_clean {
+        statements = drops(script::parse(dump(context, &CLEAN).await?).await?);
+    }
+    let text = dump(context, &["--schema-only"]).await? + &properties(context).await?;
+    statements.extend(reuse_schemas(script::parse(text).await?).into_iter().filter(is_imported));
+    Ok(statements)
 }
 
 /// The tables that the import creates.
@@ -100,6 +88,28 @@ pub(super) async fn check_unchanged(context: &Context) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn drops(mut dump: Vec<ScriptStatement>) -> Vec<ScriptStatement> {
+    dump.retain(|it| {
+        it.tag.starts_with("DROP ") && it.tag != "DROP TRIGGER" && !NOT_DROPPED.contains(&it.tag)
+    });
+    for statement in dump.iter_mut().filter(|it| it.tag != "DROP USER MAPPING") {
+        statement.text.push_str(" CASCADE");
+    }
+    dump
+}
+
+fn reuse_schemas(mut dump: Vec<ScriptStatement>) -> Vec<ScriptStatement> {
+    for statement in dump.iter_mut().filter(|it| it.tag == "CREATE SCHEMA") {
+        statement.text = statement.text.replacen("SCHEMA", "SCHEMA IF NOT EXISTS", 1);
+    }
+    dump
+}
+
+async fn properties(context: &Context) -> Result<String> {
+    let remote = context.remote().await?;
+    Ok(remote.query_one(include_str!("database.sql"), &[&context.local.database]).await?.get(0))
 }
 
 /// No other node writes to the imported tables.

@@ -17,7 +17,8 @@ const TRANSACTION_STATEMENTS: usize = 40;
 
 /// Runs a dump program on the source.
 pub(super) async fn dump(context: &Context, program: &str, arguments: &[&str]) -> Result<String> {
-    let mut command = context.remote.command(&context.agent.postgres.binaries()?.program(program));
+    let mut command =
+        context.remote_login().await?.command(&context.agent.postgres.binaries()?.program(program));
     let output = command.arg("--encoding=UTF8").args(arguments).output().await;
     let output = output.with_context(|| format!("could not run {program}"))?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());

@@ -1,4 +1,4 @@
-//! The publication and the slot on the source, and the subscription on the import's node.
+//! The slot on the source, and the subscription on the import's node.
 
 use std::time::Duration;
 
@@ -10,22 +10,17 @@ use synapsedb_pg::conn::Connection;
 use synapsedb_pg::quote;
 use tokio::time::sleep;
 
+use super::publication;
 use crate::agent::Context;
 use crate::slots;
-use crate::tables::{self, texts};
+use crate::tables::texts;
 
 /// Returns the name of the slot's snapshot, which is valid while the connection is open.
 pub(super) async fn create_slot(context: &Context) -> Result<(Connection, String)> {
     let (remote, name) = (context.remote().await?, &context.name);
     drop_remote(context, &remote).await?;
-    remote.batch_execute(&format!("create publication {name}")).await?;
-    // FOR ALL TABLES would make updates fail in a table that the application creates without a key.
-    for table in tables::list(&remote).await? {
-        remote
-            .batch_execute(&format!("alter publication {name} add table only {}", table.name))
-            .await?;
-    }
-    let mut connection = Connection::connect(&context.remote, true).await?;
+    publication::create(context, &remote).await?;
+    let mut connection = Connection::connect(context.remote_login().await?, true).await?;
     let rows = connection
         .query(&format!("CREATE_REPLICATION_SLOT {name} LOGICAL pgoutput EXPORT_SNAPSHOT"))
         .await?;
@@ -50,8 +45,9 @@ pub(super) async fn start(context: &Context, step: &Assignment) -> Result<String
         let locale = texts(&local, sql).await?.concat();
         let locale =
             if locale.starts_with("C.") || locale.starts_with("en_US") { "C" } else { &locale };
-        let source =
-            quote::literal(&settings::with(&context.remote, &[("lc_monetary", locale)]).conninfo());
+        let source = quote::literal(
+            &settings::with(context.remote_login().await?, &[("lc_monetary", locale)]).conninfo(),
+        );
         let sql = format!(
             "create subscription {name} connection {source} publication {name}
             with (create_slot = false, copy_data = false, streaming = off{option})"

@@ -200,5 +200,5 @@ pub(super) async fn subscribe_to_nodes(
 }
 
 pub(super) async fn remote_session(context: &Context) -> Result<Client> {
-    Ok(client::connect(&settings::with(&context.remote, &UNLOGGED)).await?)
+    Ok(client::connect(&settings::with(context.remote_login().await?, &UNLOGGED)).await?)
 }

@@ -1,5 +1,7 @@
 //! `synapsedb import` from a plain server.
 
+mod sources;
+
 use std::path::Path;
 
 use synapsedb_dev::client::Server;
