@@ -25,6 +25,9 @@ const SERVICE: &str = "raft.decide";
 const WAITING_MAX: usize = 16_384;
 /// How many proposals one entry holds, which limits it to about 150 kB.
 const BATCH_MAX: usize = 512;
+/// After an entry with several proposals, the leader lets the next proposals gather for as long as that entry took,
+/// up to this limit. Every node pays for each entry with a sync and two calls, whatever its size.
+const GATHER_MAX: Duration = Duration::from_millis(5);
 /// The pause after a failed attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// A commit or abort that the leader has accepted is repeated if the transaction is still undecided after this time.
@@ -86,8 +89,15 @@ pub(super) async fn run(shared: Arc<Shared>) {
             continue;
         }
         let proposals = batch.iter().map(|pending| pending.proposal.clone()).collect();
+        let started = Instant::now();
         match submit(&shared, proposals).await {
-            Ok(()) => submitted.push_back((Instant::now(), batch)),
+            Ok(()) => {
+                let is_shared = (2..BATCH_MAX).contains(&batch.len());
+                submitted.push_back((Instant::now(), batch));
+                if is_shared && shared.leads() {
+                    sleep(started.elapsed().min(GATHER_MAX)).await;
+                }
+            }
             Err(error) => {
                 tracing::debug!("could not propose {} decisions: {error:#}", batch.len());
                 queue.extend(batch);

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{LogId, LogState, OptionalSend, RaftLogReader, StorageError, Vote};
 use parking_lot::Mutex;
+use synapsedb_core::state::{ClusterState, Level};
+use tokio::sync::watch;
 
-use super::machine::{Entry, TypeConfig};
+use super::machine::{Entry, TypeConfig, holds_decisions};
 use super::store::{self, Store, name};
 
 /// A replication message ends with the entry that reaches this size, so that a follower can respond within a heartbeat.
@@ -22,13 +24,14 @@ const LATEST_MAX: usize = 4;
 #[derive(Clone)]
 pub(super) struct Log {
     store: Store,
+    state: watch::Receiver<Arc<ClusterState>>,
     /// The entries that were stored last.
     latest: Arc<Mutex<VecDeque<Entry>>>,
 }
 
 impl Log {
-    pub(super) fn new(store: Store) -> Self {
-        Self { store, latest: Arc::default() }
+    pub(super) fn new(store: Store, state: watch::Receiver<Arc<ClusterState>>) -> Self {
+        Self { store, state, latest: Arc::default() }
     }
 
     fn remember(&self, entry: Option<Entry>) {
@@ -107,7 +110,12 @@ impl RaftLogStorage<TypeConfig> for Log {
         let last = entries.last().cloned();
         let first = entries.first().map_or(u64::MAX, |entry| entry.log_id.index);
         self.latest.lock().retain(|entry| entry.log_id.index < first);
-        self.store.write(move |transaction| store::put_entries(transaction, &entries)).await?;
+        // Other entries are followed by a commit of the state anyway. Below this level, the agent can be downgraded.
+        if entries.iter().all(holds_decisions) && self.state.borrow().level >= Level::GAPS {
+            self.store.append_to_journal(entries).await?;
+        } else {
+            self.store.write(move |transaction| store::put_entries(transaction, &entries)).await?;
+        }
         self.remember(last);
         // The write is durable when it returns: openraft may count this node's copy.
         flushed.log_io_completed(Ok(()));

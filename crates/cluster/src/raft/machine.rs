@@ -299,7 +299,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-fn holds_decisions(entry: &Entry) -> bool {
+pub(super) fn holds_decisions(entry: &Entry) -> bool {
     matches!(&entry.payload, EntryPayload::Normal(Request { command: Command::Decide { .. }, .. }))
 }
 

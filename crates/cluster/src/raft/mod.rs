@@ -6,7 +6,8 @@
 //! openraft provides consensus ([`log`] and [`machine`] store its data in one redb file, [`network`] sends its messages
 //! over `peers`). In addition, [`task`] suspends the heartbeats of a leader that has no majority or a stalled disk, so
 //! that the other nodes can elect a new one. Proposals are forwarded to the leader and take effect once, even if
-//! retried. The decisions on global transactions take a path of their own: [`decision_queue`] and [`decision_store`].
+//! retried. The decisions on global transactions take a path of their own: [`decision_queue`], [`journal`] and
+//! [`decision_store`].
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -35,6 +36,7 @@ use crate::peers::{self, PeerAddress};
 pub mod api;
 mod decision_queue;
 mod decision_store;
+mod journal;
 mod log;
 mod machine;
 mod network;
@@ -272,7 +274,7 @@ pub async fn new(
     let (decided, decisions) = watch::channel(loaded.decisions);
     let (machine, applied, state) = machine::Machine::new(store.clone(), loaded.applied, decided);
     let network = network::Network::new(peers.clone(), &identity, state.clone());
-    let (log, jobs) = (log::Log::new(store.clone()), machine.jobs());
+    let (log, jobs) = (log::Log::new(store.clone(), state.clone()), machine.jobs());
     let raft = RaftNode::new(me, openraft_config, network, log, machine)
         .await
         .with_context(|| format!("could not start Raft from {}", file.display()))?;

@@ -7,7 +7,11 @@
 //!
 //! The table of [`decision_store`] is the exception to durability: its changes are written with the next commit, and
 //! after a crash they are repeated from the log.
+//!
+//! The latest entries may be only in the [`journal`]. Every commit first moves them to the table `log` and ends the
+//! journal's generation, so truncation, purging and snapshots never concern the journal.
 
+use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,6 +20,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use openraft::{AnyError, LogId, StorageError, StorageIOError, Vote};
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use redb::{Database, ReadableDatabase as _, ReadableTable, TableDefinition, WriteTransaction};
@@ -26,6 +31,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::decision_store;
+use super::journal::{self, Journal};
 use super::machine::{AppliedState, Entry};
 use crate::identity::Identity;
 
@@ -46,6 +52,7 @@ pub(super) mod name {
     pub(in crate::raft) const APPLIED: &str = "applied";
     pub(in crate::raft) const SNAPSHOT: &str = "snapshot";
     pub(in crate::raft) const DECISIONS: &str = "decisions";
+    pub(in crate::raft) const JOURNAL: &str = "journal";
     pub(in crate::raft) const JOBS: &str = "jobs";
 }
 
@@ -59,6 +66,8 @@ struct Owner {
 }
 
 const FORMAT: u32 = 1;
+/// The format while the file is incomplete without the journal. Releases that would ignore the journal refuse it.
+const JOURNALED_FORMAT: u32 = 2;
 
 /// The open file.
 #[derive(Clone)]
@@ -69,36 +78,96 @@ pub(super) struct Store {
 struct Inner {
     database: Database,
     file: PathBuf,
+    owner: Owner,
+    syncs: Counter,
     writing_since: Mutex<Option<Instant>>,
     write_seconds: Histogram,
     /// See [`Store::defer`].
     deferred: Mutex<Vec<DeferredWork>>,
-    /// The deferred work that a commit has taken. Locked during each commit, and kept if the commit fails.
-    committing: Mutex<Vec<DeferredWork>>,
+    /// The entries that only the journal has, each with its approximate encoded size.
+    journaled: Mutex<BTreeMap<u64, (Entry, usize)>>,
+    /// Locked during each write.
+    writer: Mutex<Writer>,
+}
+
+#[derive(Default)]
+struct Writer {
+    /// The deferred work that a commit has taken. It is kept if the commit fails.
+    committing: Vec<DeferredWork>,
+    /// Present only while the database certainly names its generation.
+    journal: Option<Journal>,
 }
 
 type DeferredWork = Box<dyn Fn(&WriteTransaction) -> Result<()> + Send>;
 
 impl Inner {
-    /// Runs the deferred work and then `work` in one durable transaction.
-    fn commit(&self, work: impl FnOnce(&WriteTransaction) -> Result<()>) -> Result<()> {
-        let mut committing = self.committing.lock();
-        committing.append(&mut self.deferred.lock());
+    /// Stores the journal's entries, and runs the deferred work and then `work`, in one durable transaction.
+    fn commit(
+        &self,
+        writer: &mut Writer,
+        work: impl FnOnce(&WriteTransaction) -> Result<()>,
+    ) -> Result<()> {
+        writer.journal = None;
+        writer.committing.append(&mut self.deferred.lock());
         let mut transaction = self.database.begin_write()?;
         // Durability::Immediate is redb's default: the commit returns after fsync.
         transaction.set_two_phase_commit(true);
-        committing.iter().try_for_each(|deferred| deferred(&transaction))?;
+        if get::<Uuid>(&transaction, name::JOURNAL)?.is_some() {
+            put_entries(&transaction, self.journaled.lock().values().map(|(entry, _)| entry))?;
+            remove(&transaction, name::JOURNAL)?;
+            put(&transaction, name::OWNER, &self.owner)?;
+        }
+        writer.committing.iter().try_for_each(|deferred| deferred(&transaction))?;
         work(&transaction)?;
         transaction.commit()?;
-        committing.clear();
+        self.syncs.inc_by(2);
+        writer.committing.clear();
+        self.journaled.lock().clear();
         Ok(())
+    }
+
+    /// Appends entries to the journal. If it is full or has ended, commits them and starts the next generation.
+    fn append(&self, writer: &mut Writer, entries: Vec<Entry>) -> Result<()> {
+        if let Some(journal) = &mut writer.journal
+            && let Some(bytes) = journal.append(&entries).context(journal::FILE)?
+        {
+            self.syncs.inc();
+            self.keep_journaled(entries, bytes);
+            return Ok(());
+        }
+        self.commit(writer, |transaction| put_entries(transaction, &entries))?;
+        match Journal::start(&self.file.with_file_name(journal::FILE)) {
+            Ok(journal) => {
+                self.syncs.inc();
+                self.commit(writer, |transaction| {
+                    put(transaction, name::OWNER, &self.owner.journaled())?;
+                    put(transaction, name::JOURNAL, &journal.generation())
+                })?;
+                writer.journal = Some(journal);
+            }
+            // On a full disk, the database may still have free pages.
+            Err(error) => tracing::debug!("could not start {}: {error:#}", journal::FILE),
+        }
+        Ok(())
+    }
+
+    fn keep_journaled(&self, entries: Vec<Entry>, bytes: usize) {
+        let each = bytes / entries.len().max(1);
+        self.journaled.lock().extend(entries.into_iter().map(|it| (it.log_id.index, (it, each))));
+    }
+}
+
+impl Owner {
+    fn journaled(&self) -> Self {
+        Self { format: JOURNALED_FORMAT, ..self.clone() }
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if !self.deferred.get_mut().is_empty()
-            && let Err(error) = self.commit(|_| Ok(()))
+        let mut writer = std::mem::take(self.writer.get_mut());
+        if (writer.journal.is_some() || !self.deferred.get_mut().is_empty())
+            && let Err(error) = self.commit(&mut writer, |_| Ok(()))
         {
             tracing::debug!(
                 "could not write the last decisions, which remain in the log: {error:#}"
@@ -153,15 +222,30 @@ impl Store {
             writing_since: Mutex::default(),
             write_seconds: Histogram::new(exponential_buckets(0.000_5, 2.0, 14)),
             deferred: Mutex::default(),
-            committing: Mutex::default(),
+            owner: owner.clone(),
+            syncs: Counter::default(),
+            journaled: Mutex::default(),
+            writer: Mutex::default(),
         };
         let store = Self { inner: Arc::new(inner) };
         store.claim(&owner, started.exists())?;
         remember(&started)?;
+        store.read_journal()?;
         let loaded =
             store.verify().map_err(|error| anyhow!(damaged(&file, &format!("{error:#}"))))?;
         let write = store.time_writes(&owner)?;
         Ok((store, StoredState { write, ..loaded }))
+    }
+
+    /// Loads the entries that a crash has left in the journal. This must precede the first commit.
+    fn read_journal(&self) -> Result<()> {
+        let (file, path) = (&self.inner.file, self.inner.file.with_file_name(journal::FILE));
+        let report = |file, error: anyhow::Error| anyhow!(damaged(file, &format!("{error:#}")));
+        if let Some(generation) = self.meta(name::JOURNAL).map_err(|error| report(file, error))? {
+            let entries = journal::read(&path, generation).map_err(|error| report(&path, error))?;
+            self.inner.keep_journaled(entries, 0);
+        }
+        Ok(())
     }
 
     /// How long a durable write takes: that of the owner, who stays the same.
@@ -184,7 +268,7 @@ impl Store {
             .meta(name::OWNER)
             .map_err(|error| anyhow!(damaged(file, &format!("{error:#}"))))?;
         match found {
-            Some(found) if found == *owner => Ok(()),
+            Some(found) if found == *owner || found == owner.journaled() => Ok(()),
             Some(found) => bail!(
                 "the Raft log {} belongs to node {} ({}) of cluster {} (format {}), but this is node {} ({}) of \
                  cluster {}; nothing was changed. Give each node its own data directory",
@@ -245,6 +329,11 @@ impl Store {
             "Time of one durable write of the Raft log",
             self.inner.write_seconds.clone(),
         );
+        registry.register(
+            "synapsedb_raft_syncs",
+            "File syncs for writes of the Raft log",
+            self.inner.syncs.clone(),
+        );
     }
 
     /// How long the write that is under way has been so.
@@ -259,6 +348,15 @@ impl Store {
         work: impl FnOnce(&WriteTransaction) -> Result<()> + Send + 'static,
     ) -> Result<(), StorageError<u64>> {
         self.run(StorageIOError::write, move |store| store.commit(work)).await
+    }
+
+    /// Appends entries to the end of the log, usually with one sync. They are durable when this returns.
+    pub(super) async fn append_to_journal(
+        &self,
+        entries: Vec<Entry>,
+    ) -> Result<(), StorageError<u64>> {
+        let append = move |store: &Self| store.timed(|writer| store.inner.append(writer, entries));
+        self.run(StorageIOError::write, append).await
     }
 
     /// Runs `work` at the start of the next [`write`](Self::write). Until then, reads do not see its effect.
@@ -306,6 +404,9 @@ impl Store {
     pub(super) async fn last_entry(&self) -> Result<Option<Entry>, StorageError<u64>> {
         let store = self.clone();
         let read = move || {
+            if let Some((_, (entry, _))) = store.inner.journaled.lock().last_key_value() {
+                return Ok(Some(entry.clone()));
+            }
             let table = store.inner.database.begin_read()?.open_table(LOG)?;
             let last = table.last()?;
             last.map(|(index, value)| open_entry(index.value(), value.value())).transpose()
@@ -330,9 +431,13 @@ impl Store {
 
     /// Like [`write`](Self::write), but blocks.
     pub(super) fn commit(&self, work: impl FnOnce(&WriteTransaction) -> Result<()>) -> Result<()> {
+        self.timed(|writer| self.inner.commit(writer, work))
+    }
+
+    fn timed(&self, write: impl FnOnce(&mut Writer) -> Result<()>) -> Result<()> {
         let begin = Instant::now();
         let _writing = WriteGuard::begin(&self.inner.writing_since, begin);
-        self.inner.commit(work)?;
+        write(&mut self.inner.writer.lock())?;
         self.inner.write_seconds.observe(begin.elapsed().as_secs_f64());
         Ok(())
     }
@@ -349,12 +454,22 @@ impl Store {
     }
 
     fn entries_now(&self, range: (Bound<u64>, Bound<u64>), mut bytes: usize) -> Result<Vec<Entry>> {
+        let journaled = self.inner.journaled.lock();
         let table = self.inner.database.begin_read()?.open_table(LOG)?;
-        let mut entries = Vec::new();
-        for found in table.range::<u64>(range)? {
+        // A commit may have stored the journal's entries, and not yet have removed them from memory.
+        let stored_end = table.last()?.map_or(0, |(index, _)| index.value() + 1);
+        let latest = journaled.range(stored_end..).filter(|(index, _)| range.contains(*index));
+        let latest: Vec<_> = latest.map(|(_, sized)| Ok(sized.clone())).collect();
+        drop(journaled);
+        let stored = table.range::<u64>(range)?.map(|found| {
             let (index, value) = found?;
-            entries.push(open_entry(index.value(), value.value())?);
-            bytes = bytes.saturating_sub(value.value().len());
+            anyhow::Ok((open_entry(index.value(), value.value())?, value.value().len()))
+        });
+        let mut entries = Vec::new();
+        for found in stored.chain(latest) {
+            let (entry, size) = found?;
+            entries.push(entry);
+            bytes = bytes.saturating_sub(size);
             if bytes == 0 {
                 break;
             }
@@ -467,7 +582,10 @@ pub(super) fn purge(transaction: &WriteTransaction, through: LogId<u64>) -> Resu
 }
 
 /// Writes entries of the log.
-pub(super) fn put_entries(transaction: &WriteTransaction, entries: &[Entry]) -> Result<()> {
+pub(super) fn put_entries<'a>(
+    transaction: &WriteTransaction,
+    entries: impl IntoIterator<Item = &'a Entry>,
+) -> Result<()> {
     let mut table = transaction.open_table(LOG)?;
     for entry in entries {
         let index = entry.log_id.index;
@@ -508,7 +626,12 @@ pub(super) fn seal(key: &[u8], value: &impl Serialize) -> Result<Vec<u8>> {
 
 /// Verifies and decodes a value.
 pub(super) fn open<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T> {
+    serde_json::from_slice(verified(key, value)?).context("unrecognized format")
+}
+
+/// The JSON of a value whose checksum is correct.
+pub(super) fn verified<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8]> {
     let (sum, json) = value.split_first_chunk::<4>().context("the value is too short")?;
     ensure!(u32::from_le_bytes(*sum) == checksum(key, json), "checksum mismatch");
-    serde_json::from_slice(json).context("unrecognized format")
+    Ok(json)
 }

@@ -12,6 +12,7 @@ use super::*;
 use crate::peers::tests::{TestCluster, TestNode, counted, eventually, node};
 
 mod decisions;
+mod journaling;
 
 struct Node {
     raft: Handle,
@@ -504,7 +505,7 @@ fn a_kill_while_a_snapshot_is_installed_is_no_damage() {
             .await
             .unwrap();
         // What the snapshot is to replace goes first.
-        log::Log::new(store.clone()).purge(id(9)).await.unwrap();
+        log::Log::new(store.clone(), watch::channel(Arc::default()).1).purge(id(9)).await.unwrap();
     });
     drop(store);
     let (store, loaded) = open();

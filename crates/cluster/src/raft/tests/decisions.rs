@@ -12,7 +12,7 @@ fn gid(time: i64) -> Gid {
     Gid::new(Timestamp(time), node(1), Id::new(node(1), 0, 0), "bank").unwrap()
 }
 
-fn commit(time: i64) -> two_phase::Command {
+pub(super) fn commit(time: i64) -> two_phase::Command {
     two_phase::Command::Commit { gid: gid(time), time: Timestamp(time) }
 }
 
